@@ -532,6 +532,8 @@ mutants! {
         BrokenLinkIgnored,
         /// A link whose queue of large records overflows counts as working while its probes pass.
         OverflowIgnored,
+        /// A repeat ends in doubt although an owner beyond its quorum could tell.
+        FarNotesForgone,
         /// A node counts as silent while its bytes arrive.
         MovingBytesIgnored,
         /// Timeouts don't follow the round trips of the ring.

@@ -16,6 +16,7 @@ use crate::request::judge::{Judging, MOST_SENT};
 use crate::request::machine::{Action, Outcome};
 use crate::request::question::{Ask, Question};
 use crate::request::quorum::Consistency;
+use crate::ring::census::Topology;
 use crate::ring::node::Liveness;
 use crate::ring::token::{Epoch, Segment};
 use crate::testing::ring_of;
@@ -58,6 +59,7 @@ struct Rig {
     knows_time: bool,
     saved_ms: u64,
     down: Vec<usize>,
+    topology: Option<Topology>,
     /// Questions for these nodes stay on their way.
     slow: Vec<usize>,
     are_gone: Rc<Cell<bool>>,
@@ -93,6 +95,7 @@ impl Rig {
             knows_time: true,
             saved_ms: u64::MAX,
             down: Vec::new(),
+            topology: None,
             slow: Vec::new(),
             are_gone: Rc::default(),
             batches: Vec::new(),
@@ -118,7 +121,7 @@ impl Rig {
             knows_time: self.knows_time,
             must_save: &|at_ms| at_ms > self.saved_ms,
             liveness: &|id| if self.down.contains(&node(id)) { Liveness::Down } else { Liveness::Up },
-            topology: None,
+            topology: self.topology.as_ref(),
             received_at: &|_| None,
             clock: &|| self.replicas[self.me].clock(),
         };

@@ -27,7 +27,7 @@ use crate::mutants::{Mutant, planted};
 use crate::record::clock::at_ms;
 use crate::repeat::{Window, WriteId, after_upload};
 use crate::request::machine::Terms;
-use crate::request::quorum::Owners;
+use crate::request::quorum::{Owners, everyone};
 use crate::ring::layout::Layout;
 use crate::ring::node::{Liveness, Moment, NodeId};
 use crate::ring::probes::is_far_longer;
@@ -198,6 +198,17 @@ impl<W> Context<W> {
         let Some(topology) = now.topology.filter(|_| !planted(Mutant::TimesAreFixed)) else { return terms };
         let time = topology.time_to_quorum(self.me, &self.layout, self.layout.segments.segment(token));
         Terms { round_trip_ms: time.map_or(0, |it| it.as_millis() as u16), ..terms }
+    }
+
+    /// The same for a round that may need every owner, as a repeat does for their notes. It leaves out those that are
+    /// farther away than timeouts allow for.
+    pub(crate) fn measure_all(&self, terms: Terms, token: Token, now: &Now<'_>) -> Terms {
+        let Some(topology) = now.topology.filter(|_| !planted(Mutant::FarNotesForgone)) else { return terms };
+        let owners = everyone(&self.layout.owner_sets(self.layout.segments.segment(token)));
+        let liveness = self.detector.liveness(now);
+        let up = owners.into_iter().filter(|id| liveness(*id) == Liveness::Up);
+        let times = up.map(|id| now.distance(self.me, id)).filter(|it| *it <= topology.round_trip());
+        Terms { round_trip_ms: times.fold(terms.round_trip(), Ord::max).as_millis() as u16, ..terms }
     }
 
     /// The liveness of the owners for a round with these terms. Those that are farther away than its quorum count as

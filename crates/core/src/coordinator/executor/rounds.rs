@@ -232,13 +232,15 @@ impl Executor {
         let (judge_by, deadline) = all()
             .fold((Moment::MAX, Moment::ZERO), |(min, max), it| (min.min(it.deadline), max.max(it.deadline)));
         let terms = Terms { judge_by, ..Terms::new(Consistency::Quorum, false, now.moment, deadline) };
+        let windows = Windows::new(all().map(|pending| pending.window).collect(), &self.history);
         let terms = cx.measure(terms, first.request.token, now);
+        let terms =
+            if windows.has_repeats() { cx.measure_all(terms, first.request.token, now) } else { terms };
         // Other keys wait for a decision, and its read has waited for its lock already.
         let terms =
             if is_decision(&first.request.key) { Terms { patience: now.moment, ..terms } } else { terms };
         let mutations = all().map(|pending| pending.request.mutation(pending.is_routed)).collect();
         let (layout, segment) = (cx.layout.clone(), cx.layout.segments.segment(first.request.token));
-        let windows = Windows::new(all().map(|pending| pending.window).collect(), &self.history);
         let losses = all().map(|pending| pending.executor.losses).max().unwrap_or(0);
         let update = Update::start(
             cx.me,

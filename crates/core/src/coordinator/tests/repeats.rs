@@ -4,11 +4,22 @@ use super::*;
 use crate::mutants::plant;
 use crate::repeat::Window;
 use crate::repeat::label::Label;
+use crate::ring::census::{Census, Vitals};
+use crate::ring::probes::LinkReport;
 
 impl Rig {
     /// The window of the last request that was forwarded.
     fn window(&self) -> Window {
         self.forwards.last().and_then(|(.., request)| request.window).unwrap()
+    }
+
+    /// Stores plain writes. Each is a node, the milliseconds of its version, and its id.
+    fn store_plain(&self, writes: &[(usize, u64, u64)]) {
+        for &(node, ms, id) in writes {
+            let write = Ask::Write(Record::value(version(START_MS + ms), "x").into());
+            let annex = Bytes::copy_from_slice(Label::after(Version::ABSENT).with_change(id).as_bytes());
+            self.ask(node, &Batch::from(&Question { annex, ..Question::new(self.layout.epoch, "k", write) }));
+        }
     }
 }
 
@@ -250,14 +261,31 @@ fn writes_wait_for_a_key_by_age() {
 fn a_repeat_in_doubt_locks_again_for_the_notes_of_an_owner_that_has_refused() {
     let result = || {
         let mut rig = Rig::at(A);
-        for (node, ms, id) in [(A, 10, 7), (B, 20, 8), (C, 20, 8), (B, 100, 9)] {
-            let write = Ask::Write(Record::value(version(START_MS + ms), "x").into());
-            let annex = Bytes::copy_from_slice(Label::after(Version::ABSENT).with_change(id).as_bytes());
-            rig.ask(node, &Batch::from(&Question { annex, ..Question::new(rig.layout.epoch, "k", write) }));
-        }
+        rig.store_plain(&[(A, 10, 7), (B, 20, 8), (C, 20, 8), (B, 100, 9)]);
         rig.run(Request { window: window(true), ..put("x") })
     };
     assert!(result().is_ok_and(|reply| reply.version > version(START_MS + 100)));
     plant(Some(Mutant::RefusedNotesForgone));
+    assert_eq!(result(), Err(Failure::InDoubt(None)));
+}
+
+#[test]
+fn a_repeat_in_doubt_waits_for_the_notes_of_an_owner_beyond_its_quorum() {
+    let result = || {
+        let mut rig = Rig::at(A);
+        let slow = [(rig.nodes[B], Duration::from_millis(200))].into();
+        let links = Some(LinkReport { slow, ..LinkReport::default() }.into());
+        let vitals = [(rig.nodes[A], Vitals { links, ..Vitals::default() })].into();
+        (rig.topology, rig.slow) = (Topology::of(Census { vitals, ..Census::default() }), vec![B]);
+        rig.store_plain(&[(A, 10, 7), (B, 20, 8), (C, 20, 8)]);
+        rig.submit([Request { window: window(true), ..put("x") }]);
+        rig.settle();
+        rig.pass(200);
+        rig.slow.clear();
+        rig.settle();
+        rig.results[0].clone().unwrap()
+    };
+    assert!(result().is_ok());
+    plant(Some(Mutant::FarNotesForgone));
     assert_eq!(result(), Err(Failure::InDoubt(None)));
 }

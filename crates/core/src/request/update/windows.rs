@@ -26,7 +26,7 @@ impl Windows {
         Windows { all, repeats: floor.map(|floor| (floor.to_be_bytes(), history.clone())) }
     }
 
-    pub(super) fn has_repeats(&self) -> bool {
+    pub(crate) fn has_repeats(&self) -> bool {
         self.repeats.is_some()
     }
 
