@@ -410,6 +410,8 @@ mutants! {
         JoinCutShort,
         /// A manager on a slow ring is silent until it has stored a renewal.
         RenewalNotAcknowledged,
+        /// A worker leaves its node after half of its lease, although that has just acknowledged the renewal again.
+        LateAcknowledgementIgnored,
         /// A manager keeps its workers although it is too slow for their leases.
         AcknowledgedAtAnyPace,
         /// On a slow ring, a manager writes although a lease at another node ends sooner.

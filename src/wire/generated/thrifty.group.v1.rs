@@ -406,7 +406,8 @@ pub mod group_service_client {
         ///
         /// 1. It sends a request at the start of each call, every fifth of its lease, and whenever it has finished a shard. If
         ///   a regular request has no answer when the next one is due, or if the call fails, it calls another node.
-        ///   After any other response, it waits half a lease for that answer. While it has no lease, it waits five seconds.
+        ///   After any other response, it waits longer: until half a lease after the request, or a fifth of a lease after the
+        ///   last response, whichever is later. While it has no lease, it waits five seconds.
         /// 1. When its lease ends, it stops all work at once. Until that work has ended, it sends nothing, and it ignores
         ///   all responses.
         /// 1. When a response arrives, it first applies rule 2. It ignores the response if the `revision` is lower than its
@@ -597,7 +598,8 @@ pub mod group_service_server {
         ///
         /// 1. It sends a request at the start of each call, every fifth of its lease, and whenever it has finished a shard. If
         ///   a regular request has no answer when the next one is due, or if the call fails, it calls another node.
-        ///   After any other response, it waits half a lease for that answer. While it has no lease, it waits five seconds.
+        ///   After any other response, it waits longer: until half a lease after the request, or a fifth of a lease after the
+        ///   last response, whichever is later. While it has no lease, it waits five seconds.
         /// 1. When its lease ends, it stops all work at once. Until that work has ended, it sends nothing, and it ignores
         ///   all responses.
         /// 1. When a response arrives, it first applies rule 2. It ignores the response if the `revision` is lower than its

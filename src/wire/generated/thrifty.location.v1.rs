@@ -2419,7 +2419,8 @@ pub mod location_peer_service_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// For the nodes of a ring. One member, the claimant, proposes changes of the ring: the live voter with the lowest id.
+    /// For the nodes of a ring. One member, the claimant, proposes changes of the ring: the live voter with the lowest id,
+    /// unless several of its links are broken.
     #[derive(Debug, Clone)]
     pub struct LocationPeerServiceClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -2735,7 +2736,8 @@ pub mod location_peer_service_server {
             request: tonic::Request<super::InstallRequest>,
         ) -> std::result::Result<tonic::Response<super::InstallResponse>, tonic::Status>;
     }
-    /// For the nodes of a ring. One member, the claimant, proposes changes of the ring: the live voter with the lowest id.
+    /// For the nodes of a ring. One member, the claimant, proposes changes of the ring: the live voter with the lowest id,
+    /// unless several of its links are broken.
     #[derive(Debug)]
     pub struct LocationPeerServiceServer<T> {
         inner: Arc<T>,

@@ -4,7 +4,7 @@
 
 /**
  * The renewals in one lease. If one has no answer when the next is due, the worker tries another node. So it can try
- * three more nodes before its lease ends. It waits for half of its lease at a node that has sent anything meanwhile.
+ * three more nodes before its lease ends.
  */
 const RENEWALS = 5;
 
@@ -82,6 +82,8 @@ export class Worker {
   #hasNews = false;
   /** The last regular renewal; `undefined` while there is no stream. */
   #asked: { at: number; heard: Heard } | undefined;
+  /** When the last assignment came. */
+  #heardAt = 0;
 
   constructor(leaseMs: number) {
     this.#leaseMs = leaseMs;
@@ -116,6 +118,7 @@ export class Worker {
   assigned(assignment: Assignment, now: number, out: Order[]): void {
     this.#checkLease(now, out);
     if (this.#isStuck(now) || assignment.revision < this.#revision) return;
+    this.#heardAt = now;
     if (this.#asked && this.#asked.heard !== Heard.Answer) {
       this.#asked.heard = assignment.answersMs >= this.#asked.at ? Heard.Answer : Heard.Acknowledgement;
     }
@@ -165,7 +168,7 @@ export class Worker {
     this.#checkLease(now, out);
     const leaseEnds = now < this.#until ? this.#until : Infinity;
     if (!this.#asked || this.#isStuck(now)) return leaseEnds;
-    if (now >= this.#asked.at + this.#wait(this.#asked.heard, now)) {
+    if (now >= this.#due(this.#asked.at, this.#asked.heard, now)) {
       if (this.#asked.heard !== Heard.Answer) {
         this.disconnected();
         out.push({ type: "reconnect" });
@@ -181,13 +184,18 @@ export class Worker {
       const renewal = { sentMs: now, revision: this.#revision, holding, leaving: this.#isLeaving, returning, error };
       out.push({ type: "send", renewal });
     }
-    return Math.min(leaseEnds, this.#asked.at + this.#wait(this.#asked.heard, now));
+    return Math.min(leaseEnds, this.#due(this.#asked.at, this.#asked.heard, now));
   }
 
-  /** The time from a regular renewal until the next one, or until the worker tries another node. */
-  #wait(heard: Heard, now: number): number {
-    if (heard !== Heard.Answer && now >= this.#until) return JOIN_TIMEOUT_MS;
-    return this.#leaseMs / (heard === Heard.Acknowledgement ? 2 : RENEWALS);
+  /**
+   * When the regular renewal after this one is due, or when the worker tries another node. An acknowledgement shows that
+   * the ring is slow. The worker then waits for half of its lease, and longer while more of them come.
+   */
+  #due(asked: number, heard: Heard, now: number): number {
+    if (heard !== Heard.Answer && now >= this.#until) return asked + JOIN_TIMEOUT_MS;
+    const period = this.#leaseMs / RENEWALS;
+    if (heard === Heard.Acknowledgement) return Math.max(asked + this.#leaseMs / 2, this.#heardAt + period);
+    return asked + period;
   }
 
   /** Whether work has outlasted the lease. A new lease would keep its shards from others for as long as it hangs. */

@@ -323,6 +323,7 @@ impl Manager {
             }
             (InProgress::Write(write), _) => {
                 self.set_asking(&write, true);
+                self.unacknowledged.extend(write.answers.iter().map(|(stream, _)| *stream));
                 // On a slow ring, a second read would let the other manager win again.
                 self.stale = self.stale.max(Some(if self.is_slow() { Read::All } else { Read::Leases }));
             }
@@ -349,8 +350,9 @@ impl Manager {
         }
     }
 
-    /// On a slow ring, sends each worker that has asked its last answer again. The worker then waits longer for the new
-    /// one. At another node it would wait as long, and the steps of the two managers would conflict.
+    /// On a slow ring, sends each worker that has asked its last answer again, and once more after each conflict. The
+    /// worker then waits longer for the new one. At another node it would wait as long, and the steps of the two
+    /// managers would conflict.
     fn acknowledge(&mut self, out: &mut Vec<Action>) {
         if self.unacknowledged.is_empty() || self.table.shards().is_none() {
             return;

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// The renewals in one lease. If one has no answer when the next is due, the worker tries another node. So it can try
-/// three more nodes before its lease ends. It waits for half of its lease at a node that has sent anything meanwhile.
+/// three more nodes before its lease ends.
 const RENEWALS: u32 = 5;
 
 /// How long a worker without a lease waits for an answer. It has nothing to lose. A join may need a read and two steps,
@@ -54,8 +54,8 @@ pub struct Worker {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Heard {
     Nothing,
-    /// An assignment that answers an earlier renewal, or none.
-    Acknowledgement,
+    /// An assignment that answers an earlier renewal, or none. The last one came at this moment.
+    Acknowledgement(Moment),
     Answer,
 }
 
@@ -105,8 +105,11 @@ impl Worker {
             return;
         }
         if let Some((at, heard)) = &mut self.asked {
-            *heard =
-                (*heard).max(if assignment.answers >= *at { Heard::Answer } else { Heard::Acknowledgement });
+            *heard = (*heard).max(if assignment.answers >= *at {
+                Heard::Answer
+            } else {
+                Heard::Acknowledgement(now)
+            });
         }
         if assignment.is_renewed || planted(Mutant::RefusalTakenAsRenewal) {
             let begins = if planted(Mutant::LeaseFromAnswer) { now } else { assignment.answers };
@@ -163,7 +166,7 @@ impl Worker {
         let Some((asked, heard)) = self.asked.filter(|_| !self.is_stuck(now)) else {
             return lease_ends;
         };
-        let mut due = asked + self.wait(heard, now);
+        let mut due = self.due(asked, heard, now);
         if now >= due {
             if heard != Heard::Answer {
                 self.asked = None;
@@ -171,7 +174,7 @@ impl Worker {
                 return lease_ends;
             }
             (due, self.asked, self.has_news) =
-                (now + self.wait(Heard::Nothing, now), Some((now, Heard::Nothing)), true);
+                (self.due(now, Heard::Nothing, now), Some((now, Heard::Nothing)), true);
         }
         if std::mem::take(&mut self.has_news) {
             out.push(Order::Send(Renewal {
@@ -186,13 +189,18 @@ impl Worker {
         lease_ends.min(due)
     }
 
-    /// The time from a regular renewal until the next one, or until the worker tries another node.
-    fn wait(&self, heard: Heard, now: Moment) -> Duration {
+    /// When the regular renewal after this one is due, or when the worker tries another node. An acknowledgement shows
+    /// that the ring is slow. The worker then waits for half of its lease, and longer while more of them come.
+    fn due(&self, asked: Moment, heard: Heard, now: Moment) -> Moment {
+        let period = self.lease / RENEWALS;
         match heard {
-            Heard::Answer => self.lease / RENEWALS,
-            _ if now >= self.until && !planted(Mutant::JoinCutShort) => JOIN_TIMEOUT,
-            Heard::Acknowledgement => self.lease / 2,
-            Heard::Nothing => self.lease / RENEWALS,
+            Heard::Answer => asked + period,
+            _ if now >= self.until && !planted(Mutant::JoinCutShort) => asked + JOIN_TIMEOUT,
+            Heard::Acknowledgement(_) if planted(Mutant::LateAcknowledgementIgnored) => {
+                asked + self.lease / 2
+            }
+            Heard::Acknowledgement(at) => (asked + self.lease / 2).max(at + period),
+            Heard::Nothing => asked + period,
         }
     }
 

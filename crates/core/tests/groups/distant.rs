@@ -186,24 +186,25 @@ fn a_short_lease_at_another_node_does_not_hold_up_a_handover() {
 }
 
 /// Workers come and go. `start` starts one, and `stop` ends one.
-fn come_and_go(start: fn(&mut World), stop: fn(&mut World, usize)) -> Checked {
-    let run = |seed| {
-        let mut world = distant(seed, [100 * MS, FAR][seed as usize % 2]);
-        for workers in 0..5 {
-            start(&mut world);
+fn come_and_go(seed: u64, start: fn(&mut World), stop: fn(&mut World, usize)) -> Checked {
+    let mut world = distant(seed, [100 * MS, FAR][seed as usize % 2]);
+    for workers in 0..5 {
+        start(&mut world);
+        settle(&mut world, 256, 40)?;
+        let quiet = world.rng.below(10 * SECOND);
+        world.run_for(quiet)?;
+        if workers >= 3 {
+            stop(&mut world, workers - 3);
             settle(&mut world, 256, 40)?;
-            let quiet = world.rng.below(10 * SECOND);
-            world.run_for(quiet)?;
-            if workers >= 3 {
-                stop(&mut world, workers - 3);
-                settle(&mut world, 256, 40)?;
-            }
         }
-        Ok(())
-    };
-    // A run is as long as fifty with random faults.
+    }
+    Ok(())
+}
+
+/// One of these runs is as long as fifty with random faults.
+fn with_seeds(run: impl Fn(u64) -> Checked) -> Checked {
     (0..crate::seeds().max(1_000) / 50)
-        .try_for_each(|seed| run(seed).map_err(|why: String| format!("seed {seed}: {why}")))
+        .try_for_each(|seed| run(seed).map_err(|why| format!("seed {seed}: {why}")))
 }
 
 /// The worker begins at any node, as after restarts of nodes.
@@ -216,13 +217,19 @@ fn start_anywhere(world: &mut World) {
 fn workers_at_different_nodes_keep_their_leases() {
     use Mutant::*;
     story(&[StepNeverDeferred, ChangesNeverPostponed, IdleManagerCompetes], || {
-        come_and_go(start_anywhere, World::leave)
+        with_seeds(|seed| come_and_go(seed, start_anywhere, World::leave))
     });
 }
 
 #[test]
 fn workers_keep_their_leases_when_one_at_another_node_dies() {
-    story(&[], || come_and_go(start_anywhere, World::kill));
+    story(&[], || with_seeds(|seed| come_and_go(seed, start_anywhere, World::kill)));
+}
+
+/// In this run, a manager loses two conflicts in a row, and its third write ends after half of a worker's lease.
+#[test]
+fn a_worker_stays_at_a_node_that_keeps_acknowledging() {
+    story(&[Mutant::LateAcknowledgementIgnored], || come_and_go(1_223, start_anywhere, World::kill));
 }
 
 #[test]
@@ -231,5 +238,5 @@ fn workers_that_cannot_reach_the_first_node_keep_their_leases() {
         let process = start(world, 256);
         world.processes[process].cut_from = (process % 2 == 1).then_some(0);
     };
-    story(&[], || come_and_go(cut_off_every_second, World::leave));
+    story(&[], || with_seeds(|seed| come_and_go(seed, cut_off_every_second, World::leave)));
 }

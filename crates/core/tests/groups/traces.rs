@@ -1,5 +1,5 @@
 //! Records what a [`Worker`] does, in `testdata/worker_traces.txt`. The clients for Python and Node have their own
-//! copies of its rules, and their tests must get the same results. The first traces are those of simulated workers. The
+//! copies of its rules, and their tests must get the same results. The first traces are those of simulated workers. Most
 //! others have random inputs, also some that no manager would send.
 //!
 //! A line has the time in milliseconds and a call, which `advance` follows. After `=>` come the orders of both in
@@ -136,8 +136,26 @@ fn random(seed: u64) -> Trace {
     (lease, calls)
 }
 
+/// A node answers the first renewal, and only acknowledges the second: at once, and again much later.
+fn acknowledged_twice() -> Trace {
+    let (answers, shards) = (Moment::ZERO, SegmentCount::new(4).unwrap());
+    let assigned =
+        || Call::Assigned(Assignment { answers, is_renewed: true, revision: 1, shards, grants: Vec::new() });
+    let calls = [
+        (0, Call::Connected),
+        (10, assigned()),
+        (200, Call::Wait),
+        (210, assigned()),
+        (600, assigned()),
+        (700, Call::Wait),
+        (800, Call::Wait),
+    ];
+    (Duration::from_secs(1), calls.map(|(ms, call)| (Moment::from_millis(ms), call)).into())
+}
+
 fn traces() -> Vec<Trace> {
-    (0..).flat_map(simulated).take(TRACES).chain((0..).map(random).take(TRACES)).collect()
+    let generated = (0..).flat_map(simulated).take(TRACES).chain((0..).map(random).take(TRACES));
+    generated.chain([acknowledged_twice()]).collect()
 }
 
 /// What a writer does if its attempts end at random.
@@ -186,9 +204,7 @@ fn the_recorded_traces_are_those_of_these_rules() {
 
 #[test]
 fn the_traces_show_each_order_and_each_planted_bug_of_a_worker() {
-    use Mutant::{
-        LeaseFromAnswer, RefusalTakenAsRenewal, RenewedWhileStuck, StartedWithoutLease, TokenBegunTwice,
-    };
+    use Mutant::*;
     let traces = traces();
     let text = || String::from_iter(traces.iter().map(replayed));
     let right = text();
@@ -197,9 +213,14 @@ fn the_traces_show_each_order_and_each_planted_bug_of_a_worker() {
             .iter()
             .all(|it| right.contains(it))
     );
-    for mutant in
-        [LeaseFromAnswer, RefusalTakenAsRenewal, RenewedWhileStuck, StartedWithoutLease, TokenBegunTwice]
-    {
+    for mutant in [
+        LeaseFromAnswer,
+        RefusalTakenAsRenewal,
+        RenewedWhileStuck,
+        StartedWithoutLease,
+        TokenBegunTwice,
+        LateAcknowledgementIgnored,
+    ] {
         plant(Some(mutant));
         assert!(text() != right, "{mutant:?}");
     }

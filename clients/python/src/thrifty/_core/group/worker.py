@@ -12,7 +12,7 @@ from typing import TypeAlias
 from ...group.v1 import group_pb2 as pb
 
 # The renewals in one lease. If one has no answer when the next is due, the worker tries another node. So it can try
-# three more nodes before its lease ends. It waits for half of its lease at a node that has sent anything meanwhile.
+# three more nodes before its lease ends.
 RENEWALS = 5
 # How long a worker without a lease waits for an answer. It has nothing to lose. A join may need a read and two steps,
 # which take four seconds with 200 ms between nodes.
@@ -93,6 +93,7 @@ class Rules:
         self._has_news = False  # Whether it has something to tell before the next renewal is due.
         # When the last regular renewal was sent, and what came of it; None while there is no stream.
         self._asked: tuple[int, _Heard] | None = None
+        self._heard_at = 0  # When the last response came.
 
     @property
     def is_idle(self) -> bool:
@@ -108,6 +109,7 @@ class Rules:
         orders = self._check_lease(now)
         if self._is_stuck(now) or response.revision < self._revision:
             return orders
+        self._heard_at = now
         if self._asked:
             at, heard = self._asked
             self._asked = at, max(heard, _Heard.ANSWER if response.answers_ms >= at else _Heard.ACKNOWLEDGEMENT)
@@ -151,23 +153,30 @@ class Rules:
         if not self._asked or self._is_stuck(now):
             return orders, lease_ends
         asked, heard = self._asked
-        due = asked + self._wait(heard, now)
+        due = self._due(asked, heard, now)
         if now >= due:
             if heard != _Heard.ANSWER:
                 self.disconnected()
                 return [*orders, Reconnect()], lease_ends
-            due, self._asked, self._has_news = now + self._wait(_Heard.NOTHING, now), (now, _Heard.NOTHING), True
+            due, self._asked, self._has_news = self._due(now, _Heard.NOTHING, now), (now, _Heard.NOTHING), True
         if self._has_news:
             self._has_news = False
             error = self._last_error if self._failed else None
             orders.append(Send(now, self._revision, tuple(self._shards), self.is_leaving, tuple(self._failed), error))
         return orders, min(lease_ends, due)
 
-    def _wait(self, heard: _Heard, now: int) -> int:
-        """The time from a regular renewal until the next one, or until the worker tries another node."""
+    def _due(self, asked: int, heard: _Heard, now: int) -> int:
+        """When the regular renewal after this one is due, or when the worker tries another node.
+
+        An acknowledgement shows that the ring is slow. The worker then waits for half of its lease, and longer while
+        more of them come.
+        """
         if heard != _Heard.ANSWER and now >= self.until:
-            return JOIN_TIMEOUT_MS
-        return self._lease // (2 if heard == _Heard.ACKNOWLEDGEMENT else RENEWALS)
+            return asked + JOIN_TIMEOUT_MS
+        period = self._lease // RENEWALS
+        if heard == _Heard.ACKNOWLEDGEMENT:
+            return max(asked + self._lease // 2, self._heard_at + period)
+        return asked + period
 
     def _is_stuck(self, now: int) -> bool:
         """Whether work has outlasted the lease. A new lease would keep its shards from others while it hangs."""
