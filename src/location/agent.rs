@@ -559,6 +559,7 @@ impl Agent {
         self.follow_gossip();
         self.report_liveness(&layout);
         self.publish_reachability(&layout);
+        self.location.separate_layouts(&layout);
         resume::remember(&self.location, &mut self.state, &self.members.addresses).await;
         self.location.remember_names(&mut self.state, &layout).await;
         self.replace().await?;

@@ -2,6 +2,7 @@
 
 use super::{Address, Layout, Location, NodeId};
 use crate::core::ring::census::{Census, Topology, Vitals};
+#[cfg(feature = "store")]
 use crate::core::ring::probes::LinkReport;
 use crate::core::ring::token::Epoch;
 use crate::wire::channel::Channel;
@@ -18,6 +19,8 @@ pub(crate) struct KnownTopology {
     epoch: Epoch,
     pub(crate) passed_over: BTreeMap<NodeId, usize>,
     distant: BTreeSet<NodeId>,
+    /// The members to which this node has a broken link.
+    broken: BTreeSet<NodeId>,
 }
 
 impl Location {
@@ -87,10 +90,20 @@ impl Location {
     /// The connection to a member for a call with a large answer. On a broken link that answer would block the connection
     /// of gossip, so it gets one of its own.
     pub(crate) fn channel_for_answers(&self, id: NodeId, address: &Address) -> Channel {
-        let lists = |links: Option<&LinkReport>, other| links.is_some_and(|it| it.broken.contains(&other));
-        let is_broken = lists(self.shared.links.load().as_deref(), id)
-            || self.heard_vitals().get(&id).is_some_and(|it| lists(it.links.as_deref(), self.me()));
+        let is_broken = self.topology().is_some_and(|known| known.broken.contains(&id));
         if is_broken { self.connect(address) } else { self.peers().channel(address) }
+    }
+
+    /// Decides which members get layouts apart from gossip. None does while some member publishes no links: a claimant
+    /// with a wrong MTU is then not [passed over](Census::isolated), so it has to seem down.
+    pub(super) fn separate_layouts(&self, layout: &Layout) {
+        let (known, mut apart) = (self.topology(), self.peers().apart());
+        apart.extend(known.iter().flat_map(|known| &known.broken).filter_map(|id| self.address_of(*id)));
+        if !apart.is_empty() {
+            let is_allowed = self.census(layout).knows_all_links();
+            let members = BTreeSet::from_iter(layout.ids().filter_map(|id| self.address_of(id)));
+            apart.retain(|address| is_allowed && members.contains(address));
+        }
     }
 
     /// Takes the topology again.
@@ -107,7 +120,8 @@ impl Location {
         }
         let known = topology.map(|topology| {
             let (passed_over, distant) = (topology.passed_over(layout), topology.distant(layout));
-            Arc::new(KnownTopology { topology, epoch: layout.epoch, passed_over, distant })
+            let broken = topology.broken_at(self.me());
+            Arc::new(KnownTopology { topology, epoch: layout.epoch, passed_over, distant, broken })
         });
         let passed_over = |it: &Option<Arc<KnownTopology>>| {
             it.as_ref().map(|it| it.passed_over.clone()).unwrap_or_default()

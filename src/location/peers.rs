@@ -21,8 +21,8 @@ use crate::wire::location::{
 use crate::wire::status;
 use crate::wire::tls::Tls;
 use arc_swap::ArcSwapOption;
-use parking_lot::Mutex;
-use std::collections::HashMap;
+use parking_lot::{Mutex, MutexGuard};
+use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 use tonic::{Request, Status};
 
@@ -45,6 +45,7 @@ pub struct Peers {
     tls: Option<Tls>,
     sources: Sources,
     channels: Mutex<HashMap<Address, Channel>>,
+    apart: Mutex<BTreeSet<Address>>,
     /// What gossip says of this node's copies. [`Sender`] is released, and can't get a field for it.
     vitals: ArcSwapOption<Vitals>,
 }
@@ -81,6 +82,12 @@ fn request<T>(message: T, timeout: Duration) -> Request<T> {
     request
 }
 
+fn client(channel: Channel) -> LocationPeerServiceClient<Channel> {
+    LocationPeerServiceClient::new(channel)
+        .max_decoding_message_size(MAX_MESSAGE_BYTES)
+        .max_encoding_message_size(MAX_MESSAGE_BYTES)
+}
+
 fn malformed(error: impl std::fmt::Display) -> Status {
     Status::internal(format!("malformed answer: {error}"))
 }
@@ -92,7 +99,13 @@ impl Peers {
     }
 
     pub(super) fn with_sources(tls: Option<Tls>, sources: Sources) -> Self {
-        Peers { tls, sources, channels: Mutex::default(), vitals: ArcSwapOption::empty() }
+        Peers {
+            tls,
+            sources,
+            channels: Mutex::default(),
+            apart: Mutex::default(),
+            vitals: ArcSwapOption::empty(),
+        }
     }
 
     /// Sets what gossip says of this node's copies from now on.
@@ -114,10 +127,29 @@ impl Peers {
         channel
     }
 
-    fn client(&self, address: &Address) -> LocationPeerServiceClient<Channel> {
-        LocationPeerServiceClient::new(self.channel(address))
-            .max_decoding_message_size(MAX_MESSAGE_BYTES)
-            .max_encoding_message_size(MAX_MESSAGE_BYTES)
+    /// The addresses that get layouts apart from gossip: their link is broken, or the last layout has not passed it.
+    pub(super) fn apart(&self) -> MutexGuard<'_, BTreeSet<Address>> {
+        self.apart.lock()
+    }
+
+    /// The connection for a call with a layout. On a link that drops large packets, the layout would block the
+    /// connection of gossip, so the call gets one of its own.
+    fn channel_for_layout(&self, address: &Address) -> Channel {
+        if self.apart().contains(address) {
+            channel::lazy_for_nodes(address, self.tls.as_ref(), Default::default())
+        } else {
+            self.channel(address)
+        }
+    }
+
+    /// Notes whether a layout has passed the link. Probes can't always tell: a member that misses a layout when it starts
+    /// is down again before they have failed.
+    fn note_layout<T>(&self, address: &Address, result: Result<T, Status>) -> Result<T, Status> {
+        match result {
+            Ok(_) => self.apart().remove(address),
+            Err(_) => self.apart().insert(address.clone()),
+        };
+        result
     }
 
     /// Sends a message of the membership to a node, and returns its answer. It fails if another node answers at the
@@ -129,7 +161,13 @@ impl Peers {
         sender: Sender,
         message: Message,
     ) -> Result<Reply, Status> {
-        let mut client = self.client(address);
+        let mut client = client(match message {
+            // A promise may have a layout, too.
+            Message::Prepare { .. } | Message::Accept { .. } | Message::Users(_) => {
+                self.channel_for_layout(address)
+            }
+            _ => self.channel(address),
+        });
         let (from, ring_id) = (id_bytes(sender.me.0), id_bytes(sender.ring.0));
         let gossip = GossipRequest {
             from: from.clone(),
@@ -203,9 +241,9 @@ impl Peers {
             layout: Some(convert::layout_to(layout)),
             succeeds_ring_id: succeeds.map(|ring| id_bytes(ring.0)).unwrap_or_default(),
         };
-        let answer = within(DISK_TIMEOUT, self.client(address).install(request(install, DISK_TIMEOUT)))
-            .await?
-            .into_inner();
+        let mut client = client(self.channel_for_layout(address));
+        let answer = within(DISK_TIMEOUT, client.install(request(install, DISK_TIMEOUT))).await;
+        let answer = self.note_layout(address, answer)?.into_inner();
         expect_from(to, &answer.from)?;
         Ok(answer.epoch)
     }
@@ -238,7 +276,7 @@ impl Peers {
             time_bound_ms,
             ..Default::default()
         };
-        let mut client = self.client(&packet.address);
+        let mut client = client(self.channel(&packet.address));
         let answer = within(CALL_TIMEOUT, client.gossip(request(gossip, CALL_TIMEOUT))).await?.into_inner();
         expect_from(packet.to, &answer.from)?;
         Ok(answer.epoch)
@@ -250,7 +288,8 @@ impl Peers {
         address: &Address,
         probe: ProbeRequest,
     ) -> Result<ProbeResponse, Status> {
-        Ok(within(CALL_TIMEOUT, self.client(address).probe(request(probe, CALL_TIMEOUT))).await?.into_inner())
+        let mut client = client(self.channel(address));
+        Ok(within(CALL_TIMEOUT, client.probe(request(probe, CALL_TIMEOUT))).await?.into_inner())
     }
 
     /// Asks a member what it announces, for its name, and which members have the name `own`. Older programs send none
@@ -273,10 +312,9 @@ impl Peers {
     /// Fetches the layout that a node has installed.
     pub async fn pull_layout(&self, address: &Address, ring: RingId) -> Result<Layout, Status> {
         let pull = PullLayoutRequest { ring_id: id_bytes(ring.0) };
-        let layout = within(LAYOUT_TIMEOUT, self.client(address).pull_layout(request(pull, LAYOUT_TIMEOUT)))
-            .await?
-            .into_inner()
-            .layout;
+        let mut client = client(self.channel_for_layout(address));
+        let answer = within(LAYOUT_TIMEOUT, client.pull_layout(request(pull, LAYOUT_TIMEOUT))).await;
+        let layout = self.note_layout(address, answer)?.into_inner().layout;
         convert::layout(layout.ok_or_else(|| malformed("no layout"))?).map_err(malformed)
     }
 
@@ -307,7 +345,7 @@ impl Peers {
 
     /// Asks to join the ring. Returns its current layout, and what prevents the change, if anything is known.
     pub async fn join(&self, address: &Address, join: JoinRequest) -> Result<(Layout, String), Status> {
-        let mut client = self.client(address);
+        let mut client = client(self.channel(address));
         let answer = within(LAYOUT_TIMEOUT, client.join(request(join, LAYOUT_TIMEOUT))).await?;
         let JoinResponse { layout, obstacle } = answer.into_inner();
         let layout = convert::layout(layout.ok_or_else(|| malformed("no layout"))?).map_err(malformed)?;

@@ -185,6 +185,14 @@ impl Network {
         }
     }
 
+    /// The bytes that the machine of a node has sent so far.
+    pub(crate) fn sent_bytes(&self, place: usize) -> u64 {
+        let shown = ip(&format!("-n {} -json -statistics link show eth0", self.namespace(place))).unwrap();
+        serde_json::from_str::<serde_json::Value>(&shown).unwrap()[0]["stats64"]["tx"]["bytes"]
+            .as_u64()
+            .unwrap()
+    }
+
     /// The bytes that the nodes have received from each other so far, with headers. Traffic of the test itself doesn't
     /// count.
     pub(crate) fn heard_bytes(&self) -> u64 {

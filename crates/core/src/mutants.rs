@@ -534,6 +534,12 @@ mutants! {
         BrokenLinkIgnored,
         /// A link whose queue of large records overflows counts as working while its probes pass.
         OverflowIgnored,
+        /// The voter with the lowest id is the claimant, although its proposals don't pass its links.
+        IsolatedMemberClaims,
+        /// A member gets new segments, although no records pass its links.
+        IsolatedMemberGathers,
+        /// Handoff uses an owner with slow or broken links, although others would do.
+        HandoffIgnoresLinks,
         /// A repeat ends in doubt although an owner beyond its quorum could tell.
         FarNotesForgone,
         /// A node counts as silent while its bytes arrive.

@@ -71,7 +71,12 @@ impl Vitals {
 
     /// The members that get no records from the node, although they are not down.
     pub fn missed(&self) -> impl Iterator<Item = NodeId> {
-        self.unreachable.iter().chain(self.links.iter().flat_map(|links| &links.broken)).copied()
+        self.unreachable.iter().copied().chain(self.broken())
+    }
+
+    /// The members to which the node calls its link broken.
+    pub(crate) fn broken(&self) -> impl Iterator<Item = NodeId> {
+        self.links.iter().flat_map(|links| &links.broken).copied()
     }
 }
 
@@ -257,6 +262,18 @@ impl Census {
             by_fault.entry(*at_fault).or_default().push(*other);
         }
         by_fault
+    }
+
+    /// The members that are at fault for several [broken links](Census::broken_links). Neither layouts nor segments may
+    /// reach them. Older programs wouldn't agree on the claimant, so no member is isolated beside one of them.
+    pub fn isolated(&self) -> BTreeSet<NodeId> {
+        let several = self.broken_links().into_iter().filter(|(_, others)| others.len() > 1);
+        several.map(|(id, _)| id).filter(|_| self.knows_all_links()).collect()
+    }
+
+    /// Whether all members that answer publish their links. Those of 0.5.0 and older don't.
+    pub fn knows_all_links(&self) -> bool {
+        self.vitals.iter().all(|(id, vitals)| vitals.links.is_some() || !self.answers(*id))
     }
 
     /// Sums up all segments. During a transition, both owner sets need a quorum. But a new owner counts as a copy only

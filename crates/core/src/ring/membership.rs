@@ -309,10 +309,13 @@ impl Membership {
         self.reported = None;
     }
 
-    /// The live voter with the lowest id, which proposes changes.
+    /// The live voter with the lowest id, which proposes changes. [Isolated](super::census::Census::isolated) ones come
+    /// last, because their proposals may reach no majority.
     pub fn claimant(&self, view: View) -> Option<NodeId> {
         let live = |id: &NodeId| *id == self.me || view(*id) != Liveness::Down;
-        self.layout.voters().into_iter().find(live)
+        let comes_last =
+            |id: &NodeId| self.planner.is_isolated(*id) && !planted(Mutant::IsolatedMemberClaims);
+        self.layout.voters().into_iter().filter(live).min_by_key(comes_last)
     }
 
     fn others(&self) -> impl Iterator<Item = NodeId> {

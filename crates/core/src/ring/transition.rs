@@ -1,7 +1,8 @@
 //! Decides what the next layout should be, and when to propose it.
 //!
-//! One member, the *claimant*, proposes changes: the live voter with the lowest id. It needs no election. Two claimants
-//! at the same time are safe, because each proposal has to win a ballot.
+//! One member, the *claimant*, proposes changes: the live voter with the lowest id, unless that is
+//! [isolated](Census::isolated). It needs no election. Two claimants at the same time are safe, because each proposal has
+//! to win a ballot.
 //!
 //! The claimant decides from its [`ChangePlanner`], which holds two things:
 //!
@@ -35,9 +36,9 @@
 //! finds a layout that was chosen already.
 //!
 //! **A member in trouble does not delay the others.** A member is *frozen* while it is full, is not
-//! [whole](Census::is_whole), has just failed to gather its segments, or lacks the [room](crate::ring::room) for them.
-//! The next table leaves a frozen member what it owns and gives it nothing new. If a change is not possible that way,
-//! the claimant tries more, in this order:
+//! [whole](Census::is_whole), is isolated, has just failed to gather its segments, or lacks the
+//! [room](crate::ring::room) for them. The next table leaves a frozen member what it owns and gives it nothing new. If a
+//! change is not possible that way, the claimant tries more, in this order:
 //!
 //! 1. If a segment or the ring would have no quorum afterwards, the same change removes the members that a majority
 //!    considers down.
@@ -199,7 +200,11 @@ pub struct Wishes {
 impl Wishes {
     /// No wishes yet, in a ring with this census and these members without space.
     pub fn none(layout: &Layout, census: &Census, full: BTreeSet<NodeId>) -> Self {
-        let frozen = layout.ids().filter(|id| !census.is_whole(*id) || full.contains(id)).collect();
+        let mut frozen: BTreeSet<_> =
+            layout.ids().filter(|id| !census.is_whole(*id) || full.contains(id)).collect();
+        if !planted(Mutant::IsolatedMemberGathers) {
+            frozen.extend(census.isolated());
+        }
         Wishes { down: census.down.clone(), frozen, full, ..Wishes::default() }
     }
 
@@ -348,6 +353,8 @@ pub struct ChangePlanner {
     users: Option<Heard<Arc<Users>>>,
     /// The members that are down, since when this node has seen that without a break.
     down_since: BTreeMap<NodeId, Moment>,
+    /// See [`Census::isolated`].
+    isolated: BTreeSet<NodeId>,
     /// When this node last looked which members are down.
     observed: Moment,
     /// Until then this node, as a new claimant, waits for the reports of members that have sent it none yet.
@@ -373,6 +380,7 @@ impl ChangePlanner {
             joins: BTreeMap::new(),
             users: None,
             down_since: BTreeMap::new(),
+            isolated: BTreeSet::new(),
             observed: Moment::ZERO,
             listens_until: Moment::ZERO,
             back_off: BTreeMap::new(),
@@ -384,7 +392,8 @@ impl ChangePlanner {
         }
     }
 
-    /// Tracks how long each member has been down. To be called on each tick, whoever the claimant is.
+    /// Tracks how long each member has been down, and which are isolated. To be called on each tick, whoever the
+    /// claimant is.
     pub fn observe(&mut self, layout: &Layout, now: Moment, liveness: &dyn Fn(NodeId) -> Liveness) {
         if now.saturating_sub(self.observed) > UNOBSERVED {
             self.down_since.clear();
@@ -397,6 +406,14 @@ impl ChangePlanner {
                 _ => _ = self.down_since.remove(&id),
             }
         }
+        let is_any_broken = self.vitals.values().any(|vitals| vitals.broken().next().is_some());
+        let census = is_any_broken.then(|| Census::new(layout, liveness, self.vitals.clone()));
+        self.isolated = census.map(|census| census.isolated()).unwrap_or_default();
+    }
+
+    /// Whether a member was isolated at the last tick.
+    pub(super) fn is_isolated(&self, id: NodeId) -> bool {
+        self.isolated.contains(&id)
     }
 
     /// This node is the claimant from now on. It may have been before, and have old reports from that time.

@@ -4,7 +4,7 @@
 //! [`gather`] when another layout is installed.
 
 use super::obstacles::Obstacles;
-use super::pull::{Gathered, differing, pull_all};
+use super::pull::{Gathered, differing, distant, pull_all};
 use super::{Driver, Event, Progress, Setback, keep_pulled, mend, sleep};
 use crate::coordinator::Operation;
 use crate::mutants::{Mutant, planted};
@@ -12,7 +12,7 @@ use crate::replica::handoff::{Leaver, Offer, Puller};
 use crate::replica::leftovers::NextStep;
 use crate::request::question::{Answer, Question};
 use crate::ring::layout::{Layout, Phase, Standing};
-use crate::ring::node::NodeId;
+use crate::ring::node::{Liveness, NodeId};
 use futures_util::future::join_all;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -117,8 +117,10 @@ async fn check(node: &impl Driver, dual: &Layout, progress: &Arc<Progress>) -> b
 
 /// Offers the records that this node gives up to the owners that stay and lack them.
 async fn offer_all(node: &impl Driver, layout: &Layout, progress: &Progress) -> bool {
-    let liveness = |id| node.liveness(id);
-    let mut leaver = Leaver::new(layout, node.replica().id(), liveness);
+    let (liveness, distant) = (|id| node.liveness(id), distant(node, layout));
+    // A distant owner gets offers only for segments that no other one can take.
+    let unless_distant = |id| if distant.contains(&id) { Liveness::Down } else { liveness(id) };
+    let mut leaver = Leaver::new(layout, node.replica().id(), unless_distant);
     while let Some(offer) = leaver.next_offer(liveness) {
         match carry_out(node, layout, &mut leaver, offer).await {
             Ok(()) => progress.step(),

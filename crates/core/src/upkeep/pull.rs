@@ -8,8 +8,9 @@ use super::{Driver, Event, Page, Progress, Setback, give_way, mend, sleep};
 use crate::mutants::{Mutant, planted};
 use crate::replica::digest::{Digest, Fingerprints, PartSet, Parts};
 use crate::replica::handoff::{PullTask, Puller, Wanted};
+use crate::ring::census::Topology;
 use crate::ring::layout::{Layout, Phase};
-use crate::ring::node::NodeId;
+use crate::ring::node::{Liveness, NodeId};
 use crate::ring::token::{Epoch, Segment, Slot};
 use futures_util::StreamExt;
 use futures_util::future::{Either, select};
@@ -41,14 +42,20 @@ pub(super) async fn pull_all(
     let mut gathered = Gathered { sources: BTreeSet::new(), keys: 0 };
     let goes_on = || !node.replica().is_full() && node.replica().layout().epoch == layout.epoch;
     while serve_again(node, puller).await.is_ok() && !puller.is_complete() {
+        let distant = distant(node, layout);
+        let liveness = |id| match node.liveness(id) {
+            Liveness::Up if distant.contains(&id) => Liveness::Suspect,
+            liveness => liveness,
+        };
         let tasks = match goes_on() {
-            true => puller.tasks(node.now(), |id| node.liveness(id)),
+            true => puller.tasks(node.now(), liveness),
             false if running.is_empty() => break,
             false => Vec::new(),
         };
         for PullTask { source, segments } in tasks {
+            let was_near = !distant.contains(&source);
             running.push(async move {
-                let mut transfer = Transfer::new(node, layout, source, progress);
+                let mut transfer = Transfer { was_near, ..Transfer::new(node, layout, source, progress) };
                 let result = transfer.copy(segments, PartSet::ALL).await;
                 (transfer, result)
             });
@@ -78,6 +85,12 @@ pub(super) async fn pull_all(
         }
     }
     gathered
+}
+
+/// The members whose links are far slower than those of the others, or broken. Handoff avoids them if it can.
+pub(super) fn distant(node: &impl Driver, layout: &Layout) -> BTreeSet<NodeId> {
+    let topology = Topology::of(node.census(layout)).filter(|_| !planted(Mutant::HandoffIgnoresLinks));
+    topology.filter(|it| !it.round_trip().is_zero()).map(|it| it.distant(layout)).unwrap_or_default()
 }
 
 /// Serves the lost slots again that have been copied completely.
@@ -120,6 +133,9 @@ pub(super) struct Transfer<'a, D> {
     layout: &'a Layout,
     source: NodeId,
     progress: &'a Progress,
+    /// Whether the source was chosen as one that is not [`distant`]. A joining node learns better only from its first
+    /// gossip, so the transfer then ends, and other owners send the rest.
+    was_near: bool,
     /// The segments that have arrived completely.
     received: BTreeSet<Segment>,
     /// The values that were newer than what this node held.
@@ -130,7 +146,16 @@ pub(super) struct Transfer<'a, D> {
 
 impl<'a, D: Driver> Transfer<'a, D> {
     pub(super) fn new(node: &'a D, layout: &'a Layout, source: NodeId, progress: &'a Progress) -> Self {
-        Transfer { node, layout, source, progress, received: BTreeSet::new(), keys: 0, bytes: 0 }
+        Transfer {
+            node,
+            layout,
+            source,
+            progress,
+            was_near: false,
+            received: BTreeSet::new(),
+            keys: 0,
+            bytes: 0,
+        }
     }
 
     /// Copies what this node lacks in these parts of some segments, in as few requests as the fingerprints fit in.
@@ -206,6 +231,9 @@ impl<'a, D: Driver> Transfer<'a, D> {
                 }
             }
             ended.map_or(Ok(()), Err)?;
+            if self.was_near && distant(self.node, self.layout).contains(&self.source) {
+                return Err("its links are slow".into());
+            }
             if self.bytes >= synced + SYNCED_BYTES {
                 synced = self.bytes;
                 self.node.sync().await?;

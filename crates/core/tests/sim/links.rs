@@ -10,6 +10,7 @@ use check::rng::Rng;
 use std::collections::{BTreeMap, BTreeSet};
 use thrifty_core::coordinator::Operation;
 use thrifty_core::request::question::Answer;
+use thrifty_core::ring::membership::Message;
 use thrifty_core::ring::node::NodeId;
 use thrifty_core::ring::probes::{LinkReport, PROBE_BYTES, PROBE_TIMEOUT, Probe, Prober};
 use thrifty_core::ring::token::Epoch;
@@ -19,6 +20,9 @@ const SMALL_BYTES: u64 = 100;
 
 /// A larger message needs several packets.
 const PACKET_BYTES: u64 = 1_400;
+
+/// The size of a message with a layout.
+const LAYOUT_BYTES: u64 = 8 << 10;
 
 /// A larger message takes the other lane.
 const LARGE_BYTES: u64 = 32 << 10;
@@ -112,6 +116,10 @@ impl Links {
     fn size(&self, packet: &Packet) -> u64 {
         let has_value = match packet {
             Packet::Probe { parts, .. } => return (parts * PROBE_BYTES) as u64,
+            Packet::Layout(_)
+            | Packet::Membership(
+                Message::Accept { .. } | Message::Install(_) | Message::Promise { accepted: Some(_), .. },
+            ) => return LAYOUT_BYTES,
             Packet::Ask { question, .. } => question.ask.record().is_some(),
             Packet::Answer { answer, .. } => matches!(answer, Answer::Record(Some(_)) | Answer::Page(_)),
             Packet::Forward(forward) => matches!(forward.request.operation, Operation::Change(_)),

@@ -265,6 +265,10 @@ impl Process {
         self.membership.full(vitals.is_full);
         self.membership.hear_vitals(self.id, Some(vitals.clone()));
         env.vitals.insert(self.id, vitals);
+        // Otherwise only the claimant needs them, and gets them with the reports.
+        if env.links.is_some() {
+            others.iter().for_each(|id| self.membership.hear_vitals(*id, env.vitals.get(id).cloned()));
+        }
         let is_reported = env.vitals.values().any(Vitals::reports_links);
         let census = || Census::new(self.membership.layout(), |id| view.of(id), env.vitals.clone());
         self.topology = is_reported.then(census).and_then(Topology::of);

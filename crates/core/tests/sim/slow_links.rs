@@ -5,7 +5,7 @@
 use crate::client::{Command, Reply, Wish};
 use crate::cluster::Cluster;
 use crate::counts::Kind;
-use crate::env::{Index, MS, Micros, SECOND};
+use crate::env::{Index, MS, Micros, SECOND, index_of};
 use crate::links::{Link, Links};
 use crate::schedule::Schedule;
 use crate::unnoticed::FAULTY;
@@ -13,10 +13,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use thrifty_core::mutants::{Mutant, plant};
 use thrifty_core::request::quorum::Consistency;
 use thrifty_core::ring::census::Census;
+use thrifty_core::ring::layout::Phase;
 use thrifty_core::ring::node::{Liveness, NodeId};
 
 /// The time that a ring has to adapt to a link.
 const ADAPTS_WITHIN: Micros = 10 * SECOND;
+
+const WRONG_MTU: Link = Link { round_trip: 0, mbit: None, drops_large: true };
 
 /// What the clients have seen.
 #[derive(Debug)]
@@ -146,10 +149,9 @@ fn may_lose_with(link: Link, value_bytes: u64) -> [usize; 2] {
 
 #[test]
 fn a_copy_is_good_only_while_data_reaches_it() {
-    let wrong_mtu = Link { drops_large: true, ..Link::default() };
-    assert_eq!(may_lose_with(wrong_mtu, 3_000), [0, 1]);
+    assert_eq!(may_lose_with(WRONG_MTU, 3_000), [0, 1]);
     plant(Some(Mutant::BrokenLinkIgnored));
-    assert_eq!(may_lose_with(wrong_mtu, 3_000), [1, 1]);
+    assert_eq!(may_lose_with(WRONG_MTU, 3_000), [1, 1]);
 }
 
 #[test]
@@ -158,6 +160,40 @@ fn a_copy_is_not_good_while_its_link_is_too_narrow_for_large_values() {
     assert_eq!(may_lose_with(narrow, 300_000), [0, 1]);
     plant(Some(Mutant::OverflowIgnored));
     assert_eq!(may_lose_with(narrow, 300_000), [1, 1]);
+}
+
+/// Whether a join or a leave ends within five seconds in a ring of so many nodes. The node with the lowest id has this
+/// link.
+fn ends_soon(nodes: usize, link: Link, change: fn(&mut Cluster, Index)) -> bool {
+    (0..3).all(|seed| {
+        let mut cluster = Cluster::under_load(seed, nodes, 300_000);
+        let newest = |it: &Cluster| it.env.checker.newest().expect("the first ring has a layout").clone();
+        let first = index_of(newest(&cluster).voters()[0]);
+        cluster.links().surround(first, link);
+        cluster.wait(2 * ADAPTS_WITHIN);
+        change(&mut cluster, (first + 1) % nodes);
+        cluster.wait(5 * SECOND);
+        let layout = newest(&cluster);
+        layout.phase == Phase::Stable && layout.members.len() != nodes
+    })
+}
+
+#[test]
+fn a_join_does_not_wait_for_a_member_with_bad_links() {
+    let joins = |link| ends_soon(3, link, |cluster, _| cluster.join());
+    assert!(joins(WRONG_MTU) && joins(Link { mbit: Some(1), ..Link::default() }));
+    plant(Some(Mutant::IsolatedMemberClaims));
+    assert!(!joins(WRONG_MTU));
+}
+
+#[test]
+fn a_leave_does_not_wait_for_a_member_with_bad_links() {
+    let leaves = || ends_soon(5, WRONG_MTU, Cluster::leave);
+    assert!(leaves());
+    for mutant in [Mutant::IsolatedMemberGathers, Mutant::HandoffIgnoresLinks] {
+        plant(Some(mutant));
+        assert!(!leaves(), "{mutant:?}");
+    }
 }
 
 /// Sends a value of 300 kB to each node, over links of 10 Mbit/s. Returns how many forwarded writes were repeats.

@@ -27,7 +27,7 @@ use thrifty_core::replica::engine::Engine;
 use thrifty_core::replica::handoff::Wanted;
 use thrifty_core::replica::{Refusal, Replica, SnapshotPage};
 use thrifty_core::request::question::{Answer, Ask, Question};
-use thrifty_core::ring::census::Census;
+use thrifty_core::ring::census::{Census, Vitals};
 use thrifty_core::ring::layout::{Layout, Phase};
 use thrifty_core::ring::node::{Liveness, Moment, NodeId};
 use thrifty_core::ring::token::{Epoch, Segment, Slot};
@@ -63,6 +63,8 @@ struct State {
     now: Micros,
     time_ms: u64,
     view: View,
+    /// Only runs with links have them.
+    vitals: BTreeMap<NodeId, Vitals>,
     tasks: Vec<Task>,
 }
 
@@ -109,7 +111,8 @@ impl Upkeep {
             },
             garbage_bytes: LIST_PAGES * plan.page_bytes + usize::from(plan.transacts) * DECISIONS_BYTES,
         };
-        let state = State { settings, now: env.now, time_ms: 0, view: View::default(), tasks: Vec::new() };
+        let (view, vitals, tasks) = Default::default();
+        let state = State { settings, now: env.now, time_ms: 0, view, vitals, tasks };
         let shell = Arc::new(Shell {
             replica,
             is_woken: AtomicBool::new(true),
@@ -207,6 +210,9 @@ impl Process {
             let mut state = shell.state();
             (state.now, state.time_ms) = (env.now, self.time(env).now_ms);
             state.view = env.gossip.view(self.index, env.now);
+            if env.links.is_some() {
+                state.vitals.clone_from(&env.vitals);
+            }
             drop(state);
             self.poll_upkeep(&mut Context::from_waker(&Waker::from(shell.clone())), env);
         }
@@ -358,7 +364,8 @@ impl Driver for Shell {
     }
 
     fn census(&self, layout: &Layout) -> Census {
-        Census::new(layout, |id| self.liveness(id), BTreeMap::new())
+        let vitals = self.state().vitals.clone();
+        Census::new(layout, |id| self.liveness(id), vitals)
     }
 
     fn report(&self, event: Event<'_>) {

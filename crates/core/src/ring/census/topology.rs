@@ -26,7 +26,7 @@ const LONGEST_ALLOWED: Duration = Duration::from_millis(300);
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Topology {
     census: Census,
-    /// Whether all members that answer publish their times. Those of 0.5.0 and older don't, and follow the table.
+    /// See [`Census::knows_all_links`]. Older programs follow the table.
     is_complete: bool,
     round_trip: Duration,
 }
@@ -36,8 +36,8 @@ impl Topology {
     pub fn of(mut census: Census) -> Option<Self> {
         // These change all the time, and say nothing about routes.
         census.vitals.values_mut().for_each(|it| (it.steps, it.room, it.segment_size) = (0, None, None));
+        let is_complete = census.knows_all_links();
         let reports = census.vitals.iter().filter(|(id, _)| census.answers(**id));
-        let is_complete = reports.clone().all(|(_, vitals)| vitals.links.is_some());
         let slow = reports.filter_map(|(_, vitals)| vitals.links.as_deref()).flat_map(|links| &links.slow);
         let longest = slow.filter(|(to, _)| !census.down.contains(to)).map(|(_, took)| *took).max();
         let mut round_trip = LONGEST_ALLOWED.min(longest.unwrap_or_default());
@@ -56,6 +56,13 @@ impl Topology {
     /// The round trip between two members; zero unless one of them calls the link slow.
     pub fn distance(&self, one: NodeId, other: NodeId) -> Duration {
         self.census.distance(one, other)
+    }
+
+    /// The members to which a node has a broken link, by the report of either end.
+    pub fn broken_at(&self, node: NodeId) -> BTreeSet<NodeId> {
+        let vitals = self.census.vitals.iter();
+        let links = vitals.flat_map(|(from, it)| it.broken().flat_map(move |to| [(*from, to), (to, *from)]));
+        links.filter(|(one, _)| *one == node).map(|(_, other)| other).collect()
     }
 
     /// How long a node needs to hear from a quorum of the good copies of a segment; `None` if it reaches none. Without
@@ -191,6 +198,21 @@ mod tests {
         let links = Some(LinkReport { broken: [NodeId(3)].into(), ..LinkReport::default() }.into());
         narrow.vitals.insert(NodeId(1), Vitals { links, ..Vitals::default() });
         assert_eq!(narrow.broken_links(), [(NodeId(3), vec![NodeId(1)])].into());
+    }
+
+    #[test]
+    fn a_member_with_several_broken_links_is_isolated_unless_an_older_program_answers() {
+        let mut ring = census(&[]);
+        let mut breaks = |from, to| {
+            let links = Some(LinkReport { broken: [NodeId(to)].into(), ..LinkReport::default() }.into());
+            ring.vitals.insert(NodeId(from), Vitals { links, ..Vitals::default() });
+            ring.clone()
+        };
+        assert_eq!(breaks(1, 3).isolated(), [].into());
+        assert_eq!(breaks(3, 2).isolated(), [NodeId(3)].into());
+        ring.vitals.insert(NodeId(4), Vitals::default());
+        assert_eq!(ring.isolated(), [].into());
+        assert_eq!(Topology::of(ring).unwrap().broken_at(NodeId(3)), [NodeId(1), NodeId(2)].into());
     }
 
     #[test]

@@ -97,8 +97,8 @@ impl ChangePlanner {
     }
 }
 
-/// The members whose [checks](Layout::checks) a Dual waits for. Older programs make none. Members that are down or hang
-/// are left out if the others have a quorum without them.
+/// The members whose [checks](Layout::checks) a Dual waits for. Older programs make none. Members that are down, hang or
+/// are isolated are left out if the others have a quorum without them.
 pub(super) fn checkers(dual: &Layout, census: &Census) -> BTreeSet<NodeId> {
     let keepers = dual
         .shrinking()
@@ -106,7 +106,9 @@ pub(super) fn checkers(dual: &Layout, census: &Census) -> BTreeSet<NodeId> {
         .flat_map(|segment| dual.keepers(segment));
     let all: BTreeSet<NodeId> =
         keepers.filter(|id| census.vitals.get(id).is_some_and(|it| !it.is_older)).collect();
-    let is_out = |id: &NodeId| census.down.contains(id) || census.vitals[id].disk_hangs;
+    let isolated = census.isolated();
+    let is_out =
+        |id: &NodeId| census.down.contains(id) || census.vitals[id].disk_hangs || isolated.contains(id);
     let out: BTreeSet<NodeId> = all.iter().copied().filter(is_out).collect();
     if !out.is_empty() && dual.can_end(&out, &BTreeSet::new()) { &all - &out } else { all }
 }
@@ -116,6 +118,7 @@ mod tests {
     use super::*;
     use crate::ring::census::Vitals;
     use crate::ring::node::Liveness;
+    use crate::ring::probes::LinkReport;
     use crate::ring::room::Limit;
     use crate::ring::transition::{Patience, Report, RingChange};
     use crate::testing::{member, ring_of};
@@ -247,5 +250,22 @@ mod tests {
         planner.hear_report(NodeId(1), synced, now);
         assert_eq!(next(&mut planner), Some(RingChange::ReadNew));
         assert_eq!(ring_of(4, 3, 8).dual(&[], &[NodeId(2)].into()).unwrap().checks(NodeId(1)).count(), 0);
+    }
+
+    #[test]
+    fn a_leave_does_not_wait_for_the_check_of_an_isolated_member() {
+        let dual = ring_of(4, 4, 8).dual(&[], &[NodeId(4)].into()).unwrap();
+        let vitals = |id| {
+            let broken = [NodeId(2), NodeId(3)].into_iter().filter(|_| id == NodeId(1)).collect();
+            (
+                id,
+                Vitals {
+                    links: Some(LinkReport { broken, ..LinkReport::default() }.into()),
+                    ..Vitals::default()
+                },
+            )
+        };
+        let census = Census { vitals: dual.ids().map(vitals).collect(), ..Census::default() };
+        assert_eq!(checkers(&dual, &census), [NodeId(2), NodeId(3)].into());
     }
 }
