@@ -450,19 +450,21 @@ test("an error keeps the reason of a node after later calls have failed without 
   }
 });
 
-test("a join outlasts the timeout and a silent call", async (t) => {
-  const client = (await Ring.of(t, 1)).client({ timeoutMs: 2000 });
+test("a join outlasts the timeout and two silent nodes", async (t) => {
+  const client = (await Ring.of(t, 3)).client({ timeoutMs: 2000 });
   await client.get("connected");
   const { mock } = t.mock.method(Connection.prototype, "duplex");
-  // oxlint-disable-next-line require-yield -- This call never answers.
-  mock.mockImplementationOnce(async function* (_method: unknown, opened: any, signal: AbortSignal) {
-    opened(() => {});
-    await once(signal, "abort");
-    throw signal.reason;
-  });
+  for (const call of [0, 1]) {
+    // oxlint-disable-next-line require-yield -- This call never answers.
+    mock.mockImplementationOnce(async function* (_method: unknown, opened: any, signal: AbortSignal) {
+      opened(() => {});
+      await once(signal, "abort");
+      throw signal.reason;
+    }, call);
+  }
   await using group = await client.election("late", { name: "a" });
   assert.ok(await firstShard(group));
-  assert.equal(mock.callCount(), 2);
+  assert.equal(mock.callCount(), 3);
 });
 
 // This moves the clock of all workers in the process, so it runs last.

@@ -274,17 +274,19 @@ def test_error_keeps_the_reason_of_a_node(client: Client, monkeypatch: pytest.Mo
         pass
 
 
-def test_join_outlasts_the_timeout_and_a_silent_call(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_join_outlasts_the_timeout_and_two_silent_nodes(three: Ring, monkeypatch: pytest.MonkeyPatch) -> None:
     send, calls = _Call.send, list[_Call]()
 
-    def send_unless_first(call: _Call, renewal: Send) -> None:
-        calls.append(call)
-        if call is not calls[0]:
+    def send_unless_silent(call: _Call, renewal: Send) -> None:
+        if call not in calls:
+            calls.append(call)
+        if calls.index(call) >= 2:
             send(call, renewal)
 
+    client = three.client()
     client.get("connected")
     client._ring.timeout = 2
-    monkeypatch.setattr(_Call, "send", send_unless_first)
+    monkeypatch.setattr(_Call, "send", send_unless_silent)
     with client.election("late", name="a") as group:
         assert wait_until(lambda: group.shards)
 

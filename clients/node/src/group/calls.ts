@@ -19,27 +19,29 @@ export interface Caller {
   signal: AbortSignal;
   /** Makes one call, and throws why it has failed. It reports each message with `answered`. */
   call(node: Node, answered: () => void): Promise<void>;
-  /** Whether the caller has given up on the last call, because its node did not answer. */
-  wasSilent?(): boolean;
+  /** Whether the caller is a worker. Each node then gets a try, however long that takes. */
+  isWorker?: boolean;
   /** Gets the errors for which a request would give up. The calls go on, unless this aborts the signal. */
   interrupted(error: Error, hasReason: boolean): void;
 }
 
 /** Calls one node after the other, until the signal aborts. */
 export async function keepCalling(ring: Ring, group: string, caller: Caller): Promise<void> {
-  const { signal, call, wasSilent, interrupted } = caller;
+  const { signal, call, isWorker, interrupted } = caller;
   const attempts = new Attempts(ring, Buffer.from(group), { signal, waitsForBest: true });
   let reason: string | undefined;
-  let mayRestart = true;
+  const failed = new Set<Node>();
   while (!signal.aborted) {
     try {
       const { node } = await attempts.next();
       let hasAnswered = false;
       await call(node, () => (hasAnswered = true)).catch((error) => {
-        if (hasAnswered) attempts.succeeded();
-        else if (mayRestart && wasSilent?.()) {
-          // That wait may have taken all the time, so one more node gets some.
-          mayRestart = false;
+        if (hasAnswered) {
+          attempts.succeeded();
+          failed.clear();
+        } else if (isWorker && !failed.has(node)) {
+          // On a slow ring, only the node that is moving shards may get a write through.
+          failed.add(node);
           attempts.restart();
         }
         reason = reasonOf(error) ?? (hasAnswered ? undefined : reason);

@@ -188,8 +188,8 @@ export class Worker {
   }
 
   /**
-   * When the regular renewal after this one is due, or when the worker tries another node. An acknowledgement shows that
-   * the ring is slow. The worker then waits for half of its lease, and longer while more of them come.
+   * When the regular renewal after this one is due, or when the worker tries another node. An acknowledgement shows
+   * that the ring is slow. The worker then waits for half of its lease, and longer while more of them come.
    */
   #due(asked: number, heard: Heard, now: number): number {
     if (heard !== Heard.Answer && now >= this.#until) return asked + JOIN_TIMEOUT_MS;

@@ -55,8 +55,6 @@ export class Working implements Holder {
   /** Settles `joined`; `undefined` after the first lease. */
   #joining: { resolve(): void; reject(error: Error): void } | undefined;
   #call: Call | undefined;
-  /** Whether the worker has cancelled the last call. */
-  #wasSilent = false;
   /** What the keys of the group's claims begin with. */
   #claims = "";
   /** It also keeps the process alive. */
@@ -79,7 +77,7 @@ export class Working implements Holder {
     void keepCalling(ring, this.group, {
       signal: this.ended,
       call: (node, answered) => this.#callNode(node, answered),
-      wasSilent: () => this.#wasSilent,
+      isWorker: true,
       interrupted: (error, hasReason) => this.#interrupted(error, hasReason),
     });
   }
@@ -150,7 +148,6 @@ export class Working implements Holder {
       throw error;
     } finally {
       this.#call = undefined;
-      this.#wasSilent = cancelling.signal.aborted;
       this.#worker.disconnected();
     }
   }

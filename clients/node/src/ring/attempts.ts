@@ -20,9 +20,12 @@ const LEAST_SHARE = 1 / 8;
 /** The same after overload. The node lets a request wait for half of its time, and is slow for the rest. */
 const OVERLOAD_SHARE = 1 / 3;
 
-/** The longest wait for the connection to the best node, and the share of the timeout that it may take. */
-const BEST_NODE_MS = 500;
-const BEST_NODE_SHARE = 1 / 4;
+/**
+ * The longest wait for the connection to the best node, and the share of the timeout that it may take. A connection
+ * takes three or four round trips.
+ */
+const BEST_NODE_MS = 1000;
+const BEST_NODE_SHARE = 1 / 2;
 
 export interface AttemptOptions {
   timeoutMs?: number;

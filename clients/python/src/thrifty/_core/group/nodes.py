@@ -7,9 +7,10 @@ from logging import WARNING
 from typing import TypeVar
 
 from ..._errors import ThriftyError, UnavailableError
+from ..connection import CONNECT_TIMEOUT
 from ..loop import log
 from ..node import Node
-from ..retries import Retries
+from ..retries import READ_SHARE, Retries
 from ..ring import Ring
 
 # The average pause after all nodes have failed. It is short beside the shortest lease.
@@ -21,12 +22,12 @@ T = TypeVar("T")
 
 
 class Nodes:
-    def __init__(self, ring: Ring, group: str) -> None:
+    def __init__(self, ring: Ring, group: str, is_worker: bool = False) -> None:
         self.has_answered = False  # The current call sets this when it works.
-        self.is_silent = False  # A worker sets this when it gives up on the current call.
         self.reason = ""  # The last one that a node has given since a call worked. It says more than a timeout.
         self._ring = ring
         self._key = group.encode()
+        self._is_worker = is_worker
         self._retries = Retries(ring.timeout)
 
     @property
@@ -51,18 +52,18 @@ class Nodes:
 
     async def _call_with_retries(self, call: Callable[[Node], Awaitable[T]]) -> T:
         self._retries.restart()
-        may_restart = True
+        failed: set[str] = set()
         while True:
-            node, self.has_answered, self.is_silent = await self._choose(), False, False
+            node, self.has_answered = await self._choose(), False
             try:
                 return await call(node)
             except ThriftyError as error:
                 if self.has_answered:
                     self._retries, self.reason = Retries(self._ring.timeout), ""
-                elif (
-                    self.is_silent and may_restart
-                ):  # That wait may have taken all the time, so one more node gets some.
-                    may_restart = False
+                    failed.clear()
+                elif self._is_worker and node.address not in failed:
+                    # On a slow ring, only the node that is moving shards may get a write through. So each gets a try.
+                    failed.add(node.address)
                     self._retries.restart()
                 if str(error).endswith(NOTHING_DONE):
                     self.reason = str(error).removesuffix(NOTHING_DONE)
@@ -73,7 +74,11 @@ class Nodes:
     async def _choose(self) -> Node:
         if not self._ring.view.addresses:  # The first connection brings the layout.
             await self._ring.choose([], (), self.deadline)
-        return await self._ring.choose(self._ring.view.owners(self._key), self._retries.tried, self.deadline)
+        owners = self._ring.view.owners(self._key)
+        if self._is_worker:  # Workers at different nodes hold each other up, so the right node is worth a wait.
+            timeout = min(CONNECT_TIMEOUT, self._ring.timeout * READ_SHARE)
+            await self._ring.connect_best(owners, self._retries.tried, timeout)
+        return await self._ring.choose(owners, self._retries.tried, self.deadline)
 
 
 class Outage:
