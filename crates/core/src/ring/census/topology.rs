@@ -86,11 +86,16 @@ impl Topology {
     fn is_slow_for<'a>(&'a self, layout: &'a Layout, segment: Segment) -> impl Fn(NodeId) -> bool + 'a {
         let time = move |id| self.time_to_quorum(id, layout, segment);
         let able = layout.coordinators(segment).into_iter().filter(|id| self.census.can_coordinate(*id));
-        let mut best = able.filter(|_| self.is_complete).filter_map(time).min();
+        let mut best = able.filter_map(time).min();
         if planted(Mutant::SlowOwnerCoordinates) {
             best = None;
         }
-        move |id| best.is_some_and(|best| time(id).is_none_or(|time| time > 2 * best + MARGIN))
+        move |id| {
+            let time = time(id);
+            // Older programs would choose another coordinator. Two are better than one only if its requests fail.
+            let may_choose = self.is_complete || time > Some(LONGEST_ALLOWED);
+            may_choose && best.is_some_and(|best| time.is_none_or(|time| time > 2 * best + MARGIN))
+        }
     }
 
     /// Orders the coordinators of a segment: first by how well they can serve it in a partial partition, then by
@@ -176,6 +181,13 @@ mod tests {
         let mut mixed = far();
         mixed.vitals.insert(NodeId(1), Vitals::default());
         assert_eq!(ranked(mixed, 0), [1, 2, 3]);
+    }
+
+    #[test]
+    fn an_owner_that_is_too_far_for_requests_comes_last_beside_an_older_program_too() {
+        let mut mixed = census(&[(2, 1, 700), (3, 1, 700)]);
+        mixed.vitals.insert(NodeId(1), Vitals::default());
+        assert_eq!(ranked(mixed, 0), [2, 3, 1]);
     }
 
     #[test]
