@@ -128,12 +128,20 @@ async fn join(
     };
     let (mut said, mut explained) = (false, String::new());
     let mut addresses: VecDeque<Address> = ring.members.iter().cloned().collect();
-    let mut silent = 0;
+    let (mut silent, mut reached) = (0, None);
     while silent < 2 * addresses.len() + 4 {
         let Some(address) = addresses.front().cloned() else { break };
         let limit = location.vitals().limit.map(convert::limit_to);
         let request = JoinRequest { limit, former_data: location.former_data(), ..join.clone() };
-        match location.shared.peers.join(&address, request).await {
+        let answer = async {
+            // Requests wait for this node as soon as the ring takes it in. So it asks no member whose layouts are lost.
+            if reached.as_ref() != Some(&address) {
+                location.shared.peers.current_layout(&address).await?;
+                reached = Some(address.clone());
+            }
+            location.shared.peers.join(&address, request).await
+        };
+        match answer.await {
             Ok((layout, _)) if layout.takes_in(location.me(), left) => return Ok(Some(Arc::new(layout))),
             Ok((layout, obstacle)) => {
                 silent = 0;
