@@ -158,6 +158,7 @@ pub(crate) fn start_with(
         announcements: Default::default(),
         names: Names::new(state.names.clone()).into(),
         replaces: Default::default(),
+        misses_layout: Default::default(),
         ended: Default::default(),
         search: Search::new(state.layout.clone()).into(),
         options: Default::default(),
@@ -575,6 +576,7 @@ impl Agent {
             return Ok(Some(Departure::Stopped));
         }
         let outputs = self.decide(|m, now, view| m.tick(now, view));
+        self.location.shared.misses_layout.store(self.membership.misses_layout(), Ordering::Relaxed);
         let departure = self.carry_out(outputs, None).await?;
         if departure.is_none() {
             self.explain_waiting();

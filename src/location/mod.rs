@@ -436,6 +436,8 @@ struct Shared {
     names: Mutex<Names>,
     /// Whether this node replaces a member that is still in the ring, or doesn't know that yet.
     replaces: AtomicBool,
+    /// Whether this node can't get the newest layout.
+    misses_layout: AtomicBool,
     /// Whether the agent has ended. The node then owns nothing, whatever its last layout says.
     ended: watch::Sender<bool>,
     search: Mutex<Search>,

@@ -68,7 +68,8 @@ impl Location {
     pub(crate) fn unfinished(&self) -> Option<Unfinished> {
         let standing = self.layout()?.member(self.me())?.standing;
         let replaces = self.shared.replaces.load(Ordering::Relaxed);
-        Unfinished::of(standing, &self.vitals(), self.name().is_some(), replaces)
+        let lag = self.shared.misses_layout.load(Ordering::Relaxed).then_some(Unfinished::MissesLayout);
+        lag.or_else(|| Unfinished::of(standing, &self.vitals(), self.name().is_some(), replaces))
     }
 
     /// Why this node is not ready, in words.

@@ -63,17 +63,20 @@ fn a_node_that_gets_no_large_packets_is_up_but_has_no_good_copies() {
     all_say(&nodes, "nodes_may_fail", |it| it == 0.0);
     all_say(&nodes, &broken_at(faulty), |it| it == 2.0);
     all_say(&nodes[healthy..=healthy], &broken_at(healthy), |it| it == 0.0);
+    all_say(&nodes, "ready", |it| it == 1.0);
     doctor_says(&rig, &network, healthy, faulty, ": gossip passes its link");
 
     nodes.push(start(&rig, &network, 3, healthy));
     fourth_has_joined(&rig, &network.address(healthy));
     all_say(&nodes[healthy..=healthy], &broken_at(faulty), |it| it == 3.0);
-    all_say(&nodes, "ready", |it| it == 1.0);
+    // Without the new layout, it can serve no request.
+    all_say(&nodes[faulty..=faulty], "ready", |it| it == 0.0);
     let gone = format!("{} is down", network.address(faulty));
     assert!(!nodes[healthy].stderr().contains(&gone));
 
     drop(router);
     all_say(&nodes, "nodes_may_fail", |it| it == 1.0);
+    all_say(&nodes, "ready", |it| it == 1.0);
     rig.settled(&nodes);
 }
 

@@ -19,6 +19,7 @@ use crate::ring::ballot::{Ballot, Mandate, Proposal, Vote};
 use crate::ring::census::Vitals;
 use crate::ring::layout::{Layout, Member, Replicas};
 use crate::ring::node::{Liveness, Moment, NodeId};
+use crate::ring::readiness::Lag;
 use crate::ring::token::Epoch;
 use crate::ring::transition::{ChangePlanner, KEEPS_NO_DATA, MAX_REMOVALS, Patience, Report, RingChange};
 use crate::ring::users::Users;
@@ -158,6 +159,7 @@ pub struct Membership {
     asked: Option<(Change, Moment)>,
     /// See [`Membership::needs_layout`].
     needed: Option<(Epoch, RingChange)>,
+    lag: Lag,
 }
 
 type View<'a> = &'a dyn Fn(NodeId) -> Liveness;
@@ -183,6 +185,7 @@ impl Membership {
             users: None,
             asked: None,
             needed: None,
+            lag: Lag::default(),
         }
     }
 
@@ -199,6 +202,11 @@ impl Membership {
     /// Whether this node is in the installed layout.
     pub fn is_member(&self) -> bool {
         self.layout.is_member(self.me)
+    }
+
+    /// Whether members have kept mentioning a newer layout for some seconds, and this node has not got it.
+    pub fn misses_layout(&self) -> bool {
+        self.lag.misses_layout()
     }
 
     /// From now on this node asks for the zone and the weight of `member`, if it has others in the layout.
@@ -301,6 +309,7 @@ impl Membership {
         self.report.found = Found::Nothing;
         self.users.take_if(|(users, _)| users.revision <= layout.users.revision);
         self.asked = None;
+        self.lag = Lag::default();
         self.layout = layout;
         self.vote = Vote::default();
         self.attempt = None;
@@ -334,6 +343,7 @@ impl Membership {
     pub fn tick(&mut self, now: Moment, view: View) -> Vec<Output> {
         let mut out = Vec::new();
         self.planner.observe(&self.layout, now, view);
+        self.lag.tick(now);
         let claims = self.claimant(view) == Some(self.me) && self.votes();
         if claims && !self.claims {
             self.planner.take_over(now);
@@ -524,6 +534,9 @@ impl Membership {
     /// fetches the newer one.
     pub fn meet(&mut self, from: NodeId, epoch: Epoch, out: &mut Vec<Output>) {
         if epoch > self.layout.epoch {
+            if self.layout.is_member(from) {
+                self.lag.mention();
+            }
             out.push(Output::Pull(from));
         } else if epoch < self.layout.epoch {
             out.push(Output::Send(from, Message::Install(self.layout.clone())));

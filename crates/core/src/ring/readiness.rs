@@ -7,13 +7,18 @@
 //!
 //! A node is also not ready while it has [work](Unfinished) to do for the ring's copies, so that rolling restarts and
 //! evictions wait for it. It is never unready for a copy that another member lacks: all nodes would be, and load
-//! balancers would use none.
+//! balancers would use none. Nor is a node ready while it misses a layout, because the owners refuse its requests.
 
 use super::census::{Census, Vitals};
 use super::layout::{Kind, Layout, Standing};
-use super::node::NodeId;
+use super::node::{Moment, NodeId};
 use crate::request::quorum::majority;
 use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// A node misses a layout if it has not got it in this time, which is enough for two fetches. It forgets a layout that no
+/// member has mentioned for as long.
+const LONGEST_LAG: Duration = Duration::from_secs(5);
 
 /// Why a node is not ready.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -52,6 +57,38 @@ pub enum Unfinished {
         "this node is new, and the member that it replaces may still be in the ring: see `storectl status`"
     )]
     Replaces,
+    /// It [misses a layout](super::membership::Membership::misses_layout).
+    #[error(
+        "the ring has changed, and its new layout doesn't reach this node: see `storectl doctor` at another node, and \
+         check the MTU of the links"
+    )]
+    MissesLayout,
+}
+
+/// For how long members have mentioned a newer layout than the installed one. With a wrong MTU, it never arrives.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Lag {
+    /// Whether one was mentioned since the last tick.
+    is_mentioned: bool,
+    /// The first and the last tick after which that was so.
+    ticks: Option<(Moment, Moment)>,
+}
+
+impl Lag {
+    pub(super) fn mention(&mut self) {
+        self.is_mentioned = true;
+    }
+
+    pub(super) fn tick(&mut self, now: Moment) {
+        self.ticks.take_if(|(_, last)| now >= *last + LONGEST_LAG);
+        if std::mem::take(&mut self.is_mentioned) {
+            self.ticks = Some((self.ticks.map_or(now, |(first, _)| first), now));
+        }
+    }
+
+    pub(super) fn misses_layout(&self) -> bool {
+        self.ticks.is_some_and(|(first, last)| last >= first + LONGEST_LAG)
+    }
 }
 
 impl Unfinished {

@@ -254,3 +254,25 @@ fn an_older_node_that_asked_to_join_before_the_ring_got_a_version_stays_out() {
     assert_eq!(asks(&mut claimant, 2, older), None);
     assert_eq!(asks(&mut claimant, 9, Protocols::OWN), Some(TRANSACTIONS));
 }
+
+#[test]
+fn a_node_misses_a_layout_while_members_keep_mentioning_it() {
+    let ring = Arc::new(ring_of(3, 3, 8));
+    let mut node = Membership::new(NodeId(2), ring.clone(), Vote::default(), Patience::default());
+    let mut now = Moment::ZERO;
+    let mut misses = |node: &mut Membership, seconds, mentioned_by: Option<u128>| {
+        for _ in 0..seconds {
+            now += Duration::from_secs(1);
+            mentioned_by.into_iter().for_each(|id| node.meet(NodeId(id), ring.epoch + 1, &mut Vec::new()));
+            node.tick(now, &|_| Liveness::Up);
+        }
+        node.misses_layout()
+    };
+    assert!(!misses(&mut node, 9, Some(9)), "a stranger doesn't count");
+    assert!(!misses(&mut node, 5, Some(1)));
+    assert!(misses(&mut node, 1, Some(1)));
+    assert!(!misses(&mut node, 5, None));
+    assert!(misses(&mut node, 6, Some(1)));
+    node.installed(Arc::new(ring.collecting()), Duration::from_secs(26));
+    assert!(!node.misses_layout());
+}
