@@ -142,8 +142,8 @@ impl Peers {
         }
     }
 
-    /// Notes whether a layout has passed the link. Probes can't always tell: a member that misses a layout when it starts
-    /// is down again before they have failed.
+    /// Notes whether a layout has passed the link. Probes can't always tell: a member that misses a layout when it
+    /// starts is down again before they have failed.
     fn note_layout<T>(&self, address: &Address, result: Result<T, Status>) -> Result<T, Status> {
         match result {
             Ok(_) => self.apart().remove(address),

@@ -16,8 +16,8 @@ use crate::request::quorum::majority;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// A node misses a layout if it has not got it in this time, which is enough for two fetches. It forgets a layout that no
-/// member has mentioned for as long.
+/// A node misses a layout if it has not got it in this time, which is enough for two fetches. It forgets a layout that
+/// no member has mentioned for as long.
 const LONGEST_LAG: Duration = Duration::from_secs(5);
 
 /// Why a node is not ready.

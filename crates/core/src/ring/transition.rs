@@ -1,8 +1,8 @@
 //! Decides what the next layout should be, and when to propose it.
 //!
 //! One member, the *claimant*, proposes changes: the live voter with the lowest id, unless that is
-//! [isolated](Census::isolated). It needs no election. Two claimants at the same time are safe, because each proposal has
-//! to win a ballot.
+//! [isolated](Census::isolated). It needs no election. Two claimants at the same time are safe, because each proposal
+//! has to win a ballot.
 //!
 //! The claimant decides from its [`ChangePlanner`], which holds two things:
 //!
@@ -37,8 +37,8 @@
 //!
 //! **A member in trouble does not delay the others.** A member is *frozen* while it is full, is not
 //! [whole](Census::is_whole), is isolated, has just failed to gather its segments, or lacks the
-//! [room](crate::ring::room) for them. The next table leaves a frozen member what it owns and gives it nothing new. If a
-//! change is not possible that way, the claimant tries more, in this order:
+//! [room](crate::ring::room) for them. The next table leaves a frozen member what it owns and gives it nothing new. If
+//! a change is not possible that way, the claimant tries more, in this order:
 //!
 //! 1. If a segment or the ring would have no quorum afterwards, the same change removes the members that a majority
 //!    considers down.
@@ -392,8 +392,8 @@ impl ChangePlanner {
         }
     }
 
-    /// Tracks how long each member has been down, and which are isolated. To be called on each tick, whoever the
-    /// claimant is.
+    /// Tracks how long each member has been down, and which are isolated. Every node calls this on each tick, not only
+    /// the claimant.
     pub fn observe(&mut self, layout: &Layout, now: Moment, liveness: &dyn Fn(NodeId) -> Liveness) {
         if now.saturating_sub(self.observed) > UNOBSERVED {
             self.down_since.clear();

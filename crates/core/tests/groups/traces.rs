@@ -1,6 +1,6 @@
 //! Records what a [`Worker`] does, in `testdata/worker_traces.txt`. The clients for Python and Node have their own
-//! copies of its rules, and their tests must get the same results. The first traces are those of simulated workers. Most
-//! others have random inputs, also some that no manager would send.
+//! copies of its rules, and their tests must get the same results. The first traces are those of simulated workers.
+//! Most others have random inputs, also some that no manager would send.
 //!
 //! A line has the time in milliseconds and a call, which `advance` follows. After `=>` come the orders of both in
 //! alphabetical order, the end of the lease, and when to advance again. A grant is `SHARD:TOKEN:REVOKED`. A renewal

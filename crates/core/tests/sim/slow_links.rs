@@ -162,8 +162,7 @@ fn a_copy_is_not_good_while_its_link_is_too_narrow_for_large_values() {
     assert_eq!(may_lose_with(narrow, 300_000), [1, 1]);
 }
 
-/// Whether a join or a leave ends within five seconds in a ring of so many nodes. The node with the lowest id has this
-/// link.
+/// Whether a join or a leave ends within five seconds, while the member with the lowest id has this link.
 fn ends_soon(nodes: usize, link: Link, change: fn(&mut Cluster, Index)) -> bool {
     (0..3).all(|seed| {
         let mut cluster = Cluster::under_load(seed, nodes, 300_000);

@@ -97,8 +97,8 @@ impl ChangePlanner {
     }
 }
 
-/// The members whose [checks](Layout::checks) a Dual waits for. Older programs make none. Members that are down, hang or
-/// are isolated are left out if the others have a quorum without them.
+/// The members whose [checks](Layout::checks) a Dual waits for. Older programs make none. Members that are down, hang
+/// or are isolated are left out if the others have a quorum without them.
 pub(super) fn checkers(dual: &Layout, census: &Census) -> BTreeSet<NodeId> {
     let keepers = dual
         .shrinking()
