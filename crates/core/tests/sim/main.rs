@@ -309,6 +309,7 @@ fn schedules_that_failed_once_pass() {
         include_str!("kept/accepted_in_another_slot.txt"),
         include_str!("kept/read_after_it_was_freed.txt"),
         include_str!("kept/reported_after_its_expiry.txt"),
+        include_str!("kept/links_of_a_former_member.txt"),
     ] {
         let schedule = Schedule::parse(kept).expect("a schedule");
         assert!(run(&schedule, false).0.is_ok(), "{}", report_failure(&schedule));

@@ -321,7 +321,9 @@ impl Process {
             Packet::Forced(forced) => self.survive(forced, env),
             Packet::Layout(theirs) if theirs.ring != layout.ring => self.meet_other_ring(theirs, env),
             Packet::Membership(message) => {
-                if let Message::Report(_) = message {
+                // Like a server, it keeps no vitals of a former member: its broken links would count for ever.
+                if matches!(message, Message::Report(_)) && (env.links.is_none() || layout.is_member(sender))
+                {
                     self.membership.hear_vitals(sender, env.vitals.get(&sender).cloned());
                 }
                 env.gossip.called_down(self.index, self.membership.layout().epoch, env.now);
