@@ -78,6 +78,7 @@ fn flat_buffers(put: sp::PutRequest) -> (Bytes, Bytes) {
     let forward = crate::store::links::Forward {
         request: request.into(),
         window: None,
+        allowance: None,
         timeout_ms: 900,
         deadline_us: 1,
     };
@@ -245,6 +246,7 @@ fn store_seeds() -> Vec<Seed> {
     let ask = |number, ask| sp::Question { number, ask: Some(ask), ..Default::default() };
     let forwarded = |request| {
         question::Ask::Forward(Box::new(sp::ForwardedRequest {
+            allowance: None,
             window: None,
             withdraw: false,
             program: None,

@@ -225,8 +225,13 @@ impl StoreService for Service {
         let (held, access) = (held(&request), Access::of(request.extensions())?);
         let scan = scan_request(request.into_inner())?;
         let ordered = scan.order.is_some();
-        let parts = self.store.requests.scan(scan, deadline, held, &access).await?;
-        Ok(streamed(parts.map(move |part| part.map(|part| scan_response(part, ordered)))))
+        let parts = self.store.requests.scan(scan, deadline, &access).await?;
+        let respond = move |part: ScanPart| {
+            // The message that is leaving may outlast the scan.
+            held.iter().for_each(|held| held.grow_beyond(part.bytes().saturating_sub(held.bytes())));
+            scan_response(part, ordered)
+        };
+        Ok(streamed(parts.map(move |part| part.map(&respond))))
     }
 
     type WatchStream = Streamed<pb::WatchResponse>;

@@ -5,11 +5,14 @@
 //! change of the users also applies to streams that are open already.
 
 use super::Location;
+use crate::core::accounts::{Account, Purpose};
+use crate::core::coordinator::Client;
 use crate::core::record::database::OTHER_DATABASES;
 use crate::core::ring::users::{CERTIFIED, Level, TokenHash};
 use crate::wire::bearer::BearerToken;
 use crate::wire::status;
 use aws_lc_rs::digest::{SHA256, digest};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use tonic::{Code, Status};
@@ -75,6 +78,20 @@ impl Access {
     #[cfg(feature = "store")]
     pub(crate) fn origin(&self) -> Option<SocketAddr> {
         self.0.as_ref()?.origin
+    }
+
+    /// The client that the sender counts as: a user at an IP address. All limits of a node go by this.
+    pub(crate) fn client(&self) -> Client {
+        let origin = self.0.as_ref().and_then(|sender| sender.origin);
+        let user = self.limited().map_or("", |limited| &limited.user);
+        let id =
+            BuildHasherDefault::<DefaultHasher>::new().hash_one((user, origin.map(|origin| origin.ip())));
+        Client { id, connection: origin.map_or(0, |origin| origin.port()) }
+    }
+
+    /// The account of that client.
+    pub(crate) fn account(&self, purpose: Purpose) -> Account {
+        Account { client: self.client().id, purpose }
     }
 
     /// The name of the user; empty if the sender may do everything.

@@ -5,7 +5,7 @@
 //! message claims, and five bytes are enough to claim megabytes.
 //!
 //! - Requests of clients and of other nodes have separate budgets, so clients can't cut the nodes off from each other.
-//! - No connection may hold more than its share, nor more than it leaves to others.
+//! - No connection may hold more than its share. That of a client is charged to its [account](crate::core::accounts).
 //! - Requests that don't [arrive](super::arrival) in time, and answers that the client doesn't
 //!   [read](super::delivery), are dropped.
 
@@ -14,6 +14,8 @@ use super::arrival::Arriving;
 use super::connection_limits::Accepted;
 use super::delivery::{Delivery, Leaving};
 use super::protocols::is_grpc;
+use crate::core::accounts::Purpose;
+use crate::storage::memory_limit::{OPEN_BYTES, PEER_BYTES};
 use crate::wire::budget::{Budget, Held};
 use crate::wire::trace::{TRACEPARENT, Trace};
 use crate::wire::{MAX_CONNECTION_BYTES, REQUEST_BYTES};
@@ -33,14 +35,7 @@ use tower::{Layer, Service};
 /// The memory for messages of clients on a node without a store, in bytes. A store has its own budget.
 const CLIENT_BYTES: usize = 64 << 20;
 
-/// The memory for messages of other nodes, in bytes. Links don't count, because the store limits them itself.
-const PEER_BYTES: usize = 64 << 20;
-
-/// The memory for calls that need no certificate, such as health checks, in bytes. With TLS, it is a separate budget,
-/// so that callers without a certificate can't use up that of clients.
-const OPEN_BYTES: usize = 16 << 20;
-
-/// One connection may use this much of it.
+/// One connection may use this much of [`OPEN_BYTES`].
 const OPEN_BYTES_OF_ONE: usize = 64 << 10;
 
 /// One connection may use this fraction of [`CLIENT_BYTES`] and of [`PEER_BYTES`]: an eighth.
@@ -250,6 +245,9 @@ where
         }
         let budgets = accepted.map_or(&self.limits.budgets, |accepted| &accepted.budgets).clone();
         let admitted = self.limits.authorizer.as_ref().map(|authorizer| authorizer.admit(&request, accepted));
+        if let Some(Ok(access)) = &admitted {
+            budgets.clients.charge_to(access.account(Purpose::Requests));
+        }
         let taken =
             admitted.transpose().and_then(|access| Ok((access, budgets.take(&request, &mut arriving)?)));
         let (access, Holds { own, message, pipeline, is_link }) = match taken {

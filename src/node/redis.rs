@@ -2,7 +2,9 @@
 
 use super::access::Authorizer;
 use super::connection_limits::{Accepted, Connection};
+use crate::core::accounts::Purpose;
 use crate::gateway::redis::{Client, Login, Memory, is_redis, serve};
+use crate::location::access::Access;
 use crate::store::Store;
 use crate::store::calls::Stage;
 use futures_util::future::Either;
@@ -54,6 +56,7 @@ async fn other_than_redis<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
     let accepted = connection.accepted().clone();
     authorizer.note(&accepted, "Redis", || false);
     let (budget, strangers) = accepted.budgets.of_redis();
+    budget.charge_to(Access::FULL.at(accepted.origin).account(Purpose::Requests));
     let client = Client {
         store,
         budget,
@@ -66,9 +69,12 @@ async fn other_than_redis<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
     None
 }
 
+/// Checks who the client is, and charges the memory of its connection to that user from then on.
 fn login(authorizer: Arc<Authorizer>, accepted: Accepted) -> Option<Login> {
-    accepted
-        .checked()
-        .is_some()
-        .then(|| -> Login { Arc::new(move |bearer| authorizer.admit_redis(bearer, &accepted)) })
+    accepted.checked()?;
+    Some(Arc::new(move |bearer| {
+        let access = authorizer.admit_redis(bearer, &accepted)?.at(accepted.origin);
+        accepted.budgets.of_redis().0.charge_to(access.account(Purpose::Requests));
+        Ok(access)
+    }))
 }

@@ -94,11 +94,11 @@ use crate::core::replica::digest::Parts;
 use crate::core::replica::healing::Lost;
 use crate::core::request::question::{Direction, ScanPage, Stretch};
 use crate::core::ring::token::{Segment, Slot, Token};
-use crate::storage::engine::codec;
 use crate::storage::engine::table::WARMED;
 use crate::storage::engine::{
     Dead, Engine, Entry, Merged, Sender, SlotStats, Snapshot, check, decide, decide_by_head,
 };
+use crate::storage::engine::{Within, codec};
 use crate::storage::{Batches, StorageError};
 use bytes::Bytes;
 use counts::Known;
@@ -268,6 +268,15 @@ impl Engine for DiskEngine {
         self.record(slot, key)
     }
 
+    fn get_within(
+        &self,
+        slot: Slot,
+        key: &[u8],
+        most: usize,
+    ) -> Result<Within<Option<Record>>, StorageError> {
+        self.record_within(slot, key, most)
+    }
+
     fn head(&self, slot: Slot, key: &[u8]) -> Result<Option<codec::Head>, StorageError> {
         Ok(self.data.records.known(slot, key)?.map(|known| known.head))
     }
@@ -370,13 +379,27 @@ impl Engine for DiskEngine {
     }
 
     fn page(&self, slot: Slot, stretch: &Stretch) -> Result<ScanPage, StorageError> {
+        Ok(self.page_within(slot, stretch, usize::MAX)?.unwrap_or_default())
+    }
+
+    fn page_within(
+        &self,
+        slot: Slot,
+        stretch: &Stretch,
+        most: usize,
+    ) -> Result<Within<ScanPage>, StorageError> {
         let (&Stretch { ref prefix, direction, keys_only, max_bytes, .. }, start) =
             (stretch, stretch.start());
         let (from, size) =
             (start.as_ref().map(|key| &key[..]), if keys_only { codec::paged_len } else { values::size });
         let (page, last) = self.data.records.page_in(direction, slot, from, prefix, max_bytes, size)?;
+        // Only the first record can exceed the size of the page.
+        let bytes = page.first().map_or(0, |(key, stored)| size(key, stored));
+        if bytes > most {
+            return Ok(Err(bytes));
+        }
         let records = if keys_only { values::without_values(page) } else { self.with_values(slot, page) }?;
-        Ok(ScanPage { records, last })
+        Ok(Ok(ScanPage { records, last }))
     }
 
     fn drop_slot(&self, slot: Slot) -> Result<(), StorageError> {

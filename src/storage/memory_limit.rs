@@ -4,10 +4,17 @@
 mod shares;
 
 #[cfg(feature = "store")]
-pub(crate) use shares::{LEAST_FOR_REQUESTS, shares, too_low};
+pub(crate) use shares::{COMMIT_QUEUE_BYTES, shares, too_low};
 
 use std::path::Path;
 use std::sync::LazyLock;
+
+/// The memory for messages of other nodes, in bytes. Links don't count, because the store limits them itself.
+pub(crate) const PEER_BYTES: usize = 64 << 20;
+
+/// The memory for calls that need no certificate, such as health checks, in bytes. With TLS, it is a separate budget,
+/// so that callers without a certificate can't use up that of clients.
+pub(crate) const OPEN_BYTES: usize = 16 << 20;
 
 /// The files with the limits of a control group, each with the text before the number. Above `memory.high` the kernel
 /// doesn't kill a process, but slows it down until it is of no use.

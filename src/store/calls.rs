@@ -8,11 +8,12 @@ use crate::core::request::quorum::Consistency;
 use crate::core::transaction::{Item, Program, Ran, Transaction};
 use crate::location::access::Access;
 use crate::wire::answers::{Answering, Frame};
+use crate::wire::budget::Held;
 use crate::wire::convert;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
@@ -50,6 +51,13 @@ pub(crate) struct Call {
     pub(crate) name: &'static str,
 }
 
+impl Call {
+    /// A call that is in no sequence.
+    pub(super) fn new(number: u64, request: impl Into<Arc<Request>>, limit: Limit) -> Self {
+        Call { number, request: request.into(), sequence: None, limit, commands: 1, name: "" }
+    }
+}
+
 /// Takes the results of calls. Its methods run on the coordinator's task, so they must not take long.
 pub(crate) trait Recipient: Send + Sync {
     fn receive(&self, number: u64, result: Result<Box<Reply>, StoreError>);
@@ -58,7 +66,10 @@ pub(crate) trait Recipient: Send + Sync {
     fn is_gone(&self, number: u64) -> bool;
 }
 
-impl Recipient for mpsc::UnboundedSender<(u64, Result<Box<Reply>, StoreError>)> {
+/// Queues the results of calls, with their numbers.
+pub(crate) type ResultSender = mpsc::UnboundedSender<(u64, Result<Box<Reply>, StoreError>)>;
+
+impl Recipient for ResultSender {
     fn receive(&self, number: u64, result: Result<Box<Reply>, StoreError>) {
         let _client_is_gone = self.send((number, result));
     }
@@ -76,6 +87,35 @@ impl Recipient for Mutex<Option<oneshot::Sender<Result<Box<Reply>, StoreError>>>
 
     fn is_gone(&self, _: u64) -> bool {
         self.lock().as_ref().is_none_or(oneshot::Sender::is_closed)
+    }
+}
+
+/// A recipient that keeps the memory of its requests after their caller has gone, until the last of them has ended.
+pub(crate) struct Holding<R> {
+    recipient: R,
+    held: OnceLock<Held>,
+}
+
+impl<R> Holding<R> {
+    pub(crate) fn new(recipient: R) -> Arc<Self> {
+        Arc::new(Holding { recipient, held: OnceLock::new() })
+    }
+
+    /// Takes over the memory from a caller that is gone, if anything else still refers to this.
+    pub(crate) fn keep(self: &Arc<Self>, held: impl FnOnce() -> Held) {
+        if Arc::strong_count(self) > 1 {
+            self.held.get_or_init(held);
+        }
+    }
+}
+
+impl<R: Recipient> Recipient for Holding<R> {
+    fn receive(&self, number: u64, result: Result<Box<Reply>, StoreError>) {
+        self.recipient.receive(number, result);
+    }
+
+    fn is_gone(&self, number: u64) -> bool {
+        self.recipient.is_gone(number)
     }
 }
 

@@ -62,6 +62,7 @@ impl Ending {
                 | StoreError::ConditionNotMetAt { .. }
                 | StoreError::Impossible(_)
                 | StoreError::IsStructure
+                | StoreError::OverAllowance(_)
                 | StoreError::SumOutOfRange,
             ) => Ending::Answered,
             Err(StoreError::Internal(_)) if !request.reads() => Ending::Unknown,

@@ -85,6 +85,9 @@ pub enum StoreError {
     /// The request or its answer is too large.
     #[error("{0}")]
     TooLarge(String),
+    /// A value or a page has this size, which exceeds the allowance of a read. Only nodes make such reads.
+    #[error("a value of {0} bytes exceeds the allowance of its read; nothing was done")]
+    OverAllowance(u32),
     /// It may have been done.
     #[error("{0}")]
     Aborted(String),
@@ -149,7 +152,7 @@ impl StoreError {
             Aborted(_) | Declined(self::Declined::Unfinished) => {
                 (Code::Aborted, Http::GATEWAY_TIMEOUT, "UNKNOWN", Unsafe)
             }
-            Unavailable(_) | PassedBack(_) | Declined(_) | PutOff | NotHeld => {
+            Unavailable(_) | PassedBack(_) | Declined(_) | PutOff | NotHeld | OverAllowance(_) => {
                 (Code::Unavailable, Http::SERVICE_UNAVAILABLE, "TRYAGAIN", Safe)
             }
             Exhausted(_) | Overloaded => (Code::ResourceExhausted, Http::TOO_MANY_REQUESTS, "OOM", Safe),

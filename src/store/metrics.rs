@@ -3,6 +3,7 @@
 //! Each metric is defined in [`text`], and computed there when Prometheus asks for it. In between it costs nothing,
 //! except for the counters that it reads. Names and units follow the conventions of Prometheus.
 
+use crate::core::accounts::Purpose;
 use crate::core::request::latency::{BUCKETS, upper_bound};
 use crate::core::ring::census::{Census, Redundancy};
 use crate::core::ring::layout::{Layout, Phase};
@@ -330,7 +331,7 @@ impl Metrics {
         self.gauge(
             "watch_memory_bytes",
             "Memory in which these watches remember their keys.",
-            watches.keys.held() as f64,
+            store.requests.budget.held_for(Purpose::Watches) as f64,
         );
         self.counter(
             "watch_events_total",
@@ -374,12 +375,12 @@ impl Metrics {
         );
         self.gauge(
             "request_memory_bytes",
-            "Memory that requests and their answers take now.",
-            requests.budget.held() as f64,
+            "Memory that requests, their answers and transactions take now.",
+            requests.budget.held().saturating_sub(requests.budget.held_for(Purpose::Watches)) as f64,
         );
         self.gauge(
             "request_memory_limit_bytes",
-            "The most memory that requests and their answers may take.",
+            "The most memory that these and the watches may take together.",
             requests.budget.most() as f64,
         );
         let repaired = *upkeep.repaired.lock();

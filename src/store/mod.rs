@@ -13,6 +13,7 @@
 //! | module | what it does |
 //! | --- | --- |
 //! | `blocking` | runs long computations on other threads |
+//! | `weak_map` | keeps values while something uses them |
 //! | `error` | says why a request failed, and whether anything was done |
 //! | `ring` | knows the layout and the members |
 //! | `calls` | has what the coordinator gets from others |
@@ -49,6 +50,7 @@ pub(crate) mod traffic;
 mod unsupported;
 pub(crate) mod upkeep;
 pub(crate) mod watches;
+mod weak_map;
 
 use crate::cache::CacheConfig;
 use crate::core::replica::collection::Found;

@@ -1,22 +1,26 @@
 //! Budgets: limits for the memory of all messages together.
 //!
 //! One request may be ten thousand times as large as another, so a limit on their number is not enough. The bytes are
-//! counted too: while a request arrives, while the node works on it, and while its answer is sent.
+//! counted too: while a request arrives, while the node works on it, and while its answer is sent. The core's
+//! [accounts](crate::core::accounts) decide who may have how much.
 
 use super::status;
+use crate::core::accounts::{Account, Accounts, Payer, Purpose, ShareId, Shortage};
+use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
 use tonic::Status;
 
-/// A number of bytes that several requests share.
+/// A number of bytes that several requests share: a whole budget, or a share of one.
 #[derive(Debug)]
 pub struct Budget {
+    /// Those of the whole budget.
+    accounts: Arc<Mutex<Accounts>>,
+    id: ShareId,
+    is_whole: bool,
     most: usize,
-    held: AtomicUsize,
-    /// The budget of which this is a share.
-    whole: Option<Arc<Budget>>,
     /// When all of it was free again for the last time, in milliseconds since `created`.
     freed_ms: AtomicU64,
     created: Instant,
@@ -32,17 +36,37 @@ pub struct Held {
 impl Budget {
     /// A budget of `most` bytes, all of them free.
     pub fn new(most: usize) -> Arc<Self> {
-        Budget::of(most, None)
+        Budget::open(Arc::new(Mutex::new(Accounts::new(most))), Payer::Node, most)
     }
 
-    /// A share of this budget, for one connection. It may hold up to `most` bytes.
-    pub fn share(self: &Arc<Self>, most: usize) -> Arc<Self> {
-        Budget::of(most, Some(self.clone()))
+    /// A share of this budget, for one connection. It may hold up to `most` bytes, and has no account yet.
+    pub fn share(&self, most: usize) -> Arc<Self> {
+        Budget::open(self.accounts.clone(), Payer::Anonymous, most)
     }
 
-    fn of(most: usize, whole: Option<Arc<Budget>>) -> Arc<Self> {
-        let (held, freed_ms) = (AtomicUsize::new(0), AtomicU64::new(0));
-        Arc::new(Budget { most, held, whole, freed_ms, created: Instant::now() })
+    /// A share of this budget that is charged to an account, as a part that holds nothing yet.
+    pub fn charged_to(&self, account: Account) -> Held {
+        Budget::open(self.accounts.clone(), Payer::Account(account), usize::MAX).nothing()
+    }
+
+    fn open(accounts: Arc<Mutex<Accounts>>, payer: Payer, most: usize) -> Arc<Self> {
+        let is_whole = payer == Payer::Node;
+        let id = accounts.lock().open(payer, if is_whole { usize::MAX } else { most });
+        Arc::new(Budget {
+            accounts,
+            id,
+            is_whole,
+            most,
+            freed_ms: AtomicU64::new(0),
+            created: Instant::now(),
+        })
+    }
+
+    /// Charges a share to this account from now on, with all that it holds. A whole budget has no account.
+    pub fn charge_to(&self, account: Account) {
+        if !self.is_whole {
+            self.accounts.lock().transfer(self.id, Payer::Account(account));
+        }
     }
 
     /// The size of the budget.
@@ -52,12 +76,17 @@ impl Budget {
 
     /// How many bytes are held now.
     pub fn held(&self) -> usize {
-        self.held.load(Ordering::Relaxed)
+        self.held_in(&self.accounts.lock())
+    }
+
+    /// How many bytes of the whole budget the clients hold for this purpose.
+    pub fn held_for(&self, purpose: Purpose) -> usize {
+        self.accounts.lock().held_for(purpose)
     }
 
     /// Whether all of it is free.
     pub fn is_free(&self) -> bool {
-        self.held.load(Ordering::Acquire) == 0
+        self.held() == 0
     }
 
     /// How long all of it has been free; `None` if some of it is held.
@@ -72,49 +101,52 @@ impl Budget {
         Ok(Held { budget: self.clone(), bytes: AtomicUsize::new(bytes) })
     }
 
-    fn take(&self, bytes: usize) -> Result<(), Status> {
-        match &self.whole {
-            // This succeeds even if the budget is exceeded.
-            _ if bytes == 0 => Ok(()),
-            None => self.take_beside(0, bytes),
-            Some(whole) => {
-                let before = self.held.fetch_add(bytes, Ordering::AcqRel);
-                let taken = match before.saturating_add(bytes) > self.most {
-                    true => Err(status::exhausted(format!(
-                        "the requests of this connection use all the memory that they may ({} KiB); nothing was done",
-                        self.most >> 10
-                    ))),
-                    false => whole.take_beside(before, bytes),
-                };
-                if taken.is_err() {
-                    self.held.fetch_sub(bytes, Ordering::AcqRel);
-                }
-                taken
-            }
-        }
+    /// A part that holds nothing yet.
+    pub fn nothing(self: &Arc<Self>) -> Held {
+        Held { budget: self.clone(), bytes: AtomicUsize::new(0) }
     }
 
-    /// Takes so many bytes of the whole for a share that already holds `before`. No share may hold more than what is
-    /// left for the others. So even if some shares hold as much as they can, there is something left for the next one.
-    fn take_beside(&self, before: usize, bytes: usize) -> Result<(), Status> {
-        let held = self.held.fetch_add(bytes, Ordering::AcqRel);
-        if before.saturating_add(bytes) > self.most.saturating_sub(held) {
-            self.held.fetch_sub(bytes, Ordering::AcqRel);
-            return Err(status::exhausted(format!(
-                "the requests on this node use all the memory that they may ({} MiB); nothing was done",
-                self.most >> 20
-            )));
+    fn held_in(&self, accounts: &Accounts) -> usize {
+        if self.is_whole { accounts.held() } else { accounts.held_by(self.id) }
+    }
+
+    fn take(&self, bytes: usize) -> Result<(), Status> {
+        // This succeeds even if the budget is exceeded.
+        if bytes == 0 {
+            return Ok(());
         }
-        Ok(())
+        let mut accounts = self.accounts.lock();
+        let Err(shortage) = accounts.check(self.id, bytes) else {
+            accounts.add(self.id, bytes);
+            return Ok(());
+        };
+        let total = accounts.total();
+        drop(accounts);
+        let (whose, limit) = match shortage {
+            Shortage::Share => ("of this connection", format!("{} KiB", self.most >> 10)),
+            Shortage::Account => ("of this client", "its share of the node's".into()),
+            Shortage::Total => ("on this node", format!("{} MiB", total >> 20)),
+        };
+        Err(status::exhausted(format!(
+            "the requests {whose} use all the memory that they may ({limit}); nothing was done"
+        )))
     }
 
     fn give_back(&self, bytes: usize) {
-        if bytes > 0 && self.held.fetch_sub(bytes, Ordering::AcqRel) == bytes {
+        if bytes == 0 {
+            return;
+        }
+        let mut accounts = self.accounts.lock();
+        accounts.remove(self.id, bytes);
+        if self.held_in(&accounts) == 0 {
             self.freed_ms.store(self.created.elapsed().as_millis() as u64, Ordering::Relaxed);
         }
-        if let Some(whole) = &self.whole {
-            whole.give_back(bytes);
-        }
+    }
+}
+
+impl Drop for Budget {
+    fn drop(&mut self) {
+        self.accounts.lock().close(self.id);
     }
 }
 
@@ -129,20 +161,20 @@ impl Held {
     /// Takes more bytes even if the budget is exceeded, for work that can't be undone. New requests are refused until
     /// they are free again.
     pub fn grow_beyond(&self, bytes: usize) {
-        for budget in std::iter::once(&self.budget).chain(&self.budget.whole) {
-            budget.held.fetch_add(bytes, Ordering::AcqRel);
+        if bytes > 0 {
+            self.budget.accounts.lock().add(self.budget.id, bytes);
+            self.bytes.fetch_add(bytes, Ordering::AcqRel);
         }
-        self.bytes.fetch_add(bytes, Ordering::AcqRel);
+    }
+
+    /// See [`Budget::charge_to`].
+    pub fn charge_to(&self, account: Account) {
+        self.budget.charge_to(account);
     }
 
     /// How many bytes it holds.
     pub fn bytes(&self) -> usize {
         self.bytes.load(Ordering::Acquire)
-    }
-
-    /// Takes over what another part of the same budget holds.
-    pub fn absorb(&self, mut other: Held) {
-        self.bytes.fetch_add(std::mem::take(other.bytes.get_mut()), Ordering::AcqRel);
     }
 
     /// Holds this many bytes from now on, even if the budget is exceeded.
@@ -163,7 +195,7 @@ impl Held {
 
     /// Takes a separate part of the same budget, like [`Held::grow_beyond`].
     pub fn another_beyond(&self, bytes: usize) -> Held {
-        let held = Held { budget: self.budget.clone(), bytes: AtomicUsize::new(0) };
+        let held = self.budget.nothing();
         held.grow_beyond(bytes);
         held
     }
@@ -191,7 +223,7 @@ mod tests {
         let _rest = budget.hold(1).unwrap();
         drop(held);
         drop(budget.hold(9).unwrap());
-        assert_eq!(budget.held.load(Ordering::SeqCst), 1);
+        assert_eq!(budget.held(), 1);
     }
 
     #[test]
@@ -206,7 +238,7 @@ mod tests {
         rest.grow(2).unwrap();
         drop(rest);
         drop(one.hold(6).unwrap());
-        assert_eq!([&budget, &one, &other].map(|b| b.held.load(Ordering::SeqCst)), [0; 3]);
+        assert_eq!([&budget, &one, &other].map(|b| b.held()), [0; 3]);
     }
 
     #[test]

@@ -58,9 +58,7 @@ pub const MAX_MESSAGE_BYTES: usize = 4 << 20;
 /// the node nothing. This is enough for a busy client, and a client can open more connections.
 pub const MAX_STREAMS: u32 = 256;
 
-/// The most memory that the requests of one client connection, with their answers, may use on a store node. Requests
-/// beyond it are refused.
-pub const MAX_CONNECTION_BYTES: usize = 32 << 20;
+pub use crate::core::accounts::MAX_CONNECTION_BYTES;
 
 /// The least memory that a request of a pipeline counts for. It is more than such a request needs, so that one
 /// connection can't fill the queue of the whole node.

@@ -2,6 +2,7 @@
 
 #![allow(dead_code, unused_imports, reason = "each of the targets `it` and `thorough` uses a part")]
 
+mod container;
 pub(crate) mod gates;
 pub(crate) mod http;
 pub(crate) mod load;

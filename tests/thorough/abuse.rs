@@ -1,17 +1,18 @@
 //! Attacks with raw HTTP/2. During and after each attack, the node must serve other clients, and its memory must not
 //! grow much.
 
+use crate::rig::http::metrics;
 use crate::rig::raw::send_raw;
-use crate::rig::{Node, Rig, Signal, files};
+use crate::rig::{Node, Rig, Signal, files, until};
 use bytes::Bytes;
 use prost::Message;
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
-use thrifty::client::Client;
+use thrifty::client::{Client, ScanOptions};
 use thrifty::wire::location::ProbeRequest;
-use thrifty::wire::store::{PipelineRequest, PipelinedRequest};
+use thrifty::wire::store::{PipelineRequest, PipelinedRequest, ScanRequest};
 use thrifty::wire::{MAX_MESSAGE_BYTES, MAX_STREAMS, REQUEST_BYTES, channel};
 use tokio_stream::StreamExt;
 use tonic::body::Body;
@@ -338,6 +339,30 @@ fn unread_replies_do_not_block_other_clients() {
     let _held: Vec<_> = (0..8).map(|_| unread(&nodes[0])).collect();
     answers(&rig, &client);
     assert_eq!(rig.wait(client.get("big")).unwrap().unwrap().value.len(), 1 << 20);
+}
+
+#[test]
+fn scans_that_have_ended_count_until_their_answers_are_read() {
+    const SCANS: u32 = 8;
+    let rig = Rig::new();
+    let nodes = rig.ring_of(1);
+    rig.wait(good_client(&rig, &nodes[0]).put("big", vec![b'x'; 1 << 20])).unwrap();
+    let scan = ScanRequest { prefix: "big".into(), limit: 1, ..ScanRequest::default() }.encode_to_vec();
+    let message = [&[0], &(scan.len() as u32).to_be_bytes()[..], &scan].concat();
+    let (block, mut stream) = (headers_of("/thrifty.store.v1.StoreService/Scan"), begin(&nodes[0]));
+    for id in (0..SCANS).map(|number| number * 2 + 1) {
+        stream.write_all(&frame(HEADERS, END_HEADERS, id, &block)).unwrap();
+        stream.write_all(&frame(DATA, END_STREAM, id, &message)).unwrap();
+    }
+    let is_counted = || metrics(&nodes[0])["thrifty_request_memory_bytes"] >= f64::from(SCANS << 20);
+    until("the scans have begun", || is_counted().then_some(()));
+    // These take longer than the first ones.
+    let client = good_client(&rig, &nodes[0]);
+    for _ in 0..SCANS {
+        let mut scan = client.scan(ScanOptions::default());
+        while rig.wait(scan.next()).transpose().unwrap().is_some() {}
+    }
+    assert!(is_counted());
 }
 
 /// Sends this many requests on one connection and never ends them. Each is so large that two fit into the connection's

@@ -17,6 +17,7 @@
 //! | [`replica`] | what a node does with its own copies: serve, compare, hand over and forget them |
 //! | [`transaction`] | what a request for several keys consists of, and why it takes effect at one moment |
 //! | [`coordinator`] | where and when a client's request runs, and what the client is told |
+//! | [`accounts`] | how much of a node's memory each client may have |
 //! | [`upkeep`] | when and in which order a node copies, mends and collects records in the background |
 //! | [`backup`] | how all nodes take snapshots of one moment, and what a backup reads from them |
 //! | [`watch`] | which changes a watch reports, and from where its client can continue |
@@ -27,6 +28,7 @@
 //! disallowed methods and types, which only this crate denies.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
+pub mod accounts;
 pub mod backup;
 pub mod coordinator;
 pub mod group;

@@ -25,6 +25,8 @@ macro_rules! mutants {
 mutants! {
     /// The bugs that the simulator has to find.
     SIMULATED {
+        /// A read takes an owner whose value exceeds the allowance for one without a record.
+        LargeValueTakenAsAbsent,
         /// A replica takes writes of another epoch.
         UnfencedWrites,
         /// A replica answers reads of another epoch.
@@ -508,12 +510,24 @@ mutants! {
         SlowSyncsIgnored,
         /// A request that has waited begins even if its time is too short.
         BeginsTooLate,
+        /// A client without other requests waits for its turn like all others.
+        IdleClientsWait,
+        /// A request stays in the queue when its caller has gone.
+        AbandonedKept,
+        /// All transactions for a busy key begin, and wait at its coordinator.
+        ContentionIgnored,
+        /// Reads have no allowance.
+        NoAllowance,
+        /// A read that has found a large value asks again without waiting for its turn.
+        RetriesBeginAtOnce,
     }
 
     // Each of these has a scenario of the model, or a test of its own.
     _ {
         /// A subscriber gets the result of a read that began before it joined.
         ReadFromBeforeJoining,
+        /// A watch skips a deleted key although only one owner has listed its tombstone.
+        TombstoneOfOneTrusted,
         /// The last request of a flow begins first.
         QueueReorders,
         /// After a refusal and a pause, a coordinator takes the very next stamp.

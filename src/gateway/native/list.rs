@@ -21,7 +21,7 @@
 
 use super::super::failed::Failed;
 use super::query::Query;
-use super::{CONSISTENCY, Holds, achieved, hold, json, text};
+use super::{CONSISTENCY, Holds, achieved, held, json, text};
 use crate::core::record::{FOLDER_CONTENT_TYPE, Record, Version};
 use crate::core::request::ordered::{Order, START};
 use crate::core::request::quorum::Consistency;
@@ -202,10 +202,9 @@ pub(super) async fn list(
     let (values, next) = (!asked.keys_only, Bytes::new());
     let mut page = Page { text, values, consistency: None, next };
     let deadline = Instant::now() + PAGE_TIMEOUT;
-    let held = holds.as_ref().map(|Extension(held)| held.clone());
     // A page without progress would hide an error that follows.
     let page_token = if asked.page_token.is_empty() { START.into() } else { asked.page_token.clone() };
-    let mut parts = store.requests.scan(asked, Some(deadline), held, &access).await?;
+    let mut parts = store.requests.scan(asked, Some(deadline), &access).await?;
     while !page.is_enough() {
         let before = page.text.len();
         match parts.next().await {
@@ -220,7 +219,8 @@ pub(super) async fn list(
             Some(Err(error)) => return Err(error.into()),
             None => break,
         }
-        hold(&holds, page.text.len() - before)?;
+        // The text exists already. Refusing it would only make the client ask for the same again.
+        held(&holds).inspect(|held| held.grow_beyond(page.text.len() - before));
     }
     Ok(page.end())
 }

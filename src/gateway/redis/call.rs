@@ -25,6 +25,9 @@ const VALUES_PER_PROGRAM: usize = MOST_SENT / MAX_VALUE_BYTES;
 /// The most values that are taken from one read. Each becomes a copy when it is sent.
 const VALUES_PER_READ: usize = 16;
 
+/// The largest command whose copy fits into the memory that each command has.
+const SMALL_COMMAND: usize = 256;
+
 /// The sum of the parts that share a request.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Group {
@@ -58,6 +61,13 @@ impl Group {
             has_scripts: self.has_scripts || matches!(action, Action::Run(_)),
             blocks: self.blocks || blocks(action),
         }
+    }
+
+    /// The memory for a program, which has a copy of each command. `first` is the first of its parts. Small commands are
+    /// counted generously, so their copies need none.
+    pub(super) fn copied_bytes(self, first: Option<&Part>) -> usize {
+        let is_change = || self.count == 1 && first.is_some_and(|part| part.action.change().is_some());
+        if self.bytes <= self.count * SMALL_COMMAND || is_change() { 0 } else { self.bytes }
     }
 
     /// Whether its program and its output fit into a message, whatever the key has. Commands of a pipeline share a

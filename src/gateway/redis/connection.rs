@@ -51,6 +51,9 @@ const MEMORY_CHECK: Duration = Duration::from_millis(10);
 /// How long an open `MULTI` waits for memory that other connections use. They may be waiting for its memory, too.
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// While the node doesn't read, it looks this often whether the client has gone.
+const PROBE_EVERY: Duration = Duration::from_millis(100);
+
 const TOO_LARGE: &str = "ERR a command has at most 4 MiB and 131072 arguments; nothing was done";
 
 /// Serves a connection until the client or the node ends it.
@@ -119,9 +122,9 @@ struct Arriving {
 }
 
 impl Arriving {
-    /// Waits until there is memory for the next bytes. The rest of the command stays with the client until then.
-    async fn make_room(&mut self, received: usize) {
-        let needed = (received + READ_BYTES).saturating_sub(READ_AHEAD);
+    /// Waits until there is memory for so many bytes. The rest of the command stays with the client until then.
+    async fn make_room(&mut self, bytes: usize) {
+        let needed = bytes.saturating_sub(READ_AHEAD);
         while self.counted < needed {
             match self.held.grow(needed - self.counted) {
                 Ok(()) => self.counted = needed,
@@ -139,6 +142,7 @@ impl Connection {
     ) -> io::Result<()> {
         let (mut reader, mut writer) = tokio::io::split(stream);
         let mut stopping = pin!(changed(&mut stage, |stage| stage != Stage::Open));
+        let mut probe = pin!(sleep(PROBE_EVERY));
         loop {
             let is_waiting;
             (is_waiting, self) =
@@ -157,11 +161,14 @@ impl Connection {
             let deadline = self.arriving.as_ref().map(|arriving| arriving.since + ARRIVAL);
             let is_running = self.pipeline.is_running();
             let received = async {
-                if let Some(arriving) = &mut self.arriving {
-                    arriving.make_room(self.received.len()).await;
-                }
-                self.received.reserve(READ_BYTES);
                 let before = self.received.len();
+                // A large argument gets all its memory at once. Otherwise many could each get a part, and none would end.
+                let mut room = READ_BYTES;
+                if let Some(arriving) = self.arriving.as_mut().filter(|_| before + READ_BYTES > READ_AHEAD) {
+                    room += self.parser.announced_bytes().saturating_sub(before);
+                    arriving.make_room(before + room).await;
+                }
+                self.received.reserve(room);
                 let read = reader.read_buf(&mut self.received).await;
                 if let Some(arriving) = &mut self.arriving
                     && renews_timeout(before, self.received.len())
@@ -177,6 +184,10 @@ impl Connection {
                 () = &mut stopping, if self.reads => self.reads = false,
                 received = received, if reads => self.has_sent_all = received? == 0,
                 () = async {}, if is_paused => {}
+                () = &mut probe, if !reads && (is_running || is_waiting) => {
+                    probe.as_mut().reset(Instant::now() + PROBE_EVERY);
+                    self.output.probe(&mut writer)?;
+                }
                 () = async { sleep(MEMORY_CHECK).await }, if is_waiting && !is_running => {}
                 () = async { sleep_until(deadline.unwrap_or_else(Instant::now)).await },
                     if reads && deadline.is_some() =>
@@ -269,7 +280,8 @@ impl Connection {
     fn take_commands(&mut self) -> bool {
         let mut has_taken = false;
         while self.reads && !self.received.is_empty() && self.taken < TAKEN_AT_ONCE {
-            let reserved = self.pipeline.reserve(COMMAND_BYTES);
+            let has_memory = self.arriving.as_ref().is_some_and(|arriving| arriving.counted > 0);
+            let reserved = if has_memory { Ok(()) } else { self.pipeline.reserve(COMMAND_BYTES) };
             if reserved.is_ok() {
                 self.lacks_memory = None;
             } else if has_taken || self.waits_for_memory() {
@@ -314,7 +326,11 @@ impl Connection {
             match received {
                 Ok(Received::Part) if self.received.is_empty() && self.discarding.is_none() => return None,
                 Ok(Received::Part) => {
-                    if self.session.make_room_for(self.received.len()).is_some() {
+                    if self
+                        .session
+                        .make_room_for(self.received.len().max(self.parser.announced_bytes()))
+                        .is_some()
+                    {
                         self.pipeline.queued_bytes = self.session.queued_bytes();
                         self.pipeline.deliver(&mut self.output);
                     }

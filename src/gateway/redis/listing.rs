@@ -20,10 +20,12 @@ use crate::location::access::Access;
 use crate::store::Store;
 use crate::store::error::StoreError;
 use crate::store::requests::scan::Scanning;
+use crate::wire::budget::Budget;
 use crate::wire::convert;
 use bytes::Bytes;
 use futures_util::TryStreamExt;
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -99,7 +101,7 @@ impl Listing {
     }
 
     pub(super) async fn carry_out(self, client: &Client, access: &Access) -> Reply {
-        let lister = Lister { store: &client.store, access };
+        let lister = Lister { store: &client.store, access, budget: &client.budget };
         let listed = match self {
             Listing::Scan(scan) => lister.page(scan).await,
             Listing::Keys(database, pattern) => lister.all(database, &pattern).await,
@@ -197,6 +199,8 @@ async fn matching(items: Vec<(Bytes, Record)>, pattern: &Pattern) -> impl Iterat
 struct Lister<'a> {
     store: &'a Store,
     access: &'a Access,
+    /// The memory of the connection, which counts a reply while it is collected.
+    budget: &'a Arc<Budget>,
 }
 
 impl Lister<'_> {
@@ -211,6 +215,7 @@ impl Lister<'_> {
     ) -> Result<Reply, StoreError> {
         let (layout, mut page, mut next) = (self.store.ring.layout()?, Page::default(), 0);
         let mut parts = self.keys(database.stored(pattern.prefix()), from.0, count).await?;
+        let held = self.budget.nothing();
         while page.end.is_none_or(|end| next <= u64::from(end.0.0))
             && let Some(part) = parts.try_next().await?
         {
@@ -221,6 +226,7 @@ impl Lister<'_> {
                     page.add(position, named(&key));
                 }
             }
+            held.grow(page.bytes.saturating_sub(held.bytes()))?;
             next = match part.next.is_empty() {
                 true => 0,
                 false => convert::page_token(&part.next, layout.segments)?.segment.0.into(),
@@ -235,7 +241,7 @@ impl Lister<'_> {
 
     async fn all(&self, database: Database, pattern: &Pattern) -> Result<Reply, StoreError> {
         let mut parts = self.keys(database.stored(pattern.prefix()), Segment(0), u64::MAX).await?;
-        let (mut keys, mut bytes) = (Vec::new(), 0);
+        let (mut keys, mut bytes, held) = (Vec::new(), 0, self.budget.nothing());
         while let Some(part) = parts.try_next().await? {
             for key in matching(part.items, pattern).await.map(|(key, _)| named(&key)) {
                 bytes += reply_bytes(&key);
@@ -244,6 +250,7 @@ impl Lister<'_> {
             if bytes > MAX_BYTES {
                 return Err(StoreError::TooLarge("the reply to KEYS has at most 16 MiB: use SCAN".into()));
             }
+            held.grow(bytes - held.bytes())?;
         }
         Ok(Reply::List(keys))
     }

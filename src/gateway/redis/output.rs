@@ -7,6 +7,7 @@
 use crate::core::redis::reply::{Reply, Version};
 use crate::wire::budget::Held;
 use bytes::{Buf, BytesMut};
+use futures_util::FutureExt;
 use std::io::{self, ErrorKind};
 use std::time::Duration;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
@@ -77,6 +78,13 @@ impl Output {
         }
         self.is_due |= is_due || self.bytes.len() >= WORTH_SENDING;
         self.held.resize(self.bytes.len());
+    }
+
+    /// Fails if the client has reset the connection. One that has only closed it does so when a reply arrives, so those
+    /// that are ready wait no longer.
+    pub(super) fn probe(&mut self, stream: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
+        self.end_push(true);
+        stream.write(&[]).now_or_never().transpose().map(drop)
     }
 
     /// Sends what the client accepts now. Waits until that is something.

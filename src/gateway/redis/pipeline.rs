@@ -30,7 +30,7 @@ use crate::core::request::quorum::Consistency;
 use crate::core::ring::users::Level;
 use crate::gateway::offload::{INLINE_WORK, KEY_WORK, UNIT_OF_WORK};
 use crate::location::access::Access;
-use crate::store::calls::{Call, Recipient, checked};
+use crate::store::calls::{Call, Holding, Recipient, ResultSender, checked};
 use crate::store::error::StoreError;
 use crate::store::traffic::Work;
 use crate::wire::budget::Held;
@@ -146,7 +146,7 @@ pub(super) struct Pipeline {
     blocking: BTreeMap<u64, bool>,
     /// The first and the last slot of the requests that further commands can join, by their keys.
     open: QuickMap<Bytes, (u64, u64)>,
-    recipient: Arc<dyn Recipient>,
+    recipient: Arc<Holding<ResultSender>>,
     results: mpsc::UnboundedReceiver<(u64, Result<Box<Stored>, StoreError>)>,
     /// What runs on this node, one at a time: read-only scripts, a listing, or the making of long replies.
     local: VecDeque<BoxFuture<'static, (u64, Made)>>,
@@ -168,6 +168,12 @@ pub(super) struct Pipeline {
     pub(super) queued_bytes: usize,
 }
 
+impl Drop for Pipeline {
+    fn drop(&mut self) {
+        self.recipient.keep(|| self.held.another_beyond(self.bytes));
+    }
+}
+
 impl Pipeline {
     /// `held` belongs to the memory of the connection.
     pub(super) fn new(client: Client, access: Option<Access>, held: Held) -> Self {
@@ -183,7 +189,7 @@ impl Pipeline {
             jobs: VecDeque::new(),
             blocking: BTreeMap::new(),
             open: QuickMap::default(),
-            recipient: Arc::new(sender),
+            recipient: Holding::new(sender),
             results,
             local: VecDeque::new(),
             arrived: Vec::new(),
@@ -431,7 +437,7 @@ impl Pipeline {
             }
         }
         if !calls.is_empty() {
-            self.client.store.requests.submit(calls, self.access(), &self.recipient);
+            self.client.store.requests.submit(calls, self.access(), &(self.recipient.clone() as _));
         }
     }
 
@@ -446,9 +452,10 @@ impl Pipeline {
 
     /// Counts a request as running, if it can begin now.
     fn admits(&mut self, number: u64, may_wait: &mut bool) -> bool {
-        let Group { values, made, has_scripts, .. } = self.slot(number).group;
-        let has_one_key = self.slot(number).transaction.is_none();
-        let made = if has_one_key && !has_scripts { made.min(MAX_VALUE_BYTES) } else { made };
+        let slot = self.slot(number);
+        let Group { values, made, has_scripts, .. } = slot.group;
+        let made = if slot.transaction.is_none() && !has_scripts { made.min(MAX_VALUE_BYTES) } else { made };
+        let made = made + slot.group.copied_bytes(slot.part.as_deref());
         let most = if self.expected.is_some() { VALUES_AT_ONCE } else { FIRST_VALUES };
         let mut reserved = made + values * self.expected.unwrap_or(0);
         let is_unread = |it: &Transaction| it.watched.iter().any(|(_, watched)| watched.get().is_none());

@@ -98,6 +98,9 @@ impl Replies {
         held: Held,
     ) -> Vec<Reply> {
         let work = self.work(slots.iter().filter_map(|(action, _)| action.as_ref()));
+        if let Source::Output(output, _) = &self.source {
+            held.grow_beyond(output.len().saturating_sub(reserved));
+        }
         let mut spent = Duration::ZERO;
         let next = move |(action, version): (Option<Action>, Version)| {
             let began =

@@ -81,12 +81,19 @@ pub(crate) struct Parser {
     arguments: Vec<Range<u32>>,
     /// So many bytes of an inline command have arrived, without its end.
     inline: usize,
+    /// Where the last argument that was announced ends.
+    end: usize,
 }
 
 impl Parser {
     /// The number of arguments of the command that is arriving.
     pub(crate) fn announced(&self) -> usize {
         if self.at == 0 { 0 } else { self.count }
+    }
+
+    /// The command that is arriving has at least this size.
+    pub(crate) fn announced_bytes(&self) -> usize {
+        self.end
     }
 
     /// Takes the next command out of what was received, and puts its name and arguments into `into`.
@@ -117,10 +124,14 @@ impl Parser {
             match received.get(end..end + 2) {
                 Some(b"\r\n") => self.arguments.push(at as u32..end as u32),
                 Some(_) => return Err(Malformed::Array),
-                None => return Ok(Received::Part),
+                None => {
+                    self.end = end + 2;
+                    return Ok(Received::Part);
+                }
             }
             self.at = end + 2;
         }
+        self.end = 0;
         let whole = received.split_to(std::mem::take(&mut self.at)).freeze();
         into.extend(self.arguments.drain(..).map(|at| whole.slice(at.start as usize..at.end as usize)));
         Ok(Received::Command(whole))

@@ -6,7 +6,7 @@ use super::{DiskEngine, Known};
 use crate::core::record::Record;
 use crate::core::ring::token::Slot;
 use crate::storage::StorageError;
-use crate::storage::engine::codec;
+use crate::storage::engine::{Within, codec};
 use bytes::Bytes;
 
 /// The most damaged values that are listed. The others are found again later.
@@ -77,10 +77,27 @@ impl DiskEngine {
 
     /// Reads a record with its value.
     pub(super) fn record(&self, slot: Slot, key: &[u8]) -> Result<Option<Record>, StorageError> {
+        Ok(self.record_within(slot, key, usize::MAX)?.unwrap_or_default())
+    }
+
+    /// Reads a record with its value, or only the size of a value that has more than `most` bytes.
+    pub(super) fn record_within(
+        &self,
+        slot: Slot,
+        key: &[u8],
+        most: usize,
+    ) -> Result<Within<Option<Record>>, StorageError> {
         loop {
-            let Some(decoded) = self.data.records.read(slot, key, decode)? else { return Ok(None) };
+            let Some(decoded) = self.data.records.read(slot, key, decode)? else { return Ok(Ok(None)) };
+            let bytes = match &decoded {
+                (_, Some(pointer)) => pointer.bytes,
+                (record, None) => record.value.as_ref().map_or(0, Bytes::len),
+            };
+            if bytes > most {
+                return Ok(Err(bytes));
+            }
             if let Some(record) = self.complete(slot, key, decoded)? {
-                return Ok(Some(record));
+                return Ok(Ok(Some(record)));
             }
         }
     }

@@ -1,12 +1,14 @@
-//! The sizes of a store's caches and budgets.
+//! How a store divides its memory.
 //!
-//! Each has its full size with [`AMPLE`] memory, and shrinks in proportion to a lower limit. Together they take half
-//! of it. The rest is for connections, queues, transactions, and what the allocator has not given back yet.
+//! The caches have fixed shares. Requests, watches and transactions borrow from one total, see
+//! [`accounts`](crate::core::accounts). Each has its full size with [`AMPLE`] memory, and shrinks in proportion to a
+//! lower limit. With the queues of a fixed size, they fit into any limit from [`ENOUGH`] on.
 //!
 //! What one request, connection or transaction may use doesn't shrink, because clients rely on it. So a node needs
 //! [`ENOUGH`] memory however small its caches are.
 
 use super::limit;
+use crate::core::accounts::MAX_CONNECTION_BYTES;
 use crate::core::coordinator::MemoryLimits;
 use crate::core::record::MAX_VALUE_BYTES;
 use crate::core::redis::contents::MAX_GROWTH_BYTES;
@@ -23,11 +25,17 @@ const ENOUGH: u64 = 950 << 20;
 /// Below this limit the shares shrink no further. That would slow a node down, and save little.
 const SMALLEST: u64 = 256 << 20;
 
-/// The smallest budget for the requests of clients. Two connections can use all of their own in it.
-pub(crate) const LEAST_FOR_REQUESTS: usize = 96 << 20;
+/// The most bytes of keys and values in the queue of the disk.
+pub(crate) const COMMIT_QUEUE_BYTES: usize = 64 << 20;
 
-/// The old and the new values of the largest transaction, and a little for others.
-const LEAST_FOR_TRANSACTIONS: usize = 2 * MAX_USED_BYTES + MAX_GROWTH_BYTES + (24 << 20);
+/// The smallest total. Two connections of one client can use all of their own in it.
+const LEAST_TOTAL: usize = 10 * MAX_CONNECTION_BYTES;
+
+/// The old and the new values of the largest transaction, and the commands of its connection.
+const LARGEST_TRANSACTION: usize = 2 * MAX_USED_BYTES + MAX_GROWTH_BYTES + MAX_CONNECTION_BYTES;
+
+/// Transactions leave this much of the total to other requests.
+const LEFT_BY_TRANSACTIONS: usize = 16 << 20;
 
 /// The memory for each value that a class of requests may read at once. So the largest values take a quarter of it.
 const PER_READ: u64 = 4 * MAX_VALUE_BYTES as u64;
@@ -35,8 +43,8 @@ const PER_READ: u64 = 4 * MAX_VALUE_BYTES as u64;
 /// The most bytes for each use.
 #[derive(PartialEq, Eq, Debug)]
 pub(crate) struct Shares {
-    /// The requests of all clients and their answers. In full, that is 256 of the largest values.
-    pub(crate) requests: usize,
+    /// All requests, watches and transactions.
+    pub(crate) total: usize,
     /// One memtable. An engine has up to four.
     pub(crate) memtable: u64,
     /// The engine's copies of records: in full, about 150,000 of 100 bytes.
@@ -45,15 +53,9 @@ pub(crate) struct Shares {
     pub(crate) block_cache: u64,
     /// The cache for reads at ONE, unless its size is given.
     pub(crate) read_cache: u64,
-    /// The keys that all watches remember: in full, a million short ones.
-    pub(crate) watched_keys: usize,
-    /// The keys that slow clients have missed. It is apart, so that these clients end only their own watches.
-    pub(crate) missed_keys: usize,
-    /// The polls that wait here, of the watches of all nodes.
-    pub(crate) polls: usize,
     /// The change log: in full, 400,000 changes of short keys.
     pub(crate) change_log: usize,
-    /// The values of transactions, and those that are being read. They count among the rest.
+    /// What transactions may take of the total, if nothing else uses that.
     pub(crate) coordinator: MemoryLimits,
 }
 
@@ -77,20 +79,19 @@ pub(crate) fn too_low(limit: u64) -> Option<String> {
 impl Shares {
     fn of(limit: u64) -> Self {
         let share = |full_mib: u64| (full_mib << 20) * limit.clamp(SMALLEST, AMPLE) / AMPLE;
+        let total = (share(1280) as usize).max(LEAST_TOTAL);
         Shares {
-            requests: (share(256) as usize).max(LEAST_FOR_REQUESTS),
+            total,
             memtable: share(32),
             record_cache: share(32),
             block_cache: share(64),
             read_cache: share(64),
-            watched_keys: share(256) as usize,
-            missed_keys: share(64) as usize,
-            polls: share(128) as usize,
             change_log: share(32) as usize,
             coordinator: MemoryLimits {
                 budget: share(64) as usize,
-                total: (share(1024) as usize).max(LEAST_FOR_TRANSACTIONS),
+                total: (total - LEFT_BY_TRANSACTIONS).max(LARGEST_TRANSACTION),
                 reads: usize::try_from(limit.max(SMALLEST) / PER_READ).unwrap_or(usize::MAX),
+                ..MemoryLimits::default()
             },
         }
     }
@@ -98,24 +99,36 @@ impl Shares {
 
 #[cfg(test)]
 mod tests {
+    use super::super::{OPEN_BYTES, PEER_BYTES};
     use super::*;
 
-    fn total(limit: u64) -> u64 {
+    /// What the notes for repeats take at most.
+    const NOTES_BYTES: usize = 32 << 20;
+
+    /// The MiB for caches, for the total, and for queues.
+    fn parts(limit: u64) -> [u64; 3] {
         let it = Shares::of(limit);
-        let budgets = it.requests + it.watched_keys + it.missed_keys + it.polls + it.change_log;
-        budgets as u64 + 4 * it.memtable + it.record_cache + it.block_cache + it.read_cache
+        let caches =
+            4 * it.memtable + it.record_cache + it.block_cache + it.read_cache + it.change_log as u64;
+        let total = it.total.max(it.coordinator.total + LEFT_BY_TRANSACTIONS);
+        let queues = COMMIT_QUEUE_BYTES + PEER_BYTES + OPEN_BYTES + NOTES_BYTES;
+        [caches, total as u64, queues as u64].map(|bytes| bytes.div_ceil(1 << 20))
     }
 
+    /// docs/operate/sizing.md shows these.
     #[test]
     fn shares_have_a_full_and_a_smallest_size() {
-        assert_eq!([AMPLE, u64::MAX].map(total), [1 << 30; 2]);
+        assert_eq!(
+            [1, 2, 8].map(|gib| parts(gib << 30)),
+            [[160, 640, 176], [320, 1280, 176], [320, 1280, 176]]
+        );
         assert_eq!(Shares::of(0), Shares::of(SMALLEST));
     }
 
     #[test]
-    fn shares_leave_half_of_any_limit_without_a_warning() {
-        for limit in (0..=4096).map(|mib| mib << 20).filter(|limit| too_low(*limit).is_none()) {
-            assert!(total(limit) <= limit / 2, "{limit}");
+    fn parts_fit_into_any_limit_without_a_warning() {
+        for mib in (0..=4096).filter(|mib| too_low(mib << 20).is_none()) {
+            assert!(parts(mib << 20).iter().sum::<u64>() <= mib, "{mib}");
         }
     }
 }

@@ -16,6 +16,7 @@ use crate::location::state::save_clock;
 use crate::replica::{Handled, Replica};
 use crate::storage::StorageError;
 use crate::storage::engine::Engine;
+use crate::storage::memory_limit::COMMIT_QUEUE_BYTES;
 use crate::storage::vault::Vault;
 use crate::store::blocking;
 use crate::store::commit::disk_watchdog::DiskWatchdog;
@@ -32,9 +33,6 @@ use tokio::sync::{mpsc, watch};
 /// Beyond that, questions get no answer, and their coordinators retry. Without a limit, a disk that hangs would fill the
 /// memory.
 const QUEUE: usize = 16_384;
-
-/// The most bytes of keys and values in the committer's queue.
-const QUEUE_BYTES: usize = 64 << 20;
 
 /// When the queue is full, a question gets [`Answer::Silence`] after this time, and its coordinator retries. Without
 /// the delay, the coordinator could send a megabyte again before there is space for it.
@@ -88,7 +86,7 @@ enum Job {
 /// Where the answers to a job go.
 struct Asker {
     done: Done,
-    /// The job's share of [`QUEUE_BYTES`].
+    /// The job's share of [`COMMIT_QUEUE_BYTES`].
     held: Held,
 }
 
@@ -155,7 +153,7 @@ impl Committer {
         failed: watch::Sender<Option<String>>,
     ) -> Result<Self, StorageError> {
         let marker = Arc::new(Marker { replica: replica.clone(), vault, saving: Mutex::default() });
-        let (budget, watchdog) = (Budget::new(QUEUE_BYTES), Arc::new(DiskWatchdog::new()));
+        let (budget, watchdog) = (Budget::new(COMMIT_QUEUE_BYTES), Arc::new(DiskWatchdog::new()));
         let (slow_reads, started) = (Arc::default(), tokio::time::Instant::now());
         let mut committer =
             Committer { replica, marker, jobs: None, space, budget, watchdog, slow_reads, started, failed };
@@ -545,7 +543,7 @@ mod tests {
             let _until_dropped = hangs.lock().recv();
             u64::MAX
         });
-        let most = QUEUE_BYTES >> 20;
+        let most = COMMIT_QUEUE_BYTES >> 20;
         let mut answers: Vec<_> = (1..=2 * most as u64).map(|hlc| write(&committer, hlc, 1 << 20)).collect();
         for refused in answers.split_off(most) {
             assert_eq!(refused.await, Ok(vec![Answer::Silence]));

@@ -22,7 +22,8 @@
 //!
 //! | kind of request | rest |
 //! |---|---|
-//! | 0 get, 1 delete | nothing |
+//! | 0 get | its allowance (4), if it has one. Nodes up to version 0.5.0 ignore that |
+//! | 1 delete | nothing |
 //! | 2 put | the time to live in milliseconds or 0 (8), the content type (1 + n), the value |
 //! | 3 program | the program |
 
@@ -140,6 +141,7 @@ pub(crate) fn answer_to(number: u64, answer: &Answer) -> Option<impl FnOnce(&mut
         Answer::Granted(version, record) => (GRANTED, Some(*version), record.as_deref()),
         Answer::GrantedWithNotes(..)
         | Answer::Page(_)
+        | Answer::OverAllowance(_)
         | Answer::Stale(_)
         | Answer::NoSpace
         | Answer::Silence
@@ -185,9 +187,10 @@ pub(crate) fn result_to(
 
 /// Appends a forwarded request, if it has a flat form. Returns whether it has.
 pub(crate) fn put_request(number: u64, forward: &Forward, out: &mut Vec<u8>) -> bool {
-    let Forward { request, window, timeout_ms, deadline_us } = forward;
+    let Forward { request, window, allowance, timeout_ms, deadline_us } = forward;
+    let allowance = allowance.map(u32::to_be_bytes);
     let (kind, ttl, content_type, value): (_, _, &str, &[u8]) = match &request.operation {
-        Operation::Get => (GET, None, "", &[]),
+        Operation::Get => (GET, None, "", allowance.as_ref().map_or(&[], |bytes| &bytes[..])),
         Operation::Change(Change { condition: None, edit: Edit::Delete }) => (DELETE, None, "", &[]),
         Operation::Change(Change { condition: None, edit: Edit::Put { value, content_type, ttl } }) => {
             (PUT, *ttl, content_type, value)
@@ -281,8 +284,11 @@ impl Item {
         let window =
             (kind & WINDOWED != 0).then(|| first_window(&mut body).ok_or_else(malformed)).transpose()?;
         let operation = self.operation(kind & !WINDOWED, body).ok_or_else(malformed)?;
-        let request = Arc::new(Request { fallback_to_one, window, ..checked(key, operation, consistency)? });
-        Ok(Forward { request, window, timeout_ms, deadline_us })
+        let allowance =
+            (operation == Operation::Get).then(|| first(&mut body)).flatten().map(u32::from_be_bytes);
+        let request =
+            Arc::new(Request { fallback_to_one, window, allowance, ..checked(key, operation, consistency)? });
+        Ok(Forward { request, window, allowance, timeout_ms, deadline_us })
     }
 
     fn operation(&self, kind: u8, mut rest: &[u8]) -> Option<Operation> {

@@ -49,6 +49,7 @@ pub(crate) fn answer(answer: Wire, latest: Stamp) -> Answer {
         Wire::Promised(version) => of(Answer::Promised, version),
         Wire::StaleEpoch(epoch) => Answer::Stale(epoch),
         Wire::NoSpace(_) => Answer::NoSpace,
+        Wire::OverAllowance(size) => Answer::OverAllowance(size),
         Wire::Silence(_)
         | Wire::Put(_)
         | Wire::Get(_)
@@ -92,6 +93,7 @@ pub(crate) fn answer_to(answer: Answer) -> Wire {
         Answer::GrantedWithNotes(version, grant) => granted_to(version, *grant),
         Answer::Promised(version) => Wire::Promised(convert::version_to(version)),
         Answer::Stale(epoch) => Wire::StaleEpoch(epoch),
+        Answer::OverAllowance(size) => Wire::OverAllowance(size),
         Answer::NoSpace => Wire::NoSpace(pb::Nothing {}),
         Answer::Silence | Answer::Unsent => Wire::Silence(pb::Nothing {}),
     }
@@ -104,7 +106,7 @@ fn granted_to(version: Version, (record, notes): (Option<Box<Record>>, Bytes)) -
 
 /// The reverse of [`forward`].
 pub(super) fn forward_to(
-    Forward { request, window, timeout_ms, deadline_us }: &Forward,
+    Forward { request, window, allowance, timeout_ms, deadline_us }: &Forward,
 ) -> pb::ForwardedRequest {
     pb::ForwardedRequest {
         timeout_ms: *timeout_ms,
@@ -112,6 +114,7 @@ pub(super) fn forward_to(
         step: steps::step_to(&request.operation).map(Box::new),
         unlock: request.operation == Operation::Unlock,
         window: window.map(convert::window_to),
+        allowance: *allowance,
         withdraw: request.operation == Operation::Cancel,
         request: Some(request_to(request)),
         whole_record: matches!(request.operation, Operation::GetRecord { .. }),
@@ -135,7 +138,14 @@ pub(in crate::store) fn forward(forward: pb::ForwardedRequest) -> Result<Forward
     }
     let (window, timeout_ms, deadline_us) =
         (forward.window.map(convert::window), forward.timeout_ms, forward.deadline_us);
-    Ok(Forward { request: Request { window, ..request }.into(), window, timeout_ms, deadline_us })
+    let allowance = forward.allowance;
+    Ok(Forward {
+        request: Request { window, allowance, ..request }.into(),
+        window,
+        allowance,
+        timeout_ms,
+        deadline_us,
+    })
 }
 
 /// What came of a program that was forwarded to a node. `None` if it has changed nothing, and has no output: it was too
@@ -181,6 +191,7 @@ fn reply(wire: Wire) -> Result<Option<Reply>, Failure> {
         Wire::Unfinished(_) => return Err(Failure::Declined(Declined::Unfinished)),
         Wire::PutOff(_) => return Err(Failure::PutOff),
         Wire::NotHeld(_) => return Err(Failure::NotHeld),
+        Wire::OverAllowance(size) => return Err(Failure::OverAllowance(size)),
         Wire::Stepped(stepped) => steps::reply(stepped),
         Wire::Failure(failure) => return Err(reported(failure)),
         Wire::Get(get) => Some(get.into()),
@@ -232,6 +243,7 @@ pub(in crate::store) fn result_to(result: Result<Reply, StoreError>, peer: Featu
         Err(StoreError::Declined(Declined::AboveCeiling(stamp))) => Wire::AboveCeiling(stamp),
         Err(StoreError::Declined(Declined::Unfinished)) if peer.declines => Wire::Unfinished(pb::Nothing {}),
         Err(StoreError::NotHeld) => Wire::NotHeld(pb::Nothing {}),
+        Err(StoreError::OverAllowance(size)) => Wire::OverAllowance(size),
         Err(StoreError::PutOff) => Wire::PutOff(pb::Nothing {}),
         Err(error) => Wire::Failure(error.into()),
     }

@@ -41,9 +41,10 @@ use crate::wire::store::store_peer_service_client::StorePeerServiceClient;
 use crate::wire::store::{self as pb, LinkHello, LinkRequest, LinkResponse, answer};
 use crate::wire::trace::Trace;
 use bytes::Bytes;
+use futures_util::TryFutureExt;
 use older::Features;
 use parking_lot::Mutex;
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -72,6 +73,8 @@ pub(crate) struct Forward {
     pub(crate) request: Arc<Request>,
     /// See [`Forwarded::window`].
     pub(crate) window: Option<Window>,
+    /// See [`Forwarded::allowance`].
+    pub(crate) allowance: Option<u32>,
     /// See [`Protocol::times`].
     pub(crate) timeout_ms: u32,
     pub(crate) deadline_us: u64,
@@ -85,8 +88,19 @@ enum Asking {
 }
 
 impl Asking {
-    fn forward(request: Arc<Request>, window: Option<Window>, timeout: Duration) -> Self {
-        Asking::Forward(Forward { request, window, timeout_ms: timeout.as_millis() as u32, deadline_us: 0 })
+    fn forward(
+        request: Arc<Request>,
+        window: Option<Window>,
+        allowance: Option<u32>,
+        timeout: Duration,
+    ) -> Self {
+        Asking::Forward(Forward {
+            request,
+            window,
+            allowance,
+            timeout_ms: timeout.as_millis() as u32,
+            deadline_us: 0,
+        })
     }
 }
 
@@ -191,6 +205,8 @@ pub(super) struct Links {
     interpreter: Arc<dyn Interpreter>,
     peers: Mutex<HashMap<NodeId, Peer>>,
     prober: Mutex<Prober>,
+    /// The members whose last link has shown that they ignore allowances.
+    without_allowances: Mutex<BTreeSet<NodeId>>,
     /// The turns of the [programs] that run here, by the last byte of the key's token.
     turns: [tokio::sync::Mutex<()>; 256],
 }
@@ -211,7 +227,15 @@ struct Peer {
 impl Links {
     pub(super) fn new(ring: Arc<Ring>, inbox: Inbox, interpreter: Arc<dyn Interpreter>) -> Self {
         let turns = std::array::from_fn(|_| tokio::sync::Mutex::default());
-        Links { ring, inbox, interpreter, peers: Mutex::default(), prober: Mutex::default(), turns }
+        Links {
+            ring,
+            inbox,
+            interpreter,
+            peers: Mutex::default(),
+            prober: Mutex::default(),
+            without_allowances: Mutex::default(),
+            turns,
+        }
     }
 
     /// Keeps up the links for as long as the node runs.
@@ -224,12 +248,18 @@ impl Links {
         self.peers.lock().get(&from)?.received.last().map(|part| part.at)
     }
 
+    /// Whether all members heed the allowances of reads, as far as their links have shown.
+    pub(super) fn all_heed_allowances(&self) -> bool {
+        self.without_allowances.lock().is_empty()
+    }
+
     /// Closes the links to former members.
     async fn close_former(&self) {
         loop {
             self.ring.location().pause(CLOSE_EVERY).await;
             if let Ok(layout) = self.ring.layout() {
                 self.peers.lock().retain(|id, _| layout.is_member(*id));
+                self.without_allowances.lock().retain(|id| layout.is_member(*id));
             }
         }
     }
@@ -251,19 +281,23 @@ impl Links {
         let mut batches = batches
             .into_iter()
             .map(|(batch, tickets)| (tickets.into_iter().map(Sent::Question), Asking::Batch(batch)));
-        let mut forwards = forwards.into_iter().filter_map(|Forwarded { id, request, window, left }| {
-            let sent = match &request.operation {
-                Operation::Run(program) if program.len() > MOST_SENT => {
-                    self.start_program(to, id, request, Instant::now() + left);
-                    return None;
-                }
-                Operation::Run(_) => {
-                    Sent::Program(id, request.clone(), window.map(|it| it.is_repeat), Instant::now() + left)
-                }
-                _ => Sent::Request(id, request.kind()),
-            };
-            Some(([sent], Asking::forward(request, window, left)))
-        });
+        let mut forwards =
+            forwards.into_iter().filter_map(|Forwarded { id, request, window, allowance, left }| {
+                let sent = match &request.operation {
+                    Operation::Run(program) if program.len() > MOST_SENT => {
+                        self.start_program(to, id, request, Instant::now() + left);
+                        return None;
+                    }
+                    Operation::Run(_) => Sent::Program(
+                        id,
+                        request.clone(),
+                        window.map(|it| it.is_repeat),
+                        Instant::now() + left,
+                    ),
+                    _ => Sent::Request(id, request.kind()),
+                };
+                Some(([sent], Asking::forward(request, window, allowance, left)))
+            });
         self.with(to, |peer, open| {
             unsent.append(&mut peer.pipes.ask_all(&mut batches, open));
             unsent.append(&mut peer.pipes.ask_all(&mut forwards, open));
@@ -348,7 +382,7 @@ impl Links {
         if left.is_zero() {
             return Err(Failure::Unsent);
         }
-        let (kind, asking) = (request.kind(), Asking::forward(request.into(), None, left));
+        let (kind, asking) = (request.kind(), Asking::forward(request.into(), None, None, left));
         messages::result(self.ask(to, asking, left).await, to, kind).map(|reply| *reply)
     }
 
@@ -468,7 +502,22 @@ impl Links {
         let (from, ring_id) = (id_bytes(self.ring.me.0), id_bytes(ring.0));
         let hello = LinkHello { from, to: id_bytes(to.0), ring_id, ..Features::hello() };
         let hello = LinkRequest { hello: Some(hello), ..LinkRequest::default() };
-        Pipe::reporting_to(report, hello, |frames| call(channel, frames))
+        let links = Arc::downgrade(self);
+        let note = move |accepted: &tonic::Response<_>| {
+            links
+                .upgrade()
+                .inspect(|links| links.note_features(to, Features::of_headers(accepted.metadata())));
+        };
+        Pipe::reporting_to(report, hello, |frames| call(channel, frames).inspect_ok(note))
+    }
+
+    fn note_features(&self, node: NodeId, features: Features) {
+        let mut without = self.without_allowances.lock();
+        if features.allowances {
+            without.remove(&node);
+        } else {
+            without.insert(node);
+        }
     }
 }
 

@@ -13,6 +13,7 @@ use tonic::metadata::MetadataMap;
 /// A node sends these headers when it accepts a link, and [`TAKES_WINDOWS`].
 const TAKES_BATCHES: &str = "thrifty-batches";
 const TAKES_FLAT: &str = "thrifty-flat";
+const TAKES_ALLOWANCES: &str = "thrifty-allowances";
 
 /// What the other node of a link knows. The node that opens the link says so in its hello, and the one that accepts it
 /// in its headers. Each says only what the other needs to know. The default is a node of version 0.1.0.
@@ -28,14 +29,16 @@ pub(in crate::store) struct Features {
     pub(in crate::store) declines: bool,
     /// Whether the requests that it forwards have passed its own queue, since 0.5.0.
     pub(in crate::store) admits: bool,
+    /// Whether it heeds the allowances of reads, since 0.6.0. The others ignore them.
+    pub(in crate::store) allowances: bool,
 }
 
 impl Features {
     /// Those of a node that has accepted a link.
     pub(super) fn of_headers(headers: &MetadataMap) -> Self {
-        let [batches, flat, windows] =
-            [TAKES_BATCHES, TAKES_FLAT, TAKES_WINDOWS].map(|it| headers.contains_key(it));
-        Features { batches, flat, windows, ..Features::default() }
+        let [batches, flat, windows, allowances] =
+            [TAKES_BATCHES, TAKES_FLAT, TAKES_WINDOWS, TAKES_ALLOWANCES].map(|it| headers.contains_key(it));
+        Features { batches, flat, windows, allowances, ..Features::default() }
     }
 
     /// Those of a node that has opened a link.
@@ -50,7 +53,7 @@ impl Features {
 
     /// Adds those of this node to the headers with which it accepts a link.
     pub(in crate::store) fn add_to_headers(headers: &mut MetadataMap) {
-        for name in [TAKES_BATCHES, TAKES_FLAT, TAKES_WINDOWS] {
+        for name in [TAKES_BATCHES, TAKES_FLAT, TAKES_WINDOWS, TAKES_ALLOWANCES] {
             headers.insert(name, 1.into());
         }
     }
@@ -125,7 +128,7 @@ mod tests {
         Features::add_to_headers(&mut headers);
         assert_eq!(
             Features::of_headers(&headers),
-            Features { batches: true, flat: true, windows: true, ..none }
+            Features { batches: true, flat: true, windows: true, allowances: true, ..none }
         );
         assert_eq!(
             Features::of_hello(&Features::hello()),

@@ -97,10 +97,12 @@ impl Owner {
         self.ring.reach(from, epoch).await?;
         self.read_pages(move |owner| {
             let (committer, mut pages, mut bytes) = (owner.committer()?, Vec::new(), 0);
+            let allowance = Bytes::copy_from_slice(&(GROUP_BYTES as u32).to_be_bytes());
             for stretch in stretches {
                 let segment = stretch.segment;
-                let question = Batch::from(&Question::new(epoch, Bytes::new(), Ask::Page(stretch)));
-                // A page with data that is not durable yet is left out, since its answer would come later.
+                let question = Question::new(epoch, Bytes::new(), Ask::Page(stretch));
+                let question = Batch::from(&Question { annex: allowance.clone(), ..question });
+                // A large page is left out. So is one with data that is not durable yet, whose answer would come later.
                 if let Some(mut answers) = committer.ask_here(question, None, |_| Box::new(|_, _| ()))
                     && let Some(Answer::Page(page)) = answers.pop()
                 {

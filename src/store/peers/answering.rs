@@ -172,7 +172,7 @@ impl Peers {
             }
         }
         batches.extend(translated.into_batches());
-        match self.requests.budget.hold(calls.iter().map(|call| call.request.bytes()).sum()) {
+        match self.requests.budget.hold(calls.iter().map(|call| call.request.expected_bytes()).sum()) {
             Ok(_) if calls.is_empty() => {}
             Ok(_held) => self.requests.begin_forwarded(
                 client,
@@ -193,7 +193,7 @@ impl Peers {
         link: &AnswerSender,
         (arrived, latest): (Instant, Stamp),
     ) -> Result<Call, StoreError> {
-        let Forward { request, window, timeout_ms, deadline_us } = forward;
+        let Forward { request, window, timeout_ms, deadline_us, .. } = forward;
         if window.is_some_and(|window| window.above() > latest) {
             return Err(StoreError::Declined(Declined::Window));
         }

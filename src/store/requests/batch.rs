@@ -1,17 +1,18 @@
 //! Many requests in one call.
 
-use super::{Call, Requests, channel, stopped};
+use super::{Awaiting, Call, Requests, stopped};
 use crate::core::coordinator::{Reply, Request};
 use crate::core::request::read::HEDGE;
 use crate::location::access::Access;
+use crate::store::calls::{Holding, ResultSender};
 use crate::store::error::StoreError;
 use crate::wire::budget::Held;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-/// The most items that a batch has in progress. It limits the memory for values, which is counted only after they have
-/// arrived, and keeps a few batches from filling the node.
+/// The most items that a batch has in progress. It keeps a few batches from taking all places in the node's queue.
 const AT_ONCE: usize = 128;
 
 /// The most items in one batch.
@@ -87,7 +88,10 @@ impl Requests {
         }
         let (deadline, mut answers) = (Instant::now() + timeout, Answers { held, bytes: 0 });
         let sequence = items.iter().flatten().any(|request| !request.reads()).then(|| self.new_sequence());
-        let ((to, mut ended), mut items) = (channel(), items.into_iter().enumerate().peekable());
+        let (sender, mut ended): (ResultSender, _) = mpsc::unbounded_channel();
+        let bytes = items.iter().flatten().map(Request::bytes).sum();
+        let awaiting = Awaiting { to: Holding::new(sender), requests: self, access, bytes };
+        let mut items = items.into_iter().enumerate().peekable();
         let (mut results, mut came): (Vec<Option<Ended>>, _) = (vec![None; count], Vec::new());
         let (mut running, mut hangs) = (0, false);
         loop {
@@ -109,7 +113,7 @@ impl Requests {
                     .map(|result| result.unwrap_or_else(|| Err(stopped())))
                     .collect());
             }
-            self.submit(calls, access, &to);
+            awaiting.submit(calls);
             hangs = tokio::time::timeout(HEDGE, ended.recv_many(&mut came, MAX_ITEMS)).await.is_err();
             running -= came.len();
             came.drain(..).for_each(|(at, result)| {

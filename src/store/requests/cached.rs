@@ -7,7 +7,7 @@
 use super::{Call, Recipient, Requests};
 use crate::cache::{Cache, CacheConfig};
 use crate::client::Found;
-use crate::core::coordinator::{Limit, Operation, Reply, RequestKind};
+use crate::core::coordinator::{Client, Limit, Operation, Reply, RequestKind};
 use crate::core::request::quorum::Consistency;
 use crate::core::ring::layout::Layout;
 use crate::store::error::StoreError;
@@ -39,14 +39,14 @@ impl Requests {
     }
 
     /// Answers a read from the cache, or loads the value into it first.
-    pub(super) fn get_cached(self: &Arc<Self>, get: Call, to: &Arc<dyn Recipient>) {
+    pub(super) fn get_cached(self: &Arc<Self>, get: Call, client: Client, to: &Arc<dyn Recipient>) {
         let number = get.number;
         if let Some(found) = self.cache.kept(&get.request.key) {
             return to.receive(number, self.reply(found));
         }
         let (requests, to) = (self.clone(), to.clone());
         tokio::spawn(async move {
-            to.receive(number, requests.load(get).await.and_then(|found| requests.reply(found)))
+            to.receive(number, requests.load(get, client).await.and_then(|found| requests.reply(found)))
         });
     }
 
@@ -58,14 +58,14 @@ impl Requests {
         Ok(Box::new(Reply { value, content_type, expires_at_ms, ..reply }))
     }
 
-    async fn load(&self, get: Call) -> Result<Found, StoreError> {
+    async fn load(&self, get: Call, client: Client) -> Result<Found, StoreError> {
         let key = get.request.key.clone();
         let deadline = self.ring.at(match get.limit {
             Limit::Deadline(deadline) => deadline,
             Limit::Backpressure(timeout) => self.ring.now() + timeout,
         });
         let load = async {
-            match self.carry_out_own(get, false).await {
+            match self.carry_out_own(get, Some(client)).await {
                 Ok(Reply { value, version, content_type, expires_at_ms, consistency, .. }) => {
                     Ok(Some(Found { value, version, content_type, expires_at_ms, consistency }))
                 }

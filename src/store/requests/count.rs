@@ -25,7 +25,7 @@ impl Requests {
         access: &Access,
     ) -> Result<u64, StoreError> {
         access.check_scan(&[])?;
-        let _one_of_the_scans = self.turn_to_scan(deadline).await?;
+        let _one_of_the_scans = self.turn_to_scan(access, deadline).await?;
         let (layout, now_ms) = (self.ring.layout()?, self.owner.time_for_all().await?);
         let told = self.ask_counts(&layout, now_ms, deadline).await;
         let (mut keys, mut others) = (0, Vec::new());

@@ -31,8 +31,8 @@ fn too_large(excess: Excess) -> StoreError {
         Excess::Returned => format!("the results of a transaction have at most {MAX_RETURNED_BYTES} bytes"),
         Excess::Held => {
             return StoreError::Exhausted(format!(
-                "all transactions together use values of at most {} MiB on a node: try again later, or with fewer \
-                 keys; nothing was done",
+                "all transactions together use values of at most {} MiB on a node, and less beside other requests and \
+                 watches: try again later, or with fewer keys; nothing was done",
                 shares().coordinator.total >> 20
             ));
         }
@@ -96,6 +96,7 @@ impl Requests {
                 (_, text) => StoreError::Aborted(text),
             },
             Failure::NotHeld => StoreError::NotHeld,
+            Failure::OverAllowance(size) => StoreError::OverAllowance(size),
             Failure::TooLarge(excess) => too_large(excess),
             Failure::TooSlow(keys) => nothing_done(&format!(
                 "the transaction of {keys} keys did not end in time: use fewer keys, or a longer timeout for the \
@@ -194,7 +195,7 @@ impl Requests {
                 "some owners' {full}, and too few others answered in time ({whom})"
             )),
             Outcome::TimedOut => StoreError::TimedOut(format!("too few owners answered in time ({whom})")),
-            Outcome::Done(..) | Outcome::ValueLost => {
+            Outcome::Done(..) | Outcome::ValueLost | Outcome::OverAllowance(_) => {
                 StoreError::Internal(format!("the owners have answered, but count as failed ({whom})"))
             }
         }

@@ -12,36 +12,34 @@ pub(crate) mod failures;
 pub(crate) mod scan;
 mod task;
 
-use super::calls::{self, Call, Caller, DEFAULT_TIMEOUT, Event, Inbox, Interpreter, Recipient};
+use super::calls::{self, Call, Caller, DEFAULT_TIMEOUT, Event, Holding, Inbox, Interpreter, Recipient};
 use super::counters::Counters;
 use super::error::StoreError;
 use super::links::Links;
 use super::owner::Owner;
 use super::ring::Ring;
 use super::traffic::Traffic;
+use super::weak_map::WeakMap;
 use crate::cache::{Cache, CacheConfig};
+use crate::core::accounts::Purpose;
 use crate::core::coordinator::{Client, Input, Limit, Operation, Reply, Request, Submitted};
 use crate::core::group::GroupName;
 use crate::core::request::quorum::Consistency;
 use crate::core::ring::users::Level;
 use crate::core::transaction::Item;
 use crate::location::access::Access;
-use crate::storage::memory_limit::{LEAST_FOR_REQUESTS, shares};
-use crate::wire::MAX_CONNECTION_BYTES;
-use crate::wire::budget::Budget;
+use crate::storage::memory_limit::shares;
+use crate::wire::REQUEST_BYTES;
+use crate::wire::budget::{Budget, Held};
 use crate::wire::convert;
 use crate::wire::trace::Trace;
 use bytes::Bytes;
 use parking_lot::Mutex;
-use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
-
-// A connection holds no more than it leaves to others. So two need three times their own budget to use all of it.
-const _: () = assert!(LEAST_FOR_REQUESTS >= 3 * MAX_CONNECTION_BYTES);
 
 /// See the module's documentation.
 pub(crate) struct Requests {
@@ -52,7 +50,7 @@ pub(crate) struct Requests {
     inbox: Inbox,
     /// The other end of the inbox. The task takes it when it starts.
     events: Mutex<Option<mpsc::UnboundedReceiver<Event>>>,
-    /// The memory that clients' requests and their answers share.
+    /// The memory that all requests, watches and transactions share.
     pub(crate) budget: Arc<Budget>,
     pub(super) cache: Cache,
     pub(super) counters: Counters,
@@ -61,17 +59,18 @@ pub(crate) struct Requests {
     pub(super) refused: AtomicU64,
     in_flight: AtomicUsize,
     sequences: AtomicU64,
-    /// Limits the scans that run at the same time.
+    /// Limit the scans that run at the same time: those that all clients share, and one for each client.
     scans: Arc<Semaphore>,
+    own_scans: WeakMap<u64, Semaphore>,
     /// Limits the groups of first pages that all scans read at the same time.
     scan_groups: Semaphore,
 }
 
 /// The results of calls, with their numbers.
-type Results = mpsc::UnboundedReceiver<(u64, Result<Box<Reply>, StoreError>)>;
+pub(super) type Results = mpsc::UnboundedReceiver<(u64, Result<Box<Reply>, StoreError>)>;
 
 /// A recipient, and where its results arrive.
-fn channel() -> (Arc<dyn Recipient>, Results) {
+pub(super) fn channel() -> (Arc<dyn Recipient>, Results) {
     let (recipient, results) = mpsc::unbounded_channel();
     (Arc::new(recipient), results)
 }
@@ -81,18 +80,25 @@ fn stopped() -> StoreError {
     StoreError::Aborted("this node has stopped".into())
 }
 
-/// Waits for the result of the one call that `begin` makes.
-async fn only(begin: impl FnOnce(&Arc<dyn Recipient>)) -> Result<Reply, StoreError> {
-    let (sender, result) = oneshot::channel::<Result<Box<Reply>, StoreError>>();
-    begin(&(Arc::new(Mutex::new(Some(sender))) as Arc<dyn Recipient>));
-    result.await.map_err(|_dropped| stopped())?.map(|reply| *reply)
+/// The recipient of a client's call. If the client goes before the results, its requests are charged to its account
+/// until they have ended. While it waits, its connection counts them.
+struct Awaiting<'a, R> {
+    to: Arc<Holding<R>>,
+    requests: &'a Arc<Requests>,
+    access: &'a Access,
+    bytes: usize,
 }
 
-/// A client is a user at an address.
-fn client_of(access: &Access) -> Client {
-    let id = BuildHasherDefault::<DefaultHasher>::new()
-        .hash_one((access.user(), access.origin().map(|origin| origin.ip())));
-    Client { id, connection: access.origin().map_or(0, |origin| origin.port()) }
+impl<R: Recipient + 'static> Awaiting<'_, R> {
+    fn submit(&self, calls: Vec<Call>) {
+        self.requests.submit(calls, self.access, &(self.to.clone() as Arc<dyn Recipient>));
+    }
+}
+
+impl<R> Drop for Awaiting<'_, R> {
+    fn drop(&mut self) {
+        self.to.keep(|| self.requests.memory_of(self.access).another_beyond(self.bytes));
+    }
 }
 
 /// Fails for a key or a prefix that is thrifty's own.
@@ -136,13 +142,14 @@ impl Requests {
             interpreter,
             inbox,
             events: Mutex::new(Some(events)),
-            budget: Budget::new(shares().requests),
+            budget: Budget::new(shares().total),
             cache,
             counters: Counters::new(),
             refused: AtomicU64::new(0),
             in_flight: AtomicUsize::new(0),
             sequences: AtomicU64::new(0),
-            scans: Arc::new(Semaphore::new(scan::MAX_SCANS)),
+            scans: Arc::new(Semaphore::new(scan::MAX_SCANS - 1)),
+            own_scans: WeakMap::new(),
             scan_groups: Semaphore::new(scan::MAX_GROUPS),
         }
     }
@@ -162,12 +169,14 @@ impl Requests {
             match (check_keys(request, access), &is_member) {
                 (Err(denied), _) => to.receive(call.number, Err(denied)),
                 (_, Err(error)) => to.receive(call.number, Err(error.clone())),
-                (_, Ok(layout)) if self.may_be_cached(call, layout) => self.get_cached(call.clone(), to),
+                (_, Ok(layout)) if self.may_be_cached(call, layout) => {
+                    self.get_cached(call.clone(), access.client(), to)
+                }
                 _ => return true,
             }
             false
         });
-        self.begin_for(access, Some(client_of(access)), calls, false, to);
+        self.begin_for(access, Some(access.client()), calls, false, to);
     }
 
     /// Begins requests that another node has forwarded. If it has not admitted them, they wait as those of `client`.
@@ -175,9 +184,18 @@ impl Requests {
         self.begin_for(&Access::FULL, client, calls, true, to);
     }
 
-    /// Begins requests of this node itself. Those that it may forward are for clients, as for a watch, so they queue.
-    fn begin(&self, calls: Vec<Call>, is_routed: bool, to: &Arc<dyn Recipient>) {
-        self.begin_for(&Access::FULL, (!is_routed).then(|| client_of(&Access::FULL)), calls, is_routed, to);
+    /// Begins requests that this node makes itself. Those for a client, as for its watch, wait in that client's queue.
+    /// The others are upkeep, and are never forwarded.
+    pub(super) fn begin(&self, client: Option<Client>, calls: Vec<Call>, to: &Arc<dyn Recipient>) {
+        self.begin_for(&Access::FULL, client, calls, client.is_none(), to);
+    }
+
+    /// Memory for the requests of a client that no connection counts. It holds nothing yet.
+    pub(crate) fn memory_of(&self, access: &Access) -> Held {
+        match access.origin() {
+            Some(_) => self.budget.charged_to(access.account(Purpose::Requests)),
+            None => self.budget.nothing(),
+        }
     }
 
     fn begin_for(
@@ -225,14 +243,7 @@ impl Requests {
 
     /// A call that is in no sequence.
     pub(crate) fn call(&self, number: u64, request: impl Into<Arc<Request>>, deadline: Instant) -> Call {
-        Call {
-            number,
-            request: request.into(),
-            sequence: None,
-            limit: Limit::Deadline(self.ring.moment(deadline)),
-            commands: 1,
-            name: "",
-        }
+        Call::new(number, request, Limit::Deadline(self.ring.moment(deadline)))
     }
 
     /// A number for [`Call::sequence`] that no other client has.
@@ -251,8 +262,11 @@ impl Requests {
         access: &Access,
     ) -> Result<Reply, StoreError> {
         let arrived = Instant::now();
-        let call = self.call(0, request, arrived + timeout);
-        let result = only(|to| self.submit(vec![call], access, to)).await;
+        let (sender, result) = oneshot::channel::<Result<Box<Reply>, StoreError>>();
+        let to = Holding::new(Mutex::new(Some(sender)));
+        let awaiting = Awaiting { to, requests: self, access, bytes: REQUEST_BYTES + request.bytes() };
+        awaiting.submit(vec![self.call(0, request, arrived + timeout)]);
+        let result = result.await.map_err(|_dropped| stopped())?.map(|reply| *reply);
         if matches!(result, Err(StoreError::Overloaded)) {
             // Boxed, because each request in progress would otherwise have the timer's size.
             Box::pin(tokio::time::sleep_until(arrived + timeout / 2)).await;
@@ -260,9 +274,11 @@ impl Requests {
         result
     }
 
-    /// Carries out one request of this node itself.
-    async fn carry_out_own(&self, call: Call, is_routed: bool) -> Result<Reply, StoreError> {
-        only(|to| self.begin(vec![call], is_routed, to)).await
+    /// Carries out one request that this node [makes itself](Requests::begin).
+    async fn carry_out_own(&self, call: Call, client: Option<Client>) -> Result<Reply, StoreError> {
+        let (sender, result) = oneshot::channel::<Result<Box<Reply>, StoreError>>();
+        self.begin(client, vec![call], &(Arc::new(Mutex::new(Some(sender))) as Arc<dyn Recipient>));
+        result.await.map_err(|_dropped| stopped())?.map(|reply| *reply)
     }
 
     /// Carries out a transaction of this node itself, and returns the replies to its gets and changes.
@@ -272,32 +288,14 @@ impl Requests {
         timeout: Duration,
     ) -> Result<Vec<Option<Reply>>, StoreError> {
         let call = self.call(0, calls::transaction(items)?, Instant::now() + timeout);
-        Ok(self.carry_out_own(call, false).await?.replies)
-    }
-
-    /// Reads the records of keys, and returns them in the same order.
-    pub(super) async fn records(&self, keys: &[Bytes], optimistic: bool) -> Vec<Result<Reply, StoreError>> {
-        let ((to, mut results), deadline) = (channel(), Instant::now() + DEFAULT_TIMEOUT);
-        let get =
-            |key: &Bytes| Request::new(key.clone(), Operation::GetRecord { optimistic }, Consistency::Quorum);
-        self.begin(
-            keys.iter().zip(0..).map(|(key, at)| self.call(at, get(key), deadline)).collect(),
-            false,
-            &to,
-        );
-        drop(to);
-        let mut all = vec![Err(stopped()); keys.len()];
-        while let Some((at, result)) = results.recv().await {
-            all[at as usize] = result.map(|reply| *reply);
-        }
-        all
+        Ok(self.carry_out_own(call, Some(Access::FULL.client())).await?.replies)
     }
 
     /// Unlocks or sweeps a key that a dead node has left behind.
     pub(super) async fn clean_up(&self, key: Bytes, operation: Operation) {
         let request = Request::new(key, operation, Consistency::Quorum);
         if let Err(error) =
-            self.carry_out_own(self.call(0, request, Instant::now() + DEFAULT_TIMEOUT), true).await
+            self.carry_out_own(self.call(0, request, Instant::now() + DEFAULT_TIMEOUT), None).await
         {
             tracing::debug!(%error, "a lock, an intent or a decision stays");
         }

@@ -2,7 +2,7 @@
 //!
 //! A scan reads one segment after another. Each segment is read in *stretches*, parts that fit a page. The first
 //! stretches of the next segments are fetched while the caller takes the current one. If the caller stops taking pages,
-//! the scan stops fetching. So a scan needs a fixed amount of memory, however much there is to scan.
+//! the scan stops fetching. So a scan needs a fixed amount of [`memory`], however much there is to scan.
 //!
 //! There are a thousand or more segments, and most have few matching keys or none. So the scan begins with a [`survey`],
 //! and skips the empty ones. It asks each owner for the first pages of many others in one call. It then reads only the
@@ -10,11 +10,12 @@
 //!
 //! An [`ordered`] scan reads all segments at the same time instead.
 
+mod memory;
 mod ordered;
 mod survey;
 
 use super::{Requests, check_unreserved};
-use crate::core::coordinator::{self, Operation, Request};
+use crate::core::coordinator::{self, Client, Operation, Request};
 use crate::core::record::database::OTHER_DATABASES;
 use crate::core::record::{Record, is_reserved};
 use crate::core::request::machine::{Action, Terms};
@@ -26,17 +27,18 @@ use crate::core::ring::protocol::TRANSACTIONS;
 use crate::core::ring::token::{Epoch, Segment};
 use crate::location::access::Access;
 use crate::store::error::StoreError;
-use crate::wire::budget::Held;
 use crate::wire::convert::{self, Cursor};
 use crate::wire::status;
 use bytes::Bytes;
-use futures_util::StreamExt;
 use futures_util::future::Either;
-use futures_util::stream::FuturesUnordered;
+use futures_util::stream::{BoxStream, FuturesUnordered};
+use futures_util::{StreamExt, TryStreamExt};
+use memory::ScanMemory;
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 
@@ -61,16 +63,11 @@ const GROUP_TIMEOUT: Duration = Duration::from_millis(200);
 /// and reading the same pages one by one costs several times as much.
 pub(super) const MAX_GROUPS: usize = 4;
 
-/// The most scans that a node serves at the same time. A slow caller keeps its scan running, and each scan may hold a
-/// few megabytes if values are large.
+/// The most scans of one client that a node serves at the same time. All but the first compete with those of others.
 pub(super) const MAX_SCANS: usize = 32;
 
 /// How long a further scan waits for its turn. A thousand small ones that arrive together take less.
 const TURN_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The memory that a scan reserves from the budget of the node and of its connection. It covers the pages of some
-/// owners for each segment ahead, and two messages.
-const HELD_BYTES: usize = 5 << 19;
 
 /// A message is sent when it has this many bytes of keys and values, or [`MESSAGE_ITEMS`] keys, or is older than
 /// [`MESSAGE_AFTER`].
@@ -130,11 +127,21 @@ pub(crate) struct ScanPart {
 }
 
 /// The stream of results.
-pub(crate) type Scanning = ReceiverStream<Result<ScanPart, StoreError>>;
+pub(crate) type Scanning = BoxStream<'static, Result<ScanPart, StoreError>>;
+
+impl ScanPart {
+    /// The size of its keys and values.
+    pub(crate) fn bytes(&self) -> usize {
+        let value = |record: &Record| record.value.as_ref().map_or(0, Bytes::len);
+        self.items.iter().map(|(key, record)| key.len() + value(record)).sum()
+    }
+}
 
 /// The options of a scan.
 #[derive(Clone)]
 struct Wanted {
+    /// In whose name the values are read.
+    client: Client,
     prefix: Bytes,
     keys_only: bool,
     include_lost: bool,
@@ -151,6 +158,7 @@ impl Wanted {
     /// The keys with a prefix, from a quorum.
     fn keys(prefix: Bytes, deadline: Instant) -> Self {
         Wanted {
+            client: Access::FULL.client(),
             prefix,
             keys_only: true,
             include_lost: false,
@@ -281,6 +289,7 @@ impl Message {
 
 /// The result of one stretch.
 struct Scanned {
+    segment: Segment,
     page: ScanPage,
     achieved: Consistency,
     epoch: Epoch,
@@ -293,13 +302,11 @@ fn too_many_scans() -> StoreError {
 }
 
 impl Requests {
-    /// Starts a scan, which runs as fast as the caller takes its results. `deadline` is for the whole scan, and `held`
-    /// is the call's share of the memory budget.
+    /// Starts a scan, which runs as fast as the caller takes its results. `deadline` is for the whole scan.
     pub(crate) async fn scan(
         self: &Arc<Self>,
         request: ScanRequest,
         deadline: Option<Instant>,
-        held: Option<Arc<Held>>,
         access: &Access,
     ) -> Result<Scanning, StoreError> {
         check_unreserved(&request.prefix)?;
@@ -309,7 +316,7 @@ impl Requests {
         if request.all_databases {
             access.check_scan(OTHER_DATABASES.as_bytes())?;
         }
-        self.scan_any(request, deadline, held, access).await
+        self.scan_any(request, deadline, access).await
     }
 
     /// Starts a scan of the keys of whole segments, which ends after the segment with the key number `at_least`. If too
@@ -326,8 +333,8 @@ impl Requests {
         access.check_scan(&prefix)?;
         let wanted = Wanted { whole_segments: true, ..Wanted::keys(convert::prefix(prefix)?, deadline) };
         let (from, permit) =
-            (Cursor { segment: from, after: Bytes::new() }, self.turn_to_scan(deadline).await?);
-        self.spawn_scan(wanted, Start::BySegment(from), at_least, access, (permit, None))
+            (Cursor { segment: from, after: Bytes::new() }, self.turn_to_scan(access, deadline).await?);
+        self.spawn_scan(wanted, Start::BySegment(from), at_least, access, permit)
     }
 
     /// Starts a scan of reserved keys, for this node itself.
@@ -348,18 +355,18 @@ impl Requests {
             consistency: Consistency::Quorum,
             fallback_to_one: false,
         };
-        self.scan_any(request, Some(deadline), None, &Access::FULL).await
+        self.scan_any(request, Some(deadline), &Access::FULL).await
     }
 
     async fn scan_any(
         self: &Arc<Self>,
         request: ScanRequest,
         deadline: Option<Instant>,
-        held: Option<Arc<Held>>,
         access: &Access,
     ) -> Result<Scanning, StoreError> {
         access.check_scan(&request.prefix)?;
         let wanted = Wanted {
+            client: access.client(),
             prefix: convert::prefix(request.prefix)?,
             keys_only: request.keys_only,
             include_lost: request.include_lost,
@@ -371,7 +378,7 @@ impl Requests {
             deadline,
         };
         let half_left = deadline.map_or(TURN_TIMEOUT, |it| it.saturating_duration_since(Instant::now()) / 2);
-        let permit = self.turn_to_scan(Instant::now() + half_left.min(TURN_TIMEOUT)).await?;
+        let permit = self.turn_to_scan(access, Instant::now() + half_left.min(TURN_TIMEOUT)).await?;
         let (layout, page_token) = (self.ring.layout()?, request.page_token);
         let from = match request.order {
             Some(order) if order.backwards && !layout.speaks(TRANSACTIONS) => {
@@ -394,43 +401,51 @@ impl Requests {
             None => Start::BySegment(convert::page_token(&page_token, layout.segments)?),
         };
         let limit = if request.limit == 0 { u64::MAX } else { request.limit };
-        held.as_ref().map_or(Ok(()), |held| held.grow(HELD_BYTES))?;
-        self.spawn_scan(wanted, from, limit, access, (permit, held))
+        self.spawn_scan(wanted, from, limit, access, permit)
     }
 
-    /// Starts a scan, which keeps its permit and its memory until it ends.
+    /// Starts a scan, which keeps its permit until it ends, and its memory until the caller has dropped its results.
     fn spawn_scan(
         self: &Arc<Self>,
         wanted: Wanted,
         from: Start,
         limit: u64,
         access: &Access,
-        kept: (OwnedSemaphorePermit, Option<Arc<Held>>),
+        permit: OwnedSemaphorePermit,
     ) -> Result<Scanning, StoreError> {
         let (requests, access, segments) = (self.clone(), access.clone(), self.ring.layout()?.segments);
-        let (sender, receiver) = mpsc::channel(1);
+        let memory = Arc::new(ScanMemory::new(self.memory_of(&access))?);
+        let ((sender, receiver), of_results) = (mpsc::channel(1), memory.clone());
         tokio::spawn(async move {
             let mut message = Message::new(sender, access, wanted.prefix.clone(), limit);
             let ended = match from {
                 Start::BySegment(from) => {
-                    requests.scan_from(&wanted, from, segments.get(), &mut message).await
+                    requests.scan_from(&wanted, from, segments.get(), &memory, &mut message).await
                 }
-                Start::Ordered(merge) => {
-                    requests.scan_ordered(&wanted, *merge, kept.1.as_deref(), &mut message).await
-                }
+                Start::Ordered(merge) => requests.scan_ordered(&wanted, *merge, &memory, &mut message).await,
             };
             if let Err(Some(error)) = ended {
                 let _caller_gone = message.sender.send_timeout(Err(error), TAKE_TIMEOUT).await;
             }
-            drop(kept);
+            drop(permit);
         });
-        Ok(ReceiverStream::new(receiver))
+        Ok(ReceiverStream::new(receiver).inspect(move |_| _ = &of_results).boxed())
     }
 
-    /// Waits until fewer than [`MAX_SCANS`] are running.
-    pub(super) async fn turn_to_scan(&self, deadline: Instant) -> Result<OwnedSemaphorePermit, StoreError> {
-        let permit = tokio::time::timeout_at(deadline, self.scans.clone().acquire_owned()).await;
-        permit.ok().and_then(Result::ok).ok_or_else(too_many_scans)
+    /// Waits until a client may begin a scan. It has one permit of its own, so that others can't keep it out. But
+    /// while some owners ignore allowances, only the number of scans limits their memory.
+    pub(super) async fn turn_to_scan(
+        &self,
+        access: &Access,
+        deadline: Instant,
+    ) -> Result<OwnedSemaphorePermit, StoreError> {
+        let own = self.own_scans.get_or_insert_with(access.client().id, || Semaphore::new(1));
+        tokio::select! {
+            biased;
+            Ok(permit) = own.acquire_owned(), if self.links.all_heed_allowances() => Ok(permit),
+            Ok(permit) = self.scans.clone().acquire_owned() => Ok(permit),
+            () = tokio::time::sleep_until(deadline) => Err(too_many_scans()),
+        }
     }
 
     /// The number of keys in a segment that have a value at this time.
@@ -444,7 +459,13 @@ impl Requests {
         let (mut keys, mut after) = (0, Bytes::new());
         loop {
             let page = self
-                .stretch(&wanted, wanted.stretch(segment, after), Vec::new(), None, &AskedLast::default())
+                .stretch(
+                    &wanted,
+                    wanted.stretch(segment, after),
+                    Vec::new(),
+                    (None, None),
+                    &AskedLast::default(),
+                )
                 .await?
                 .page;
             keys += page.records.iter().filter(|(_, record)| record.visible(now_ms).is_some()).count() as u64;
@@ -458,6 +479,7 @@ impl Requests {
         wanted: &Wanted,
         from: Cursor,
         segments: usize,
+        memory: &ScanMemory,
         message: &mut Message,
     ) -> Result<(), Stopped> {
         let Cursor { segment: first, after } = from;
@@ -476,7 +498,7 @@ impl Requests {
             let (group, later) = left.split_at(size.min(left.len()));
             (left, size) = (later, GROUP.min(size * 4));
             let group = group.iter().map(|&segment| wanted.stretch(segment, after(segment))).collect();
-            self.scan_group(wanted, group, last, &mut asked_last, message).await?;
+            self.scan_group(wanted, group, last, &mut asked_last, memory, message).await?;
         }
         message.send(Bytes::new()).await
     }
@@ -488,26 +510,22 @@ impl Requests {
         group: Vec<Stretch>,
         last: Segment,
         asked_last: &mut AskedLast,
+        memory: &ScanMemory,
         message: &mut Message,
     ) -> Result<(), Stopped> {
         let began_ms = self.owner.time_of_read();
-        let mut read = self.read_ahead(wanted, &group, asked_last).await?;
-        let asked_last = Arc::new(asked_last.clone());
-        let begins = group.into_iter().map(|stretch| {
-            let segment = stretch.segment;
-            let read = read.remove(&segment).unwrap_or_default();
-            let (requests, wanted, asked_last) = (self.clone(), wanted.clone(), asked_last.clone());
-            async move {
-                let now_ms = if read.is_empty() { requests.owner.time_of_read() } else { began_ms };
-                let scanning =
-                    async move { requests.stretch(&wanted, stretch, read, now_ms, &asked_last).await };
-                (segment, scanning.await)
-            }
-        });
-        let mut begins = futures_util::stream::iter(begins).buffered(AHEAD);
-        while let Some((segment, mut scanned)) = begins.next().await {
+        let read = Mutex::new(self.read_ahead(wanted, &group, asked_last).await?);
+        let (read, asked_last) = (&read, &*asked_last);
+        let read_page = |stretch: Stretch, allowance| {
+            let read = read.lock().remove(&stretch.segment).unwrap_or_default();
+            let now_ms = if read.is_empty() { self.owner.time_of_read() } else { began_ms };
+            self.stretch(wanted, stretch, read, (now_ms, allowance), asked_last)
+        };
+        let mut first_pages = memory.read_ahead(group, (AHEAD, PAGE_BYTES as u32), &read_page).boxed();
+        while let Some((mut scanned, _read_ahead)) = first_pages.try_next().await? {
+            let segment = scanned.segment;
             loop {
-                let (page, now_ms) = self.take_in(scanned?, message).await?;
+                let (page, now_ms) = self.take_in(scanned, message).await?;
                 let mut cursor = Cursor { segment, after: Bytes::new() };
                 cursor.after = page.records.last().map(|(key, _)| key.clone()).unwrap_or_default();
                 for (key, record) in page.records {
@@ -538,15 +556,9 @@ impl Requests {
                 if page.last {
                     break;
                 }
-                scanned = self
-                    .stretch(
-                        wanted,
-                        wanted.stretch(segment, next.after),
-                        Vec::new(),
-                        self.owner.time_of_read(),
-                        &asked_last,
-                    )
-                    .await;
+                let stretch = wanted.stretch(segment, next.after);
+                scanned =
+                    memory.read(PAGE_BYTES as u32, |allowance| read_page(stretch.clone(), allowance)).await?;
             }
         }
         Ok(())
@@ -554,7 +566,7 @@ impl Requests {
 
     /// Notes how a page was read. Returns it with the time that tells which of its records have expired.
     async fn take_in(&self, scanned: Scanned, message: &mut Message) -> Result<(ScanPage, u64), StoreError> {
-        let Scanned { page, achieved, epoch, now_ms } = scanned;
+        let Scanned { page, achieved, epoch, now_ms, .. } = scanned;
         message.epoch = epoch;
         message.achieve(achieved);
         let now_ms = self.owner.time_for(now_ms, page.records.iter().map(|(_, record)| record)).await?;
@@ -616,27 +628,28 @@ impl Requests {
         Ok(read)
     }
 
-    /// Scans one stretch. `read` has the pages that were read ahead.
+    /// Scans one stretch. `read` has the pages that were read ahead, at the time `now_ms`.
     async fn stretch(
         &self,
         wanted: &Wanted,
         stretch: Stretch,
         read: Vec<Given>,
-        now_ms: Option<u64>,
+        (now_ms, allowance): (Option<u64>, Option<u32>),
         asked_last: &AskedLast,
     ) -> Result<Scanned, StoreError> {
         let left = wanted.deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
         let timeout = left.unwrap_or(STRETCH_TIMEOUT).min(STRETCH_TIMEOUT);
-        let direction = stretch.direction;
+        let Stretch { segment, direction, .. } = stretch;
         let operation = Operation::Scan(Box::new(wanted.step(stretch, read, asked_last)));
         let request = Request::new(Bytes::new(), operation, wanted.consistency);
-        let request = Request { fallback_to_one: wanted.fallback_to_one, ..request };
-        let reply = self.carry_out_own(self.call(0, request, Instant::now() + timeout), false).await?;
+        let request = Request { fallback_to_one: wanted.fallback_to_one, allowance, ..request };
+        let reply =
+            self.carry_out_own(self.call(0, request, Instant::now() + timeout), Some(wanted.client)).await?;
         let mut page = *reply.page.unwrap_or_default();
         if wanted.skips_reserved() {
             page.skip_reserved(direction);
         }
-        Ok(Scanned { page, achieved: reply.consistency, epoch: reply.epoch, now_ms })
+        Ok(Scanned { segment, page, achieved: reply.consistency, epoch: reply.epoch, now_ms })
     }
 }
 
@@ -651,8 +664,14 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn scan_beyond_the_limit_waits_for_its_turn_but_is_refused_before_its_deadline() {
         let requests = member_of(ring_of(1, 1, 1)).await.requests.clone();
-        let running = requests.scans.acquire_many(MAX_SCANS as u32).await.unwrap();
         let deadline = Instant::now() + Duration::from_secs(1);
+        let turns = (0..MAX_SCANS).map(|_| requests.turn_to_scan(&Access::FULL, deadline));
+        let running = futures_util::future::try_join_all(turns).await.unwrap();
+        let other = Access::FULL.at("127.0.0.9:1".parse().ok());
+        assert!(
+            requests.turn_to_scan(&other, deadline).await.is_ok(),
+            "another client has a permit of its own"
+        );
         let refused = requests.scan_own(Bytes::new(), deadline).await;
         assert!(matches!(refused, Err(StoreError::Exhausted(_))) && Instant::now() < deadline);
         let (begun, ()) =
@@ -680,7 +699,13 @@ mod tests {
             message.begun -= MESSAGE_AFTER;
 
             requests
-                .scan_from(&wanted, Cursor { segment: Segment(0), after }, 1, &mut message)
+                .scan_from(
+                    &wanted,
+                    Cursor { segment: Segment(0), after },
+                    1,
+                    &ScanMemory::new(requests.budget.nothing()).unwrap(),
+                    &mut message,
+                )
                 .await
                 .unwrap();
 

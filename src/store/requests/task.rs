@@ -7,8 +7,8 @@
 
 use super::Requests;
 use crate::core::coordinator::{
-    Coordinator, Ended, Failure, Input, Need, Now, Operation, Outputs, Reply, Request, RequestKind, Ticket,
-    Traced, Waiter,
+    Coordinator, Ended, Failure, Input, MemoryLimits, Need, Now, Operation, Outputs, Reply, Request,
+    RequestKind, Ticket, Traced, Waiter,
 };
 use crate::core::record::database::is_internal;
 use crate::core::request::machine::Outcome;
@@ -26,6 +26,7 @@ use crate::store::error::StoreError;
 use crate::store::owner::Unasked;
 use crate::store::ring::FETCH_TIMEOUT;
 use crate::store::traffic::Finished;
+use crate::wire::budget::Held;
 use crate::wire::trace::Trace;
 use futures_util::FutureExt;
 use std::cell::RefCell;
@@ -79,6 +80,8 @@ struct Task {
     /// The work beside the task. It ends with the task.
     beside: JoinSet<()>,
     sampler: Sampler,
+    /// The memory that the coordinator had at the last tick.
+    held: Held,
     /// When the last step began.
     now: Moment,
 }
@@ -90,8 +93,7 @@ impl Requests {
         let _or_stopped = self.ring.location().watch().wait_for(Option::is_some).await.is_ok();
         let (Ok(layout), Ok(committer)) = (self.ring.layout(), self.owner.committer()) else { return };
         let coordinator =
-            Coordinator::new(self.ring.me, layout.clone(), self.ring.location().sources().random())
-                .with_memory(shares().coordinator);
+            Coordinator::new(self.ring.me, layout.clone(), self.ring.location().sources().random());
         let task = Task {
             requests: self.clone(),
             replica: committer.replica().clone(),
@@ -105,9 +107,11 @@ impl Requests {
             fetching: (0, Instant::now()),
             beside: JoinSet::new(),
             sampler: Sampler::default(),
+            held: self.budget.nothing(),
             now: Moment::ZERO,
         };
         let mut running = Box::new(Running { coordinator, task });
+        running.count_memory();
         let (mut events, mut tick) = (Vec::new(), pin!(sleep_until(Instant::now())));
         loop {
             let ticks = tokio::select! {
@@ -136,6 +140,9 @@ impl Requests {
                 }
             }
             running = running.work().await;
+            if ticks {
+                running.count_memory();
+            }
             let next = Instant::now() + running.coordinator.tick_every();
             let next = if running.coordinator.is_idle() { self.ring.location().on_beat(next) } else { next };
             if ticks || next < tick.deadline() {
@@ -163,6 +170,18 @@ impl Running {
             }
         }
         self
+    }
+
+    /// Charges the coordinator's memory to the node's total, and tells it how much the others have left.
+    fn count_memory(&mut self) {
+        let Task { requests, held, .. } = &self.task;
+        held.resize(self.coordinator.bytes());
+        let (limits, of_others) = (shares().coordinator, requests.budget.held() - held.bytes());
+        self.coordinator.limit_memory(MemoryLimits {
+            total: limits.total.saturating_sub(of_others),
+            least_allowance: limits.least_allowance.filter(|_| requests.links.all_heed_allowances()),
+            ..limits
+        });
     }
 
     fn step(mut self: Box<Self>) -> Box<Self> {

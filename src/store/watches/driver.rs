@@ -1,18 +1,19 @@
 //! The task of one state machine: it carries its polls and reads, for all clients that share it.
 
-use super::Watches;
-use crate::core::coordinator::Reply;
-use crate::core::record::Record;
+use super::reads::{Found, MOST_READS, READ_BYTES, Reads};
+use super::starts::{Start, Turn};
+use super::{Topic, Watches};
+use crate::core::accounts::{Account, Purpose};
+use crate::core::coordinator::Client;
 use crate::core::ring::node::NodeId;
 use crate::core::watch::hint::Hints;
 use crate::core::watch::{SubscriberId, Watch, WatchAction};
+use crate::location::access::Access;
 use crate::store::error::StoreError;
 use crate::wire::budget::Held;
-use crate::wire::convert;
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
-use futures_util::stream::FuturesUnordered;
-use futures_util::{FutureExt, StreamExt};
+use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, OptionFuture};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -22,20 +23,11 @@ use std::task::Poll;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep_until};
 
-/// The most keys that a watch reads at the same time.
-const MOST_READS: usize = 128;
-
-/// It reads fewer if their values are expected to be larger than this together.
-const READ_BYTES: usize = 4 << 20;
-
-/// The expected size of a value before any was read.
-const FIRST_VALUE_BYTES: usize = 256 << 10;
+const TOO_MANY_KEYS: &str =
+    "the watches of this node cover as many keys as it can remember: use a longer prefix, or another node";
 
 const STALLED: &str = "too few owners of the watched keys answer this node: they are down, cut off, overloaded, or of \
                        version 0.1.0. Continue from the last marker, at any node";
-
-/// The number of a read, and what it has found for each key.
-type Found = (u64, Vec<(Bytes, Result<Record, StoreError>)>);
 
 /// What the task and its clients share. The task ends after the last client has left.
 pub(super) struct Shared {
@@ -49,55 +41,59 @@ pub(super) struct Shared {
 pub(super) struct State {
     pub(super) watch: Watch,
     pub(super) values: BTreeMap<SubscriberId, Values>,
+    /// Set until other clients can join.
+    pub(super) start: Option<Start>,
+    /// Whether large values are read as soon as a client has taken its events.
+    pub(super) has_large_values: bool,
 }
 
 /// The memory for the values in the events of one client.
 pub(super) struct Values {
+    pub(super) client: Client,
     pub(super) held: Held,
     /// Why the last value did not fit.
     pub(super) refused: Option<StoreError>,
 }
 
 impl Values {
+    /// A client that is slower than others misses values, instead of filling the memory of its connection with them.
     fn reserve(&mut self, bytes: usize) -> bool {
-        self.held.grow(bytes).map_err(|why| self.refused = Some(why.into())).is_ok()
+        self.held.bytes() <= 2 * READ_BYTES
+            && self.held.grow(bytes).map_err(|why| self.refused = Some(why.into())).is_ok()
     }
 }
 
 /// Starts the task for a new state machine.
-pub(super) fn start(watches: Arc<Watches>, state: State, keys_only: bool) -> Result<Arc<Shared>, StoreError> {
+pub(super) fn start(watches: Arc<Watches>, state: State, topic: Topic, access: &Access) -> Arc<Shared> {
     let (news, receiver) = watch::channel(None);
     let shared = Arc::new(Shared { state: Mutex::new(state), wake: Notify::new(), news: receiver });
     let mut driver = Driver {
-        keys: watches.keys.hold(0)?,
+        keys: watches.requests.budget.charged_to(access.account(Purpose::Watches)),
+        reads: Reads::new(watches.requests.clone(), access.client()),
         watches,
         shared: shared.clone(),
         news,
-        keys_only,
+        topic,
         polls: BTreeMap::new(),
-        reads: FuturesUnordered::new(),
-        reading: 0,
-        value_bytes: FIRST_VALUE_BYTES,
+        turn: None,
     };
     tokio::spawn(async move {
         let why = driver.run().await.err();
         driver.news.send_replace(why);
     });
-    Ok(shared)
+    shared
 }
 
 struct Driver {
     watches: Arc<Watches>,
     shared: Arc<Shared>,
     news: watch::Sender<Option<StoreError>>,
-    keys_only: bool,
+    topic: Topic,
     /// The poll that each owner has, with its number.
     polls: BTreeMap<NodeId, (u64, BoxFuture<'static, Option<Hints>>)>,
-    reads: FuturesUnordered<BoxFuture<'static, Found>>,
-    /// The number of keys in `reads`.
-    reading: usize,
-    /// The expected size of a value. It grows at once and shrinks slowly.
-    value_bytes: usize,
+    reads: Reads,
+    /// Set while it waits to [begin again](super::starts).
+    turn: Option<BoxFuture<'static, Turn>>,
     /// The memory of the state machine.
     keys: Held,
 }
@@ -118,14 +114,18 @@ impl Driver {
             });
             tokio::select! {
                 biased;
-                Some(found) = self.reads.next() => self.take(found)?,
+                found = self.reads.next() => self.take(found)?,
+                Some(turn) = OptionFuture::from(self.turn.as_mut()) => {
+                    self.turn = None;
+                    if let Some(start) = &mut self.shared.state.lock().start { start.resume(turn); }
+                }
                 (owner, number, hints) = answered => {
                     self.polls.remove(&owner);
                     self.shared.state.lock().watch.answered(owner, number, hints, self.watches.ring.now());
                 }
                 Ok(()) = layouts.changed() => {}
                 () = self.shared.wake.notified() => {}
-                () = &mut timer => {}
+                () = &mut timer, if self.turn.is_none() => {}
             }
             tokio::task::coop::consume_budget().await;
         }
@@ -136,49 +136,71 @@ impl Driver {
     fn advance(&mut self) -> Result<Option<Instant>, StoreError> {
         let (ring, mut actions) = (&self.watches.ring, Vec::new());
         let (now, time) = (ring.now(), ring.location().ring_time());
-        let at_once = (READ_BYTES / self.value_bytes).clamp(1, MOST_READS);
         let mut state = self.shared.state.lock();
         if state.values.is_empty() {
             return Ok(None);
         }
+        if self.turn.is_some() {
+            return Ok(Some(Instant::now()));
+        }
         state.watch.installed(ring.layout()?);
-        let due = state.watch.advance(now, time, self.reading, at_once, &mut actions);
+        let due = state.watch.advance(now, time, self.reads.count(), MOST_READS, &mut actions);
         if state.watch.has_stalled(now) {
             return Err(StoreError::unavailable(STALLED));
         }
-        if !fits(&self.keys, state.watch.bytes()) {
-            return Err(StoreError::exhausted(
-                "the watches of this node cover as many keys as it can remember: use a longer prefix, or another node",
-            ));
+        // The first client that has memory for the keys pays for them, and for the reads.
+        let payer = state.values.values().map(|values| values.client).find(|client| {
+            self.keys.charge_to(Account { client: client.id, purpose: Purpose::Watches });
+            fits(&self.keys, state.watch.bytes())
+        });
+        self.reads.client = payer.unwrap_or(self.reads.client);
+        if payer.is_none() {
+            let turn = state.start.as_mut().and_then(Start::give_way);
+            self.turn = Some(turn.ok_or_else(|| StoreError::exhausted(TOO_MANY_KEYS))?);
+            self.replace_watch(&mut state)?;
+            self.polls.clear();
+            self.reads.clear();
+            return Ok(Some(Instant::now()));
         }
+        if state.watch.wants_values() {
+            self.reads.begin_large();
+        }
+        state.has_large_values = self.reads.has_large();
         let has_news = state.watch.take_news();
         drop(state);
         self.news.send_if_modified(|_| has_news);
         for action in actions {
             match action {
                 WatchAction::Poll(owner, number, poll) => {
-                    self.polls.insert(owner, (number, self.watches.clone().poll(owner, poll).boxed()));
+                    let answer = self.watches.clone().poll(owner, poll, self.keys.another_beyond(0));
+                    self.polls.insert(owner, (number, answer.boxed()));
                 }
-                WatchAction::Read { number, keys, optimistic } => {
-                    self.reading += keys.len();
-                    self.reads.push(read(self.watches.clone(), number, keys, optimistic).boxed());
-                }
+                WatchAction::Read { number, keys, optimistic } => self.reads.begin(number, keys, optimistic),
             }
         }
         Ok(Some(ring.at(due)))
     }
 
-    /// Passes on what a read has found.
-    fn take(&mut self, (number, found): Found) -> Result<(), StoreError> {
-        self.reading -= found.len();
+    /// Replaces the state machine by a new one, which continues from the marker of its only client.
+    fn replace_watch(&self, State { watch, values, .. }: &mut State) -> Result<(), StoreError> {
+        for (&id, values) in values {
+            let marker = watch.take_events(id, 0, self.watches.ring.now()).1.clone();
+            *watch = Watch::start(id, self.topic.scope.clone(), marker, self.watches.ring.layout()?);
+            values.held.resize(0);
+        }
+        self.keys.resize(0);
+        Ok(())
+    }
+
+    /// Passes on what reads have found.
+    fn take(&mut self, found: Vec<Found>) -> Result<(), StoreError> {
         let now = self.watches.ring.now();
-        let State { watch, values } = &mut *self.shared.state.lock();
-        for (key, mut record) in found {
-            if let Some(value) = record.as_mut().ok().and_then(|record| record.value.as_mut()) {
-                self.value_bytes = value.len().max(self.value_bytes - self.value_bytes / 16);
-                if self.keys_only {
-                    *value = Bytes::new();
-                }
+        let State { watch, values, .. } = &mut *self.shared.state.lock();
+        for (number, key, mut record) in found {
+            if let Some(value) = record.as_mut().ok().and_then(|record| record.value.as_mut())
+                && self.topic.keys_only
+            {
+                *value = Bytes::new();
             }
             let failed = record.as_ref().err().map(|why| {
                 format!("the key \"{:.200}\" can't be read: {why}", key.escape_ascii().to_string())
@@ -198,15 +220,4 @@ impl Driver {
 /// Holds so many bytes from now on, if the budget has them.
 pub(super) fn fits(held: &Held, bytes: usize) -> bool {
     held.grow(bytes.saturating_sub(held.bytes())).map(|()| held.resize(bytes)).is_ok()
-}
-
-async fn read(watches: Arc<Watches>, number: u64, mut keys: Vec<Bytes>, optimistic: bool) -> Found {
-    let _permits = watches.reads.acquire_many(keys.len() as u32).await;
-    // No owner has a key that is invalid.
-    keys.retain(|key| convert::key(key).is_ok());
-    let records = watches.requests.records(&keys, optimistic).await.into_iter().map(|ended| match ended {
-        Err(StoreError::NotFound) => Ok(Record::as_read(None, 0)),
-        ended => ended.map(Reply::into_record),
-    });
-    (number, keys.into_iter().zip(records).collect())
 }

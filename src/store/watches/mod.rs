@@ -2,24 +2,28 @@
 //!
 //! - `serving`: the task of one client, on the node that it has called
 //! - `driver`: the task of one state machine, which the clients of the same keys share
+//! - `reads`: how that task reads keys
+//! - `starts`: how watches of the same keys start together with little memory
 //! - `polls`: how that node asks the owners for hints, and how they answer
 //! - `messages`: both as protobuf messages
 
 mod driver;
 pub(crate) mod messages;
 mod polls;
+mod reads;
 mod serving;
+mod starts;
 
 use super::calls::Stage;
 use super::links::Links;
 use super::owner::Owner;
 use super::requests::{Requests, check_unreserved};
 use super::ring::Ring;
+use super::weak_map::WeakMap;
 use crate::core::ring::token::Epoch;
 use crate::core::watch::hint::Scope;
 use crate::core::watch::{Event, Marker};
 use crate::location::access::Access;
-use crate::storage::memory_limit::shares;
 use crate::store::error::StoreError;
 use crate::wire::budget::{Budget, Held};
 use base64::Engine;
@@ -28,6 +32,7 @@ use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, StreamExt};
 use parking_lot::Mutex;
 use serving::Serving;
+use starts::Starts;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -36,10 +41,6 @@ use tokio::time::Instant;
 
 /// The most watches of a node. Each may take a connection, and half of those are left for others.
 const MAX_WATCHES: usize = 5000;
-
-/// The most keys that all watches read at the same time. It limits the memory for values, which is counted only after
-/// they have arrived.
-const READS: usize = 256;
 
 /// The most pages of listings that are read at the same time. They must leave the processor to requests.
 const LISTINGS: usize = 2;
@@ -81,20 +82,23 @@ pub(crate) struct Watches {
     stage: watch::Sender<Stage>,
     /// The state machines that clients may join.
     shared: Mutex<HashMap<Topic, Arc<driver::Shared>>>,
+    starts: WeakMap<Topic, Starts>,
     /// How many watches have begun.
     begun: AtomicU64,
     /// The number of watches, not bytes.
     pub(super) count: Arc<Budget>,
-    pub(super) keys: Arc<Budget>,
     /// How many events were sent.
     pub(super) events: AtomicU64,
     /// How many watches this node has ended because they stalled, needed too much memory, or were not read.
     pub(super) cut_off: AtomicU64,
-    missed: Arc<Budget>,
+    /// The share of the node's memory for the polls that wait here, of the watches of all nodes.
     polls: Arc<Budget>,
     last_poll: Mutex<Instant>,
-    reads: Semaphore,
+    /// The turns to list the keys of a prefix, and those to look up one key.
     listings: Semaphore,
+    lookups: Semaphore,
+    /// The turn to take in a long answer.
+    intake: Semaphore,
 }
 
 impl Watches {
@@ -109,19 +113,19 @@ impl Watches {
             ring,
             owner,
             links,
+            polls: requests.budget.share(usize::MAX),
             requests,
             stage,
+            starts: WeakMap::new(),
             shared: Mutex::default(),
             begun: AtomicU64::new(0),
             count: Budget::new(MAX_WATCHES),
-            keys: Budget::new(shares().watched_keys),
             events: AtomicU64::new(0),
             cut_off: AtomicU64::new(0),
-            missed: Budget::new(shares().missed_keys),
-            polls: Budget::new(shares().polls),
             last_poll: Mutex::new(Instant::now()),
-            reads: Semaphore::new(READS),
             listings: Semaphore::new(LISTINGS),
+            lookups: Semaphore::new(LISTINGS),
+            intake: Semaphore::new(1),
         }
     }
 

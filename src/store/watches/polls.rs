@@ -4,10 +4,11 @@ use super::{Watches, messages};
 use crate::core::replica::Replica;
 use crate::core::replica::change_log::ChangeLog;
 use crate::core::ring::node::NodeId;
-use crate::core::watch::hint::{Hints, LONG_POLL, Poll};
+use crate::core::watch::hint::{Hints, LONG_POLL, Poll, Scope};
 use crate::storage::memory_limit::shares;
 use crate::store::calls::Stage;
 use crate::store::commit::committer::AnyEngine;
+use crate::wire::budget::Held;
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::Poll::{Pending, Ready};
@@ -19,6 +20,9 @@ const LOG_KEPT: Duration = Duration::from_secs(600);
 
 /// The size of the hints in one answer. Some hundred hints are worth a round trip, and don't delay other answers.
 const HINTS_BYTES: usize = 32 << 10;
+
+/// An answer that lists more keys is long: its watch takes a millisecond or more for it.
+const FEW_HINTS: usize = 128;
 
 /// The memory of a poll that waits, besides its scope.
 const POLL_BYTES: usize = 2 << 10;
@@ -36,12 +40,19 @@ impl Drop for Subscribed<'_> {
 }
 
 impl Watches {
-    /// Asks an owner for hints; `None` if it gives none.
-    pub(super) async fn poll(self: Arc<Self>, owner: NodeId, poll: Poll) -> Option<Hints> {
-        if owner == self.ring.me {
-            return self.answer_poll(poll).await;
+    /// Asks an owner for hints; `None` if it gives none. `held` counts a long answer while that waits.
+    pub(super) async fn poll(self: Arc<Self>, owner: NodeId, poll: Poll, held: Held) -> Option<Hints> {
+        let hints = match owner == self.ring.me {
+            true => self.answer_poll(poll).await?,
+            false => messages::hints(self.links.poll(owner, messages::poll_to(poll)).await?).ok()?,
+        };
+        if let Some(listed) = hints.listed.as_ref().filter(|listed| listed.hints.len() > FEW_HINTS) {
+            held.grow_beyond(HINTS_BYTES + size_of_val(&listed.hints[..]));
+            // All other tasks run between two long answers, however many watches start at once.
+            let _turn = self.intake.acquire().await;
+            tokio::task::yield_now().await;
         }
-        messages::hints(self.links.poll(owner, messages::poll_to(poll)).await?).ok()
+        Some(hints)
     }
 
     /// Answers a poll, at once or after a change; `None` if this node can't.
@@ -52,8 +63,9 @@ impl Watches {
         replica.change_log().get_or_insert_with(|| {
             ChangeLog::new(self.ring.location().sources().random(), shares().change_log)
         });
+        let turns = if matches!(poll.scope, Scope::Key(_)) { &self.lookups } else { &self.listings };
         if poll.list_after.is_some()
-            && let Ok(_turn) = timeout(LISTING_WAIT, self.listings.acquire()).await
+            && let Ok(_turn) = timeout(LISTING_WAIT, turns.acquire()).await
         {
             return self.owner.with_replica(move |replica| replica.hints(&poll, HINTS_BYTES)).await.ok()?;
         }

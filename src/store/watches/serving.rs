@@ -4,7 +4,9 @@
 //! these keys. If there is none, or if that is far behind, its own becomes the one that later clients join.
 
 use super::driver::{self, Shared, State, Values, fits};
+use super::starts::{Start, Starts};
 use super::{Message, Topic, Watches, marker_to};
+use crate::core::accounts::Purpose;
 use crate::core::ring::users::Level;
 use crate::core::watch::hint::Scope;
 use crate::core::watch::{Marker, SubscriberId, Watch};
@@ -54,13 +56,15 @@ impl Serving {
         values: Held,
     ) -> Result<Self, StoreError> {
         check(&access, &topic.scope)?;
-        let (id, missed) =
-            (SubscriberId(watches.begun.fetch_add(1, Ordering::Relaxed)), watches.missed.hold(0)?);
+        let id = SubscriberId(watches.begun.fetch_add(1, Ordering::Relaxed));
+        let missed = watches.requests.budget.charged_to(access.account(Purpose::Watches));
         let state = State {
             watch: Watch::start(id, topic.scope.clone(), marker, watches.ring.layout()?),
-            values: [(id, Values { held: values, refused: None })].into(),
+            values: [(id, Values { client: access.client(), held: values, refused: None })].into(),
+            start: Some(Start::new(watches.starts.get_or_insert_with(topic.clone(), Starts::default))),
+            has_large_values: false,
         };
-        let shared = driver::start(watches.clone(), state, topic.keys_only)?;
+        let shared = driver::start(watches.clone(), state, topic.clone(), &access);
         Ok(Serving {
             watches,
             id,
@@ -120,6 +124,7 @@ impl Serving {
             return;
         }
         self.is_private = false;
+        state.start = None;
         let other =
             self.watches.shared.lock().entry(self.topic.clone()).or_insert_with(|| own.clone()).clone();
         if Arc::ptr_eq(&own, &other) {
@@ -146,7 +151,7 @@ impl Serving {
             check(&self.access, &self.topic.scope)?;
             return Err(why);
         }
-        let State { watch, values } = &*self.shared.state.lock();
+        let State { watch, values, .. } = &*self.shared.state.lock();
         if let Some(why) = &values[&self.id].refused
             && watch.is_starved(self.id)
         {
@@ -171,7 +176,7 @@ impl Serving {
         // The memory for all events goes with the last of them.
         let held = queued.another_beyond(if state.watch.has_events(self.id) { 0 } else { queued.bytes() });
         queued.resize(queued.bytes() - held.bytes());
-        let has_reads = state.watch.has_queued_reads();
+        let has_reads = state.watch.has_queued_reads() || state.has_large_values;
         drop(state);
         if has_reads {
             self.shared.wake.notify_one();

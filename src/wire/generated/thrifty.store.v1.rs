@@ -1368,6 +1368,9 @@ pub struct ForwardedRequest {
     /// The client of the write with this window has gone, so it need not begin any more. `get` has its key.
     #[prost(bool, tag = "13")]
     pub withdraw: bool,
+    /// The largest value that a get may return, in bytes; absent = any. Nodes up to version 0.5.0 ignore it.
+    #[prost(uint32, optional, tag = "14")]
+    pub allowance: ::core::option::Option<u32>,
     /// The request.
     #[prost(oneof = "forwarded_request::Request", tags = "2, 3, 4, 5, 6")]
     pub request: ::core::option::Option<forwarded_request::Request>,
@@ -1493,7 +1496,7 @@ pub struct Answer {
     /// The answer.
     #[prost(
         oneof = "answer::Answer",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27"
     )]
     pub answer: ::core::option::Option<answer::Answer>,
 }
@@ -1580,6 +1583,9 @@ pub mod answer {
         /// The write may have been done, and this node can't finish it. Another owner may get a repeat.
         #[prost(message, tag = "26")]
         Unfinished(super::Nothing),
+        /// The value or the page has this size, which exceeds the allowance of the question or of the forwarded get.
+        #[prost(uint32, tag = "27")]
+        OverAllowance(u32),
     }
 }
 /// Asks an owner which records it has stored, for a watch.

@@ -34,11 +34,12 @@ mod invariants;
 mod leader;
 mod messages;
 mod request;
+mod round_robin;
 mod router;
 mod waits;
 
 pub use crate::request::question::TraceId;
-pub use context::MemoryLimits;
+pub use context::{LEAST_ALLOWANCE, MemoryLimits};
 pub use messages::{
     Client, Ended, Forwarded, Frame, Input, LeadId, Limit, Need, Now, Outputs, RequestId, RoundId, Submitted,
     Ticket, Traced, Waiter,
@@ -86,10 +87,14 @@ impl<W: Waiter> Coordinator<W> {
         }
     }
 
-    /// Sets the limits for the values of transactions.
-    pub fn with_memory(mut self, limits: MemoryLimits) -> Self {
+    /// Sets the limits for values, from the next step on.
+    pub fn limit_memory(&mut self, limits: MemoryLimits) {
         self.context.memory = limits;
-        self
+    }
+
+    /// The memory for the values of transactions, and for those that the requests in progress have on their way.
+    pub fn bytes(&self) -> usize {
+        self.context.led_bytes + self.executor.held_bytes() + self.router.cost_in_progress()
     }
 
     /// Takes in what has happened, and returns what the node has to do.

@@ -2,10 +2,11 @@
 //!
 //! A request has this form from the moment at which a node has checked it, whatever protocol brought it.
 
+use super::LEAST_ALLOWANCE;
 use crate::record::clock::Stamp;
 use crate::record::database::is_internal;
 use crate::record::intent::AttemptId;
-use crate::record::{Record, Version, is_reserved};
+use crate::record::{MAX_VALUE_BYTES, Record, Version, is_reserved};
 use crate::repeat::Window;
 use crate::request::change::{Change, Edit, Unmet};
 use crate::request::judge::{MOST_SENT, Mutation};
@@ -141,6 +142,9 @@ pub struct Request {
     pub trace: Option<TraceId>,
     /// Set if its sender may [repeat](crate::repeat) it, or does so now.
     pub window: Option<Window>,
+    /// The largest value or page that a read may return. A larger one fails it with [`Failure::OverAllowance`]. Without
+    /// one, the node that has the client chooses an allowance for a get, and asks again itself.
+    pub allowance: Option<u32>,
 }
 
 impl Request {
@@ -157,6 +161,7 @@ impl Request {
             coordinate_here,
             trace: None,
             window: None,
+            allowance: None,
         }
     }
 
@@ -229,6 +234,13 @@ impl Request {
             Operation::Step(_, step) => self.key.len() + step.bytes(),
             _ => self.key.len(),
         }
+    }
+
+    /// Its [bytes](Request::bytes), and those of the value if it expects a large one.
+    #[inline]
+    pub fn expected_bytes(&self) -> usize {
+        let large = self.allowance.filter(|allowance| *allowance > LEAST_ALLOWANCE);
+        self.bytes() + large.map_or(0, |allowance| MAX_VALUE_BYTES.min(allowance as usize))
     }
 
     /// What it does under the lock of its key. A read only unlocks it. The output of a program that [is
@@ -332,6 +344,8 @@ pub enum Failure {
     PerhapsNotFound,
     /// The key's value is [lost](Record::lost) on all owners that answered.
     ValueLost,
+    /// The value or the page has this size, which exceeds the [allowance](Request::allowance).
+    OverAllowance(u32),
     /// The change can't be made. Has the version of the value, if the key has one.
     Unmet(Unmet, Option<Version>),
     /// The same for the item at this position of a transaction.

@@ -1,7 +1,7 @@
 //! One coordinator with real replicas. A test decides which questions arrive, and plays the other coordinators.
 
 use super::context::MOST_REQUESTS;
-use super::router::RESERVED;
+use super::router::{MOST_EXTRA, PER_KEY, RESERVED};
 use super::*;
 use crate::mutants::Mutant;
 use crate::record::clock::{Clock, at_ms};
@@ -311,10 +311,10 @@ fn what_each_request_needs_stays_small() {
     type Waiter = (usize, Rc<()>);
     let sizes = [
         ("a submitted request", size_of::<Submitted<Waiter>>(), 72),
-        ("one in progress", size_of::<Pending<Waiter>>(), 448),
+        ("one in progress", size_of::<Pending<Waiter>>(), 464),
         ("one that has ended", size_of::<Ended<Waiter>>(), 112),
         ("a read", size_of::<Read>(), 352),
-        ("a write", size_of::<Write>(), 368),
+        ("a write", size_of::<Write>(), 384),
         ("an action", size_of::<Action>(), 112),
         ("an answer", size_of::<Answer>(), 32),
     ];

@@ -247,6 +247,11 @@ impl Item<'_> {
         self.batch.items.slice_ref(self.key)
     }
 
+    /// The most bytes that the answer to a read or a page may have, see [`Question::annex`].
+    pub(super) fn allowance(&self) -> usize {
+        self.annex.try_into().map_or(usize::MAX, |bytes| u32::from_be_bytes(bytes) as usize)
+    }
+
     /// The newest stamp that it has; 0 if there is none.
     pub fn newest_stamp(&self) -> Stamp {
         let parts = self.kind.writes().then(|| codec::parse(self.body).ok()).flatten();

@@ -185,11 +185,26 @@ pub trait Snapshot: Send + Sync {
     fn takes_space(&self) -> bool;
 }
 
+/// What was read, or its size if that exceeds a limit.
+pub type Within<T> = Result<T, usize>;
+
 /// A store of records.
 pub trait Engine: Send + Sync + 'static {
     /// The record of a key, even if it is a tombstone or has expired. A damaged value reads as [lost](Record::lost),
     /// also in a [`scan`](Engine::scan).
     fn get(&self, slot: Slot, key: &[u8]) -> Result<Option<Record>, StorageError>;
+
+    /// Like [`get`](Engine::get), unless the value has more than `most` bytes. The default reads it all the same.
+    fn get_within(
+        &self,
+        slot: Slot,
+        key: &[u8],
+        most: usize,
+    ) -> Result<Within<Option<Record>>, StorageError> {
+        let record = self.get(slot, key)?;
+        let bytes = record.as_ref().map_or(0, Record::value_bytes);
+        Ok(if bytes > most { Err(bytes) } else { Ok(record) })
+    }
 
     /// The versions of a key's record, which are cheaper to read.
     fn head(&self, slot: Slot, key: &[u8]) -> Result<Option<codec::Head>, StorageError>;
@@ -262,6 +277,16 @@ pub trait Engine: Send + Sync + 'static {
     /// The first records of a stretch. The default takes up to three seeks, and may read a page of other keys.
     fn page(&self, slot: Slot, stretch: &Stretch) -> Result<ScanPage, StorageError> {
         page_by_scans(self, slot, stretch)
+    }
+
+    /// Like [`page`](Engine::page), unless the page has more than `most` bytes. The default reads it all the same.
+    fn page_within(
+        &self,
+        slot: Slot,
+        stretch: &Stretch,
+        most: usize,
+    ) -> Result<Within<ScanPage>, StorageError> {
+        self.page(slot, stretch).map(|page| page.within(most))
     }
 
     /// Removes all records of a slot. Records that are merged meanwhile may or may not remain, and a crash may leave
@@ -416,6 +441,7 @@ impl<E: Engine + ?Sized> Engine for Arc<E> {
     forward! {
         as_ref:
         get(slot: Slot, key: &[u8]) -> Result<Option<Record>, StorageError>;
+        get_within(slot: Slot, key: &[u8], most: usize) -> Result<Within<Option<Record>>, StorageError>;
         head(slot: Slot, key: &[u8]) -> Result<Option<codec::Head>, StorageError>;
         warm(keys: &[(Slot, &[u8])]) -> ();
         merge(entries: &[Entry]) -> Result<Vec<Merged>, StorageError>;
@@ -425,6 +451,7 @@ impl<E: Engine + ?Sized> Engine for Arc<E> {
         outline(slot: Slot, from: Bound<&[u8]>, bytes: usize) -> Result<Vec<(Bytes, Record)>, StorageError>;
         outline_backward(slot: Slot, from: Bound<&[u8]>, bytes: usize) -> Result<Vec<(Bytes, Record)>, StorageError>;
         page(slot: Slot, stretch: &Stretch) -> Result<ScanPage, StorageError>;
+        page_within(slot: Slot, stretch: &Stretch, most: usize) -> Result<Within<ScanPage>, StorageError>;
         drop_slot(slot: Slot) -> Result<(), StorageError>;
         forget(dead: &[Dead]) -> Result<(), StorageError>;
         slots() -> Vec<(Slot, SlotStats)>;

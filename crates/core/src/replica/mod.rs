@@ -462,11 +462,11 @@ impl<E: Engine> Replica<E> {
                 continue;
             };
             if let Some(Some(Ask::Page(stretch))) = page {
-                handled.push(self.page(slot, &stretch)?);
+                handled.push(self.page(slot, &stretch, item.allowance())?);
                 continue;
             }
             if !item.kind.writes() {
-                let answer = self.read(slot, item.key, item.kind)?;
+                let answer = self.read(slot, &item)?;
                 bytes_left = bytes_left.map(|left| left.saturating_sub(answer.bytes()));
                 handled.push(self.once_durable(item.token, answer));
                 continue;
@@ -523,14 +523,17 @@ impl<E: Engine> Replica<E> {
     }
 
     /// The answer to [`Ask::Read`] or [`Ask::Version`].
-    fn read(&self, slot: Slot, key: &[u8], kind: Kind) -> Result<Answer, StorageError> {
-        if kind == Kind::Version {
-            let head = self.engine.head(slot, key)?;
+    fn read(&self, slot: Slot, item: &Item<'_>) -> Result<Answer, StorageError> {
+        if item.kind == Kind::Version {
+            let head = self.engine.head(slot, item.key)?;
             if head.is_none_or(|head| head.promised.is_none()) {
                 return Ok(Answer::Version(head.map_or(Version::ABSENT, |head| head.version)));
             }
         }
-        Ok(Answer::Record(self.engine.get(slot, key)?.map(Box::new)))
+        Ok(match self.engine.get_within(slot, item.key, item.allowance())? {
+            Ok(record) => Answer::Record(record.map(Box::new)),
+            Err(size) => Answer::OverAllowance(size as u32),
+        })
     }
 
     /// The answer to a request for whose version the key is locked.

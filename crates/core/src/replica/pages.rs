@@ -17,8 +17,16 @@ const SAMPLE: usize = 128;
 
 impl<E: Engine> Replica<E> {
     /// Reads a page of a part of a segment.
-    pub(super) fn page(&self, slot: Slot, stretch: &Stretch) -> Result<Handled, StorageError> {
-        let page = self.scan_page(slot, stretch)?;
+    pub(super) fn page(
+        &self,
+        slot: Slot,
+        stretch: &Stretch,
+        allowance: usize,
+    ) -> Result<Handled, StorageError> {
+        let page = match self.engine.page_within(slot, stretch, allowance)? {
+            Ok(page) => self.for_scan(slot, stretch, page)?,
+            Err(size) => return Ok(Handled::Now(Answer::OverAllowance(size as u32))),
+        };
         let durable = {
             let unsynced = self.unsynced();
             let is_unsynced = |(key, _): &(Bytes, Record)| unsynced.keys.contains_key(&Token::of(key));
@@ -30,9 +38,14 @@ impl<E: Engine> Replica<E> {
         Ok(if durable { Handled::Now(answer) } else { Handled::AfterSync(answer) })
     }
 
-    /// The same, whether or not its records are durable.
+    /// Reads such a page whatever its size, and whether or not its records are durable.
     pub(super) fn scan_page(&self, slot: Slot, stretch: &Stretch) -> Result<ScanPage, StorageError> {
-        let ScanPage { mut records, last } = self.engine.page(slot, stretch)?;
+        self.for_scan(slot, stretch, self.engine.page(slot, stretch)?)
+    }
+
+    /// Turns a page of the engine into what a scan may see.
+    fn for_scan(&self, slot: Slot, stretch: &Stretch, page: ScanPage) -> Result<ScanPage, StorageError> {
+        let ScanPage { mut records, last } = page;
         for (key, record) in &mut records {
             // The value of an intent says whether the key has a value.
             if stretch.keys_only && record.is_intent() {

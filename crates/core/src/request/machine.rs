@@ -175,6 +175,8 @@ pub enum Outcome<T> {
     Locked,
     /// The key's value is [lost](crate::record::Record::lost), and no change replaces it. Nothing was written.
     ValueLost,
+    /// An owner has a value or a page of this size, which exceeds the allowance of the read.
+    OverAllowance(u32),
 }
 
 impl<T> Outcome<T> {
@@ -189,6 +191,7 @@ impl<T> Outcome<T> {
             Outcome::TimedOut => Outcome::TimedOut,
             Outcome::Locked => Outcome::Locked,
             Outcome::ValueLost => Outcome::ValueLost,
+            Outcome::OverAllowance(size) => Outcome::OverAllowance(*size),
         }
     }
 
@@ -203,6 +206,7 @@ impl<T> Outcome<T> {
             Outcome::TimedOut => Outcome::TimedOut,
             Outcome::Locked => Outcome::Locked,
             Outcome::ValueLost => Outcome::ValueLost,
+            Outcome::OverAllowance(size) => Outcome::OverAllowance(size),
         }
     }
 }

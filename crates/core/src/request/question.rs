@@ -106,6 +106,12 @@ impl ScanPage {
         self.records.iter().map(|(key, record)| key.len() + value(record)).sum()
     }
 
+    /// The page, or its size if it has more than `most` bytes.
+    pub(crate) fn within(self, most: usize) -> Result<Self, usize> {
+        let bytes = self.bytes();
+        if bytes > most { Err(bytes) } else { Ok(self) }
+    }
+
     /// Whether this is a valid page of the stretch.
     pub fn is_of(&self, stretch: &Stretch) -> bool {
         let begins = |key: &Bytes| {
@@ -160,8 +166,9 @@ pub struct Question {
     pub key: Bytes,
     /// What to do.
     pub ask: Ask,
-    /// What a replica needs only for [repeats](crate::repeat); may be empty. A record has its
-    /// [label](crate::repeat::label) here. [`Ask::Prepare`] has a stamp (8 bytes) if it asks for the notes above that.
+    /// What older replicas may ignore; may be empty. A record has its [label](crate::repeat::label) here.
+    /// [`Ask::Prepare`] has a stamp (8 bytes) if it asks for the [notes](crate::repeat) above that. The other questions
+    /// may have an allowance (4 bytes): the size of the largest value or page that the answer may have.
     pub annex: Bytes,
 }
 
@@ -192,6 +199,9 @@ pub enum Answer {
     Version(Version),
     /// The answer to [`Ask::Page`].
     Page(ScanPage),
+    /// The value or the page has this size, which exceeds the question's [allowance](Question::annex). The answer has no
+    /// part of a record, so nothing can store it, or let an older copy win.
+    OverAllowance(u32),
     /// The replica has a newer epoch than the question, which is this one. Nothing was done.
     Stale(Epoch),
     /// The replica's disk is full. Nothing was done.

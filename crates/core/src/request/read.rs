@@ -20,6 +20,8 @@
 //! If the target's value is [lost](Record::lost), the read asks all owners for a good copy. Without one, it goes on
 //! with the lost value as with any other.
 //!
+//! If an owner answers that its value is [too large](Answer::OverAllowance), the read ends without a result.
+//!
 //! An *optimistic* read is aborted if its first quorum doesn't agree. So it never writes, and waits for no lock.
 
 use crate::mutants::{Mutant, planted};
@@ -486,6 +488,10 @@ impl Machine for Read {
                     self.answers.set(from, Holding::Version(version));
                 }
             }
+            Answer::OverAllowance(_) if planted(Mutant::LargeValueTakenAsAbsent) => {
+                self.answers.set(from, Holding::Version(Version::ABSENT));
+            }
+            Answer::OverAllowance(size) => return self.outcome = Some(Outcome::OverAllowance(size)),
             Answer::Silence | Answer::Unsent | Answer::NoSpace | Answer::Page(_) => {
                 // Forget what it holds, so that it is asked again a little later. The other owners are asked at once.
                 self.stop_fetching(from);

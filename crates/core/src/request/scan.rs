@@ -194,6 +194,7 @@ impl Machine for Scan {
         }
         match answer {
             Answer::Page(page) if page.is_of(&self.stretch) => self.pages.set(from, page),
+            Answer::OverAllowance(size) => self.outcome = Some(Outcome::OverAllowance(size)),
             _ if self.pages.of(from).is_none() => self.pages.no_answer(from, now),
             _ => {}
         }

@@ -447,9 +447,11 @@ impl Update {
                     Outcome::NoSpace => Some(Outcome::NoSpace),
                     Outcome::TimedOut => Some(Outcome::TimedOut),
                     Outcome::Collected => Some(Outcome::Collected),
-                    Outcome::Aborted | Outcome::Unavailable | Outcome::Locked | Outcome::ValueLost => {
-                        Some(Outcome::Aborted)
-                    }
+                    Outcome::Aborted
+                    | Outcome::Unavailable
+                    | Outcome::Locked
+                    | Outcome::ValueLost
+                    | Outcome::OverAllowance(_) => Some(Outcome::Aborted),
                 };
             }
             Step::Look(..) | Step::Pause(_) | Step::Stamp | Step::Judge { .. } => {}

@@ -247,6 +247,7 @@ impl Machine for Write {
             | Answer::GrantedWithNotes(..)
             | Answer::Record(_)
             | Answer::Version(_)
+            | Answer::OverAllowance(_)
             | Answer::Page(_) => {}
         }
         self.judge(now);

@@ -87,6 +87,8 @@ struct Pending {
     failing: Option<Moment>,
     /// See [`Keys::await_pending`].
     is_awaited: bool,
+    /// Whether a subscriber has missed the key, and so needs the result of a read.
+    is_missed: bool,
 }
 
 /// A hint that is not done.
@@ -127,14 +129,14 @@ pub(super) struct Keys {
 }
 
 impl Keys {
-    /// Takes a hint of an owner's answer.
+    /// Takes a hint of an owner's answer. If the key has to be read, that is `due` then.
     pub(super) fn hinted(
         &mut self,
         at: &RingKey,
         hint: &Hint,
         answer: &Arc<Unreported>,
         reason: Reason,
-        now: Moment,
+        due: Moment,
     ) {
         let rank = hint.rank();
         match (self.all.get_mut(at), hint.kind) {
@@ -145,9 +147,26 @@ impl Keys {
                 let open = key.and_then(|key| key.pending.as_mut()).into_iter().flat_map(|it| &mut it.hints);
                 open.filter(|open| open.rank <= Some(rank))
                     .for_each(|open| (open.rank, open.tried) = (None, None));
-                self.open(at, None, answer, reason, now);
+                self.open(at, None, answer, reason, due);
             }
-            _ => self.open(at, Some(rank), answer, reason, now),
+            _ => self.open(at, Some(rank), answer, reason, due),
+        }
+    }
+
+    /// Forgets a key without reading it, if the client doesn't have it and all these feeds have listed one tombstone.
+    pub(super) fn skip_if_deleted(&mut self, at: &RingKey, mut feeds: impl Iterator<Item = Option<u64>>) {
+        let Some(Key { known: Known::Nothing, pending: Some(pending) }) = self.all.get(at) else { return };
+        let Pending { ref hints, queued: Some((Reason::Listing, due)), is_missed: false, .. } = **pending
+        else {
+            return;
+        };
+        let Some(rank @ Some((_, true))) = hints.first().map(|hint| hint.rank) else { return };
+        let has_listed = |feed| hints.iter().any(|hint| Some(hint.answer.feed) == feed);
+        let have_all_listed = feeds.all(has_listed) || planted(Mutant::TombstoneOfOneTrusted);
+        if have_all_listed && hints.iter().all(|hint| hint.rank == rank) {
+            self.awaited -= usize::from(pending.is_awaited);
+            self.queues[Reason::Listing as usize].remove(&(due, at.clone()));
+            self.finish(at);
         }
     }
 
@@ -240,6 +259,7 @@ impl Keys {
 
     /// Queues a key for a subscriber that has missed it, unless it is being read.
     pub(super) fn read_again(&mut self, at: &RingKey, due: Moment) {
+        self.pending(at).is_missed = true;
         self.queue(at, Reason::Listing, due);
     }
 

@@ -8,6 +8,9 @@
 //! reported, or a newer one. An acknowledged write is on a majority of its owners. So any majority of each segment is
 //! *enough*: one of them has a hint of that write.
 //!
+//! A key that the client doesn't have needs no read if all its owners list the same tombstone. No read can then return
+//! an older value. So a long listing puts off the reads of tombstones until the other owners have listed them.
+//!
 //! An owner lists its records again if its log has a gap, or if it gets new segments. The other owners go on meanwhile,
 //! and the client only gets what differs.
 //!
@@ -44,7 +47,7 @@ use crate::ring::node::{Moment, NodeId};
 use crate::ring::token::Epoch;
 use bytes::Bytes;
 use feed::Feed;
-use hint::{Hint, HintKind, Hints, Poll, RingKey, Scope};
+use hint::{Hint, HintKind, Hints, Poll, RING_START, RingKey, Scope};
 use keys::{Keys, Reason};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -55,8 +58,14 @@ use subscriber::{Offer, Subscriber};
 /// client should then try another node.
 const STALLED_AFTER: Duration = Duration::from_secs(5);
 
-/// While so many listed keys wait to be read, the owners list no more.
+/// While so many listed keys wait to be read, the owner that is ahead lists no more. The others stop at twice as many.
 const MOST_LISTED: usize = 4096;
+
+/// A listing of one page with at most so many records is short. Reading its deleted keys takes one round trip.
+const SHORT_LISTING: usize = 128;
+
+/// How long a tombstone of a long listing waits for those of the other owners.
+const TOMBSTONE_DELAY: Duration = Duration::from_millis(250);
 
 /// While so many changed keys wait to be read, further hints stay in the owners' logs.
 const MOST_CHANGED: usize = 16_384;
@@ -192,12 +201,7 @@ impl Watch {
         out: &mut Vec<WatchAction>,
     ) -> Moment {
         (self.began, self.reads_at_once) = (self.began.or(Some(now)), at_once);
-        // The quickest subscriber sets the pace.
-        let reads = if self.subscribers.values().all(Subscriber::has_events) {
-            0
-        } else {
-            at_once.saturating_sub(reading)
-        };
+        let reads = if self.wants_values() { at_once.saturating_sub(reading) } else { 0 };
         self.may_have_expired = self.resumed_expiry_ms.is_some_and(|at_ms| at_ms <= latest_ms);
         self.keys.expire(now, now_ms);
         self.begin(now);
@@ -239,8 +243,12 @@ impl Watch {
         }
         let (Some(after), Some(listed)) = (after, hints.listed) else { return };
         let records: BTreeMap<RingKey, Hint> = listed.hints.into_iter().filter_map(placed).collect();
+        let is_long = after != RING_START || listed.next.is_some() || records.len() > SHORT_LISTING;
         for (at, hint) in &records {
             match hint.kind {
+                HintKind::Tombstone if !feed.is_resumed && is_long => {
+                    self.keys.hinted(at, hint, &answer, Reason::Listing, now + TOMBSTONE_DELAY);
+                }
                 _ if !feed.is_resumed => self.keys.hinted(at, hint, &answer, Reason::Listing, now),
                 HintKind::Value(expiry) if expiry.is_none() || expiry >= self.resumed_expiry_ms => {
                     self.keys.had(at, hint.version, expiry);
@@ -257,6 +265,12 @@ impl Watch {
         if !feed.is_resumed {
             let lacks = |at: &RingKey| !records.contains_key(at) && self.layout.slot(from, at.0).is_some();
             self.keys.doubt(&after, listed.next.as_ref(), lacks, &answer, now);
+        }
+        if is_long && self.layout.next.is_none() {
+            for (at, _) in records.iter().filter(|(_, hint)| hint.kind == HintKind::Tombstone) {
+                let feeds = self.layout.current_owners(at.0).map(|id| self.feeds.get(&id)?.id);
+                self.keys.skip_if_deleted(at, feeds);
+            }
         }
     }
 
@@ -361,6 +375,11 @@ impl Watch {
         (events, &subscriber.marker)
     }
 
+    /// Whether a subscriber has taken all its events. So the quickest one sets the pace of the reads.
+    pub fn wants_values(&self) -> bool {
+        !self.subscribers.values().all(Subscriber::has_events)
+    }
+
     /// Whether any key waits to be read. If not, taking events needs no call of [`Watch::advance`].
     pub fn has_queued_reads(&self) -> bool {
         self.keys.next_read().is_some()
@@ -452,9 +471,13 @@ impl Watch {
         if self.keys.queued(Reason::Change) >= MOST_CHANGED {
             return None;
         }
-        let may_list = self.keys.queued(Reason::Listing) < MOST_LISTED;
+        // The owners that are behind go on, because the keys that wait may need their tombstones.
+        let listed = self.keys.queued(Reason::Listing);
+        let place = |feed: &Feed| (feed.list_after.is_none(), feed.list_after.clone());
+        let furthest = self.feeds.values().filter(|_| listed >= MOST_LISTED).map(place).max();
         let first_wait = self.began.unwrap_or(now) + FIRST_WAIT_AFTER;
         let poll = |(id, feed): (&NodeId, &mut Feed)| {
+            let may_list = furthest.as_ref().is_none_or(|it| listed < 2 * MOST_LISTED && place(feed) < *it);
             let list_after =
                 feed.list_after.clone().filter(|_| may_list && (feed.is_resumed || !self.keys.is_partial));
             let is_complete = |at| at == self.layout.epoch || self.progress != Progress::Listing;

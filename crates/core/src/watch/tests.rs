@@ -10,12 +10,12 @@ const TIME: Time = Time { now_ms: 0, latest_ms: 0 };
 const FIRST: SubscriberId = SubscriberId(1);
 const SECOND: SubscriberId = SubscriberId(2);
 
-/// A watch of all keys in a ring of three. The third owner never answers.
+/// A watch of all keys in a ring of three. Usually the third owner never answers.
 struct Story {
     watch: Watch,
     now: Moment,
-    /// The records of the first two owners, which they name only in listings.
-    owners: [Vec<(&'static str, Record)>; 2],
+    /// The records of the owners that answer, which they name only in listings.
+    owners: Vec<Vec<(&'static str, Record)>>,
     /// What reads return. They fail for other keys.
     quorum: BTreeMap<&'static str, Record>,
     /// The id of the owners' logs.
@@ -40,7 +40,7 @@ impl Story {
     fn of(reader: SubscriberId) -> Self {
         let watch =
             Watch::start(reader, Scope::Prefix("".into()), Marker::default(), Arc::new(ring_of(3, 3, 4)));
-        let owners = [vec![("a", value(1))], vec![("a", value(1))]];
+        let owners = vec![vec![("a", value(1))]; 2];
         Story {
             watch,
             now: Moment::ZERO,
@@ -66,7 +66,7 @@ impl Story {
     /// All get a large value of `a`, which the watch finds after a gap.
     fn write(&mut self, hlc: u64) -> Event {
         let record = Record::value(Version { hlc, node: 1 }, vec![0; 100_000]);
-        (self.owners, self.log) = ([(); 2].map(|()| vec![("a", record.clone())]), hlc);
+        (self.owners, self.log) = (vec![vec![("a", record.clone())]; 2], hlc);
         self.quorum.insert("a", record.clone());
         Event::Changed("a".into(), record)
     }
@@ -130,7 +130,7 @@ fn write_that_began_before_the_watch_is_reported_when_it_has_its_quorum() {
 fn key_that_was_collected_during_a_gap_is_reported_and_forgotten() {
     let (mut story, gone) = (Story::new(), Record::as_read(None, 0));
     story.after(1);
-    (story.owners, story.log, story.quorum) = (Default::default(), 2, [("a", gone.clone())].into());
+    (story.owners, story.log, story.quorum) = (vec![Vec::new(); 2], 2, [("a", gone.clone())].into());
     assert_eq!(story.after(1), [Event::Changed("a".into(), gone)]);
     assert_eq!(story.watch.keys.bytes(), 0);
 }
@@ -240,5 +240,33 @@ fn subscriber_gets_no_older_value_from_a_read_that_began_before_it_joined() {
     assert_eq!(events(), 0);
     crate::mutants::plant(Some(Mutant::ReadFromBeforeJoining));
     assert_eq!(events(), 2, "this test would not notice the mistake");
+    crate::mutants::plant(None);
+}
+
+/// Tombstones that fill a long listing.
+fn deleted_keys() -> Vec<(&'static str, Record)> {
+    let tombstone = Record::tombstone(Version { hlc: 2, node: 1 });
+    (0..=SHORT_LISTING).map(|key| (&*key.to_string().leak(), tombstone.clone())).collect()
+}
+
+#[test]
+fn keys_that_all_owners_have_deleted_are_not_read() {
+    let mut story = Story { owners: vec![deleted_keys(); 3], ..Story::new() };
+    assert_eq!((story.after(1), story.reads), (vec![Event::Reset, Event::Synced], 0));
+}
+
+/// The second owner has missed the put, and only the first has got the delete. The third still has the value.
+#[test]
+fn key_that_one_owner_has_deleted_is_read() {
+    let is_reported = || {
+        let mut story = Story::new();
+        (story.owners, story.quorum) =
+            (vec![deleted_keys(), Vec::new()], deleted_keys().into_iter().collect());
+        story.quorum.insert("0", value(1));
+        story.after(3).contains(&Event::Changed("0".into(), value(1)))
+    };
+    assert!(is_reported());
+    crate::mutants::plant(Some(Mutant::TombstoneOfOneTrusted));
+    assert!(!is_reported(), "this test would not notice the mistake");
     crate::mutants::plant(None);
 }

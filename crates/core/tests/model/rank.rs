@@ -151,7 +151,9 @@ impl Said {
                 Some(Said::Granted(rank(*version), Held::of(record.as_deref()).rank))
             }
             Answer::Promised(version) => Some(Said::Locked(rank(*version))),
-            Answer::GrantedWithNotes(..) => unreachable!("no question has an annex"),
+            Answer::GrantedWithNotes(..) | Answer::OverAllowance(_) => {
+                unreachable!("no question has an annex")
+            }
             Answer::Stale(_) | Answer::NoSpace | Answer::Page(_) | Answer::Silence | Answer::Unsent => None,
         }
     }

@@ -129,17 +129,9 @@ pub(crate) struct Requests {
 impl Requests {
     pub(crate) fn new(me: NodeId, life: u32, layout: Arc<Layout>, memory: MemoryLimits) -> Self {
         let (inputs, asked, forwarded, needs, judgings, programs, rounds, stepped_at) = Default::default();
-        Requests {
-            coordinator: Coordinator::new(me, layout, life.into()).with_memory(memory),
-            inputs,
-            asked,
-            forwarded,
-            needs,
-            judgings,
-            programs,
-            rounds,
-            stepped_at,
-        }
+        let mut coordinator = Coordinator::new(me, layout, life.into());
+        coordinator.limit_memory(memory);
+        Requests { coordinator, inputs, asked, forwarded, needs, judgings, programs, rounds, stepped_at }
     }
 
     pub(crate) fn is_idle(&self) -> bool {

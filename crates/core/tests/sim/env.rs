@@ -307,7 +307,11 @@ impl Env {
         let fate = Rng::new(rng.next());
         if schedule.transacts && schedule.seed % 8 == 6 {
             // About one value fits into the budget, and a dozen into a node.
-            plan.memory = MemoryLimits { budget: 8, total: 100, reads: 16 };
+            plan.memory = MemoryLimits { budget: 8, total: 100, reads: 16, ..plan.memory };
+        }
+        if matches!(schedule.seed % 16, 10 | 11) {
+            // The values here are small, and would never exceed an allowance.
+            plan.memory.least_allowance = Some(0);
         }
         plan.calm(&schedule.calm);
         plan.duration = schedule.until.unwrap_or(plan.duration);

@@ -391,7 +391,7 @@ fn first_seed_of(mutant: thrifty_core::mutants::Mutant) -> u64 {
         Mutant::PromiseForgotten => 1_648,
         Mutant::HealedUnsynced => 1_522,
         Mutant::WonWithoutMajority => 1_423,
-        Mutant::ExpiryUnwatched => 1_209,
+        Mutant::ExpiryUnwatched => 1_668,
         Mutant::SendersClockIgnored => 851,
         Mutant::LocksNotPulled => 674,
         Mutant::RowsLeftShort => 636,

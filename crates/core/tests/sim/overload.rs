@@ -1,34 +1,40 @@
 //! Scenes of overload: three nodes whose disks have a limited speed, greedy clients, and modest ones beside them.
 //!
 //! The coordinators and the replicas are the real ones. No node restarts here and no layout changes, so that a scene can
-//! have many thousands of requests. Each scene must keep three rules:
+//! have many thousands of requests. Each scene must keep four rules:
 //!
 //! - The greedy clients get most of the work done that the disks can do.
 //! - Hardly any of their writes has an unknown outcome.
 //! - A modest client gets no error, and is served quickly.
+//! - The values of requests and answers take a limited amount of memory.
 
 use crate::env::{MS, Micros};
 use crate::setting;
 use bytes::Bytes;
 use check::rng::Rng;
+use std::cell::Cell;
 use std::collections::BTreeMap;
+use std::rc::Rc;
 use std::sync::Arc;
 use thrifty_core::coordinator::{
-    Client, Coordinator, Ended, Frame, Input, Limit, Now, Operation, Request, RequestId, Submitted, Ticket,
-    Waiter,
+    Client, Coordinator, Ended, Failure, Frame, Input, Limit, Now, Operation, Request, RequestId, Submitted,
+    Ticket, Waiter,
 };
 use thrifty_core::mutants::{Mutant, plant};
 use thrifty_core::record::clock::{Clock, at_ms};
 use thrifty_core::record::wall::Time;
+use thrifty_core::record::{Record, Version};
 use thrifty_core::replica::Replica;
 use thrifty_core::replica::backlog::{Backlog, Waiting};
 use thrifty_core::replica::engine::memory::MemoryEngine;
 use thrifty_core::request::change::{Change, Edit};
-use thrifty_core::request::question::{Answer, Question};
+use thrifty_core::request::question::{Answer, Ask, Question};
 use thrifty_core::request::quorum::Consistency;
 use thrifty_core::ring::layout::Layout;
 use thrifty_core::ring::node::{Liveness, Moment, NodeId};
+use thrifty_core::ring::protocol::TRANSACTIONS;
 use thrifty_core::testing::ring_of;
+use thrifty_core::transaction::{Item, Transaction};
 
 const SECOND: Micros = 1_000 * MS;
 const NODES: usize = 3;
@@ -53,10 +59,24 @@ enum Role {
     Failing,
 }
 
-/// Callers that each write, wait for the result, and pause.
+/// What callers ask for. Each has a key of its own, which is its number.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Work {
+    Put,
+    /// The key has no value until the [judged](JUDGED) part begins.
+    Get,
+    Transaction,
+    /// It writes the key of the first caller instead.
+    ContendedTransaction,
+}
+
+/// Callers that each send a request, wait for the result, and pause.
 #[derive(Clone, Copy)]
 struct Callers {
     role: Role,
+    work: Work,
+    /// If set, they wait for no result, but abandon each request after this time, and send the next.
+    patience: Option<Micros>,
     count: u64,
     bytes: usize,
     timeout: Micros,
@@ -69,6 +89,8 @@ struct Callers {
 
 const GREEDY: Callers = Callers {
     role: Role::Greedy,
+    work: Work::Put,
+    patience: None,
     count: 80,
     bytes: 250_000,
     timeout: 2 * SECOND,
@@ -83,7 +105,7 @@ const MODEST: Callers =
 #[derive(Clone, Copy)]
 struct Scene {
     name: &'static str,
-    /// The bytes that a disk writes in a second.
+    /// The bytes that a disk writes in a second. A node also sends so many bytes of values to readers.
     speed: u64,
     /// A sync takes this long, and the time for its bytes.
     sync: Micros,
@@ -100,6 +122,8 @@ struct Scene {
     /// The bytes in a second that the greedy callers must get written, and the longest time of a modest write.
     least_rate: u64,
     slowest: Micros,
+    /// The most bytes of values in the requests that have not ended, and in the answers that one node has yet to send.
+    memory: u64,
 }
 
 const BULK: Scene = Scene {
@@ -114,6 +138,7 @@ const BULK: Scene = Scene {
     callers: &[GREEDY],
     least_rate: 4_000_000,
     slowest: 500 * MS,
+    memory: 64_000_000,
 };
 
 const SMALL: Callers = Callers { count: 3_000, bytes: 100, pauses: (0, 50 * MS), ..GREEDY };
@@ -121,7 +146,7 @@ const SMALL: Callers = Callers { count: 3_000, bytes: 100, pauses: (0, 50 * MS),
 const FLOOD: Scene =
     Scene { name: "a flood of small puts", speed: 1_000_000, callers: &[SMALL], least_rate: 800_000, ..BULK };
 
-const SCENES: [Scene; 14] = [
+const SCENES: [Scene; 18] = [
     Scene { slowest: 200 * MS, ..BULK },
     Scene {
         name: "large writes and slow syncs",
@@ -216,6 +241,39 @@ const SCENES: [Scene; 14] = [
         ..BULK
     },
     Scene {
+        name: "keys without a quorum, of 200 clients",
+        speed: 2_000_000,
+        callers: &[Callers { role: Role::Hanging, count: 200, clients: 200, ..SMALL }],
+        least_rate: 0,
+        ..BULK
+    },
+    Scene {
+        name: "requests that are abandoned",
+        callers: &[GREEDY, Callers { role: Role::Rival, patience: Some(50 * MS), ..GREEDY }],
+        least_rate: 2_000_000,
+        ..BULK
+    },
+    Scene {
+        name: "reads whose values become large",
+        speed: 50_000_000,
+        distance: 15 * MS,
+        length: 11 * SECOND,
+        callers: &[Callers { work: Work::Get, count: 1_500, bytes: 250_000, timeout: 10 * SECOND, ..GREEDY }],
+        least_rate: 25_000_000,
+        ..BULK
+    },
+    Scene {
+        name: "transactions of 200 clients for one key",
+        length: 11 * SECOND,
+        callers: &[
+            Callers { work: Work::ContendedTransaction, count: 600, clients: 200, ..SMALL },
+            Callers { work: Work::Transaction, count: 8, clients: 1, ..MODEST },
+        ],
+        least_rate: 50_000,
+        slowest: 100 * MS,
+        ..BULK
+    },
+    Scene {
         name: "minutes of overload, in which every write waits for all before it",
         speed: 2_000_000,
         group: 1,
@@ -228,14 +286,14 @@ const SCENES: [Scene; 14] = [
 
 /// The client or node that waits for a request.
 enum Caller {
-    /// The caller with this number, since that time.
-    Own(Client, usize, Micros),
+    /// The caller with this number, since that time, and whether it has gone.
+    Own(Client, usize, Micros, Rc<Cell<bool>>),
     Node(usize, RequestId),
 }
 
 impl Waiter for Caller {
     fn is_gone(&self) -> bool {
-        false
+        matches!(self, Caller::Own(.., is_gone) if is_gone.get())
     }
 
     fn client(&self) -> Option<Client> {
@@ -248,6 +306,9 @@ type Asked = (usize, Ticket, Question);
 
 enum Event {
     Call(usize),
+    Abandon(usize, Rc<Cell<bool>>),
+    /// The keys that are read get their values.
+    Fill,
     Input(usize, Input<Caller>),
     Ask(usize, Asked),
     Synced(usize, Vec<Asked>),
@@ -259,6 +320,8 @@ struct Node {
     speed: u64,
     backlog: Backlog<Asked>,
     is_syncing: bool,
+    /// When it will have sent the values that it has read.
+    sends_until: Micros,
 }
 
 /// What has happened in the [judged](JUDGED) part of a scene.
@@ -270,6 +333,8 @@ struct Tally {
     modest_served: u64,
     modest_failed: u64,
     modest_slowest: Micros,
+    /// See [`Scene::memory`]. This covers the whole scene.
+    memory: u64,
 }
 
 struct World {
@@ -283,11 +348,17 @@ struct World {
     now: Micros,
     events: BTreeMap<(Micros, u64), Event>,
     next_event: u64,
+    /// The bytes of the values in the requests that have not ended.
+    requested: u64,
     tally: Tally,
 }
 
 fn disk_bytes(write: &Question) -> u64 {
     RECORD_BYTES + write.ask.record().and_then(|record| record.value.as_ref()).map_or(0, Bytes::len) as u64
+}
+
+fn key_of(caller: usize) -> Bytes {
+    caller.to_be_bytes().to_vec().into()
 }
 
 fn id_of(node: usize) -> NodeId {
@@ -296,7 +367,9 @@ fn id_of(node: usize) -> NodeId {
 
 impl World {
     fn new(scene: Scene, seed: u64) -> Self {
-        let (layout, mut rng) = (Arc::new(ring_of(NODES as u128, 3, 64)), Rng::new(seed));
+        let mut layout = ring_of(NODES as u128, 3, 64);
+        layout.members.iter_mut().for_each(|member| member.protocols.newest = TRANSACTIONS);
+        let (layout, mut rng) = (Arc::new(layout), Rng::new(seed));
         let start_ms = rng.range(1_000_000, 2_000_000);
         let node = |at| {
             let replica = Replica::new(id_of(at), MemoryEngine::new(), layout.clone(), Clock::resume(0));
@@ -309,6 +382,7 @@ impl World {
                 speed: slower.unwrap_or(scene.speed) * rng.range(95, 111) / 100,
                 backlog: Backlog::new(scene.group),
                 is_syncing: false,
+                sends_until: 0,
             }
         };
         let nodes = (0..NODES).map(node).collect();
@@ -321,8 +395,8 @@ impl World {
             };
             callers.extend((0..all.count).map(|at| (*all, client(at), value.clone())));
         }
-        let (now, events, next_event, tally) = Default::default();
-        World { scene, layout, nodes, callers, rng, start_ms, now, events, next_event, tally }
+        let (now, events, next_event, requested, tally) = Default::default();
+        World { scene, layout, nodes, callers, rng, start_ms, now, events, next_event, requested, tally }
     }
 
     fn run(mut self) -> Tally {
@@ -331,12 +405,18 @@ impl World {
             self.after(delay, Event::Call(caller));
         }
         (0..NODES).for_each(|node| self.after(0, Event::Input(node, Input::Tick)));
+        self.after(self.scene.length - JUDGED, Event::Fill);
         while let Some(((now, _), event)) =
             self.events.pop_first().filter(|((at, _), _)| *at < self.scene.length)
         {
             self.now = now;
             match event {
                 Event::Call(caller) => self.call(caller),
+                Event::Abandon(caller, is_gone) => {
+                    is_gone.set(true);
+                    self.call(caller);
+                }
+                Event::Fill => self.fill(),
                 Event::Input(node, input) => self.step(node, input),
                 Event::Ask(node, asked) => self.ask(node, asked),
                 Event::Synced(node, all) => {
@@ -364,15 +444,40 @@ impl World {
         Input::Requests(vec![Submitted { request: request.into(), waiter, is_routed, sequence: None, limit }])
     }
 
-    /// Sends a write to any node. Each caller has a key of its own, which is its number.
+    /// Sends a request to any node.
     fn call(&mut self, caller: usize) {
-        let (Callers { timeout, .. }, client, value) = self.callers[caller].clone();
-        let edit = Edit::Put { value, content_type: String::new(), ttl: None };
-        let (key, put) = (caller.to_be_bytes().to_vec(), Operation::Change(Change { condition: None, edit }));
-        let (request, waiter) =
-            (Request::new(key.into(), put, Consistency::Quorum), Caller::Own(client, caller, self.now));
+        let (callers @ Callers { work, timeout, patience, .. }, client, value) = self.callers[caller].clone();
+        let change =
+            Change { condition: None, edit: Edit::Put { value, content_type: String::new(), ttl: None } };
+        let key = key_of(if work == Work::ContendedTransaction { 0 } else { caller });
+        let operation = match work {
+            Work::Put => Operation::Change(change),
+            Work::Get => Operation::Get,
+            Work::Transaction | Work::ContendedTransaction => {
+                Operation::Transact(Arc::new(Transaction::of(vec![(key.clone(), Item::Change(change))])))
+            }
+        };
+        let is_gone = Rc::new(Cell::new(false));
+        if let Some(patience) = patience {
+            self.after(patience, Event::Abandon(caller, is_gone.clone()));
+        }
+        self.requested += callers.sent_bytes();
+        self.tally.memory = self.tally.memory.max(self.requested);
+        let (request, waiter) = (
+            Request::new(key, operation, Consistency::Quorum),
+            Caller::Own(client, caller, self.now, is_gone),
+        );
         let node = self.rng.below(NODES as u64) as usize;
         self.step(node, World::submit(request, waiter, Moment::from_micros(self.now + timeout)));
+    }
+
+    fn fill(&mut self) {
+        for (caller, (.., value)) in self.callers.iter().enumerate().filter(|(_, it)| it.0.work == Work::Get)
+        {
+            let record = Record::value(Version { hlc: at_ms(self.start_ms), node: 1 }, value.clone());
+            let write = [Question::new(self.layout.epoch, key_of(caller), Ask::Write(record.into()))];
+            self.nodes.iter().for_each(|node| _ = node.replica.handle(&write).expect("memory doesn't fail"));
+        }
     }
 
     fn step(&mut self, node: usize, input: Input<Caller>) {
@@ -420,9 +525,10 @@ impl World {
         if question.ask.record().is_none() {
             return self.answer(node, asked);
         }
-        let caller = usize::from_be_bytes(question.key[..].try_into().expect("the key of a caller"));
+        // Other keys are those of decisions.
+        let caller = question.key[..].try_into().ok().map(usize::from_be_bytes);
         let bytes = disk_bytes(question) as usize;
-        match self.callers[caller].0.role {
+        match caller.map_or(Role::Greedy, |caller| self.callers[caller].0.role) {
             Role::Hanging if *from != node => {}
             Role::Failing => {
                 let answers = Input::Answers(id_of(node), vec![(*ticket, Answer::NoSpace)]);
@@ -461,13 +567,22 @@ impl World {
 
     fn answer(&mut self, node: usize, (from, ticket, question): Asked) {
         let handled = self.nodes[node].replica.handle(&[question]).expect("memory doesn't fail");
-        let answers = handled.into_iter().map(|it| (ticket, Answer::from(it))).collect();
-        self.send(node, from, Event::Input(from, Input::Answers(id_of(node), answers)));
+        let answer = Answer::from(handled.into_iter().next().expect("one for each question"));
+        let Node { sends_until, speed, .. } = &mut self.nodes[node];
+        let mut delay = 0;
+        if let Answer::Record(Some(record)) = &answer {
+            *sends_until = self.now.max(*sends_until)
+                + record.value.as_ref().map_or(0, Bytes::len) as u64 * SECOND / *speed;
+            delay = *sends_until - self.now;
+            self.tally.memory = self.tally.memory.max(self.requested + delay * *speed / SECOND);
+        }
+        delay += if node == from { 0 } else { self.scene.distance };
+        self.after(delay, Event::Input(from, Input::Answers(id_of(node), vec![(ticket, answer)])));
     }
 
     fn ended(&mut self, node: usize, Ended { waiter, result, .. }: Ended<Caller>) {
         let (caller, since) = match waiter {
-            Caller::Own(_, caller, since) => (caller, since),
+            Caller::Own(_, caller, since, _) => (caller, since),
             Caller::Node(from, id) => {
                 return self.send(
                     node,
@@ -476,8 +591,12 @@ impl World {
                 );
             }
         };
-        let Callers { role, bytes, pauses, .. } = self.callers[caller].0;
-        self.after(if result.is_ok() { pauses.0 } else { pauses.1 }, Event::Call(caller));
+        let callers @ Callers { role, bytes, pauses, patience, .. } = self.callers[caller].0;
+        self.requested -= callers.sent_bytes();
+        if patience.is_none() {
+            let is_answered = matches!(result, Ok(_) | Err(Failure::NotFound));
+            self.after(if is_answered { pauses.0 } else { pauses.1 }, Event::Call(caller));
+        }
         let (tally, is_unknown) = (&mut self.tally, result.as_ref().is_err_and(|why| why.is_unknown()));
         match role {
             _ if self.now + JUDGED < self.scene.length => {}
@@ -495,6 +614,12 @@ impl World {
     }
 }
 
+impl Callers {
+    fn sent_bytes(&self) -> u64 {
+        if self.work == Work::Get { 0 } else { self.bytes as u64 }
+    }
+}
+
 impl Scene {
     /// Runs the scene, and returns the rule that it has broken.
     fn run(self, seed: u64) -> Result<(), String> {
@@ -504,6 +629,7 @@ impl Scene {
             () if tally.greedy_unknown * 100 > tally.greedy_begun => "too many outcomes are unknown",
             () if tally.modest_failed > 0 || tally.modest_served == 0 => "a modest client has failed",
             () if tally.modest_slowest > self.slowest => "a modest client has waited for too long",
+            () if tally.memory > self.memory => "values have taken too much memory",
             () => return Ok(()),
         };
         Err(format!("{}, seed {seed}: {broken}: {tally:?}", self.name))

@@ -35,7 +35,13 @@ fn put(value: impl Into<Bytes>, ttl: Option<Ttl>, condition: Option<Condition>) 
 
 fn forwarded(request: Request) -> Option<Vec<u8>> {
     let (forward, mut flat) = (
-        Forward { window: request.window, request: request.into(), timeout_ms: 7, deadline_us: 8 },
+        Forward {
+            window: request.window,
+            allowance: request.allowance,
+            request: request.into(),
+            timeout_ms: 7,
+            deadline_us: 8,
+        },
         Vec::new(),
     );
     put_request(9, &forward, &mut flat).then_some(flat)
@@ -81,6 +87,7 @@ fn requests_arrive_as_they_were_sent() {
     let of = |operation, consistency| Request::new("k".into(), operation, consistency);
     for request in [
         Request { fallback_to_one: true, ..of(Operation::Get, Consistency::One) },
+        Request { allowance: Some(20_000), ..of(Operation::Get, Consistency::Quorum) },
         of(Operation::Change(Change { condition: None, edit: Edit::Delete }), Consistency::All),
         of(Operation::Run("program".into()), Consistency::Quorum),
         put("", None, None),
@@ -123,7 +130,7 @@ fn what_the_format_would_cut_short_and_what_is_large_has_no_flat_form() {
 #[test]
 fn only_a_node_that_has_said_so_gets_flat_requests() {
     let frame = |flat| {
-        let asking = Asking::forward(put("v", None, None).into(), None, Duration::from_secs(1));
+        let asking = Asking::forward(put("v", None, None).into(), None, None, Duration::from_secs(1));
         let frame = Link::frame(vec![(9, asking)], Vec::new(), &Features { flat, ..Features::default() });
         (frame.questions.len(), items(frame.flat).count())
     };
@@ -134,7 +141,7 @@ fn only_a_node_that_has_said_so_gets_flat_requests() {
 fn only_a_node_that_has_said_so_gets_windows() {
     let is_sent = |window, windows| {
         Link::is_understood(
-            &Asking::forward(put("v", None, None).into(), window, Duration::ZERO),
+            &Asking::forward(put("v", None, None).into(), window, None, Duration::ZERO),
             &Features { windows, ..Features::default() },
         )
     };

@@ -1,13 +1,13 @@
 //! Ordered scans: reads the stretches that a [`Merge`] wants, and then the values of the keys that it returns.
 
+use super::memory::ScanMemory;
 use super::{AskedLast, GROUP, Message, Requests, STRETCH_TIMEOUT, Stopped, Wanted};
-use crate::core::coordinator::{Operation, Reply, Request};
+use crate::core::coordinator::{LEAST_ALLOWANCE, Operation, Reply, Request};
 use crate::core::record::{FOLDER_CONTENT_TYPE, Record};
 use crate::core::request::ordered::Merge;
 use crate::core::request::question::Stretch;
 use crate::core::request::quorum::Consistency;
 use crate::store::error::StoreError;
-use crate::wire::budget::Held;
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
@@ -24,18 +24,19 @@ const LEAST_GROUP: usize = 16;
 /// The stretches that are in progress. Most of them have their pages already.
 const STRETCHES_AT_ONCE: usize = 64;
 
-/// The values that are read at the same time. Each may have a megabyte.
-const VALUES_AT_ONCE: usize = 32;
+/// The values that are read ahead, so that their round trips overlap.
+const VALUES_AHEAD: usize = 32;
 
 impl Requests {
     pub(super) async fn scan_ordered(
         self: &Arc<Self>,
         wanted: &Wanted,
         mut merge: Merge,
-        held: Option<&Held>,
+        memory: &ScanMemory,
         message: &mut Message,
     ) -> Result<(), Stopped> {
-        let ((empty, mut asked_last), mut counted) = (self.survey(wanted, message).await?, 0);
+        let (empty, mut asked_last) = self.survey(wanted, message).await?;
+        let of_merge = memory.another();
         merge.skip(&empty);
         if !wanted.keys_only {
             merge.want_values(message.left);
@@ -44,10 +45,8 @@ impl Requests {
             for stretches in merge.wanted().chunks(GROUPS * GROUP) {
                 self.read_into(&mut merge, wanted, stretches, &mut asked_last, message).await?;
             }
-            let bytes = merge.bytes().max(counted);
-            held.map_or(Ok(()), |held| held.grow(bytes - counted)).map_err(StoreError::from)?;
-            counted = bytes;
-            self.send_keys(wanted, merge.take(), message).await?;
+            of_merge.grow(merge.bytes().saturating_sub(of_merge.bytes())).map_err(StoreError::from)?;
+            self.send_keys(wanted, merge.take(), memory, message).await?;
             if merge.has_ended() {
                 return message.send(Bytes::new()).await;
             }
@@ -78,12 +77,26 @@ impl Requests {
         }
         let (asked_last, stretches) = (&*asked_last, stretches.to_vec());
         let pages = stream::iter(stretches).map(|stretch| {
-            let (segment, read) = (stretch.segment, read.remove(&stretch.segment).unwrap_or_default());
-            async move { (segment, self.stretch(wanted, stretch, read, began_ms, asked_last).await) }
+            let read = read.remove(&stretch.segment).unwrap_or_default();
+            let allowance = LEAST_ALLOWANCE.max(stretch.max_bytes as u32);
+            async move {
+                match self
+                    .stretch(wanted, stretch.clone(), read, (began_ms, Some(allowance)), asked_last)
+                    .await
+                {
+                    // A large value is read later, when its key is next.
+                    Err(StoreError::OverAllowance(_)) => {
+                        let keys = Stretch { keys_only: true, ..stretch };
+                        self.stretch(wanted, keys, Vec::new(), (began_ms, None), asked_last).await
+                    }
+                    scanned => scanned,
+                }
+            }
         });
         let mut pages = pages.buffer_unordered(STRETCHES_AT_ONCE);
-        while let Some((segment, scanned)) = pages.next().await {
-            let (page, now_ms) = self.take_in(scanned?, message).await?;
+        while let Some(scanned) = pages.try_next().await? {
+            let segment = scanned.segment;
+            let (page, now_ms) = self.take_in(scanned, message).await?;
             merge.add(segment, page, now_ms);
             if message.is_due() {
                 message.send(merge.page_token().clone()).await?;
@@ -97,12 +110,13 @@ impl Requests {
         &self,
         wanted: &Wanted,
         keys: Vec<(Bytes, Record)>,
+        memory: &ScanMemory,
         message: &mut Message,
     ) -> Result<(), Stopped> {
-        let at_once = VALUES_AT_ONCE.min(message.left.try_into().unwrap_or(usize::MAX));
-        let mut keys =
-            stream::iter(keys).map(|(key, record)| self.with_value(wanted, key, record)).buffered(at_once);
-        while let Some(read) = keys.try_next().await? {
+        let at_once = VALUES_AHEAD.min(message.left.try_into().unwrap_or(usize::MAX));
+        let read = |(key, record), allowance| self.with_value(wanted, key, record, allowance);
+        let mut keys = memory.read_ahead(keys, (at_once, LEAST_ALLOWANCE), read).boxed();
+        while let Some((read, _read_ahead)) = keys.try_next().await? {
             let Some((key, record, achieved)) = read else { continue };
             wanted.check_lost(&key, &record)?;
             message.achieve(achieved);
@@ -123,6 +137,7 @@ impl Requests {
         wanted: &Wanted,
         key: Bytes,
         listed: Record,
+        allowance: Option<u32>,
     ) -> Result<Option<(Bytes, Record, Consistency)>, StoreError> {
         let has_value = listed.value.as_ref().is_some_and(|value| !value.is_empty());
         if wanted.keys_only || has_value || listed.content_type == FOLDER_CONTENT_TYPE {
@@ -130,9 +145,9 @@ impl Requests {
         }
         let operation = if wanted.local { Operation::GetLocal } else { Operation::Get };
         let request = Request::new(key.clone(), operation, wanted.consistency);
-        let request = Request { fallback_to_one: wanted.fallback_to_one, ..request };
+        let request = Request { fallback_to_one: wanted.fallback_to_one, allowance, ..request };
         let deadline = wanted.deadline.into_iter().fold(Instant::now() + STRETCH_TIMEOUT, Instant::min);
-        match self.carry_out_own(self.call(0, request, deadline), false).await {
+        match self.carry_out_own(self.call(0, request, deadline), Some(wanted.client)).await {
             Ok(reply @ Reply { consistency, .. }) => Ok(Some((key, reply.into_record(), consistency))),
             Err(StoreError::NotFound) => Ok(None),
             Err(StoreError::ValueLost(_)) => Ok(Some((key, listed.lost(), Consistency::All))),
@@ -165,7 +180,8 @@ mod tests {
         let mut message = Message::new(sender, Access::FULL, Bytes::new(), u64::MAX);
         message.begun -= MESSAGE_AFTER;
 
-        store.requests.scan_ordered(&wanted, merge, None, &mut message).await.unwrap();
+        let memory = ScanMemory::new(store.requests.budget.nothing()).unwrap();
+        store.requests.scan_ordered(&wanted, merge, &memory, &mut message).await.unwrap();
 
         let tokens: Vec<_> = std::iter::from_fn(|| Some(parts.try_recv().ok()?.unwrap().next)).collect();
         assert_eq!(tokens[0], START);

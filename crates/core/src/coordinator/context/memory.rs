@@ -9,13 +9,14 @@
 //! Neither limit applies to a transaction with few bytes. So groups renew their leases beside the largest ones.
 //!
 //! The size of a value is not known until it is read. Recent requests give an estimate, but a burst of large values can
-//! follow any number of small ones. So the number of requests in progress has a limit, too.
+//! follow any number of small ones. A plain read therefore has an [allowance](crate::coordinator::Request::allowance).
+//! A lock always returns the whole value, so the number of conditional writes and transactions has a limit instead.
+
+/// Any read may return a value of this size. That needs 32 MiB for all the reads that a node runs at once.
+pub const LEAST_ALLOWANCE: u32 = 16 << 10;
 
 /// A transaction has few bytes if it takes at most this part of the budget.
 const FEW_PART: usize = 512;
-
-/// The copies of a hedged read's value: one at each of three owners, and one at the node that has the client.
-const HEDGED_COPIES: usize = 4;
 
 /// The limits for the values in progress on a node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -26,15 +27,11 @@ pub struct MemoryLimits {
     pub total: usize,
     /// How many values of unknown size one class of requests, or one pool of transactions, may read at once.
     pub reads: usize,
+    /// The smallest allowance that it chooses. `None` while a member ignores allowances: then `reads` limits gets, too.
+    pub least_allowance: Option<u32>,
 }
 
 impl MemoryLimits {
-    /// Whether a slow read may also go to other coordinators while so many requests are in progress. Each of these
-    /// reads the value, too.
-    pub(crate) fn may_hedge(&self, in_progress: usize) -> bool {
-        in_progress < self.reads / HEDGED_COPIES
-    }
-
     /// Whether no limit applies to a transaction with so many bytes on this node.
     pub(crate) fn are_few(&self, bytes: usize) -> bool {
         bytes <= self.budget / FEW_PART
@@ -43,6 +40,11 @@ impl MemoryLimits {
 
 impl Default for MemoryLimits {
     fn default() -> Self {
-        MemoryLimits { budget: 64 << 20, total: 1 << 30, reads: usize::MAX }
+        MemoryLimits {
+            budget: 64 << 20,
+            total: 1 << 30,
+            reads: usize::MAX,
+            least_allowance: Some(LEAST_ALLOWANCE),
+        }
     }
 }

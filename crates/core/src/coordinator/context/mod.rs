@@ -7,7 +7,7 @@
 //! | `failure_detector` | which other nodes answer this one |
 //! | `stall` | whether this node waits for its disk or for a layout |
 //! | `grace` | how much longer a silent node keeps its leases on a slow ring |
-//! | `memory` | the limits for the values of transactions |
+//! | `memory` | the limits for the values of requests and transactions |
 
 mod events;
 mod failure_detector;
@@ -18,7 +18,7 @@ mod stall;
 
 pub(crate) use events::{Decision, Due, Event, Written};
 pub(crate) use failure_detector::{LONGEST_SILENCE, PING_AFTER};
-pub use memory::MemoryLimits;
+pub use memory::{LEAST_ALLOWANCE, MemoryLimits};
 pub(crate) use pending::{Pending, Place, ReplyTo};
 pub(crate) use stall::STALL;
 

@@ -3,7 +3,7 @@
 use crate::coordinator::executor::{ExecutorPlace, ExecutorState};
 use crate::coordinator::leader::{LeaderPlace, LeaderState};
 use crate::coordinator::router::{RouterPlace, RouterState};
-use crate::coordinator::{LeadId, Limit, Need, Operation, Request, RoundId, Waits};
+use crate::coordinator::{LeadId, Limit, Need, Operation, Request, RoundId, Waiter, Waits};
 use crate::mutants::{Mutant, planted};
 use crate::record::Version;
 use crate::repeat::Window;
@@ -31,6 +31,8 @@ pub(crate) struct Pending<W> {
     pub(crate) place: Place,
     /// The window of a write: the one that it has come with, or one that this node has opened.
     pub(crate) window: Option<Window>,
+    /// The allowance of a read: the one that it has come with, or one that this node has chosen.
+    pub(crate) allowance: Option<u32>,
     /// Whether the node has asked for the ring's time since the request arrived.
     pub(crate) has_asked_time: bool,
     pub(crate) waits: Option<Box<Waits>>,
@@ -80,10 +82,19 @@ impl Place {
     }
 }
 
+impl<W: Waiter> Pending<W> {
+    /// The id of its client; 0 if it has none on this node.
+    pub(crate) fn client_id(&self) -> u64 {
+        let ReplyTo::Waiter(waiter) = &self.reply_to else { return 0 };
+        waiter.client().map_or(0, |client| client.id)
+    }
+}
+
 impl<W> Pending<W> {
     pub(crate) fn new(request: Arc<Request>, reply_to: ReplyTo<W>, limit: Limit, since: Moment) -> Self {
         Pending {
             window: request.window,
+            allowance: request.allowance,
             request,
             reply_to,
             is_routed: false,

@@ -55,7 +55,7 @@ const ROUND_BYTES: usize = 2 << 10;
 pub(super) struct Holds {
     keys: HashMap<Token, Hold, FixedState>,
     leases: BTreeMap<AttemptId, Lease>,
-    bytes: usize,
+    pub(super) bytes: usize,
 }
 
 #[derive(Debug)]

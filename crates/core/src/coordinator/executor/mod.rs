@@ -105,6 +105,11 @@ impl Executor {
         self.rounds.is_empty() && self.holds.is_empty()
     }
 
+    /// The size of the values that it holds for transactions.
+    pub(crate) fn held_bytes(&self) -> usize {
+        self.holds.bytes
+    }
+
     /// Whether a write of this key may have a version.
     pub(crate) fn is_written(&self, token: Token) -> bool {
         self.latches.is_written(token)

@@ -76,6 +76,7 @@ impl OptimisticReads {
     pub(super) fn ended(&mut self, read: &Read, now: &Now<'_>) -> bool {
         let counts = match read.outcome() {
             Some(Outcome::Done(found, _)) => found.is_none_or(|record| is_plain(record, now)),
+            Some(Outcome::OverAllowance(_)) => true,
             _ => false,
         };
         if !counts {

@@ -33,6 +33,7 @@ pub(super) fn done<'a, T>(outcome: &'a Outcome<T>, full: &[NodeId]) -> Result<(&
     match outcome {
         Outcome::Done(value, achieved) => Ok((value, *achieved)),
         Outcome::ValueLost => Err(Failure::ValueLost),
+        Outcome::OverAllowance(size) => Err(Failure::OverAllowance(*size)),
         failed => Err(Failure::Owners(failed.as_ref().map(drop), full.to_vec())),
     }
 }

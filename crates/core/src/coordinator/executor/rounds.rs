@@ -54,6 +54,8 @@ pub(super) struct Round {
     pub(super) since: Moment,
     /// Whether it waits for stamps that the clock's mark covers.
     pub(super) lacks_stamps: bool,
+    /// The allowance of a read, as its questions have it.
+    allowance: Option<[u8; 4]>,
     stamps: StampRange,
     tick_at: Moment,
     /// How often its [pause](PAUSE) has doubled.
@@ -113,6 +115,7 @@ impl Round {
             terms,
             since: now,
             lacks_stamps: false,
+            allowance: None,
             stamps: StampRange::ALL,
             tick_at: terms.judge_by.min(now + PAUSE),
             doublings: 0,
@@ -265,8 +268,10 @@ impl Executor {
         cx: &mut Context<impl Waiter>,
         now: &Now<'_>,
     ) {
-        let first = &cx.requests[requests[0]].request;
-        let mut round = Round::new(first.key.clone(), first.token, task, terms, now.moment);
+        let first = &cx.requests[requests[0]];
+        let mut round = Round::new(first.request.key.clone(), first.request.token, task, terms, now.moment);
+        // A read that unlocks its key first needs the whole record for that.
+        round.allowance = first.allowance.filter(|_| latch != Some(LatchMode::Write)).map(u32::to_be_bytes);
         (round.requests, round.latch) = (requests, latch);
         self.run(round, cx, now);
     }
@@ -291,11 +296,16 @@ impl Executor {
         &mut self,
         from: NodeId,
         ticket: Ticket,
-        answer: Answer,
+        mut answer: Answer,
         cx: &mut Context<impl Waiter>,
         now: &Now<'_>,
     ) {
         let Some(round) = self.rounds.get_mut(ticket.round) else { return };
+        if let Answer::OverAllowance(size) = answer
+            && round.allowance.is_none_or(|allowance| size <= u32::from_be_bytes(allowance))
+        {
+            answer = Answer::Silence;
+        }
         (round.doublings, round.tick_at) = (0, round.tick_at.min(now.moment + PAUSE));
         // The next version of this node has to be newer than those of other owners.
         match &answer {
@@ -361,7 +371,10 @@ impl Executor {
                             self.cleanup.hurry();
                         }
                         let (ticket, trace) = (Ticket { round: id, epoch }, round.traces.first().copied());
-                        let annex = round.task.machine().map_or(&[][..], |machine| machine.annex(ask));
+                        let annex = match &round.allowance {
+                            Some(allowance) if !ask.writes() => &allowance[..],
+                            _ => round.task.machine().map_or(&[][..], |machine| machine.annex(ask)),
+                        };
                         let key = (&round.key[..], round.token);
                         cx.out.frame(to).questions.push(ticket, epoch, key, (ask, annex), trace);
                     }

@@ -199,8 +199,7 @@ impl Leader {
         let is_oversized = tries.is_some_and(|tries| tries.is_oversized);
         let weight =
             if is_oversized { Weight::OVERSIZED } else { Weight::of_transaction(transaction, &cx.memory) };
-        let client = if let ReplyTo::Waiter(waiter) = &pending.reply_to { waiter.client() } else { None };
-        self.pools.push(id, weight, client.map_or(0, |it| it.id), tries.is_some_and(|tries| tries.count > 0));
+        self.pools.push(id, weight, pending.client_id(), tries.is_some_and(|tries| tries.count > 0));
     }
 
     /// Begins the next transaction that waits, if there is room for it. Returns whether there was one.

@@ -7,10 +7,10 @@
 
 use super::plan::{FIRST_EXPECTED, FIRST_IN_FLIGHT, MOST_IN_FLIGHT};
 use crate::coordinator::context::MOST_REQUESTS;
+use crate::coordinator::round_robin::RoundRobin;
 use crate::coordinator::{MemoryLimits, RequestId};
 use crate::ring::node::Moment;
 use crate::transaction::Transaction;
-use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 /// The most requests of all transactions in a pool. Several nodes may send theirs to one coordinator.
@@ -58,10 +58,8 @@ pub(super) struct Weight {
 struct Pool {
     /// The requests of the transactions that run, out of [`POOL`].
     taken: usize,
-    /// Those that wait, by the ids of their clients. Some may have ended.
-    queues: BTreeMap<u64, VecDeque<(RequestId, Weight)>>,
-    /// It is the turn of the first client from this id on.
-    next_client: u64,
+    /// Those that wait. Some may have ended.
+    waiting: RoundRobin<(RequestId, Weight)>,
     /// The average size of the values in its replies, and until when that holds.
     average: usize,
     average_until: Moment,
@@ -75,18 +73,11 @@ pub(super) fn most_in_flight(limits: &MemoryLimits) -> usize {
 impl Pool {
     fn pop(&mut self, limits: &MemoryLimits, now: Moment) -> Option<(RequestId, Weight)> {
         self.age_average(now);
-        let (&client, queue) = self.queues.range(self.next_client..).chain(&self.queues).next()?;
-        // A client keeps its turn while it waits for room.
-        self.next_client = client;
-        let requests = self.taken + queue.front()?.1.requests;
-        if self.taken > 0 && (requests > POOL.min(limits.reads) || requests * self.average > limits.budget) {
-            return None;
-        }
-        self.next_client = client.wrapping_add(1);
-        match queue.len() {
-            1 => self.queues.remove(&client)?.pop_front(),
-            _ => self.queues.get_mut(&client)?.pop_front(),
-        }
+        self.waiting.pop_if(|(_, weight)| {
+            let requests = self.taken + weight.requests;
+            self.taken == 0
+                || (requests <= POOL.min(limits.reads) && requests * self.average <= limits.budget)
+        })
     }
 
     /// After a pause, the next values may be large. But transactions that run and get no replies wait for keys, and must
@@ -118,13 +109,20 @@ impl Weight {
 impl Pools {
     /// Lets a transaction wait. One that has run in this pool before is the first of its client.
     pub(super) fn push(&mut self, id: RequestId, weight: Weight, client: u64, has_run: bool) {
-        let queue = self.pool(weight).queues.entry(client).or_default();
-        queue.insert(if has_run { 0 } else { queue.len() }, (id, weight));
+        let waiting = &mut self.pool(weight).waiting;
+        if has_run {
+            waiting.push_front(client, (id, weight));
+        } else {
+            waiting.push_back(client, (id, weight));
+        }
     }
 
     /// Takes the next transaction of a pool that has room for it.
     pub(super) fn pop(&mut self, limits: &MemoryLimits, now: Moment) -> Option<(RequestId, Weight)> {
-        self.by_class.iter_mut().filter(|pool| !pool.queues.is_empty()).find_map(|pool| pool.pop(limits, now))
+        self.by_class
+            .iter_mut()
+            .filter(|pool| !pool.waiting.is_empty())
+            .find_map(|pool| pool.pop(limits, now))
     }
 
     /// Notes that a request of a lead has read or written values of this size.
@@ -159,7 +157,7 @@ impl Pools {
             return true;
         }
         let oversized = self.pool(Weight::OVERSIZED);
-        let is_free = oversized.taken == 0 && oversized.queues.is_empty();
+        let is_free = oversized.taken == 0 && oversized.waiting.is_empty();
         if is_free {
             self.release(std::mem::replace(weight, Weight::OVERSIZED));
             self.take(*weight);

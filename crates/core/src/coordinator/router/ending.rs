@@ -1,14 +1,16 @@
 //! Ending: what the router does with the result of a request.
 //!
-//! Usually it gives the result to the request's recipient. In four cases the request goes on instead:
+//! Usually it gives the result to the request's recipient. In five cases the request goes on instead:
 //!
 //! - The result shows that a value has expired, and the node has to save the ring's time first. So the value stays
 //!   expired after a restart, even if clocks are set back meanwhile. One save is enough for all values that have expired
 //!   by then.
 //! - It is a [repeat](super::repeats) with an unknown outcome, and an earlier attempt may still know more.
 //! - It is under [backpressure](Limit::Backpressure), and has only waited for others.
+//! - It is a get whose value exceeds the allowance that this node has chosen.
 //! - It is a read at ONE that has [missed a write](super::own_writes).
 
+use super::admission::MARGIN;
 use super::routing::Route;
 use super::{Local, Router, RouterPlace, repeats};
 use crate::coordinator::context::{Context, Decision, Due, Event, Pending, Place, ReplyTo};
@@ -59,9 +61,10 @@ impl<W: Waiter> Router<W> {
         local: &mut Local<'_, W>,
         now: &Now<'_>,
     ) {
-        let is_counted =
-            !matches!(result, Err(Failure::PassedBack(_) | Failure::Declined(_) | Failure::PutOff))
-                && !matches!(local.cx.requests[id].request.operation, Operation::Scan(_));
+        let is_counted = !matches!(
+            result,
+            Err(Failure::PassedBack(_) | Failure::Declined(_) | Failure::PutOff | Failure::OverAllowance(_))
+        ) && !matches!(local.cx.requests[id].request.operation, Operation::Scan(_));
         self.end_as(id, result, if is_counted { Decided::Here } else { Decided::Elsewhere }, local, now);
     }
 
@@ -77,6 +80,12 @@ impl<W: Waiter> Router<W> {
         local.executor.dequeue(id, local.cx);
         let pending = &mut local.cx.requests[id];
         let Some(result) = repeats::unless_in_doubt(pending, result, now.moment) else { return };
+        if let Err(Failure::OverAllowance(size)) = result
+            && pending.request.allowance.is_none()
+            && pending.allowance.is_some_and(|allowance| size > allowance)
+        {
+            return self.queue_retry(id, size, local.cx);
+        }
         let has_only_waited = result.as_ref().is_err_and(|why| self.has_only_waited(pending, why));
         if let (true, Limit::Backpressure(timeout)) = (has_only_waited, pending.limit) {
             (pending.since, pending.deadline) = (now.moment, now.moment + timeout);
@@ -91,6 +100,9 @@ impl<W: Waiter> Router<W> {
             self.admission.end(permit, result.as_deref(), other_node.is_some(), now);
         }
         self.sequences.leave(id, &mut pending, local.cx);
+        if pending.uses_keys() {
+            self.release_keys(&pending.request, local.cx);
+        }
         if let Ok(reply) = &mut result {
             // The coordinator has found that the value has not expired, and that counts.
             reply.now_ms =
@@ -132,15 +144,29 @@ impl<W: Waiter> Router<W> {
         (why.is_of_load() || was_paused) && !matches!(request.operation, Operation::Transact(_))
     }
 
-    /// Routes a request again under a new id, so that no result of its earlier attempts counts.
+    /// Lets a get wait for its turn to read a value of this size.
+    fn queue_retry(&mut self, id: RequestId, size: u32, cx: &mut Context<W>) {
+        let Some(id) = self.rename(id, cx) else { return };
+        let pending = &mut cx.requests[id];
+        pending.allowance = Some(size.saturating_mul(MARGIN));
+        self.suspend(pending, RouterPlace::Retry);
+        pending.router.permit.iter_mut().for_each(|permit| self.admission.push_retry(id, permit, size));
+    }
+
+    /// Routes a request again.
     fn renew(&mut self, id: RequestId, cx: &mut Context<W>) {
-        let Some(mut pending) = cx.requests.remove(id) else { return };
+        self.rename(id, cx).into_iter().for_each(|id| cx.emit(Event::Route(id)));
+    }
+
+    /// Gives a request a new id, so that no result of its earlier attempts counts.
+    fn rename(&mut self, id: RequestId, cx: &mut Context<W>) -> Option<RequestId> {
+        let mut pending = cx.requests.remove(id)?;
         pending.router.route = Route::default();
         if planted(Mutant::PutOffLosesItsPlace) && pending.router.reread.is_none() {
             pending.router.position.release_next(cx);
         }
         let id = cx.requests.insert(pending);
         self.sequences.renamed(id, &cx.requests[id]);
-        cx.emit(Event::Route(id));
+        Some(id)
     }
 }

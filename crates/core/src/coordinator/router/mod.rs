@@ -7,6 +7,7 @@
 //! | --- | --- |
 //! | `admission` | when a client's request begins, or whether it is refused |
 //! | `sequences` | which earlier requests it waits for |
+//! | `contention` | whether a transaction waits for a busy key before it begins |
 //! | `suspension` | whether a write waits a moment, because its client may have gone while this process stood still |
 //! | `routing` | which owner of the key executes it: this node, or one to which it is forwarded |
 //! | `timeouts` | when the router stops waiting for that node |
@@ -17,6 +18,7 @@
 
 mod admission;
 mod cancellations;
+mod contention;
 mod ending;
 mod own_writes;
 mod repeats;
@@ -25,9 +27,9 @@ mod sequences;
 mod suspension;
 mod timeouts;
 
-#[cfg(test)]
-pub(crate) use admission::RESERVED;
 pub(crate) use suspension::BEAT;
+#[cfg(test)]
+pub(crate) use {admission::MOST_EXTRA, admission::RESERVED, contention::PER_KEY};
 
 use super::context::{Context, MOST_REQUESTS, Pending, Place, ReplyTo};
 use super::executor::Executor;
@@ -35,8 +37,10 @@ use super::leader::Leader;
 use super::{
     Cause, Declined, Ended, Failure, Limit, Now, Operation, Reply, RequestId, Submitted, Waiter, Waits,
 };
+use crate::mutants::{Mutant, planted};
 use crate::ring::node::{Moment, NodeId};
 use admission::{Admission, Permit, Waiting};
+use contention::Contention;
 use foldhash::fast::FixedState;
 use own_writes::{OwnWrites, Reread};
 use repeats::ClockAllowance;
@@ -54,6 +58,7 @@ const GONE_BY: Duration = Duration::from_millis(50);
 pub(crate) struct Router<W> {
     admission: Admission<W>,
     sequences: Sequences,
+    contention: Contention,
     pauses: Pauses,
     own_writes: OwnWrites,
     clock_allowance: ClockAllowance,
@@ -85,6 +90,10 @@ pub(crate) struct RouterState {
 pub(crate) enum RouterPlace {
     /// The end of the requests before it in its sequence. Each request begins here.
     Sequence,
+    /// The end of other transactions that use one of its keys.
+    Key,
+    /// A turn to read again, with a larger allowance.
+    Retry,
     /// This moment, to be routed.
     Paused(Moment),
     /// A newer layout, to be routed again.
@@ -100,7 +109,8 @@ pub(crate) enum RouterPlace {
 impl RouterPlace {
     pub(crate) fn cause(self) -> Cause {
         match self {
-            RouterPlace::Sequence => Cause::Key,
+            RouterPlace::Sequence | RouterPlace::Key => Cause::Key,
+            RouterPlace::Retry => Cause::Queue,
             RouterPlace::Paused(_) | RouterPlace::Layout | RouterPlace::Doubt => Cause::Ring,
             RouterPlace::Away(node) => Cause::Coordinator(node),
             RouterPlace::SavedTime(_) => Cause::Disk,
@@ -113,6 +123,7 @@ impl<W: Waiter> Router<W> {
         Router {
             admission: Admission::new(hasher),
             sequences: Sequences::new(hasher),
+            contention: Contention::new(hasher),
             pauses: Pauses::default(),
             own_writes: OwnWrites::new(hasher),
             clock_allowance: ClockAllowance::default(),
@@ -123,6 +134,11 @@ impl<W: Waiter> Router<W> {
     /// How many requests wait for their admission.
     pub(crate) fn queued(&self) -> usize {
         self.admission.waiting()
+    }
+
+    /// The cost of the requests that it has admitted, in bytes.
+    pub(crate) fn cost_in_progress(&self) -> usize {
+        self.admission.cost_in_progress() as usize
     }
 
     /// Notes that the process runs. Each step calls this first.
@@ -143,13 +159,22 @@ impl<W: Waiter> Router<W> {
             None => Some(submitted),
         };
         match refused {
-            Some(submitted) => refuse(submitted, None, local.cx),
+            Some(submitted) => refuse(submitted, Failure::Overloaded, None, local.cx),
             None => _ = self.admit_next(local, now),
         }
     }
 
     /// Begins or refuses the next request of the queue, if its time has come. Returns whether there was one.
     pub(crate) fn admit_next(&mut self, local: &mut Local<'_, W>, now: &Now<'_>) -> bool {
+        if let Some(id) = self.admission.pop_retry(now) {
+            if let Some(pending) = local.cx.requests.get_mut(id) {
+                pending.router.permit.iter_mut().for_each(|permit| self.admission.begin_retry(permit, now));
+                // Like a new get, it may be read optimistically.
+                pending.place = Place::Router(RouterPlace::Sequence);
+                self.start(id, local, now);
+            }
+            return true;
+        }
         let next = (local.cx.requests.len() < MOST_REQUESTS)
             .then(|| self.admission.pop(&local.cx.memory, now))
             .flatten();
@@ -158,7 +183,7 @@ impl<W: Waiter> Router<W> {
         let waits = matches!(submitted.limit, Limit::Deadline(_)).then(|| Waits::queued(arrived, now.moment));
         match permit {
             Some(_) => self.accept(submitted, permit, waits.flatten(), local, now),
-            None => refuse(submitted, waits.flatten(), local.cx),
+            None => refuse(submitted, Failure::Overloaded, waits.flatten(), local.cx),
         }
         true
     }
@@ -172,10 +197,29 @@ impl<W: Waiter> Router<W> {
         now: &Now<'_>,
     ) {
         let mut pending = Box::new(Pending::new(request, ReplyTo::Waiter(waiter), limit, now.moment));
+        let is_get = matches!(
+            pending.request.operation,
+            Operation::Get | Operation::GetLocal | Operation::GetRecord { .. }
+        );
+        if is_get && pending.allowance.is_none() && !planted(Mutant::NoAllowance) {
+            let chosen = permit.as_ref().zip(local.cx.memory.least_allowance);
+            pending.allowance = chosen.map(|(permit, least)| self.admission.allowance(permit, least));
+        }
         (pending.is_routed, pending.waits, pending.router.permit) = (is_routed, waits, permit);
         let id = local.cx.requests.insert(pending);
         if sequence.is_none_or(|sequence| self.sequences.join(id, sequence, local.cx)) {
             self.start(id, local, now);
+        } else if local.cx.requests[id].is_admitted_transaction() {
+            self.suspend(&mut local.cx.requests[id], RouterPlace::Sequence);
+        }
+    }
+
+    /// Lets a request that has a permit wait at this place, at no cost. Under backpressure, its time doesn't run there.
+    fn suspend(&mut self, pending: &mut Pending<W>, place: RouterPlace) {
+        pending.place = Place::Router(place);
+        pending.router.permit.iter_mut().for_each(|permit| self.admission.suspend(permit));
+        if matches!(pending.limit, Limit::Backpressure(_)) {
+            pending.deadline = Moment::MAX;
         }
     }
 
@@ -187,6 +231,9 @@ impl<W: Waiter> Router<W> {
             Limit::Deadline(deadline) => deadline,
             Limit::Backpressure(timeout) => now.moment + timeout,
         };
+        if pending.is_admitted_transaction() && self.waits_for_key(id, pending, now.moment) {
+            return;
+        }
         if !self.clock_allowance.accepts_window(pending, local.cx.can_lock, now) {
             self.end(id, Err(Failure::Declined(Declined::Window)), local, now);
         } else if !pending.request.reads() && self.pauses.has_just_ended(now.moment) {
@@ -199,9 +246,22 @@ impl<W: Waiter> Router<W> {
     pub(crate) fn tick(&mut self, cx: &mut Context<W>, now: &Now<'_>) {
         timeouts::watch_nodes(cx, now);
         self.cancel_abandoned(cx, now.moment);
-        for request in self.admission.tick(now.moment) {
-            refuse(request.submitted, Waits::queued(request.arrived, now.moment), cx);
+        for Waiting { submitted, arrived, .. } in self.admission.tick(now.moment) {
+            let why = if submitted.waiter.is_gone() { Failure::Late } else { Failure::Overloaded };
+            refuse(submitted, why, Waits::queued(arrived, now.moment), cx);
         }
+    }
+}
+
+impl<W> Pending<W> {
+    /// Whether it is a transaction that counts in [`Contention`].
+    fn uses_keys(&self) -> bool {
+        self.router.permit.as_ref().is_some_and(|permit| permit.uses_keys)
+    }
+
+    /// Whether it is a transaction that writes, and has passed the queue of this node.
+    fn is_admitted_transaction(&self) -> bool {
+        self.router.permit.as_ref().is_some_and(Permit::is_of_transaction)
     }
 }
 
@@ -209,15 +269,17 @@ impl<W: Waiter> Router<W> {
 impl<W> Router<W> {
     pub(crate) fn check(&self, cx: &Context<W>) -> Result<(), &'static str> {
         self.sequences.check(cx)?;
+        self.contention.check(cx)?;
         self.admission.check(cx.requests.values().filter_map(|pending| pending.router.permit.as_ref()))
     }
 }
 
 fn refuse<W>(
     Submitted { request, waiter, .. }: Submitted<W>,
+    why: Failure,
     waits: Option<Box<Waits>>,
     cx: &mut Context<W>,
 ) {
-    let (result, has_waited) = (Err(Failure::Overloaded), waits.is_some());
+    let (result, has_waited) = (Err(why), waits.is_some());
     cx.out.ended.push(Ended { request, waiter, result, took: None, waits, has_waited });
 }

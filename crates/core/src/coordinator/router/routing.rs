@@ -5,7 +5,7 @@
 //! result was lost, a read is sent elsewhere, and a write is [repeated](super::repeats).
 //!
 //! A read does no harm. So if it gets no result soon, and that node answers nothing else either, the next owner gets
-//! it as well. The first result counts. If memory is short, that happens only once the node is silent.
+//! it as well. The first result counts.
 
 use super::ending::Decided;
 use super::{Local, Router, RouterPlace};
@@ -135,7 +135,7 @@ impl<W: Waiter> Router<W> {
     /// Gives a request to a node with the window that it has.
     fn hand_over(&mut self, id: RequestId, to: NodeId, local: &mut Local<'_, W>, now: &Now<'_>) {
         let cx = &mut *local.cx;
-        let Pending { request, deadline, place, router, window, .. } = &mut *cx.requests[id];
+        let Pending { request, deadline, place, router, window, allowance, .. } = &mut *cx.requests[id];
         let left = deadline.saturating_sub(now.moment);
         if left < LEAST_TIME {
             return self.end(id, Err(Failure::NoOwnerReached), local, now);
@@ -150,7 +150,9 @@ impl<W: Waiter> Router<W> {
             route.first_at = Some(to.low());
         }
         cx.out.trace(request.trace.as_slice(), || Traced::Forwarded(to));
-        cx.out.frame(to).forwards.push(Forwarded { id, request: request.clone(), window: *window, left });
+        let forwarded =
+            Forwarded { id, request: request.clone(), window: *window, allowance: *allowance, left };
+        cx.out.frame(to).forwards.push(forwarded);
     }
 
     /// Chooses the node that unlocks the key of a read. That is an earlier candidate if one is alive, because it may
@@ -196,7 +198,9 @@ impl<W: Waiter> Router<W> {
         let is_last = pending.router.route.away == 0 && pending.away_at().is_some();
         let (reads, may_move) = (pending.request.reads(), pending.pinned_to.is_none());
         match result {
-            Ok(_) | Err(Failure::NotFound) => self.end_as(id, result, Decided::Elsewhere, local, now),
+            Ok(_) | Err(Failure::NotFound | Failure::OverAllowance(_)) => {
+                self.end_as(id, result, Decided::Elsewhere, local, now)
+            }
             // Another coordinator of this read may have a better result.
             Err(_) if !is_last => {}
             Err(why) if why.asks_for_repeat() && pending.window.is_some() && !reads => {

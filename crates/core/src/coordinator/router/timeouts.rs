@@ -43,6 +43,10 @@ impl RouterPlace {
         let Pending { request, since, deadline, .. } = pending;
         match self {
             _ if now.moment >= *deadline => true,
+            // It needs a quarter of its time to run.
+            RouterPlace::Key | RouterPlace::Retry => {
+                now.moment >= *deadline - deadline.saturating_sub(*since) / 4
+            }
             RouterPlace::Paused(until) => now.moment >= until,
             RouterPlace::Layout => {
                 pending.is_early(cx.layout.epoch) && now.moment >= *since + cx.stall.time_to_fetch()
@@ -64,10 +68,8 @@ impl RouterPlace {
 fn leaves<W>(pending: &Pending<W>, node: NodeId, leader: &Leader, cx: &Context<W>, now: &Now<'_>) -> bool {
     let Pending { request, reply_to, router, window, .. } = pending;
     if request.reads() && window.is_none() {
-        let has_memory = cx.memory.may_hedge(cx.requests.len());
         let hedge = HEDGE + 2 * now.distance(cx.me, node);
         return now.moment >= router.route.sent_at() + hedge
-            && (has_memory || cx.detector.is_silent(node))
             && router.route.has_untried()
             && !cx.detector.has_heard(node, hedge, now.moment);
     }
@@ -100,6 +102,8 @@ impl<W: Waiter> Router<W> {
         let has_time = now.moment < pending.deadline;
         let failure = match place {
             RouterPlace::Sequence => Failure::Late,
+            RouterPlace::Key => Failure::KeyBusy,
+            RouterPlace::Retry => Failure::Overloaded,
             // The other node forwards it again if its client still waits.
             RouterPlace::Paused(_) if pending.is_routed => Failure::PassedBack(local.cx.layout.epoch),
             RouterPlace::Paused(_) | RouterPlace::Layout => return self.route(id, local, now),

@@ -1,5 +1,6 @@
 //! The queue of a node, rule by rule. The simulator's scenes of overload try its limits.
 
+use super::transactions::{edit, transaction};
 use super::*;
 use crate::mutants::plant;
 use crate::record::database::is_internal;
@@ -175,10 +176,13 @@ fn writes_that_carry_their_large_values_count_for_the_estimate() {
 }
 
 #[test]
-fn with_little_memory_few_requests_read_values_at_once_but_another_client_gets_its_share() {
-    for (request, first, both) in [(get("k"), 4, 6), (add(1), 4, 6), (put("x"), 10, 20)] {
+fn with_little_memory_few_requests_without_an_allowance_read_at_once_but_another_client_gets_a_share() {
+    let usual = Some(LEAST_ALLOWANCE);
+    let cases =
+        [(get("k"), None, 4, 5), (get("k"), usual, 10, 20), (add(1), usual, 4, 5), (put("x"), usual, 10, 20)];
+    for (request, least_allowance, first, both) in cases {
         let mut rig = Rig::hanging();
-        rig.coordinator.context.memory.reads = 8;
+        rig.coordinator.limit_memory(MemoryLimits { reads: 8, least_allowance, ..MemoryLimits::default() });
         let mut requests = many(20, request);
         rig.submit_as(requests.by_ref().take(10), from(1, 0));
         assert_eq!(rig.rounds.len(), first);
@@ -187,4 +191,97 @@ fn with_little_memory_few_requests_read_values_at_once_but_another_client_gets_i
         rig.recover();
         assert!(rig.results.iter().all(Option::is_some));
     }
+}
+
+#[test]
+fn only_request_of_a_client_begins_beside_others_that_hang_up_to_a_limit() {
+    let mut rig = Rig::hanging();
+    (0..2 * MOST_EXTRA).for_each(|id| rig.submit_as([at(id, &put("x"))], from(id as u64, 0)));
+    assert_eq!(rig.rounds.len(), FIRST + MOST_EXTRA);
+    rig.recover();
+}
+
+#[test]
+fn requests_under_backpressure_leave_the_queue_at_the_tick_after_their_caller_has_gone() {
+    let mut rig = Rig::hanging();
+    rig.submit_as(many(FIRST + 100, put("x")), with(BACKPRESSURE, from(1, 0)));
+    rig.are_gone.set(true);
+    rig.pass(5);
+    (FIRST..FIRST + 100).for_each(|number| assert_eq!(rig.failure(number), Failure::Late));
+    assert_eq!(rig.rounds.len(), FIRST);
+    rig.recover();
+}
+
+#[test]
+fn gets_of_unexpectedly_large_values_take_turns_to_ask_again() {
+    let mut rig = Rig::at(A);
+    rig.submit(many(FIRST, put_of(1_000_000)));
+    rig.settle();
+    rig.submit_as(gets(FIRST), from(1, 0));
+    while rig.coordinator.bytes() < 1_000_000 {
+        assert!(rig.deliver());
+    }
+    assert!(rig.coordinator.bytes() < 2_000_000);
+    rig.settle();
+    (FIRST..2 * FIRST).for_each(|number| assert_eq!(rig.ok(number).value.len(), 1_000_000));
+}
+
+#[test]
+fn get_that_asks_again_keeps_its_place_in_its_sequence() {
+    let mut rig = Rig::at(A);
+    rig.run(put_of(100_000)).unwrap();
+    rig.submit_as([get("k"), put("later"), get("k")], |it| {
+        with(BACKPRESSURE, from(1, 0))(it);
+        it.sequence = Some(1);
+    });
+    rig.settle();
+    assert_eq!((rig.ok(1).value.len(), rig.ok(3).value), (100_000, "later".into()));
+}
+
+#[test]
+fn small_older_copy_does_not_win_over_a_value_beyond_the_allowance() {
+    let mut rig = Rig::at(A);
+    rig.run(put("old")).unwrap();
+    let newer = Record::value(version(START_MS + 1), vec![0; 100_000]);
+    rig.tell_owners(&[B, C], "k", Ask::Write(newer.into()));
+    rig.submit_as([get("k")], from(1, 0));
+    rig.settle();
+    assert_eq!(rig.ok(1).value.len(), 100_000);
+}
+
+#[test]
+fn get_with_its_own_allowance_fails_with_the_size() {
+    let mut rig = Rig::at(A);
+    rig.run(put_of(1_001)).unwrap();
+    assert_eq!(rig.run(Request { allowance: Some(1_000), ..get("k") }), Err(Failure::OverAllowance(1_001)));
+    assert_eq!(rig.run(Request { allowance: Some(1_001), ..get("k") }).unwrap().value.len(), 1_001);
+}
+
+#[test]
+fn transactions_for_a_busy_key_wait_at_no_cost_and_take_turns_by_client() {
+    let increment = |key: &str| transaction([(key, edit(Edit::Increment { by: 1, ttl: None }))]);
+    let mut rig = Rig::transacting(A);
+    rig.slow = vec![B, C];
+    rig.submit_as((0..PER_KEY).map(|_| increment("busy")), from(1, 0));
+    let cost = rig.coordinator.router.cost_in_progress();
+    rig.submit_as((PER_KEY..100).map(|_| increment("busy")), from(1, 0));
+    rig.submit_as([increment("busy")], from(2, 0));
+    assert_eq!(rig.coordinator.router.cost_in_progress(), cost);
+    rig.slow.clear();
+    rig.pass(500);
+    let sum = |number: usize| rig.ok(number).replies[0].as_ref().unwrap().sum as usize;
+    assert!(sum(100) <= 3 * PER_KEY, "{}", sum(100));
+    assert_eq!((0..=100).map(sum).max(), Some(101));
+}
+
+#[test]
+fn transactions_that_have_waited_for_another_key_do_not_starve_one_that_waits_for_theirs() {
+    let increments =
+        |keys: &[&str]| transaction(keys.iter().map(|key| (key, edit(Edit::Increment { by: 1, ttl: None }))));
+    let mut rig = Rig::transacting(A);
+    rig.submit_as((0..100).map(|_| increments(&["b", "a"])), from(1, 0));
+    rig.submit_as([increments(&["a"])], from(2, 0));
+    rig.pass(1_000);
+    let sum = rig.ok(100).replies[0].as_ref().unwrap().sum;
+    assert!(sum <= 4 * PER_KEY as i64, "{sum}");
 }

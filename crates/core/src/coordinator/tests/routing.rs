@@ -141,19 +141,6 @@ fn a_read_also_goes_to_the_next_owner_if_the_first_answers_nothing() {
 }
 
 #[test]
-fn if_memory_is_short_a_read_leaves_only_a_silent_coordinator() {
-    let mut rig = Rig::at(OUTSIDER);
-    (rig.slow, rig.coordinator.context.memory.reads) = (vec![A], 4);
-    rig.submit(gets(1));
-    rig.pass(90);
-    assert_eq!(rig.away(), [A]);
-    rig.pass(20);
-    assert_eq!(rig.away(), [A, B]);
-    rig.reply(B, found(version(1)));
-    rig.ok(0);
-}
-
-#[test]
 fn a_request_that_has_failed_on_the_way_is_no_sign_of_life() {
     let mut rig = Rig::at(OUTSIDER);
     rig.slow = vec![A];

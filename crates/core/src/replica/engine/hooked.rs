@@ -56,9 +56,14 @@ impl<E: Engine, H: Hook> Engine for Hooked<E, H> {
         super::page_by_scans(self, slot, stretch)
     }
 
+    fn page_within(&self, slot: Slot, stretch: &Stretch, most: usize) -> Done<super::Within<ScanPage>> {
+        self.page(slot, stretch).map(|page| page.within(most))
+    }
+
     forward! {
         inner:
         get(slot: Slot, key: &[u8]) -> Done<Option<Record>> => Call::Get;
+        get_within(slot: Slot, key: &[u8], most: usize) -> Done<super::Within<Option<Record>>> => Call::Get;
         head(slot: Slot, key: &[u8]) -> Done<Option<Head>>;
         warm(keys: &[(Slot, &[u8])]) -> ();
         merge(entries: &[Entry]) -> Done<Vec<Merged>> => Call::Merge;

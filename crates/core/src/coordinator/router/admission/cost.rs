@@ -3,6 +3,7 @@
 //! For a read, an `APPEND` or a script, those bytes are known only at the end. Until then, the request counts with an
 //! [`Estimate`] from the recent requests of its flow.
 
+use super::MOST_RUNNING;
 use crate::coordinator::{MemoryLimits, Operation, Reply, Request};
 use crate::mutants::{Mutant, planted};
 use std::ops::{Index, IndexMut};
@@ -53,14 +54,20 @@ impl<T> IndexMut<Class> for [T; CLASSES] {
     }
 }
 
-/// How many requests of each class fit into memory even if their estimates are wrong. Each counts twice: a read may go
-/// to a second coordinator, and a conditional write has an old and a new value. A plain write reads no value, and the
-/// leader limits the reads of transactions.
+/// How many requests of each class fit into memory even if their estimates are wrong. A conditional write has an old and
+/// a new value. A plain write reads no value, a get has an allowance, and the leader limits the reads of transactions.
 pub(super) fn most_running(memory: &MemoryLimits) -> [usize; CLASSES] {
-    let mut most = [usize::MAX; CLASSES];
-    most[Class::Read] = memory.reads.div_ceil(2);
-    most[Class::ConditionalWrite] = memory.reads.div_ceil(2);
+    let mut most = [MOST_RUNNING; CLASSES];
+    most[Class::ConditionalWrite] = memory.reads.div_ceil(2).min(MOST_RUNNING);
+    if memory.least_allowance.is_none() {
+        most[Class::Read] = most[Class::ConditionalWrite];
+    }
     most
+}
+
+/// The cost of a key with a value of this size.
+pub(super) fn of_value(bytes: usize) -> u32 {
+    bounded(PER_KEY.saturating_add(bytes))
 }
 
 pub(super) fn bounded(bytes: usize) -> u32 {
@@ -74,14 +81,14 @@ pub(super) fn bounded(bytes: usize) -> u32 {
 /// The part of a request's cost that is known before it begins.
 pub(super) fn known(request: &Request) -> u32 {
     let keys = if let Operation::Transact(it) = &request.operation { it.keys().len().max(1) } else { 1 };
-    bounded(keys * PER_KEY + request.bytes())
+    bounded(keys * PER_KEY + request.expected_bytes())
 }
 
 /// The whole cost of a request that has ended, and whose steps have read and written `stepped` bytes.
 pub(super) fn actual(known: u32, stepped: u32, reply: Option<&Reply>) -> u32 {
     let of_record = |reply: &Reply| reply.record.as_ref().map_or(0, |record| record.value_bytes());
     let found = reply.map_or(0, |reply| reply.value_bytes.max(reply.value.len()).max(of_record(reply)));
-    known.max(bounded(PER_KEY.saturating_add(found.max(stepped as usize))))
+    known.max(of_value(found.max(stepped as usize)))
 }
 
 /// The average cost of recent requests. It includes their known part: a program that has just sent large values is likely
@@ -99,6 +106,11 @@ impl Estimate {
 
     pub(super) fn bytes(self) -> u32 {
         self.0
+    }
+
+    /// The size of a value, without the cost of its key.
+    pub(super) fn value_bytes(self) -> u32 {
+        self.0.saturating_sub(PER_KEY as u32)
     }
 
     /// Returns whether the estimate has changed.

@@ -2,8 +2,8 @@
 //!
 //! An overloaded node that runs all its requests at once answers all of them too late. So a request begins only while
 //! the [cost](cost) in progress is below a [limit](throttle), which follows the speed of the ring. Each [`Class`] of
-//! requests has a limit of its own. A node with little memory also limits the [number](MemoryLimits::reads) of those
-//! that read values.
+//! requests has a limit of its own. Their [allowances] keep reads within it. Conditional writes have none, so their
+//! [number](MemoryLimits::reads) is limited, too.
 //!
 //! Only the node that has the client admits a request. If its coordinator did so too, two nodes that forward to each
 //! other could block each other. Each node sees the load of the others in the latency of its own requests.
@@ -11,7 +11,8 @@
 //! **Fairness.** Requests wait in *flows*, a few for each connection. Clients get equal parts of the cost that begins,
 //! and the flows of a client divide its part. So a client gains nothing by opening more connections. The order is that
 //! of self-clocked fair queueing (Golestani, 1994). A request also begins above the limit if its flow stays within its
-//! share of that limit. So requests that hang can't keep other flows out.
+//! share of that limit. So requests that hang can't keep other flows out. Among hundreds of clients, a share is less than
+//! one request. So a small request also begins at once if its client has no other one, unless the ring is overloaded.
 //!
 //! **Refusals.** A request waits for half of its timeout, which leaves the other half to run it. Then it is refused, and
 //! nothing was done. Waiting is preferred, because a refusal costs nearly as much as an answer. It is also refused if
@@ -20,14 +21,20 @@
 //!
 //! A client keeps the turn of a refused request. Otherwise a large request whose turn comes after more than half of its
 //! timeout could never begin, however often it was sent. A request under [backpressure](Limit::Backpressure) is never
-//! refused, and its time doesn't run while it waits. Its connection limits how many wait.
+//! refused, and its time doesn't run while it waits. Its connection limits how many wait. A request whose caller has
+//! gone leaves the queue at the first tick at which it is the next of its flow.
 
+mod allowances;
 mod cost;
 mod throttle;
 
+pub(super) use allowances::MARGIN;
+
 use crate::coordinator::context::MOST_REQUESTS;
 use crate::coordinator::waits::FIRST_LOOK;
-use crate::coordinator::{Client, Failure, Limit, MemoryLimits, Now, Operation, Reply, Request, Submitted};
+use crate::coordinator::{
+    Client, Failure, Limit, MemoryLimits, Now, Operation, Reply, Request, RequestId, Submitted, Waiter,
+};
 use crate::mutants::{Mutant, planted};
 use crate::record::database::is_internal;
 use crate::request::change::{Change, Edit};
@@ -45,8 +52,11 @@ use throttle::{Sample, Throttle};
 /// The last so many of a node's [places](MOST_REQUESTS) are only for flows that have few requests waiting.
 pub(crate) const RESERVED: usize = MOST_REQUESTS / 4;
 
-/// The most requests of one class in progress. Several nodes may forward theirs to one coordinator.
+/// The most requests of one class that begin in their turn. Several nodes may forward theirs to one coordinator.
 const MOST_RUNNING: usize = MOST_REQUESTS / CLASSES;
+
+/// The most [extra](Grant::Extra) requests of one class. Thousands of new clients would overload a slow disk.
+pub(crate) const MOST_EXTRA: usize = MOST_RUNNING / 8;
 
 /// A flow without requests is forgotten after one or two of these intervals, and its estimates with it.
 const FORGET_EVERY: Duration = Duration::from_secs(5);
@@ -89,6 +99,8 @@ pub(super) struct Admission<W> {
     accounts: HashMap<AccountName, Account, FixedState>,
     /// The flows whose first request may fit into their share now.
     unchecked: Vec<FlowId>,
+    /// The reads that wait to ask again with a larger allowance, by their virtual finish times.
+    retries: BTreeSet<(u64, RequestId)>,
     /// How many requests wait, and how many of those are under backpressure.
     waiting: usize,
     backpressured: usize,
@@ -102,6 +114,9 @@ struct Scheduler {
     /// The number and the cost of the requests in progress.
     running: usize,
     cost: u64,
+    /// How many of them are [extra](Grant::Extra), and how many are [retries](Grant::Retry).
+    extra: usize,
+    retrying: usize,
     /// The flows whose first request is of this class, by that request's virtual finish time.
     heads: BTreeSet<(u64, FlowId)>,
     /// The virtual finish time of the last request that began in its turn.
@@ -120,6 +135,8 @@ struct Account {
     estimates: [Estimate; CLASSES],
     /// For each class, the virtual finish times that refusals have left unused, at most one for each flow.
     kept_turns: [BinaryHeap<Reverse<u64>>; CLASSES],
+    /// The virtual finish time of its last retry.
+    last_retry: u64,
 }
 
 #[derive(Debug)]
@@ -168,8 +185,22 @@ pub(super) struct Permit {
     charged: u32,
     /// The size of the values that its steps have read and written.
     stepped: u32,
+    grant: Grant,
     /// See [`Ended::has_waited`](crate::coordinator::Ended::has_waited).
     pub(super) has_waited: bool,
+    /// Whether its transaction counts in [`Contention`](super::contention::Contention).
+    pub(super) uses_keys: bool,
+}
+
+/// Why a request may run.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Grant {
+    /// It has had its turn, or is within its flow's share.
+    Share,
+    /// It is the only request of its client. It costs nothing, so that such requests leave the limit to those that wait.
+    Extra,
+    /// It reads again, with a larger allowance.
+    Retry,
 }
 
 /// Whether a request bypasses the queue. Scans have a limit of their own. Requests that have begun may wait for a step
@@ -188,6 +219,7 @@ impl<W> Admission<W> {
             by_name: HashMap::with_hasher(hasher),
             accounts: HashMap::with_hasher(hasher),
             unchecked: Vec::new(),
+            retries: BTreeSet::new(),
             waiting: 0,
             backpressured: 0,
             forget_at: Moment::ZERO,
@@ -197,6 +229,11 @@ impl<W> Admission<W> {
     /// How many requests wait.
     pub(super) fn waiting(&self) -> usize {
         self.waiting
+    }
+
+    /// The cost of all requests that have permits.
+    pub(super) fn cost_in_progress(&self) -> u64 {
+        self.schedulers.iter().map(|scheduler| scheduler.cost).sum()
     }
 
     /// Queues a request while so many others are in progress. Returns it if the node has no place for it.
@@ -238,14 +275,16 @@ impl<W> Admission<W> {
         }
         let most = cost::most_running(memory);
         let in_turn = self.schedulers.iter_mut().zip(most).find_map(|(it, most)| it.next(most, now));
-        let id = in_turn.or_else(|| self.next_within_share(most))?;
+        let (id, grant) =
+            in_turn.map(|id| (id, Grant::Share)).or_else(|| self.next_out_of_turn(most, now.moment))?;
         let waiting = &mut self.flows[id].waiting;
         if planted(Mutant::QueueReorders) {
             waiting.rotate_right(1);
         }
         let request = waiting.pop_front()?;
         self.dequeued(&request);
-        let permit = self.has_time(&request, now.moment).then(|| self.permit(id, &request, now.moment));
+        let permit =
+            self.has_time(&request, now.moment).then(|| self.permit(id, &request, grant, now.moment));
         if permit.is_none() {
             self.count_out(id, request.class);
             self.keep_turn(id);
@@ -262,9 +301,10 @@ impl<W> Admission<W> {
         was_forwarded: bool,
         now: &Now<'_>,
     ) {
-        let Permit { flow: id, class, began_us, known, charged, stepped, .. } = *permit;
+        let Permit { flow: id, class, began_us, known, charged, stepped, grant, .. } = *permit;
         let (scheduler, flow) = (&mut self.schedulers[class], &mut self.flows[id]);
         scheduler.running -= 1;
+        scheduler.count_of(grant).into_iter().for_each(|count| *count -= 1);
         scheduler.cost -= u64::from(charged);
         flow.running[class] -= 1;
         flow.cost[class] -= u64::from(charged);
@@ -280,24 +320,39 @@ impl<W> Admission<W> {
                 result.map_or(class == Class::Read, |reply| reply.consistency != Consistency::One);
             let took = now.moment.saturating_sub(Moment::from_micros(began_us));
             let sample = is_typical.then_some(Sample { took, was_forwarded });
-            scheduler.throttle.succeeded(cost.into(), sample, !scheduler.heads.is_empty(), now);
-            if class != Class::PlainWrite
-                && flow.estimates[class].observe(cost)
-                && let Some(account) = self.accounts.get_mut(&flow.name.account())
-            {
-                account.estimates[class].observe(cost);
-            }
+            let others_wait =
+                !scheduler.heads.is_empty() || (class == Class::Read && !self.retries.is_empty());
+            scheduler.throttle.succeeded(cost.into(), sample, others_wait, now);
+            self.observe(id, class, cost);
         }
-        self.unchecked.extend(flow.head.map(|_| id));
+        self.unchecked.extend(self.flows[id].head.map(|_| id));
         self.count_out(id, class);
     }
 
-    /// Returns the requests that have waited for too long.
-    pub(super) fn tick(&mut self, now: Moment) -> Vec<Waiting<W>> {
+    /// Stops charging a request, because it waits for others.
+    pub(super) fn suspend(&mut self, permit: &mut Permit) {
+        self.charge(permit, 0);
+        self.unchecked.extend(self.flows[permit.flow].head.map(|_| permit.flow));
+    }
+
+    /// Charges a request again. The time that it has waited says nothing about the speed of the ring.
+    pub(super) fn resume(&mut self, permit: &mut Permit, now: Moment) {
+        if permit.grant != Grant::Extra {
+            self.charge(permit, permit.known.max(self.flows[permit.flow].estimates[permit.class].bytes()));
+        }
+        permit.began_us = now.as_micros() as u64;
+    }
+
+    /// Returns the requests that have waited for too long, or whose callers have gone.
+    pub(super) fn tick(&mut self, now: Moment) -> Vec<Waiting<W>>
+    where
+        W: Waiter,
+    {
         let mut refused = Vec::new();
         let heads = self.schedulers.iter().flat_map(|scheduler| &scheduler.heads);
         for id in heads.map(|(_, id)| *id).collect::<Vec<_>>() {
-            if now >= self.flows[id].refuse_at {
+            let flow = &self.flows[id];
+            if now >= flow.refuse_at || flow.waiting.front().is_some_and(Waiting::is_abandoned) {
                 self.refuse_late(id, now, &mut refused);
             }
             // Its share grows with the limit, and when other flows end.
@@ -308,6 +363,32 @@ impl<W> Admission<W> {
             self.forget_idle_flows();
         }
         refused
+    }
+
+    fn charge(&mut self, permit: &mut Permit, cost: u32) {
+        let before = std::mem::replace(&mut permit.charged, cost);
+        for sum in [&mut self.schedulers[permit.class].cost, &mut self.flows[permit.flow].cost[permit.class]]
+        {
+            *sum = *sum + u64::from(cost) - u64::from(before);
+        }
+    }
+
+    fn set_grant(&mut self, permit: &mut Permit, grant: Grant) {
+        let (scheduler, before) = (&mut self.schedulers[permit.class], permit.grant);
+        scheduler.count_of(before).into_iter().for_each(|count| *count -= 1);
+        scheduler.count_of(grant).into_iter().for_each(|count| *count += 1);
+        permit.grant = grant;
+    }
+
+    /// Moves the estimates of a flow and its account towards the cost of a request.
+    fn observe(&mut self, id: FlowId, class: Class, cost: u32) {
+        let flow = &mut self.flows[id];
+        if class != Class::PlainWrite
+            && flow.estimates[class].observe(cost)
+            && let Some(account) = self.accounts.get_mut(&flow.name.account())
+        {
+            account.estimates[class].observe(cost);
+        }
     }
 
     fn flow(&mut self, name: FlowName) -> FlowId {
@@ -402,21 +483,29 @@ impl<W> Admission<W> {
         }
     }
 
-    /// A flow that stays within its share if its first request begins.
-    fn next_within_share(&mut self, most: [usize; CLASSES]) -> Option<FlowId> {
-        if planted(Mutant::SharesIgnored) {
-            self.unchecked.clear();
-        }
+    /// A flow whose first request may begin although it is not its turn. Such requests exceed the number that may run by
+    /// a quarter at most, half of which is for flows that have none running. Extra ones have another quarter.
+    fn next_out_of_turn(&mut self, most: [usize; CLASSES], now: Moment) -> Option<(FlowId, Grant)> {
         while let Some(id) = self.unchecked.pop() {
             let Some(flow) = self.flows.get(id) else { continue };
             let Some(first @ Waiting { class, .. }) = flow.waiting.front() else { continue };
-            let scheduler = &self.schedulers[*class];
-            let parts = self.parts(id, *class);
-            let fits = flow.cost[*class] + u64::from(flow.cost_of(first))
-                <= scheduler.throttle.limit() / parts
-                && u64::from(flow.running[*class]) < most[*class] as u64 / parts;
-            if fits && scheduler.running < MOST_RUNNING {
-                return Some(id);
+            let (scheduler, most) = (&self.schedulers[*class], most[*class]);
+            let (cost, parts) = (u64::from(flow.cost_of(first)), self.parts(id, *class));
+            // Requests that wait for keys cost nothing, but may have taken the places of those that begin in turn.
+            let limit = scheduler.throttle.limit();
+            let is_within_share = (flow.cost[*class] + cost <= limit / parts || scheduler.cost < limit)
+                && u64::from(flow.running[*class]) < most as u64 / parts;
+            let ceiling = most + most / if flow.running[*class] == 0 { 4 } else { 8 };
+            if is_within_share && scheduler.running < ceiling && !planted(Mutant::SharesIgnored) {
+                return Some((id, Grant::Share));
+            }
+            let is_only =
+                first.arrived == now && flow.requests[*class] == 1 && self.siblings(id, *class) == 1;
+            let has_room = scheduler.extra < MOST_EXTRA
+                && scheduler.running < most + most / 2
+                && scheduler.throttle.is_keeping_up();
+            if is_only && cost < throttle::FLOOR && has_room && !planted(Mutant::IdleClientsWait) {
+                return Some((id, Grant::Extra));
             }
         }
         None
@@ -434,26 +523,40 @@ impl<W> Admission<W> {
         now < request.refuse_at() && ends_in_time
     }
 
-    fn permit(&mut self, id: FlowId, request: &Waiting<W>, now: Moment) -> Permit {
+    fn permit(&mut self, id: FlowId, request: &Waiting<W>, grant: Grant, now: Moment) -> Permit {
         let Waiting { class, known, .. } = *request;
         let (scheduler, flow) = (&mut self.schedulers[class], &mut self.flows[id]);
-        let charged = flow.cost_of(request);
+        let charged = if grant == Grant::Extra { 0 } else { flow.cost_of(request) };
         scheduler.running += 1;
+        scheduler.count_of(grant).into_iter().for_each(|count| *count += 1);
         scheduler.cost += u64::from(charged);
         flow.running[class] += 1;
         flow.cost[class] += u64::from(charged);
         let has_waited = now >= request.arrived + FIRST_LOOK;
-        Permit { flow: id, class, began_us: now.as_micros() as u64, known, charged, stepped: 0, has_waited }
+        Permit {
+            flow: id,
+            class,
+            began_us: now.as_micros() as u64,
+            known,
+            charged,
+            stepped: 0,
+            grant,
+            has_waited,
+            uses_keys: false,
+        }
     }
 
-    /// Moves the requests of a flow that have waited for too long to `refused`. The flow keeps its turn if the next
-    /// request is of the same class. Otherwise its client keeps it.
-    fn refuse_late(&mut self, id: FlowId, now: Moment, refused: &mut Vec<Waiting<W>>) {
+    /// Moves the requests of a flow that are late or abandoned to `refused`. The flow keeps its turn if the next request
+    /// is of the same class. Otherwise its client keeps it.
+    fn refuse_late(&mut self, id: FlowId, now: Moment, refused: &mut Vec<Waiting<W>>)
+    where
+        W: Waiter,
+    {
         self.flows[id].refuse_at = Moment::MAX;
         for _ in 0..self.flows[id].waiting.len() {
             let flow = &mut self.flows[id];
             let Some(request) = flow.waiting.pop_front() else { break };
-            if now < request.refuse_at() {
+            if now < request.refuse_at() && !request.is_abandoned() {
                 flow.refuse_at = flow.refuse_at.min(request.refuse_at());
                 flow.waiting.push_back(request);
             } else {
@@ -499,10 +602,18 @@ impl<W> Admission<W> {
     #[cfg(any(test, feature = "testing"))]
     pub(super) fn check<'a>(&self, permits: impl Iterator<Item = &'a Permit>) -> Result<(), &'static str> {
         use crate::testing::ensure;
-        let (count, cost) =
-            permits.fold((0, 0), |(count, cost), it| (count + 1, cost + u64::from(it.charged)));
+        let (mut count, mut cost, mut special) = (0, 0, 0);
+        for permit in permits {
+            count += 1;
+            cost += u64::from(permit.charged);
+            special += u64::from(permit.grant != Grant::Share);
+        }
         let sum = |of: fn(&Scheduler) -> u64| self.schedulers.iter().map(of).sum::<u64>();
         ensure(sum(|it| it.running as u64) == count && sum(|it| it.cost) == cost, "each permit counts once")?;
+        ensure(
+            sum(|it| (it.extra + it.retrying) as u64) == special,
+            "extra requests and retries are counted",
+        )?;
         let requests: u32 = self.flows.values().flat_map(|flow| flow.requests).sum();
         ensure(u64::from(requests) == count + self.waiting as u64, "each request counts for its flow")?;
         let running: u32 = self.flows.values().flat_map(|flow| flow.running).sum();
@@ -518,11 +629,20 @@ impl<W> Admission<W> {
 }
 
 impl Scheduler {
+    /// The number of requests with this grant, if it is limited.
+    fn count_of(&mut self, grant: Grant) -> Option<&mut usize> {
+        match grant {
+            Grant::Share => None,
+            Grant::Extra => Some(&mut self.extra),
+            Grant::Retry => Some(&mut self.retrying),
+        }
+    }
+
     /// The flow whose turn it is, if the limit lets a request begin, and fewer than `most` run.
     fn next(&mut self, most: usize, now: &Now<'_>) -> Option<FlowId> {
         let (finish, id) = *self.heads.first()?;
         self.throttle.advance(now);
-        let has_room = self.cost < self.throttle.limit() && self.running < most.min(MOST_RUNNING);
+        let has_room = self.cost < self.throttle.limit() && self.running < most;
         has_room.then(|| {
             self.virtual_time = self.virtual_time.max(finish);
             id
@@ -547,6 +667,7 @@ impl Account {
         active: [0; CLASSES],
         estimates: Estimate::FIRST,
         kept_turns: [const { BinaryHeap::new() }; CLASSES],
+        last_retry: 0,
     };
 }
 
@@ -559,6 +680,12 @@ impl FlowName {
 impl<W> Flow<W> {
     fn cost_of(&self, request: &Waiting<W>) -> u32 {
         request.known.max(self.estimates[request.class].bytes())
+    }
+}
+
+impl<W: Waiter> Waiting<W> {
+    fn is_abandoned(&self) -> bool {
+        self.submitted.waiter.is_gone() && !planted(Mutant::AbandonedKept)
     }
 }
 
@@ -579,6 +706,10 @@ impl<W> Waiting<W> {
 }
 
 impl Permit {
+    pub(super) fn is_of_transaction(&self) -> bool {
+        self.class == Class::Transaction
+    }
+
     /// Counts the reply to a step of its transaction.
     pub(super) fn add_step(&mut self, reply: &Reply) {
         self.stepped = cost::bounded(self.stepped as usize + reply.value_bytes);

@@ -86,6 +86,11 @@ impl Throttle {
         self.usual * 3 / 2
     }
 
+    /// Whether the recent requests that succeeded took no longer than the limit intends.
+    pub(super) fn is_keeping_up(&self) -> bool {
+        self.usual <= self.span()
+    }
+
     /// Lets time pass.
     #[inline]
     pub(super) fn advance(&mut self, now: &Now<'_>) {
