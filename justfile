@@ -171,6 +171,10 @@ overload *flags:
     [ -n "${PROGRAMS:-}" ] || cargo build --quiet --profile "${PROFILE:-release}" --bin storeserver --bin storectl --bin storebench
     PYTHONPATH=benches python3 -B -m overload --programs "${PROGRAMS:-${CARGO_TARGET_DIR:-target}/${PROFILE:-release}}" {{flags}}
 
+# Let each kind of greedy client meet a modest one. Needs root. Words choose among the rows: `just greedy Gets Large`.
+greedy *words:
+    THRIFTY_GREEDY_WITH="{{words}}" cargo test --release --test thorough greedy::no_greedy -- --ignored --nocapture
+
 # Measure reads of popular keys by number of nodes, with and without caches. Needs root.
 hot-key seconds="3" percent="10":
     bash benches/hot_key.sh {{seconds}} {{percent}}

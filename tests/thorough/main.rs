@@ -23,6 +23,8 @@ mod discover;
 mod examples;
 mod forced_removal;
 mod gates;
+#[cfg(target_os = "linux")]
+mod greedy;
 mod in_trouble;
 mod killed;
 mod kubernetes;

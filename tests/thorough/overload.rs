@@ -59,26 +59,3 @@ fn pipeline_that_rewrites_large_values_is_slowed_down_and_nothing_fails() {
     keys.clone().for_each(|key| _ = all.append(key, "x"));
     assert_eq!(all.query(&mut redis), Ok(vec![value.len() + 1; keys.len()]));
 }
-
-/// The small commands make the estimate so low that all large ones begin at once, and these may time out.
-#[test]
-fn small_writes_succeed_beside_a_pipeline_that_costs_far_more_than_was_estimated() {
-    let rig = Rig::new();
-    let Some(nodes) = slow_ring(&rig) else { return };
-    let (mut redis, value, small, large) = (connect(&nodes[0]), noise(200_000), 0..2_000, 0..100);
-    large.clone().for_each(|key| redis.set::<_, _, ()>(key, &value).unwrap());
-    let mut all = redis::pipe();
-    small.clone().for_each(|key| _ = all.append(format!("small/{key}"), "x"));
-    large.clone().for_each(|key| _ = all.append(key, "x"));
-    let greedy = std::thread::spawn(move || {
-        redis.send_packed_command(&all.get_packed_pipeline()).unwrap();
-        small.for_each(|_| assert_eq!(redis.recv_response(), Ok(redis::Value::Int(1))));
-        large.for_each(|_| drop(redis.recv_response()));
-    });
-    let mut modest = connect(&nodes[1]);
-    until("the pipeline has ended", || {
-        modest.set::<_, _, ()>("small", "v").unwrap();
-        greedy.is_finished().then_some(())
-    });
-    greedy.join().unwrap();
-}

@@ -1,0 +1,171 @@
+//! Greedy clients. Each connection sends the same bytes again and again, as fast as the node takes them.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpSocket, TcpStream};
+use tokio::task::JoinSet;
+
+/// The number of connections of a client that has many.
+const MANY: u8 = 200;
+
+/// A client that gives up does so after this time, and connects again.
+const PATIENCE: Duration = Duration::from_millis(500);
+
+/// What a greedy client does.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Work {
+    Puts,
+    Gets,
+    Appends,
+    TransactionsOnOneKey,
+    TransactionsOnManyKeys,
+    Scripts,
+    Listings,
+    OrderedListings,
+    Keys,
+    Watches,
+    UnreadReplies,
+    AbandonedRequests,
+    /// Gets and appends of small values, and then of others.
+    AfterSmallValues,
+}
+
+/// Where it comes from. It never has the address of the modest client.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Origin {
+    OneConnection,
+    ManyConnections,
+    ManyAddresses,
+}
+
+/// The size of its values.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Size {
+    Small,
+    Large,
+}
+
+/// A row of the table.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Load(pub(super) Work, pub(super) Origin, pub(super) Size);
+
+impl Size {
+    /// The number of values that the ring has of this size.
+    pub(super) fn count(self) -> usize {
+        if self == Size::Small { 2_000 } else { 32 }
+    }
+
+    /// The key of one of them.
+    pub(super) fn key(self, number: usize) -> String {
+        format!("{self:?}/{}", number % self.count())
+    }
+
+    /// It can't be compressed, and has room for appends.
+    pub(super) fn value(self) -> Vec<u8> {
+        rand::random_iter().take(if self == Size::Small { 100 } else { 1_000_000 }).collect()
+    }
+}
+
+impl Load {
+    /// The whole table.
+    pub(super) fn all() -> impl Iterator<Item = Load> {
+        use Work::*;
+        let works = [
+            Puts,
+            Gets,
+            Appends,
+            TransactionsOnOneKey,
+            TransactionsOnManyKeys,
+            Scripts,
+            Listings,
+            OrderedListings,
+            Keys,
+            Watches,
+            UnreadReplies,
+            AbandonedRequests,
+            AfterSmallValues,
+        ];
+        let origins = [Origin::OneConnection, Origin::ManyConnections, Origin::ManyAddresses];
+        let pairs = works.into_iter().flat_map(move |work| origins.map(|origin| (work, origin)));
+        pairs.flat_map(|(work, origin)| [Size::Small, Size::Large].map(|size| Load(work, origin, size)))
+    }
+
+    /// Runs until the result is dropped. Adds the bytes that it gets to `received`.
+    pub(super) fn start(self, node: SocketAddr, received: &Arc<AtomicU64>) -> JoinSet<()> {
+        let (Load(work, origin, size), mut connections) = (self, JoinSet::new());
+        let value = Arc::new(size.value());
+        for number in 1..=if origin == Origin::OneConnection { 1 } else { MANY } {
+            let from = Ipv4Addr::new(127, 0, 1, if origin == Origin::ManyAddresses { number } else { 1 });
+            let (value, received) = (value.clone(), received.clone());
+            connections.spawn(async move {
+                let requests = work.requests(size, &value, number.into(), node);
+                loop {
+                    let socket = TcpSocket::new_v4().unwrap();
+                    socket.bind((from, 0).into()).unwrap();
+                    let mut stream = socket.connect(node).await.unwrap();
+                    let flood = work.flood(&mut stream, &requests, &received);
+                    let gives_up = matches!(work, Work::Watches | Work::AbandonedRequests);
+                    let _ =
+                        tokio::time::timeout(if gives_up { PATIENCE } else { Duration::MAX }, flood).await;
+                    // A reset, so the node knows that nobody reads any more.
+                    stream.set_zero_linger().unwrap();
+                }
+            });
+        }
+        connections
+    }
+}
+
+impl Work {
+    /// The requests of the connection with this number.
+    fn requests(self, size: Size, value: &[u8], number: usize, node: SocketAddr) -> Vec<u8> {
+        let (mut all, own) = (redis::pipe(), format!("own/{number}"));
+        let keys = |size: Size| (number..).take(size.count()).map(move |at| size.key(at));
+        let http =
+            |more| format!("GET /v1/kv?prefix={size:?}/&{more} HTTP/1.1\r\nhost: {node}\r\n\r\n").into();
+        match self {
+            Work::Puts | Work::AbandonedRequests => {
+                let count = if size == Size::Small { size.count() } else { 1 };
+                (0..count).for_each(|at| _ = all.set(format!("{own}/{}", at % 100), value));
+            }
+            Work::Gets | Work::UnreadReplies => keys(size).for_each(|key| _ = all.get(key)),
+            Work::Appends => keys(size).for_each(|key| _ = all.append(key, "x")),
+            Work::TransactionsOnOneKey => _ = all.atomic().incr("contended", 1).set(own, value),
+            Work::TransactionsOnManyKeys => {
+                keys(size).take(8).for_each(|key| _ = all.get(key));
+                all.atomic().set(own, value);
+            }
+            Work::Scripts => {
+                let copy = "return redis.call('SET', KEYS[2], redis.call('GET', KEYS[1]))";
+                keys(size).for_each(|key| _ = all.cmd("EVAL").arg(copy).arg(2).arg(key).arg(&own));
+            }
+            Work::Listings => return http("values=true"),
+            Work::OrderedListings => return http("values=true&order=ascending"),
+            Work::Watches => return http("watch"),
+            Work::Keys => _ = all.keys(format!("{size:?}/*")),
+            Work::AfterSmallValues => {
+                keys(Size::Small).chain(keys(size)).for_each(|key| _ = all.get(&key).append(&key, "x"));
+            }
+        }
+        all.get_packed_pipeline()
+    }
+
+    /// Returns when the node has closed the connection.
+    async fn flood(self, stream: &mut TcpStream, requests: &[u8], received: &AtomicU64) {
+        let (mut reader, mut writer) = stream.split();
+        let write = async { while writer.write_all(requests).await.is_ok() {} };
+        let read = async {
+            let mut buffer = vec![0; 64 << 10];
+            while let Ok(bytes @ 1..) = reader.read(&mut buffer).await {
+                received.fetch_add(bytes as u64, Ordering::Relaxed);
+                if self == Work::UnreadReplies {
+                    std::future::pending::<()>().await;
+                }
+            }
+        };
+        tokio::select! { () = write => {}, () = read => {} }
+    }
+}

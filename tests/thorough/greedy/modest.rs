@@ -1,0 +1,123 @@
+//! A modest client that uses each feature. It sends its requests without retries, so it notices every refusal.
+
+use crate::rig::{Node, keys_of};
+use bytes::Bytes;
+use std::sync::Arc;
+use std::time::Duration;
+use thrifty::Client;
+use thrifty::client::{Group, GroupOptions, Lock, Shard};
+use thrifty::core::record::ttl::Ttl;
+use thrifty::wire::channel::{self, Channel};
+use thrifty::wire::store::store_service_client::StoreServiceClient;
+use thrifty::wire::store::{self as pb, transact_operation, watch_request};
+use tonic::{Request, Status, Streaming};
+
+const PREFIX: &str = "key ";
+
+/// What it does again and again.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Use {
+    Get,
+    LargePut,
+    Transaction,
+    Listing,
+    Watch,
+}
+
+impl Use {
+    pub(super) const ALL: [Use; 5] = [Use::Get, Use::LargePut, Use::Transaction, Use::Listing, Use::Watch];
+}
+
+#[derive(Clone)]
+pub(super) struct Modest {
+    node: StoreServiceClient<Channel>,
+    /// Its node coordinates them.
+    keys: Vec<String>,
+    large: Bytes,
+    pub(super) timeout: Duration,
+    lock: Arc<Lock>,
+    worker: Arc<(Group, Shard)>,
+}
+
+fn put(key: &str, value: impl Into<Bytes>) -> pb::PutRequest {
+    pb::PutRequest { key: key.to_owned().into(), value: value.into(), ..Default::default() }
+}
+
+impl Modest {
+    /// Takes its lock and its shard. Each lasts for three timeouts without a renewal.
+    pub(super) async fn start(client: Client, node: &Node<'_>, large: Bytes, timeout: Duration) -> Self {
+        let (keys, client) = (keys_of(&client, node, 5), Arc::new(client));
+        client.put(keys[0].clone(), "v").await.unwrap();
+        let ttl = Ttl::from_ms(3 * timeout.as_millis() as u64).unwrap();
+        let lock = client.lock(keys[4].clone(), ttl).await.unwrap();
+        let group =
+            client.group("modest", GroupOptions::new("worker").shards(1).lease(3 * timeout)).await.unwrap();
+        while group.shards().is_empty() {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+        let shard = group.shards().remove(0);
+        let node = StoreServiceClient::new(channel::lazy(&node.address().parse().unwrap(), None));
+        Modest { node, keys, large, timeout, lock: lock.into(), worker: (group, shard).into() }
+    }
+
+    /// What it has lost.
+    pub(super) fn losses(&self) -> impl Iterator<Item = String> {
+        let held = [("lock", self.lock.is_held()), ("shard", self.worker.1.is_held())];
+        held.into_iter().filter(|(_, is_held)| !is_held).map(|(what, _)| format!("it has lost its {what}"))
+    }
+
+    pub(super) async fn make(&self, what: Use) -> Result<(), Status> {
+        let (mut node, keys) = (self.node.clone(), &self.keys);
+        match what {
+            Use::Get => {
+                node.get(self.timed(pb::GetRequest { key: keys[0].clone().into(), ..Default::default() }))
+                    .await?;
+            }
+            Use::LargePut => _ = node.put(self.timed(put("modest", self.large.clone()))).await?,
+            Use::Transaction => {
+                let operation = |key: &String| pb::TransactOperation {
+                    operation: Some(transact_operation::Operation::Put(put(key, "v"))),
+                };
+                let operations = keys[1..3].iter().map(operation).collect();
+                node.transact(self.timed(pb::TransactRequest { operations, ..Default::default() })).await?;
+            }
+            Use::Listing => {
+                let scan = pb::ScanRequest { prefix: PREFIX.into(), ..Default::default() };
+                let (mut pages, mut count) = (node.scan(self.timed(scan)).await?.into_inner(), 0);
+                while let Some(page) = pages.message().await? {
+                    count += page.items.len();
+                }
+                assert!(count >= 2, "{count} keys");
+            }
+            Use::Watch => {
+                let scope = Some(watch_request::Scope::Key(keys[3].clone().into()));
+                let mut watch =
+                    node.watch(pb::WatchRequest { scope, ..Default::default() }).await?.into_inner();
+                self.watch_until(&mut watch, |events| events.synced).await?;
+                node.put(self.timed(put(&keys[3], "v"))).await?;
+                self.watch_until(&mut watch, |events| !events.changes.is_empty()).await?;
+            }
+        }
+        Ok(())
+    }
+
+    fn timed<T>(&self, message: T) -> Request<T> {
+        let mut request = Request::new(message);
+        request.set_timeout(self.timeout);
+        request
+    }
+
+    async fn watch_until(
+        &self,
+        watch: &mut Streaming<pb::WatchResponse>,
+        is_wanted: impl Fn(pb::WatchResponse) -> bool,
+    ) -> Result<(), Status> {
+        let wait = async {
+            while !is_wanted(watch.message().await?.ok_or_else(|| Status::aborted("the watch has ended"))?) {}
+            Ok(())
+        };
+        tokio::time::timeout(2 * self.timeout, wait)
+            .await
+            .map_err(|_elapsed| Status::deadline_exceeded("no event"))?
+    }
+}
