@@ -226,7 +226,7 @@ fn first_failure(story: Story) -> Option<String> {
             && plan.patience.remove_after.as_secs() > 200
     };
     let clusters = (0..).map(calm).filter(fits).map(|schedule| Cluster::new(&schedule, false));
-    clusters.take(20).find_map(|mut cluster| {
+    clusters.take(40).find_map(|mut cluster| {
         let result = cluster.fill().and_then(|()| match story {
             Story::FullHealer => cluster.heal_without_space(),
             _ => cluster.change_with_one_good_copy(story),
