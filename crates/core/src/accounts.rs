@@ -47,7 +47,7 @@ pub enum Purpose {
     Watches,
 }
 
-/// Who is charged for a share.
+/// The party that is charged for a share.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Payer {
     /// The node itself. It may use all that is free.

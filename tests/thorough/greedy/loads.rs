@@ -110,7 +110,7 @@ impl Load {
                     let gives_up = matches!(work, Work::Watches | Work::AbandonedRequests);
                     let _ =
                         tokio::time::timeout(if gives_up { PATIENCE } else { Duration::MAX }, flood).await;
-                    // A reset, so the node knows that nobody reads any more.
+                    // A reset tells the node that this client has gone.
                     stream.set_zero_linger().unwrap();
                 }
             });

@@ -31,7 +31,7 @@ pub(super) struct ScanMemory {
     held: Held,
     /// The size of the largest value for which it has memory.
     largest: AtomicU32,
-    /// What is left of [`AHEAD_BYTES`].
+    /// One permit for each free byte of [`AHEAD_BYTES`].
     ahead: Semaphore,
 }
 
