@@ -99,13 +99,17 @@ pub fn parse_under<T: Parser>(headings: &help::Headings) -> T {
     T::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
 }
 
+/// The idle time after which a blocking thread ends. The allocator keeps some megabytes for each of them. Tokio uses
+/// them in turn, so with its default of 10 s, a node's housekeeping alone keeps all threads of the last burst.
+const BLOCKING_KEEP_ALIVE: std::time::Duration = std::time::Duration::from_millis(250);
+
 /// An async runtime with this many threads.
 pub fn runtime(threads: usize) -> std::io::Result<Runtime> {
     let mut runtime = match threads {
         0 | 1 => runtime::Builder::new_current_thread(),
         _ => runtime::Builder::new_multi_thread(),
     };
-    runtime.worker_threads(threads.max(1)).enable_all().build()
+    runtime.worker_threads(threads.max(1)).thread_keep_alive(BLOCKING_KEEP_ALIVE).enable_all().build()
 }
 
 /// Runs a tool on one thread or several, and returns its exit code. Prints the reason of a failure on stderr.
