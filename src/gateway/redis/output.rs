@@ -6,8 +6,9 @@
 
 use crate::core::redis::reply::{Reply, Version};
 use crate::wire::budget::Held;
-use bytes::{Buf, BytesMut};
+use bytes::BytesMut;
 use futures_util::FutureExt;
+use std::collections::VecDeque;
 use std::io::{self, ErrorKind};
 use std::time::Duration;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
@@ -25,9 +26,15 @@ const WORTH_SENDING: usize = 16 << 10;
 /// Space for the replies of a usual read, so that the buffer need not grow step by step.
 const USUAL: usize = 2 << 10;
 
+/// A buffer grows up to this size. One for all replies would take up to twice their size until the last is sent.
+const BUFFER_BYTES: usize = 256 << 10;
+
 pub(super) struct Output {
-    bytes: BytesMut,
-    /// Whether `bytes` are to be sent now. Each write to a socket costs as much as several commands.
+    buffers: VecDeque<BytesMut>,
+    /// Their length, and how much of the first one is sent.
+    bytes: usize,
+    sent: usize,
+    /// Whether the buffers are to be sent now. Each write to a socket costs as much as several commands.
     is_due: bool,
     /// Whether the stream may still hold back some of what it has accepted, as TLS does while the network is busy.
     unflushed: bool,
@@ -42,7 +49,9 @@ impl Output {
     /// `held` belongs to the memory of the connection.
     pub(super) fn new(held: Held) -> Self {
         Output {
-            bytes: BytesMut::new(),
+            buffers: VecDeque::new(),
+            bytes: 0,
+            sent: 0,
             is_due: false,
             unflushed: false,
             held,
@@ -62,22 +71,26 @@ impl Output {
     }
 
     pub(super) fn push(&mut self, reply: &Reply, version: Version) {
-        if self.bytes.is_empty() {
-            self.bytes.reserve(USUAL);
+        let size = reply.bytes();
+        if self.buffers.back().is_none_or(|last| last.len() + size > BUFFER_BYTES) {
+            self.buffers.push_back(BytesMut::with_capacity(size.max(USUAL)));
         }
-        reply.encode(version, &mut self.bytes);
+        let Some(buffer) = self.buffers.back_mut() else { return };
+        let before = buffer.len();
+        reply.encode(version, buffer);
+        self.bytes += buffer.len() - before;
     }
 
     /// Counts the memory of the replies that were pushed. Unless they are due, they may wait for further ones.
     pub(super) fn end_push(&mut self, is_due: bool) {
-        if self.bytes.is_empty() {
+        if self.bytes == 0 {
             return;
         }
         if !self.is_due() {
             self.progress = Instant::now();
         }
-        self.is_due |= is_due || self.bytes.len() >= WORTH_SENDING;
-        self.held.resize(self.bytes.len());
+        self.is_due |= is_due || self.bytes >= WORTH_SENDING;
+        self.held.resize(self.bytes);
     }
 
     /// Fails if the client has reset the connection. One that has only closed it does so when a reply arrives, so those
@@ -89,13 +102,14 @@ impl Output {
 
     /// Sends what the client accepts now. Waits until that is something.
     pub(super) async fn send(&mut self, stream: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
-        if !self.is_due {
+        let Some(first) = self.buffers.front().filter(|_| self.is_due) else {
             timeout_at(self.progress + DELIVERY, stream.flush()).await??;
             self.unflushed = false;
             return Ok(());
-        }
-        let (due, deadline) = *self.due.get_or_insert_with(|| (self.bytes.len(), Instant::now() + DELIVERY));
-        let sent = match timeout_at(deadline, stream.write(&self.bytes)).await {
+        };
+        let (due, deadline) =
+            *self.due.get_or_insert_with(|| (self.bytes - self.sent, Instant::now() + DELIVERY));
+        let sent = match timeout_at(deadline, stream.write(&first[self.sent..])).await {
             Ok(Ok(0)) => return Err(ErrorKind::WriteZero.into()),
             Ok(sent) => sent?,
             Err(_elapsed) => return Err(ErrorKind::TimedOut.into()),
@@ -103,12 +117,13 @@ impl Output {
         self.due = due.checked_sub(sent).filter(|due| *due > 0).map(|due| (due, deadline));
         self.progress = Instant::now();
         self.unflushed = true;
-        self.bytes.advance(sent);
-        if self.bytes.is_empty() {
-            // Its memory may be much more than the next replies need.
-            (self.bytes, self.is_due) = (BytesMut::new(), false);
+        self.sent += sent;
+        if self.sent == first.len() {
+            self.buffers.pop_front();
+            self.bytes -= std::mem::take(&mut self.sent);
+            self.is_due = self.bytes > 0;
+            self.held.resize(self.bytes);
         }
-        self.held.resize(self.bytes.len());
         Ok(())
     }
 }
