@@ -37,7 +37,8 @@ const READ_AHEAD: usize = 64 << 10;
 const READ_BYTES: usize = 8 << 10;
 
 /// Other tasks run when the commands that were taken, and the replies that were ready at once, have so much memory.
-const TAKEN_AT_ONCE: usize = 1 << 20;
+/// That is about 200 small commands. A large request of another client waits for several turns of every connection.
+const TAKEN_AT_ONCE: usize = 256 << 10;
 
 /// After a command of this size, the buffers that it needed are freed. Otherwise idle connections would keep them.
 const LARGE: usize = 16 << 10;
