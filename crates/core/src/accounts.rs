@@ -7,12 +7,12 @@
 //! Memory can't be taken back from a client that doesn't read its replies. So some has to stay free for the next one:
 //!
 //! - An account may always have [`GUARANTEED`] bytes.
-//! - Beyond that, it borrows from one half of the total, and has to leave as much of that half free as it holds. So
+//! - Beyond that, it borrows from a third of the total, and has to leave as much of that third free as it holds. So
 //!   busy accounts get equal parts. These are the dynamic thresholds of Choudhury and Hahne (1998).
 //! - Each share also leaves as much as it holds to the other shares of its account.
 //!
-//! Watches borrow in the same way, but requests give way to them. So a quarter is left for the guarantees, for
-//! transactions, and for what other nodes ask.
+//! Watches borrow from one half in the same way, and requests give way to them. So at least a quarter is left for the
+//! guarantees, for transactions, and for what other nodes ask.
 
 use crate::quick::QuickMap;
 use crate::record::MAX_VALUE_BYTES;
@@ -141,8 +141,12 @@ impl Accounts {
             return Err(Shortage::Total);
         }
         let Payer::Account(account) = share.payer else { return Ok(()) };
-        let of_watches = if is_watch { 0 } else { self.held_for(Purpose::Watches) };
-        let lendable = (self.total / 2).min((self.total / 4 * 3).saturating_sub(of_watches));
+        let lendable = match is_watch {
+            true => self.total / 2,
+            false => {
+                (self.total / 3).min((self.total / 4 * 3).saturating_sub(self.held_for(Purpose::Watches)))
+            }
+        };
         let left = lendable.saturating_sub(self.held_for(account.purpose) + bytes);
         let may_borrow = wanted + MOST_LEFT.min(share.held + bytes) <= left;
         if wanted <= GUARANTEED || may_borrow { Ok(()) } else { Err(Shortage::Account) }
@@ -237,14 +241,14 @@ mod tests {
             fill(&mut accounts, &shares);
         }
         let (few, many) = (fill(&mut accounts, &shares[..20]), fill(&mut accounts, &shares[20..]));
-        assert!(few > 80 && many < 120, "{few} and {many} MiB");
+        assert!(few > 55 && many < 80, "{few} and {many} MiB");
     }
 
     #[test]
     fn greedy_client_leaves_memory_to_others_and_to_its_own_next_connection() {
         let mut accounts = Accounts::new(TOTAL);
         let greedy = Vec::from_iter((0..200).map(|_| connect(&mut accounts, 1)));
-        assert_eq!(fill(&mut accounts, &greedy), 159);
+        assert_eq!(fill(&mut accounts, &greedy), 106);
         let (own, other) = (connect(&mut accounts, 1), connect(&mut accounts, 2));
         assert_eq!(accounts.check(own, 100_000), Ok(()));
         assert_eq!(accounts.check(own, MIB), Err(Shortage::Account));
@@ -261,6 +265,16 @@ mod tests {
         assert_eq!(accounts.check(modest, GUARANTEED), Ok(()));
         assert_eq!(accounts.check(node, TOTAL / 3), Ok(()));
         assert_eq!(accounts.check(node, TOTAL / 2), Err(Shortage::Total));
+    }
+
+    #[test]
+    fn guarantees_last_for_200_clients_that_stall_one_after_another() {
+        let mut accounts = Accounts::new(TOTAL);
+        for client in 0..=200 {
+            let share = connect(&mut accounts, client);
+            assert_eq!(accounts.check(share, GUARANTEED), Ok(()), "{client}");
+            fill(&mut accounts, &[share]);
+        }
     }
 
     #[test]

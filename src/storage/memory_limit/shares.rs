@@ -28,7 +28,7 @@ const SMALLEST: u64 = 256 << 20;
 /// The most bytes of keys and values in the queue of the disk.
 pub(crate) const COMMIT_QUEUE_BYTES: usize = 64 << 20;
 
-/// The smallest total. Two connections of one client can use all of their own in it.
+/// The smallest total. One connection can use all of its own in it.
 const LEAST_TOTAL: usize = 10 * MAX_CONNECTION_BYTES;
 
 /// The old and the new values of the largest transaction, and the commands of its connection.
