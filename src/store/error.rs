@@ -82,6 +82,12 @@ pub enum StoreError {
     /// This node has more requests than it can carry out in time. Nothing was done.
     #[error("{OVERLOADED}")]
     Overloaded,
+    /// Other requests use the memory that a transaction needs on a node. Nothing was done.
+    #[error(
+        "a node has too little free memory for the values of this transaction: try again later, with a longer \
+         timeout, or with fewer keys; nothing was done"
+    )]
+    NoMemory,
     /// The request or its answer is too large.
     #[error("{0}")]
     TooLarge(String),
@@ -155,7 +161,9 @@ impl StoreError {
             Unavailable(_) | PassedBack(_) | Declined(_) | PutOff | NotHeld | OverAllowance(_) => {
                 (Code::Unavailable, Http::SERVICE_UNAVAILABLE, "TRYAGAIN", Safe)
             }
-            Exhausted(_) | Overloaded => (Code::ResourceExhausted, Http::TOO_MANY_REQUESTS, "OOM", Safe),
+            Exhausted(_) | Overloaded | NoMemory => {
+                (Code::ResourceExhausted, Http::TOO_MANY_REQUESTS, "OOM", Safe)
+            }
             TimedOut(_) => (Code::DeadlineExceeded, Http::GATEWAY_TIMEOUT, "UNKNOWN", Unsafe),
         };
         Class { grpc, http, redis, retry }

@@ -234,6 +234,7 @@ impl From<StoreError> for Failure {
         };
         let reason = match error {
             StoreError::Overloaded => Reason::Overloaded,
+            StoreError::NoMemory => Reason::NoMemory,
             StoreError::IsStructure => Reason::IsStructure,
             StoreError::SumOutOfRange => Reason::SumOutOfRange,
             StoreError::Declined(Declined::AboveCeiling(_) | Declined::Window) => Reason::WindowRefused,
@@ -256,6 +257,7 @@ impl From<Failure> for StoreError {
     fn from(failure: Failure) -> Self {
         match texts::reason(&failure) {
             Reason::Overloaded => return StoreError::Overloaded,
+            Reason::NoMemory => return StoreError::NoMemory,
             Reason::IsStructure => return StoreError::IsStructure,
             Reason::SumOutOfRange => return StoreError::SumOutOfRange,
             Reason::Unspecified | Reason::WindowRefused => {}
@@ -340,7 +342,7 @@ mod tests {
             Internal,
         ];
         let at = ConditionNotMetAt { position: 1, key: "k".into(), current: None };
-        let others = [NotFound, ConditionNotMet(None), at, NotHeld, PassedBack(7), PutOff];
+        let others = [NotFound, ConditionNotMet(None), at, NotHeld, NoMemory, PassedBack(7), PutOff];
         for error in with_text.map(|error| error("why".into())).into_iter().chain(others) {
             assert_eq!(StoreError::from(Failure::from(error.clone())).class(), error.class(), "{error:?}");
             assert_eq!(StoreError::from(Status::from(error.clone())).class(), error.class(), "{error:?}");

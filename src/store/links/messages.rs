@@ -2,7 +2,7 @@
 
 use super::older::Features;
 use super::{Forward, Said, steps};
-use crate::core::coordinator::{Declined, Failure, Operation, Reply, Request, RequestKind};
+use crate::core::coordinator::{Declined, Excess, Failure, Operation, Reply, Request, RequestKind};
 use crate::core::record::clock::Stamp;
 use crate::core::record::{Record, Version};
 use crate::core::request::change::Unmet;
@@ -212,6 +212,7 @@ fn reported(failure: pb::Failure) -> Failure {
     match (reason, Code::from_i32(code)) {
         _ if condition_not_met => Failure::Unmet(Unmet::Condition, current),
         (pb::Reason::Overloaded, _) => Failure::CoordinatorOverloaded,
+        (pb::Reason::NoMemory, _) => Failure::TooLarge(Excess::Held),
         (pb::Reason::IsStructure, _) => Failure::Unmet(Unmet::Structure, None),
         (pb::Reason::SumOutOfRange, _) => Failure::Unmet(Unmet::Overflow, None),
         (pb::Reason::WindowRefused, _) => Failure::Declined(Declined::Window),

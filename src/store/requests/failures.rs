@@ -11,7 +11,6 @@ use crate::core::ring::layout::Layout;
 use crate::core::ring::node::{Liveness, NodeId};
 use crate::core::ring::token::Segment;
 use crate::core::transaction::{MAX_KEYS, MAX_READ_BYTES, MAX_RETURNED_BYTES, MAX_USED_BYTES};
-use crate::storage::memory_limit::shares;
 use crate::store::error::StoreError;
 use crate::wire::texts::{LOST_VALUE, NOT_A_NUMBER};
 use crate::wire::{status, store as pb};
@@ -29,13 +28,7 @@ fn too_large(excess: Excess) -> StoreError {
             format!("a transaction looks at values of at most {read} MiB, or {used} MiB if it writes")
         }
         Excess::Returned => format!("the results of a transaction have at most {MAX_RETURNED_BYTES} bytes"),
-        Excess::Held => {
-            return StoreError::Exhausted(format!(
-                "all transactions together use values of at most {} MiB on a node, and less beside other requests and \
-                 watches: try again later, or with fewer keys; nothing was done",
-                shares().coordinator.total >> 20
-            ));
-        }
+        Excess::Held => return StoreError::NoMemory,
     };
     StoreError::TooLarge(format!("{limit}: use fewer keys at once; nothing was done"))
 }

@@ -1920,6 +1920,8 @@ pub enum Reason {
     /// With UNAVAILABLE: the `Window` of a write doesn't fit the ring's clock, or the key's coordinator is of an earlier
     /// version. This attempt did nothing. Unless the write was repeated, send it again without a window.
     WindowRefused = 4,
+    /// With RESOURCE_EXHAUSTED: other requests use the memory that a transaction needs on a node.
+    NoMemory = 5,
 }
 impl Reason {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -1933,6 +1935,7 @@ impl Reason {
             Self::IsStructure => "REASON_IS_STRUCTURE",
             Self::SumOutOfRange => "REASON_SUM_OUT_OF_RANGE",
             Self::WindowRefused => "REASON_WINDOW_REFUSED",
+            Self::NoMemory => "REASON_NO_MEMORY",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -1943,6 +1946,7 @@ impl Reason {
             "REASON_IS_STRUCTURE" => Some(Self::IsStructure),
             "REASON_SUM_OUT_OF_RANGE" => Some(Self::SumOutOfRange),
             "REASON_WINDOW_REFUSED" => Some(Self::WindowRefused),
+            "REASON_NO_MEMORY" => Some(Self::NoMemory),
             _ => None,
         }
     }

@@ -35,6 +35,8 @@ pub(crate) struct Pending<W> {
     pub(crate) allowance: Option<u32>,
     /// Whether the node has asked for the ring's time since the request arrived.
     pub(crate) has_asked_time: bool,
+    /// Whether it is a transaction that is expected to be small, and the only one of its client.
+    pub(crate) is_lone: bool,
     pub(crate) waits: Option<Box<Waits>>,
     pub(crate) router: RouterState,
     pub(crate) executor: ExecutorState,
@@ -105,6 +107,7 @@ impl<W> Pending<W> {
             deadline: Moment::MAX,
             place: Place::Router(RouterPlace::Sequence),
             has_asked_time: false,
+            is_lone: false,
             waits: None,
             router: RouterState::default(),
             executor: ExecutorState::default(),

@@ -11,7 +11,7 @@ use super::draft::{Draft, Found};
 use super::plan::{FIRST_IN_FLIGHT, InFlight, Next, Part, Plan, Times};
 use super::sweep;
 use crate::coordinator::context::Written;
-use crate::coordinator::{Failure, Operation, Reply, Request};
+use crate::coordinator::{Excess, Failure, Operation, Reply, Request};
 use crate::mutants::{Mutant, planted};
 use crate::record::intent::{AttemptId, aborted};
 use crate::record::wall::Time;
@@ -305,6 +305,7 @@ impl Attempt {
         let condition = self.transaction.keys().get(at).and_then(|key| key.condition);
         let is_passing = match &why {
             Failure::NotHeld | Failure::Unsent | Failure::KeyBusy | Failure::Late => true,
+            Failure::TooLarge(Excess::Held) => true,
             // The next decision may have other owners.
             Failure::Owners(Outcome::NoSpace, _) => at == self.transaction.keys().len(),
             why => why.is_unknown(),

@@ -13,8 +13,8 @@
 //! | `pools` | limits how many transactions run at once |
 //! | `drain` | waits for the requests that a transaction with large values has left running |
 //!
-//! An attempt that has lost a lock has done nothing. So the transaction begins again with a new attempt, until its
-//! deadline.
+//! An attempt that has lost a lock, or has found no memory on a node, has done nothing. So the transaction begins again
+//! with a new attempt, until its deadline.
 
 mod attempt;
 mod draft;
@@ -52,11 +52,11 @@ const LONGEST: Duration = Duration::from_secs(60);
 /// The most attempts of such a transaction, because each of them may make some progress.
 const MOST_ATTEMPTS: u32 = 10;
 
-/// The pause before the second attempt. It doubles with each further one, up to [`MAX_PAUSE`].
-const PAUSE: Duration = Duration::from_millis(4);
+/// The pause before the second attempt, and the longest one. It doubles with each further attempt.
+const PAUSES: (Duration, Duration) = (Duration::from_millis(4), Duration::from_millis(250));
 
-/// See [`PAUSE`].
-const MAX_PAUSE: Duration = Duration::from_millis(250);
+/// The same if a node lacks memory. Such an attempt has read large values, and others may keep the memory for seconds.
+const MEMORY_PAUSES: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(8));
 
 /// How many ids a node tries to find a decision whose owners are up, and that it coordinates itself to save two hops.
 const IDS_TRIED: usize = 32;
@@ -144,7 +144,7 @@ impl LeaderPlace {
         match self {
             LeaderPlace::Time | LeaderPlace::Queue => now >= deadline,
             LeaderPlace::Lead => false,
-            LeaderPlace::Backoff(until) => now >= until.min(deadline),
+            LeaderPlace::Backoff(until) => now >= until,
         }
     }
 
@@ -197,8 +197,10 @@ impl Leader {
         pending.place = Place::Leader(LeaderPlace::Queue);
         let tries = pending.leader.tries.as_deref();
         let is_oversized = tries.is_some_and(|tries| tries.is_oversized);
-        let weight =
-            if is_oversized { Weight::OVERSIZED } else { Weight::of_transaction(transaction, &cx.memory) };
+        let weight = match is_oversized {
+            true => Weight::OVERSIZED,
+            false => Weight::of_transaction(transaction, pending.is_lone, &cx.memory),
+        };
         self.pools.push(id, weight, pending.client_id(), tries.is_some_and(|tries| tries.count > 0));
     }
 
@@ -447,7 +449,8 @@ fn queue_as_oversized<W>(id: RequestId, cx: &mut Context<W>) {
 fn back_off<W>(id: RequestId, why: Failure, cx: &mut Context<W>, now: Moment) {
     let pending = &mut cx.requests[id];
     let count = pending.leader.tries.as_ref().map_or(1, |tries| tries.count);
-    let pause = (PAUSE * (1 << (count.min(8) - 1))).min(MAX_PAUSE);
+    let (first, longest) = if why == Failure::TooLarge(Excess::Held) { MEMORY_PAUSES } else { PAUSES };
+    let pause = (first * (1 << (count.min(8) - 1))).min(longest);
     let has_time = match pending.limit {
         Limit::Deadline(_) => now + 2 * pause < pending.deadline,
         Limit::Backpressure(_) => count < MOST_ATTEMPTS && now < pending.since + LONGEST,

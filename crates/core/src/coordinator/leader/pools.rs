@@ -28,7 +28,7 @@ const MODEST_PART: usize = 16;
 /// See the module's documentation.
 #[derive(Debug, Default)]
 pub(super) struct Pools {
-    by_class: [Pool; 4],
+    by_class: [Pool; 5],
     /// The bytes of all weights, out of [`MemoryLimits::budget`].
     bytes: usize,
 }
@@ -37,6 +37,8 @@ pub(super) struct Pools {
 enum Class {
     #[default]
     Small,
+    /// A small one whose client has no other, and has had small values. It doesn't wait for the large values of others.
+    Lone,
     /// A small one with only the ring's own keys, such as the renewal of a group's leases.
     Internal,
     /// It has more keys than it asks for at once.
@@ -95,11 +97,12 @@ impl Weight {
     pub(super) const OVERSIZED: Weight = Weight { class: Class::Oversized, requests: POOL, bytes: 0 };
 
     /// A transaction has a request for each key, and one for its decision.
-    pub(super) fn of_transaction(transaction: &Transaction, limits: &MemoryLimits) -> Self {
+    pub(super) fn of_transaction(transaction: &Transaction, is_lone: bool, limits: &MemoryLimits) -> Self {
         let keys = transaction.keys().len();
         let class = match (keys > FIRST_IN_FLIGHT, transaction.is_internal()) {
             (true, _) => Class::Large,
             (false, true) => Class::Internal,
+            (false, false) if is_lone => Class::Lone,
             (false, false) => Class::Small,
         };
         Weight { class, requests: most_in_flight(limits).min(keys + 1), bytes: 0 }

@@ -87,7 +87,7 @@ fn a_coordinator_counts_what_it_leads_and_holds_but_refuses_no_few_bytes() {
     let result = |total, request| {
         let mut rig = Rig::with_values(1, VALUE_BYTES, MemoryLimits { total, ..with_budget(BYTES) });
         rig.submit([transfer(), request]);
-        rig.pass(500);
+        rig.pass(2_000);
         rig.results[1].clone().unwrap().map(drop)
     };
     let [delete, touch] = [Edit::Delete, Edit::Touch(None)].map(|it| for_each_key(0, &edit(it)));
@@ -96,6 +96,22 @@ fn a_coordinator_counts_what_it_leads_and_holds_but_refuses_no_few_bytes() {
     let put = Edit::Put { value: vec![0; VALUE_BYTES].into(), content_type: String::new(), ttl: None };
     assert_eq!(result(BYTES + BYTES / 2, for_each_key(0, &edit(put))), Err(Failure::TooLarge(Excess::Held)));
     assert_eq!(result(0, transfer()), Ok(()));
+}
+
+#[test]
+fn a_transaction_waits_for_memory_without_locks() {
+    for limit in [Limit::Deadline(Duration::from_secs(60)), Limit::Backpressure(Duration::from_secs(2))] {
+        let mut rig =
+            Rig::with_values(1, VALUE_BYTES, MemoryLimits { total: BYTES / 2, ..with_budget(BYTES) });
+        rig.submit_as([for_each_key(0, &edit(Edit::Touch(None)))], |it| it.limit = limit);
+        rig.pass(20_000);
+        assert!(rig.results[0].is_none());
+        assert_eq!((rig.coordinator.context.led_bytes, rig.coordinator.executor.held_bytes()), (0, 0));
+        assert!(rig.run(get("0/0")).is_ok());
+        rig.coordinator.context.memory.total = 4 * BYTES;
+        rig.pass(8_000);
+        assert_eq!(rig.ok(0).replies.len(), KEYS);
+    }
 }
 
 #[test]
@@ -166,11 +182,25 @@ fn a_client_does_not_wait_for_all_transactions_of_another() {
     let mut rig = Rig::with_values(1, VALUE_BYTES, with_budget(10 * VALUE_BYTES));
     let read = || transaction(keys(0).take(7).map(|key| (key, Item::Get)));
     rig.submit((0..20).map(|_| read()));
-    rig.submit_as([read()], |it| it.waiter.2 = Some(Client { id: 1, connection: 1 }));
-    while rig.results[20].is_none() {
+    rig.submit_as([read(), read()], |it| it.waiter.2 = Some(Client { id: 1, connection: 1 }));
+    // The first one has a pool of its own.
+    while rig.results[21].is_none() {
         assert!(rig.deliver());
     }
     assert_eq!(rig.results[..20].iter().flatten().count(), 2);
+    rig.settle();
+}
+
+#[test]
+fn the_only_transaction_of_a_client_begins_although_others_fill_the_pool() {
+    let mut rig = Rig::with_values(0, 0, with_budget(1 << 20));
+    rig.slow = vec![B, C];
+    let read = |number| transaction(keys(number).take(3).map(|key| (key, Item::Get)));
+    rig.submit([read(0), read(1)]);
+    assert_eq!(rig.rounds.len(), 3);
+    rig.submit_as([read(2)], |it| it.waiter.2 = Some(Client { id: 1, connection: 1 }));
+    assert_eq!(rig.rounds.len(), 6);
+    rig.slow.clear();
     rig.settle();
 }
 

@@ -300,7 +300,8 @@ fn a_transaction_under_backpressure_begins_again_with_a_new_timeout() {
     rig.pass(100);
     let locks = rig.forwards.iter().filter(|(.., request)| request.lock().is_some()).count();
     assert_eq!((&rig.results[0], locks), (&None, 3));
-    rig.pass(10 * TIMEOUT_MS);
+    // Ten attempts, and the pauses between them.
+    rig.pass(10 * (TIMEOUT_MS + 250));
     assert!(!rig.failure(0).is_unknown());
 }
 

@@ -329,6 +329,11 @@ impl<W> Admission<W> {
         self.count_out(id, class);
     }
 
+    /// Whether a request in progress is expected to be small, and its client has no other one of its class.
+    pub(super) fn is_lone(&self, permit: &Permit) -> bool {
+        self.is_only_small(permit.flow, permit.class, permit.known)
+    }
+
     /// Stops charging a request, because it waits for others.
     pub(super) fn suspend(&mut self, permit: &mut Permit) {
         self.charge(permit, 0);
@@ -445,6 +450,14 @@ impl<W> Admission<W> {
         self.accounts[&self.flows[id].name.account()].active[class]
     }
 
+    /// Whether a request of a flow is expected to be small, and its client has no other one of its class.
+    fn is_only_small(&self, id: FlowId, class: Class, known: u32) -> bool {
+        let flow = &self.flows[id];
+        flow.requests[class] == 1
+            && u64::from(known.max(flow.estimates[class].bytes())) < throttle::FLOOR
+            && self.siblings(id, class) == 1
+    }
+
     /// A flow's share of anything is one part in so many.
     fn parts(&self, id: FlowId, class: Class) -> u64 {
         self.schedulers[class].accounts * self.siblings(id, class)
@@ -499,12 +512,14 @@ impl<W> Admission<W> {
             if is_within_share && scheduler.running < ceiling && !planted(Mutant::SharesIgnored) {
                 return Some((id, Grant::Share));
             }
-            let is_only =
-                first.arrived == now && flow.requests[*class] == 1 && self.siblings(id, *class) == 1;
             let has_room = scheduler.extra < MOST_EXTRA
                 && scheduler.running < most + most / 2
                 && scheduler.throttle.is_keeping_up();
-            if is_only && cost < throttle::FLOOR && has_room && !planted(Mutant::IdleClientsWait) {
+            if first.arrived == now
+                && has_room
+                && self.is_only_small(id, *class, first.known)
+                && !planted(Mutant::IdleClientsWait)
+            {
                 return Some((id, Grant::Extra));
             }
         }
