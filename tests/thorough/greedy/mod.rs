@@ -81,7 +81,7 @@ fn run_row(rig: &Rig, nodes: &[Node<'_>], modest: &Modest, load: Load) -> Vec<St
     drop((greedy, runtime));
     let stopped = Instant::now();
     until(format!("the memory of {load:?} is free"), || {
-        nodes.iter().all(|node| counted(node) == 0).then_some(())
+        nodes.iter().all(|node| counted(node) == 0 && used(node) <= UNCOUNTED_MIB).then_some(())
     });
 
     let uses = rig.wait(uses).unwrap();
