@@ -40,9 +40,8 @@ class Node:
         return self.says("started ring") or self.says("joined ring")
 
     def cpu_seconds(self) -> float:
-        """It leaves out threads that have ended. The threads that block are kept for ten seconds, and do little."""
-        threads = Path(f"/proc/{self.process.pid}/task").glob("*/schedstat")
-        return sum(int(thread.read_text().split()[0]) for thread in threads) / 1e9
+        """It includes threads that have ended. The number is that which `clock_getcpuclockid` returns on Linux."""
+        return time.clock_gettime(~self.process.pid << 3 | 2)
 
     def memory_mib(self) -> int:
         status = Path(f"/proc/{self.process.pid}/status").read_text()
