@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+import json
 import os
 import signal
 import subprocess
@@ -39,11 +40,20 @@ async def until(what: str, holds: Callable[[], Awaitable[bool]]) -> None:
     raise BenchmarkError(f"waited {GIVE_UP_AFTER:.0f} s in vain until {what}{why}")
 
 
-async def command(*words: str | Path) -> None:
-    """Runs a program to its end, without delaying the load."""
+async def command(*words: str | Path) -> str:
+    """Runs a program to its end, without delaying the load. Returns its output."""
     ran = await asyncio.to_thread(subprocess.run, words, capture_output=True, text=True, env=environment())
     if ran.returncode != 0:
         raise BenchmarkError(f"`{' '.join(map(str, words))}` failed: {ran.stderr.strip()}")
+    return ran.stdout
+
+
+async def storebench(*words: str | Path) -> int:
+    """Runs this command line of `storebench`. Returns the number of its requests, all of which have succeeded."""
+    report = json.loads(await command(*words, "--json"))
+    if any(report["errors"].values()):
+        raise BenchmarkError(f"requests of storebench have failed: {report['errors']}")
+    return int(report["requests"])
 
 
 async def preload(work: Path, source: Path) -> list[str]:

@@ -1,4 +1,4 @@
-"""Measures what a large ring costs while it is idle, and what distance costs a small one: `just sizing`.
+"""Measures what a ring's size costs, idle and for each put, and what distance costs a small ring: `just sizing`.
 
 All nodes run on this machine, on disk, with default settings. It needs Linux, and ends only processes that it started.
 """
@@ -14,6 +14,8 @@ from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
+from cluster.servers import storebench
+
 HOST = "127.0.0.1"
 FIRST_PORT = 21000
 GIVE_UP_AFTER = 300.0
@@ -23,6 +25,10 @@ SETTLE = 70.0
 
 IDLE_FOR = 60.0
 """Long enough for one round of repair."""
+
+CALLERS_PER_NODE = 256
+
+LOADED_ROUNDS = 5
 
 
 class Node:
@@ -100,6 +106,23 @@ async def size(programs: Path, count: int) -> None:
         print(f"all know that it was killed after {known:.1f} s")
 
 
+async def cost(programs: Path, count: int) -> None:
+    """Measures the CPU time of all nodes for a put of the Rust client."""
+    with ring(programs) as start:
+        nodes = [start([])]
+        await until_all(nodes, Node.is_member)
+        nodes += [start([]) for _ in range(count - 1)]
+        await until_all(nodes, Node.is_member)
+        load = ["put", f"--peer={HOST}:{FIRST_PORT}", f"--callers={CALLERS_PER_NODE * count}", "--seconds=4"]
+        await storebench(programs / "storebench", *load, "--preload")
+        took = []
+        for _ in range(LOADED_ROUNDS):
+            before = sum(node.cpu_seconds() for node in nodes)
+            puts = await storebench(programs / "storebench", *load, "--warmup=0")
+            took.append(1e6 * (sum(node.cpu_seconds() for node in nodes) - before) / puts)
+        print(f"a put costs {count} nodes {statistics.median(took):.0f} µs, from {min(took):.0f} to {max(took):.0f}")
+
+
 async def delay(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, seconds: float) -> None:
     """Passes all bytes on, each after this time."""
     on_their_way: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue()
@@ -165,12 +188,15 @@ async def distance(programs: Path, round_trip_ms: float) -> None:
 
 async def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--programs", type=Path, required=True, help="the folder with storeserver")
+    parser.add_argument("--programs", type=Path, required=True, help="the folder with storeserver and storebench")
     parser.add_argument("--nodes", type=int, nargs="*", default=[3, 100], help="sizes of idle rings")
+    parser.add_argument("--loaded", type=int, nargs="*", default=[3, 6, 12], help="sizes of rings that get puts")
     parser.add_argument("--apart", type=float, nargs="*", default=[30, 100], help="round trips in milliseconds")
     options = parser.parse_args()
     for count in options.nodes:
         await size(options.programs.resolve(), count)
+    for count in options.loaded:
+        await cost(options.programs.resolve(), count)
     for round_trip_ms in options.apart:
         await distance(options.programs.resolve(), round_trip_ms)
 
