@@ -48,9 +48,9 @@ slow-link *flags:
     [ -n "${PROGRAMS:-}" ] || cargo build --quiet --profile "${PROFILE:-release}" --bin storeserver
     PYTHONPATH=benches python3 -B -m slow_link --programs "${PROGRAMS:-${CARGO_TARGET_DIR:-target}/${PROFILE:-release}}" {{flags}}
 
-# Measure large rings and distant nodes: `just sizing --nodes 3 50 --apart 30`.
+# Measure large rings and distant nodes: `just sizing --nodes 3 50 --loaded 3 24 --apart 30`.
 sizing *flags:
-    [ -n "${PROGRAMS:-}" ] || cargo build --quiet --release --bin storeserver
+    [ -n "${PROGRAMS:-}" ] || cargo build --quiet --release --bin storeserver --bin storebench
     PYTHONPATH=benches python3 -B -m sizing --programs "${PROGRAMS:-${CARGO_TARGET_DIR:-target}/release}" {{flags}}
     THRIFTY_LARGE_RING=1000 cargo test --quiet --package thrifty --lib large_ring -- --nocapture
 
@@ -129,6 +129,11 @@ fuzz-keep target:
 # Benchmark the pure layers.
 bench:
     cargo bench --bench core
+
+# Count the instructions of a ring for each request. Needs valgrind: `just instructions --loads SET --earlier DIR`.
+instructions *flags:
+    [ -n "${PROGRAMS:-}" ] || cargo build --quiet --release --bin storeserver --bin storebench
+    PYTHONPATH=benches python3 -B -m instructions --programs "${PROGRAMS:-${CARGO_TARGET_DIR:-target}/release}" {{flags}}
 
 # Build the programs with profile-guided optimisation, in target/tuned.
 tuned:

@@ -10,6 +10,15 @@ rm -rf "$files" "$unfinished"
 step "each crate builds from its package"
 cargo package --package thrifty-core --package thrifty --locked --quiet
 
+step "no request takes more instructions than recorded"
+if [ "$(uname -m)" = x86_64 ]; then
+  command -v valgrind >/dev/null || fail "can't count instructions, because valgrind is missing: install it first"
+  cargo build --release --bin storeserver --bin storebench --locked --quiet
+  PYTHONPATH=benches python3 -B -m instructions --programs target/release
+else
+  echo "NOT TESTED: the counts are recorded for x86_64"
+fi
+
 built=()
 for processor in "${!architectures[@]}"; do
   step "the program for $processor"

@@ -82,7 +82,11 @@ class Redis(Client):
         return int(await self.call("GET", key) or 0)
 
     async def call(self, *words: str) -> bytes:
-        return await self.send((f"*{len(words)}\r\n" + "".join(f"${len(it)}\r\n{it}\r\n" for it in words)).encode())
+        return await self.send(self.encode(*words))
+
+    @staticmethod
+    def encode(*words: str) -> bytes:
+        return (f"*{len(words)}\r\n" + "".join(f"${len(it)}\r\n{it}\r\n" for it in words)).encode()
 
     async def read_reply(self, reader: asyncio.StreamReader) -> bytes | RequestError:
         line = await reader.readuntil(b"\r\n")

@@ -1,0 +1,1 @@
+"""Counts the instructions of a ring for each request."""
