@@ -6,7 +6,7 @@
 //!
 //! Memory can't be taken back from a client that doesn't read its replies. So some has to stay free for the next one:
 //!
-//! - An account may always have [`GUARANTEED`] bytes.
+//! - An account may have [`GUARANTEED`] bytes, unless hundreds of others have used up the total.
 //! - Beyond that, it borrows from a third of the total, and has to leave as much of that third free as it holds. So
 //!   busy accounts get equal parts. These are the dynamic thresholds of Choudhury and Hahne (1998).
 //! - Each share also leaves as much as it holds to the other shares of its account.

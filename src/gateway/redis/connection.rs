@@ -123,7 +123,7 @@ struct Arriving {
 }
 
 impl Arriving {
-    /// Waits until there is memory for so many bytes. The rest of the command stays with the client until then.
+    /// Waits until there is memory for `bytes`. The rest of the command stays with the client until then.
     async fn make_room(&mut self, bytes: usize) {
         let needed = bytes.saturating_sub(READ_AHEAD);
         while self.counted < needed {

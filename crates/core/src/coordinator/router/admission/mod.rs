@@ -458,7 +458,7 @@ impl<W> Admission<W> {
             && self.siblings(id, class) == 1
     }
 
-    /// A flow's share of anything is one part in so many.
+    /// The divisor of a flow's share: the number of busy accounts, times that of the busy flows of its own.
     fn parts(&self, id: FlowId, class: Class) -> u64 {
         self.schedulers[class].accounts * self.siblings(id, class)
     }
