@@ -89,15 +89,18 @@ impl Batch {
     /// [decoded](Item::ask), so that a bad one doesn't fail the other questions.
     pub fn received(epoch: Epoch, items: Bytes, large_value: Option<Bytes>) -> Option<Batch> {
         let batch = Batch { epoch, count: 0, items, large_value };
-        let (mut count, mut bytes) = (0, 0);
+        let (mut count, mut bytes, mut keys) = (0, 0, Vec::with_capacity(USUAL_ITEMS));
         for item in batch.items().take(MOST_ITEMS) {
             let is_valid =
-                item.kind == Kind::Page || (!item.key.is_empty() && item.token == Token::of(item.key));
-            (count, bytes) = (is_valid && item.key.len() <= MAX_KEY_BYTES)
-                .then_some((count + 1, bytes + item.all.len()))?;
+                item.key.len() <= MAX_KEY_BYTES && (item.kind == Kind::Page || !item.key.is_empty());
+            (count, bytes) = is_valid.then_some((count + 1, bytes + item.all.len()))?;
+            if item.kind != Kind::Page {
+                keys.push((item.key, item.token));
+            }
         }
         let is_whole = count > 0 && bytes == batch.items.len() && (count == 1 || batch.large_value.is_none());
-        is_whole.then_some(Batch { count, ..batch })
+        let tokens = Token::of_each(keys.iter().map(|(key, _)| *key));
+        (is_whole && keys.iter().map(|(_, token)| token).eq(&tokens)).then_some(Batch { count, ..batch })
     }
 
     /// The epoch, the items, and the large value.

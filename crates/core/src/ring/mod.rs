@@ -20,6 +20,7 @@ pub mod census;
 pub mod discovery;
 pub mod layout;
 pub mod leave;
+mod md5;
 pub mod membership;
 pub mod names;
 pub mod node;

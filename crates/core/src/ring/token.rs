@@ -3,7 +3,9 @@
 //! MD5 is used here because every language has it, not for security. So any client finds a key's owners with one hash
 //! and one array index. `testdata/ring_vectors.json` has examples for tests in other languages.
 
+use super::md5::{LANES, MAX_KEY_BYTES, digests};
 use md5::{Digest, Md5};
+use smallvec::SmallVec;
 use std::fmt;
 
 /// A point on the ring: the MD5 of a key, as a big-endian number.
@@ -14,6 +16,23 @@ impl Token {
     /// The token of a key.
     pub fn of(key: &[u8]) -> Self {
         Token(u128::from_be_bytes(Md5::digest(key).into()))
+    }
+
+    /// The tokens of these keys. From three short keys on, it is quicker to hash them together.
+    pub(crate) fn of_each<'a>(mut keys: impl Iterator<Item = &'a [u8]>) -> SmallVec<[Token; LANES]> {
+        let (mut tokens, mut next) = (SmallVec::with_capacity(keys.size_hint().0), [&[][..]; LANES]);
+        loop {
+            let count = next.iter_mut().zip(&mut keys).map(|(place, key)| *place = key).count();
+            let next = &next[..count];
+            if count >= 3 && next.iter().all(|key| key.len() <= MAX_KEY_BYTES) {
+                tokens.extend_from_slice(&digests(next).map(Token)[..count]);
+            } else {
+                tokens.extend(next.iter().map(|key| Token::of(key)));
+            }
+            if count < LANES {
+                return tokens;
+            }
+        }
     }
 }
 
@@ -105,6 +124,16 @@ impl SegmentCount {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn keys_have_the_same_tokens_alone_and_together() {
+        let text: Vec<u8> = (0..=255).map(|at: u8| at.wrapping_mul(167)).collect();
+        for (count, longest) in (0..3 * LANES).flat_map(|count| (0..70).map(move |longest| (count, longest)))
+        {
+            let keys = (0..count).map(|at| &text[at..][..usize::saturating_sub(longest, at)]);
+            assert_eq!(Token::of_each(keys.clone())[..], keys.map(Token::of).collect::<Vec<_>>());
+        }
+    }
 
     #[test]
     fn a_token_is_the_md5_of_the_key() {
