@@ -171,24 +171,41 @@ pub(crate) trait Interpreter: Send + Sync {
 }
 
 /// Checks a request where it reaches this node, from a client or from another node.
+pub(crate) fn check(request: &Request) -> Result<(), StoreError> {
+    let check_change = |change: &Change| match &change.edit {
+        Edit::Put { value, content_type, .. } => convert::value(value, content_type),
+        _ => Ok(()),
+    };
+    request.keys().try_for_each(|(key, ..)| convert::key(key))?;
+    match &request.operation {
+        Operation::Change(change) => check_change(change)?,
+        Operation::Transact(transaction) => {
+            for (_, item) in transaction.items() {
+                if let Item::Change(change) = item {
+                    check_change(change)?;
+                }
+            }
+        }
+        _ => {}
+    }
+    if request.consistency != Consistency::Quorum && request.is_conditional() {
+        return Err(StoreError::Invalid(format!(
+            "conditional writes, increments and touches need consistency QUORUM, not {}; nothing was done",
+            request.consistency.name().to_uppercase()
+        )));
+    }
+    Ok(())
+}
+
+/// A request that is [checked](check).
 #[inline]
 pub(crate) fn checked(
     key: Bytes,
     operation: Operation,
     consistency: Consistency,
 ) -> Result<Request, StoreError> {
-    convert::key(&key)?;
-    if let Operation::Change(Change { edit: Edit::Put { value, content_type, .. }, .. }) = &operation {
-        convert::value(value, content_type)?;
-    }
     let request = Request::new(key, operation, consistency);
-    if request.is_conditional() && consistency != Consistency::Quorum {
-        return Err(StoreError::Invalid(format!(
-            "conditional writes, increments and touches need consistency QUORUM, not {}; nothing was done",
-            consistency.name().to_uppercase()
-        )));
-    }
-    Ok(request)
+    check(&request).map(|()| request)
 }
 
 /// Checks a transaction of these items.
@@ -198,13 +215,7 @@ pub(crate) fn transaction(items: Vec<(Bytes, Item)>) -> Result<Request, StoreErr
 
 /// Checks a transaction where it reaches this node.
 pub(crate) fn checked_transaction(transaction: Transaction) -> Result<Request, StoreError> {
-    transaction.keys().iter().try_for_each(|key| convert::key(&key.key))?;
-    for (_, item) in transaction.items() {
-        if let Item::Change(Change { edit: Edit::Put { value, content_type, .. }, .. }) = item {
-            convert::value(value, content_type)?;
-        }
-    }
-    Ok(Request::new(Bytes::new(), Operation::Transact(Arc::new(transaction)), Consistency::Quorum))
+    checked(Bytes::new(), Operation::Transact(Arc::new(transaction)), Consistency::Quorum)
 }
 
 /// The deadline of a request that has arrived on a pipe; `None` for a write that is too late to begin. A late read does

@@ -5,11 +5,13 @@
 //! have arrived whole are still carried out and answered.
 
 use super::Client;
+use super::host::Host;
 use super::output::{DELIVERY, Output};
-use super::pipeline::{MANY_KEYS, Pipeline};
-use super::resp::{Parser, Received, Rest};
 use super::session::{Session, Step, Task};
+use crate::core::redis::pipeline::{MANY_KEYS, Pipeline};
 use crate::core::redis::reply::Reply;
+use crate::core::redis::resp::{Parser, Received, Rest};
+use crate::core::redis::script::lacked_command;
 use crate::gateway::offload;
 use crate::store::calls::Stage;
 use crate::wire::arrival::{ARRIVAL, renews_timeout};
@@ -22,7 +24,6 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
-use tonic::Status;
 
 /// The memory of a command while it runs, besides its arguments and its reply.
 const COMMAND_BYTES: usize = 1 << 10;
@@ -62,7 +63,7 @@ pub(crate) async fn serve(stream: impl AsyncRead + AsyncWrite + Unpin, client: C
     let (mut stage, Ok(held)) = (client.store.stage.subscribe(), client.budget.hold(0)) else { return };
     let mut session = Session::new(client.clone());
     let connection = Box::new(Connection {
-        pipeline: Pipeline::new(client.clone(), session.new_access.take(), held.another_beyond(0)),
+        pipeline: Host::pipeline(client.clone(), session.new_access.take()),
         output: Output::new(held),
         received: BytesMut::new(),
         parser: Parser::default(),
@@ -102,7 +103,7 @@ struct Connection {
     discarding: Option<Rest>,
     client: Client,
     session: Session,
-    pipeline: Pipeline,
+    pipeline: Pipeline<Host>,
     /// Since when the connection has had no memory for its next command.
     lacks_memory: Option<Instant>,
     /// See [`TAKEN_AT_ONCE`].
@@ -180,7 +181,7 @@ impl Connection {
             };
             tokio::select! {
                 biased;
-                () = poll_fn(|context| self.pipeline.poll_results(context)), if is_running => {}
+                () = poll_fn(|context| self.pipeline.node.poll_results(context)), if is_running => {}
                 sent = self.output.send(&mut writer), if self.output.is_due() => sent?,
                 () = &mut stopping, if self.reads => self.reads = false,
                 received = received, if reads => self.has_sent_all = received? == 0,
@@ -235,8 +236,8 @@ impl Connection {
     /// Delivers the replies that are ready, and begins the commands that have arrived. Returns whether some of them
     /// have to wait.
     fn advance(&mut self) -> bool {
-        self.pipeline.take_results();
-        self.pipeline.deliver(&mut self.output);
+        Host::take_results(&mut self.pipeline);
+        self.deliver();
         if self.pipeline.is_behind() {
             self.submit();
         }
@@ -257,8 +258,21 @@ impl Connection {
     }
 
     fn submit(&mut self) {
-        self.pipeline.submit(self.frees_memory());
-        self.pipeline.deliver(&mut self.output);
+        let frees_memory = self.frees_memory();
+        Host::begin(&mut self.pipeline, frees_memory);
+        self.deliver();
+    }
+
+    /// Moves the replies that are next in order to the output, and frees the memory that is not used.
+    fn deliver(&mut self) {
+        let is_due = self.pipeline.deliver(|reply, version| {
+            if let Reply::Error(why) = reply {
+                lacked_command(why).into_iter().for_each(|name| self.client.lacks(name));
+            }
+            self.output.push(reply, version);
+        });
+        self.output.end_push(is_due);
+        Host::release_unused(&self.pipeline);
     }
 
     /// Whether this connection will have more memory soon, because its commands end or the client reads its replies.
@@ -291,7 +305,7 @@ impl Connection {
             }
             let Some((step, bytes)) = self.next_step(reserved) else { break };
             (has_taken, self.arriving) = (true, None);
-            self.pipeline.queued_bytes = self.session.queued_bytes();
+            self.pipeline.node.queued_bytes = self.session.queued_bytes();
             self.taken += bytes + if let Step::One(Task::Done(reply)) = &step { reply.bytes() } else { 0 };
             let (name, version) = (self.session.last_command, self.session.version);
             match step {
@@ -315,7 +329,7 @@ impl Connection {
     }
 
     /// What follows from the next command if it is complete, and the memory that it takes.
-    fn next_step(&mut self, reserved: Result<(), Status>) -> Option<(Step, usize)> {
+    fn next_step(&mut self, reserved: Result<(), String>) -> Option<(Step, usize)> {
         loop {
             let received = match &mut self.discarding {
                 Some(rest) => rest.discard(&mut self.received).map(|all| match all {
@@ -332,12 +346,12 @@ impl Connection {
                         .make_room_for(self.received.len().max(self.parser.announced_bytes()))
                         .is_some()
                     {
-                        self.pipeline.queued_bytes = self.session.queued_bytes();
-                        self.pipeline.deliver(&mut self.output);
+                        self.pipeline.node.queued_bytes = self.session.queued_bytes();
+                        self.deliver();
                     }
                     // The rest of this command may need that memory, and would wait for it for ever.
                     if self.received.len() + READ_BYTES > READ_AHEAD {
-                        self.pipeline.release_reserve();
+                        Host::release_unused(&self.pipeline);
                     }
                     let strangers = self.client.strangers.as_ref().filter(|_| !self.session.is_known());
                     let arriving = || {
@@ -358,9 +372,8 @@ impl Connection {
                     let bytes = COMMAND_BYTES + text.len() + ARGUMENT_BYTES * arguments.len();
                     let step = match reserved {
                         Ok(()) => self.session.take(name, arguments, text, bytes),
-                        Err(status) => {
-                            let why =
-                                self.session.make_room_for(bytes + READ_AHEAD).unwrap_or(status.message());
+                        Err(why) => {
+                            let why = self.session.make_room_for(bytes + READ_AHEAD).unwrap_or(&why);
                             self.session.refuse(name, format!("OOM {why}"))
                         }
                     };

@@ -1,6 +1,6 @@
 //! `FLUSHDB` and `FLUSHALL`. They list the keys and delete each by itself, so they can fail after some.
 
-use super::call;
+use super::host;
 use crate::core::coordinator::Operation;
 use crate::core::record::database::{Database, OTHER_DATABASES};
 use crate::core::redis::reply::Reply;
@@ -37,7 +37,7 @@ pub(super) async fn flush(
 fn failed(why: &StoreError, deleted: u64, unknown: u64) -> Reply {
     let perhaps = match (deleted, unknown) {
         // Only the listing can have timed out, and that is a read.
-        (0, 0) => return call::error(why, true),
+        (0, 0) => return host::outcome(why).into_error(true),
         (_, 0) => String::new(),
         (_, unknown) => format!(", and perhaps {unknown} more"),
     };

@@ -29,49 +29,6 @@ fn is_request_line(line: &[u8]) -> bool {
         .is_some_and(|last| last.starts_with(b"HTTP/"))
 }
 
-/// The words of a line. Quotes work as in `redis-cli`; `None` if one is not closed, or if a word goes on after that.
-pub(super) fn words(line: &[u8]) -> Option<Vec<Vec<u8>>> {
-    let (mut rest, mut words) = (line.trim_ascii_start(), Vec::new());
-    while !rest.is_empty() {
-        let plain =
-            rest.iter().take_while(|byte| !byte.is_ascii_whitespace() && !b"\"'".contains(byte)).count();
-        let mut word = rest[..plain].to_vec();
-        rest = match &rest[plain..] {
-            [quote @ (b'"' | b'\''), quoted @ ..] => unquote(quoted, *quote, &mut word)?,
-            after => after,
-        };
-        if !rest.first().is_none_or(u8::is_ascii_whitespace) {
-            return None;
-        }
-        words.push(word);
-        rest = rest.trim_ascii_start();
-    }
-    Some(words)
-}
-
-/// Adds the text up to the closing quote to a word. Returns what follows the quote.
-fn unquote<'a>(mut text: &'a [u8], quote: u8, word: &mut Vec<u8>) -> Option<&'a [u8]> {
-    let digit = |byte: &u8| char::from(*byte).to_digit(16).map(|digit| digit as u8);
-    loop {
-        let (byte, rest) = match (quote, text) {
-            (b'"', [b'\\', b'x', high, low, rest @ ..]) if digit(high).and(digit(low)).is_some() => {
-                (digit(high)? << 4 | digit(low)?, rest)
-            }
-            (b'"', [b'\\', letter, rest @ ..]) => {
-                let control =
-                    b"nrtba".iter().position(|known| known == letter).map(|at| b"\n\r\t\x08\x07"[at]);
-                (control.unwrap_or(*letter), rest)
-            }
-            (b'\'', [b'\\', b'\'', rest @ ..]) => (b'\'', rest),
-            (_, [byte, rest @ ..]) if *byte == quote => return Some(rest),
-            (_, [byte, rest @ ..]) => (*byte, rest),
-            (_, []) => return None,
-        };
-        word.push(byte);
-        text = rest;
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -97,21 +54,6 @@ mod tests {
         }
         for unclear in ["", "\r\n", "P", "PING", "GET / HTT", "GET / HTTP/1.1\r"] {
             assert_eq!(is_redis(unclear.as_bytes()), None, "{unclear:?}");
-        }
-    }
-
-    #[test]
-    fn quotes_keep_spaces_and_any_bytes_in_a_word() {
-        let check = |line: &str, expected: Option<&[&[u8]]>| {
-            let expected = expected.map(|all| all.iter().map(|word| word.to_vec()).collect());
-            assert_eq!(words(line.as_bytes()), expected, "{line}");
-        };
-        check("  SET\ta  b\r", Some(&[b"SET", b"a", b"b"]));
-        check(r#"a"b c" "" 'd\'\n'"#, Some(&[b"ab c", b"", b"d'\\n"]));
-        check(r#""\xff\n\"\xz""#, Some(&[b"\xff\n\"xz"]));
-        check(" ", Some(&[]));
-        for unbalanced in [r#""a"#, "'a", r#""a"b"#, r#""a\""#] {
-            check(unbalanced, None);
         }
     }
 }

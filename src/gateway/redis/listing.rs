@@ -112,7 +112,7 @@ impl Listing {
             Listing::Flush(database) => Ok(flush(database, &client.store, access, TIMEOUT).await),
             Listing::Info(info) => Ok(info.with_keys(client, access).await),
         };
-        listed.unwrap_or_else(|error| super::call::error(&error, true))
+        listed.unwrap_or_else(|error| super::host::outcome(&error).into_error(true))
     }
 }
 

@@ -1,38 +1,32 @@
 //! The store for clients of Redis. They connect to the same port as all others.
 //!
-//! This front end only translates. Commands become requests of the store, and its results become replies. The core
-//! keeps the order of each key, and the key's coordinator carries out all that depends on its value. What a command
-//! does with a value is stated in the core's module `redis`.
+//! This front end only translates. The core's module `redis` decides which requests the commands become, and
+//! what they do with a value.
 //!
 //! | module | what it does |
 //! | --- | --- |
 //! | `connection` | the loop of one connection |
-//! | `resp`, `inline` | read commands |
+//! | `inline` | tells Redis from HTTP |
 //! | `names` | knows which commands there are |
 //! | `session` | knows the user, and answers commands that concern no key |
-//! | `pipeline` | submits the commands of a connection, and puts their replies in order |
-//! | `call` | chooses the request for the commands of one key, or of one transaction |
-//! | `program` | carries out such commands while their keys are locked |
+//! | `host` | carries out what the core's pipeline of the connection asks for |
+//! | `program` | carries out the commands of one change while their keys are locked |
 //! | `script` | runs Lua scripts |
-//! | `replies` | makes the replies from the result of a request |
 //! | `listing`, `flush` | list or delete all keys |
 //! | `info`, `clients`, `slowlog` | tell monitors about the node, its keys, its connections and its slow requests |
 //! | `output` | sends the replies |
 
-mod call;
 mod clients;
 mod connection;
 mod flush;
+mod host;
 mod info;
 mod inline;
 mod keyspace;
 mod listing;
 mod names;
 mod output;
-mod pipeline;
 mod program;
-mod replies;
-mod resp;
 mod script;
 mod session;
 mod slowlog;
@@ -41,17 +35,26 @@ pub(crate) use connection::serve;
 pub(crate) use inline::is_redis;
 pub(crate) use program::interpreter;
 
+use crate::core::redis::program::MAX_PROGRAM_BYTES;
+use crate::core::redis::resp::MAX_COMMAND_BYTES;
 use crate::core::ring::protocol::TRANSACTIONS;
 use crate::location::access::Access;
 use crate::store::Store;
 use crate::wire::bearer::BearerToken;
 use crate::wire::budget::Budget;
+use crate::wire::{MAX_CONNECTION_BYTES, MAX_MESSAGE_BYTES};
 use clients::Clients;
 use info::Statistics;
 use script::Scripts;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 use tonic::Status;
+
+/// How long a request may take, once it may begin.
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+const _: () = assert!(MAX_COMMAND_BYTES == MAX_MESSAGE_BYTES && MAX_PROGRAM_BYTES == MAX_CONNECTION_BYTES);
 
 /// Checks the token of a client, or what it may do without one.
 pub(crate) type Login = Arc<dyn Fn(Option<BearerToken<'_>>) -> Result<Access, Status> + Send + Sync>;

@@ -1,6 +1,6 @@
 //! The commands that this node knows.
 
-use crate::core::redis::commands::{COMMANDS, Known, check_count, left_out};
+use crate::core::redis::commands::{COMMANDS, Known, left_out};
 use crate::core::redis::reply::Reply;
 use bytes::Bytes;
 
@@ -41,35 +41,26 @@ const OTHERS: &[(&str, i64)] = &[
     ("watch", -2),
 ];
 
-/// Checks that there is a command of this name, in lower case, and that it can have so many arguments. Returns its
-/// name, and the command if it is one for keys.
-pub(super) fn check(
-    name: &str,
-    arguments: &[Bytes],
-) -> Result<(&'static str, Option<&'static Known>), String> {
-    let known = Known::named(name.as_bytes());
-    let found = known.map(|known| (known.name, known.arguments)).or_else(|| other(name));
-    let (name, expected) = found.ok_or_else(|| unknown(name))?;
-    check_count(name, expected, arguments).map(|()| (name, known))
+/// The command of this name, in any case: its own name, its number of [arguments](Known::arguments), and the rest if it
+/// is one for keys.
+pub(super) fn find(name: &[u8]) -> Option<(&'static str, i64, Option<&'static Known>)> {
+    let other = || OTHERS.iter().find(|(other, _)| other.as_bytes().eq_ignore_ascii_case(name));
+    let known = Known::named(name).map(|known| (known.name, known.arguments, Some(known)));
+    known.or_else(|| other().map(|(name, arguments)| (*name, *arguments, None)))
 }
 
 /// Whether this is the name of a command, in any case. One that is left out on purpose counts, so that it gets its
 /// error.
 pub(super) fn is_known(name: &[u8]) -> bool {
-    let name = String::from_utf8_lossy(name).to_ascii_lowercase();
-    is_supported(&name) || left_out(&name).is_some()
+    find(name).is_some() || left_out(&shown(name)).is_some()
 }
 
-/// Whether there is a command of this name, in lower case.
-pub(super) fn is_supported(name: &str) -> bool {
-    Known::named(name.as_bytes()).is_some() || other(name).is_some()
+/// The beginning of an unknown name, in lower case.
+pub(super) fn shown(name: &[u8]) -> String {
+    String::from_utf8_lossy(&name[..name.len().min(64)]).to_ascii_lowercase()
 }
 
-fn other(name: &str) -> Option<(&'static str, i64)> {
-    OTHERS.iter().find(|(other, _)| *other == name).copied()
-}
-
-fn unknown(name: &str) -> String {
+pub(super) fn unknown(name: &str) -> String {
     let why = left_out(name)
         .unwrap_or_else(|| "thrifty's manual lists those that it has, on the page for Redis".into());
     format!("ERR unknown command '{name}': {why}")

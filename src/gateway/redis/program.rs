@@ -1,12 +1,5 @@
-//! Programs: commands that are carried out as one change, while their keys are locked. A program for one key runs on
-//! its coordinator. That of a transaction runs on the node that has the client.
-//!
-//! **Format.** Nodes of other versions read it, so it must not change. A program is its commands in RESP, as a client
-//! sends them, with the source of each script instead of its hash. A program with scripts begins with `CLIENT id`,
-//! which names the connection. `SELECT` chooses the database of the next commands, and has no reply. The output is the
-//! replies in their [internal form](Version::Internal). If the program fails as a whole, the output is one error, and
-//! nothing changes. The same holds if it has missed [undeclared](Undeclared) keys. Its next run is a transaction, whose
-//! program names them with `LOCKED keys`.
+//! Runs [programs](crate::core::redis::program). A program for one key runs on its coordinator. That of a transaction
+//! runs on the node that has the client.
 //!
 //! **Time.** The first program of a judging always runs, and its scripts may use the full limits. The others get
 //! [`OTHERS`] together, because other nodes take over a lock after 100 ms. Those that don't end by then, or exceed the
@@ -19,26 +12,20 @@
     reason = "programs have limits in real time, and pick members at random"
 )]
 
-use super::pipeline::TIMEOUT;
-use super::resp::{Parser, Received};
+use super::TIMEOUT;
 use super::script::{RUNNER, run_quickly};
 use crate::core::record::Record;
-use crate::core::record::database::Database;
 use crate::core::record::wall::Time;
 use crate::core::redis::action::{Action, Workspace};
-use crate::core::redis::commands::{Known, Part};
+use crate::core::redis::commands::Part;
 use crate::core::redis::contents::Contents;
-use crate::core::redis::number::{Random, integer};
-use crate::core::redis::reply::{Reply, Version, encode_command};
-use crate::core::redis::script::Script;
-use crate::core::redis::undeclared::Undeclared;
+use crate::core::redis::number::Random;
+use crate::core::redis::program::{Ended, Running, UNKNOWN_COMMAND, WITH_SCRIPTS, failed};
 use crate::core::request::judge::{Judged, Judging, Ran};
 use crate::core::transaction::{self, Program};
 use crate::gateway::offload::{self, INLINE_WORK, KEY_WORK, SLICE};
 use crate::store::calls::Interpreter;
-use crate::store::error::StoreError;
-use crate::wire::MAX_CONNECTION_BYTES;
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use std::sync::Arc;
@@ -47,19 +34,7 @@ use std::time::{Duration, Instant};
 /// See the module's documentation.
 const OTHERS: Duration = Duration::from_millis(20);
 
-/// The work of a command besides its text and its values.
-const COMMAND_WORK: usize = 64;
-
-/// How a program with scripts begins.
-const WITH_SCRIPTS: &[u8] = b"*2\r\n$6\r\nCLIENT\r\n";
-
-const TOO_LARGE: &str = "OOM the commands of one change, or their replies, need more than the 32 MiB of a connection; \
-    nothing was done: send fewer at once";
-
 const LATE: &str = "TRYAGAIN this command and those before it took more than 2 s; nothing was done";
-
-const UNKNOWN_COMMAND: &str =
-    "ERR the key's coordinator can't read this command; nothing was done: upgrade all nodes to one version";
 
 /// Runs the programs of the keys that a node coordinates.
 pub(crate) fn interpreter() -> Arc<dyn Interpreter> {
@@ -141,9 +116,6 @@ fn new_workspace() -> Workspace {
     Workspace::new(Random(rand::random()))
 }
 
-/// The output of a program, and what its keys have afterwards unless it has failed as a whole.
-type Ended = (Bytes, Option<Contents>);
-
 fn of_key((output, mut contents): Ended, key: &[u8]) -> (Ran, Option<Workspace>) {
     let edit = contents.as_mut().and_then(|contents| contents.edit(key));
     ((output, edit), contents.map(Contents::into_workspace))
@@ -160,7 +132,7 @@ async fn run_on(program: &Bytes, contents: Contents) -> Ended {
             None => None,
         };
         let mut work = 0;
-        while let Some(part) = running.next()? {
+        while let Some(part) = running.next_part()? {
             if Instant::now() >= until {
                 return Err(LATE.to_owned());
             }
@@ -176,7 +148,7 @@ async fn run_on(program: &Bytes, contents: Contents) -> Ended {
                 offload::pace(more).await;
                 running.act(&part)?;
             } else {
-                running = offload::run(std::mem::take(&mut work), move || running.run_slice(part)).await?;
+                running = offload::run(std::mem::take(&mut work), move || run_slice(running, part)).await?;
             }
         }
         Ok(running.end())
@@ -190,7 +162,7 @@ fn run_until(program: &Bytes, contents: Contents, until: Instant, work: &mut usi
     let mut running = Running::new(program, contents);
     running.client();
     while Instant::now() < until {
-        let reply = match running.next() {
+        let reply = match running.next_part() {
             Ok(Some(Part { action: Action::Run(script), .. })) => {
                 run_quickly(&script, &mut running.contents)?
             }
@@ -208,155 +180,24 @@ fn run_until(program: &Bytes, contents: Contents, until: Instant, work: &mut usi
     None
 }
 
-pub(super) fn failed(why: String) -> Ended {
-    let mut output = BytesMut::new();
-    Reply::Error(why).encode(Version::Internal, &mut output);
-    (output.freeze(), None)
-}
-
-/// A program in progress. It comes from another node, so it may be anything.
-struct Running {
-    has_scripts: bool,
-    database: Database,
-    parser: Parser,
-    rest: BytesMut,
-    arguments: Vec<Bytes>,
-    /// The next command, if it has been read already.
-    ahead: Option<Part>,
-    contents: Contents,
-    output: BytesMut,
-}
-
-impl Running {
-    fn new(program: &[u8], contents: Contents) -> Self {
-        Running {
-            has_scripts: program.starts_with(WITH_SCRIPTS),
-            database: Database::default(),
-            parser: Parser::default(),
-            rest: program.into(),
-            arguments: Vec::new(),
-            ahead: None,
-            contents,
-            output: BytesMut::new(),
-        }
+/// Carries out this command and the next ones, for one [`SLICE`] or up to a script.
+fn run_slice(mut running: Running, first: Part) -> Result<Running, String> {
+    let (until, mut next) = (Instant::now() + SLICE, Some(first));
+    while let Some(part) = next.take_if(|it| !matches!(it.action, Action::Run(_)) && Instant::now() < until) {
+        running.act(&part)?;
+        next = running.next_part()?;
     }
-
-    /// Reads the beginning of a program with scripts.
-    fn client(&mut self) -> Option<Bytes> {
-        self.has_scripts.then(|| self.parser.command(&mut self.rest, &mut self.arguments))?.ok()?;
-        self.arguments.pop().filter(|id| id.len() <= size_of::<u64>())
-    }
-
-    fn next(&mut self) -> Result<Option<Part>, String> {
-        if self.ahead.is_some() {
-            return Ok(self.ahead.take());
-        }
-        while !self.rest.is_empty() {
-            let Ok(Received::Command(text)) = self.parser.command(&mut self.rest, &mut self.arguments) else {
-                return Err(UNKNOWN_COMMAND.into());
-            };
-            let (name, arguments) = self.arguments.split_first().ok_or(UNKNOWN_COMMAND)?;
-            let command = match (Known::named(name), &name[..], arguments) {
-                (Some(known), ..) => known.command(self.database, arguments, text),
-                (None, b"EVAL" | b"EVAL_RO", [source, rest @ ..]) if self.has_scripts => {
-                    Script::command(source.clone(), self.database, rest, name == "EVAL_RO", false)
-                }
-                (None, b"LOCKED", [keys]) => {
-                    self.contents.allow(Undeclared::decode(keys.clone()).ok_or(UNKNOWN_COMMAND)?);
-                    continue;
-                }
-                (None, b"SELECT", [number]) => {
-                    self.database = integer(number).ok().and_then(Database::new).ok_or(UNKNOWN_COMMAND)?;
-                    continue;
-                }
-                _ => Err(String::new()),
-            };
-            let has_key = |key: &Bytes| key.is_empty() || self.contents.has(key);
-            let command = command.ok().filter(|it| has_key(&it.first.key) && it.others.is_empty());
-            return Ok(Some(*command.ok_or(UNKNOWN_COMMAND)?.first));
-        }
-        Ok(None)
-    }
-
-    fn work(&self, part: &Part) -> usize {
-        self.contents.work(&part.key, &part.action).saturating_add(COMMAND_WORK + part.text.len())
-    }
-
-    /// Carries out a command other than a script.
-    fn act(&mut self, part: &Part) -> Result<(), String> {
-        let reply = self.contents.act(&part.key, &part.action);
-        self.reply(reply)
-    }
-
-    /// Carries out this command and the next ones, for one [`SLICE`] or up to a script.
-    fn run_slice(mut self, first: Part) -> Result<Self, String> {
-        let (until, mut next) = (Instant::now() + SLICE, Some(first));
-        while let Some(part) =
-            next.take_if(|it| !matches!(it.action, Action::Run(_)) && Instant::now() < until)
-        {
-            self.act(&part)?;
-            next = self.next()?;
-        }
-        Ok(Running { ahead: next, ..self })
-    }
-
-    /// A command that fails changes nothing, and the others still count.
-    fn reply(&mut self, reply: Result<Reply, String>) -> Result<(), String> {
-        self.contents.check_growth()?;
-        reply.unwrap_or_else(Reply::Error).encode(Version::Internal, &mut self.output);
-        if self.output.len() > MAX_CONNECTION_BYTES { Err(TOO_LARGE.into()) } else { Ok(()) }
-    }
-
-    fn end(self) -> Ended {
-        match self.contents.missed() {
-            missed if missed.is_empty() => (self.output.freeze(), Some(self.contents)),
-            missed => (missed.output(), None),
-        }
-    }
-}
-
-/// The program for these parts. `client` is set if they have scripts, which may also use the `undeclared` keys.
-pub(super) fn write<'a>(
-    parts: impl Iterator<Item = &'a Part>,
-    client: Option<u64>,
-    undeclared: Option<&Undeclared>,
-) -> Result<Bytes, StoreError> {
-    let mut program = BytesMut::new();
-    if let Some(client) = client {
-        encode_command(&[b"CLIENT", &client.to_be_bytes()], &[], &mut program);
-    }
-    if let Some(undeclared) = undeclared {
-        encode_command(&[b"LOCKED", &undeclared.encode()], &[], &mut program);
-    }
-    let mut selected = Database::default();
-    for Part { key, action, text } in parts {
-        let (database, key) = Database::of(key);
-        // A script may have no key that would tell.
-        let database = if let Action::Run(script) = action { script.database } else { database };
-        if std::mem::replace(&mut selected, database) != database {
-            encode_command(&[b"SELECT", database.to_string().as_bytes()], &[], &mut program);
-        }
-        match action {
-            _ if !text.is_empty() => program.extend_from_slice(text),
-            Action::Run(script) => script.encode(&mut program),
-            Action::GetIfString => encode_command(&[b"MGET", key], &[], &mut program),
-            Action::Exists => encode_command(&[b"EXISTS", key], &[], &mut program),
-            Action::Delete { .. } => encode_command(&[b"DEL", key], &[], &mut program),
-            Action::Set { value, .. } => encode_command(&[b"SET", key, value], &[], &mut program),
-            _ => unreachable!("no command with several parts does this"),
-        }
-        if program.len() > MAX_CONNECTION_BYTES {
-            return Err(StoreError::exhausted(TOO_LARGE.trim_start_matches("OOM ")));
-        }
-    }
-    Ok(program.freeze())
+    running.put_back(next);
+    Ok(running)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::core::record::{MAX_VALUE_BYTES, Version};
+    use crate::core::redis::reply::{Reply, encode_command};
     use crate::core::request::judge::{Effect, Mutation};
+    use bytes::BytesMut;
 
     /// A program for the key `k`. Each word is an argument.
     fn program(commands: &[&str]) -> Bytes {

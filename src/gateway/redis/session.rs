@@ -7,8 +7,9 @@ use super::listing::Listing;
 use super::{Client, names, slowlog};
 use crate::core::record::database::Database;
 use crate::core::redis::action::Watched;
-use crate::core::redis::commands::{Command, Known, wrong_number};
+use crate::core::redis::commands::{Command, Known, check_count, wrong_number};
 use crate::core::redis::number::integer;
+use crate::core::redis::pipeline;
 use crate::core::redis::reply::{Reply, Version};
 use crate::core::request::quorum::majority;
 use crate::core::ring::token::Segment;
@@ -23,9 +24,6 @@ use tokio::time::Instant;
 
 /// The longest name of a connection.
 const MAX_NAME_BYTES: usize = 256;
-
-/// So much of the name of a command is looked at.
-const MAX_COMMAND_NAME_BYTES: usize = 64;
 
 /// Some short commands have long replies, which `EXEC` makes all at once. A transaction has at most so many of them.
 const MAX_REPORTS: usize = 100;
@@ -51,12 +49,7 @@ impl Step {
     }
 }
 
-pub(super) enum Task {
-    Command(Command),
-    List(Listing),
-    /// It concerned no key.
-    Done(Reply),
-}
+pub(super) type Task = pipeline::Task<Listing>;
 
 /// See the module's documentation.
 pub(super) struct Session {
@@ -102,7 +95,7 @@ struct Transaction {
 struct Queued {
     /// Set if it is a command for keys.
     known: Option<&'static Known>,
-    name: String,
+    name: &'static str,
     arguments: Vec<Bytes>,
     text: Bytes,
     bytes: usize,
@@ -111,7 +104,7 @@ struct Queued {
 impl Queued {
     /// How much it counts towards [`MAX_REPORTS`].
     fn reports(&self) -> usize {
-        match &*self.name {
+        match self.name {
             "command" | "info" => 1,
             "slowlog" => LONG_REPORT,
             "client" if self.arguments[0].eq_ignore_ascii_case(b"list") => LONG_REPORT,
@@ -203,16 +196,12 @@ impl Session {
 
     /// Takes the next command. `text` is all of it, and it takes `bytes` of memory.
     pub(super) fn take(&mut self, name: &[u8], arguments: &[Bytes], text: Bytes, bytes: usize) -> Step {
-        let mut lower = [0; MAX_COMMAND_NAME_BYTES];
-        let lower = &mut lower[..name.len().min(MAX_COMMAND_NAME_BYTES)];
-        lower.iter_mut().zip(name).for_each(|(to, from)| *to = from.to_ascii_lowercase());
-        let name = &*String::from_utf8_lossy(lower);
         self.client.memory.statistics.commands.fetch_add(1, Ordering::Relaxed);
-        let known;
-        (self.last_command, known) = match self.check(name, arguments) {
+        let (name, known) = match self.check(name, arguments) {
             Ok(checked) => checked,
-            Err(why) => return self.refuse(name.as_bytes(), why),
+            Err(why) => return self.refuse(name, why),
         };
+        self.last_command = name;
         let error = |why: &str| Step::reply(Reply::Error(why.into()));
         match (name, &mut self.transaction) {
             ("quit", _) => Step::Last(Reply::OK),
@@ -245,7 +234,7 @@ impl Session {
             (_, Some(transaction)) => {
                 if !transaction.is_broken {
                     transaction.commands.push(Queued {
-                        name: name.into(),
+                        name,
                         known,
                         arguments: arguments.into(),
                         text,
@@ -265,22 +254,24 @@ impl Session {
     /// Checks that a command exists, can have these arguments, and may be used. If not, it breaks a transaction.
     fn check(
         &self,
-        name: &str,
+        name: &[u8],
         arguments: &[Bytes],
     ) -> Result<(&'static str, Option<&'static Known>), String> {
-        if !self.is_known() && !["hello", "auth", "reset", "quit"].contains(&name) {
+        let found = names::find(name);
+        if !self.is_known() && !matches!(found, Some(("hello" | "auth" | "reset" | "quit", ..))) {
             return Err(NO_AUTH.into());
         }
-        names::check(name, arguments).inspect_err(|_| {
-            if !names::is_supported(name) {
-                self.client.lacks(name);
-            }
-        })
+        let Some((name, count, known)) = found else {
+            let name = names::shown(name);
+            self.client.lacks(&name);
+            return Err(names::unknown(&name));
+        };
+        check_count(name, count, arguments).map(|()| (name, known))
     }
 
     fn execute(&mut self, transaction: Transaction) -> Step {
         let Transaction { commands, watched, is_watched, is_too_large, is_broken, .. } = transaction;
-        let lists = |it: &Queued| Listing::read(&it.name, Database::default(), &it.arguments).is_some();
+        let lists = |it: &Queued| Listing::read(it.name, Database::default(), &it.arguments).is_some();
         let why = if is_watched {
             // Not null, which means that a key has changed: clients would try again for ever.
             WATCHED.into()
@@ -296,7 +287,7 @@ impl Session {
                  {LONG_REPORT}; nothing was done"
             )
         } else {
-            let task = |it: Queued| (self.task(&it.name, it.known, &it.arguments, it.text), it.bytes);
+            let task = |it: Queued| (self.task(it.name, it.known, &it.arguments, it.text), it.bytes);
             return Step::All(commands.into_iter().map(task).collect(), watched);
         };
         Step::reply(Reply::Error(why))

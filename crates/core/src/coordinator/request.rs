@@ -151,7 +151,19 @@ impl Request {
     /// A request without further options.
     #[inline]
     pub fn new(key: Bytes, operation: Operation, consistency: Consistency) -> Self {
-        let (token, fallback_to_one, coordinate_here) = (Token::of(&key), false, false);
+        let token = Token::of(&key);
+        Request::with_token(key, token, operation, consistency)
+    }
+
+    /// The same for a key whose token is known.
+    #[inline]
+    pub(crate) fn with_token(
+        key: Bytes,
+        token: Token,
+        operation: Operation,
+        consistency: Consistency,
+    ) -> Self {
+        let (fallback_to_one, coordinate_here) = (false, false);
         Request {
             key,
             token,
@@ -313,7 +325,7 @@ impl Reply {
     }
 
     /// The reply to a get at QUORUM that has found the value of this record.
-    pub(super) fn of_value(record: Record, epoch: Epoch) -> Self {
+    pub(crate) fn of_value(record: Record, epoch: Epoch) -> Self {
         let reply = Reply::new(RequestKind::Get, record.shown_version(), Consistency::Quorum, epoch);
         let Record { value, content_type, expires_at_ms, .. } = record;
         Reply { value: value.unwrap_or_default(), content_type, expires_at_ms, ..reply }

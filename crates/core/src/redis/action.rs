@@ -199,6 +199,7 @@ fn changed(old: Option<&Record>, value: Bytes, now_ms: u64) -> Result<Edit, Stri
 
 impl Action {
     /// The change of the core that does the same, if there is one.
+    #[inline]
     pub fn change(&self) -> Option<Change> {
         let (condition, edit) = match self {
             Action::Set { value, expiry, only, says: Says::Status | Says::Number } => {
@@ -226,6 +227,7 @@ impl Action {
     }
 
     /// Whether it changes nothing.
+    #[inline]
     pub fn only_reads(&self) -> bool {
         if let Action::Across(across) = self {
             return across.only_reads();

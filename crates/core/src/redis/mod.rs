@@ -1,10 +1,13 @@
 //! What the commands of Redis do with keys.
 //!
-//! A node's front end for Redis reads the protocol, and runs Lua. All that depends on a value is stated here, once.
+//! A node's front end for Redis has the sockets, and runs Lua. All that depends on a value is stated here, once.
 //! It runs on the records that a read has returned, or on the coordinator while the keys are locked.
 //!
 //! | module | what it does |
 //! | --- | --- |
+//! | [`resp`] | reads commands from the bytes of a connection |
+//! | [`pipeline`] | turns the commands of a connection into requests, and their results into replies |
+//! | [`program`] | writes and reads the commands of one change |
 //! | [`commands`] | lists the commands, and reads their arguments |
 //! | [`action`] | decides what a command does with a string, or with a key of any type |
 //! | [`structures`] | the same for hashes, sets and sorted sets |
@@ -22,7 +25,10 @@ pub mod commands;
 pub mod contents;
 pub mod number;
 pub mod pattern;
+pub mod pipeline;
+pub mod program;
 pub mod reply;
+pub mod resp;
 pub mod script;
 pub mod structures;
 pub mod undeclared;

@@ -1,8 +1,7 @@
 //! Replies, and their form in the Redis protocol, RESP. The versions 2 and 3 of the protocol differ only here.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use std::borrow::Cow;
-use std::fmt::Write;
 
 /// Replies have lists in lists up to this depth.
 pub const DEEPEST: usize = 8;
@@ -89,14 +88,18 @@ impl Reply {
     }
 
     /// The memory that it takes until it is sent.
+    #[inline]
     pub fn bytes(&self) -> usize {
+        // The recursion is a function of its own, so that the other cases can be inlined.
+        #[inline(never)]
+        fn sum<'a>(items: impl Iterator<Item = &'a Reply>) -> usize {
+            items.map(Reply::bytes).sum()
+        }
         let inside = match self {
             Reply::Text(text) | Reply::Score(text) | Reply::Encoded(text) => text.len(),
             Reply::Error(text) => text.len(),
-            Reply::List(all) | Reply::Set(all) => all.iter().map(Reply::bytes).sum(),
-            Reply::Map(all) | Reply::Pairs(all) => {
-                all.iter().map(|(key, value)| key.bytes() + value.bytes()).sum()
-            }
+            Reply::List(all) | Reply::Set(all) => sum(all.iter()),
+            Reply::Map(all) | Reply::Pairs(all) => sum(all.iter().flat_map(|(key, value)| [key, value])),
             Reply::Word(text) => text.len(),
             Reply::Integer(_) | Reply::Null | Reply::NullList | Reply::ListOf(_) => 0,
         };
@@ -185,8 +188,9 @@ pub fn encode_command(first: &[&[u8]], others: &[Bytes], out: &mut BytesMut) {
 }
 
 fn encode_number(sign: char, number: i64, out: &mut BytesMut) {
-    // Writing to memory can't fail.
-    let _written = write!(out, "{sign}{number}\r\n");
+    out.extend_from_slice(&[sign as u8]);
+    out.extend_from_slice(itoa::Buffer::new().format(number).as_bytes());
+    out.extend_from_slice(b"\r\n");
 }
 
 fn encode_text(text: &[u8], out: &mut BytesMut) {
@@ -198,8 +202,10 @@ fn encode_text(text: &[u8], out: &mut BytesMut) {
 
 /// Appends a text that is a line. The end of another line in it would begin another reply.
 fn encode_line(sign: u8, text: &str, out: &mut BytesMut) {
-    out.put_u8(sign);
-    out.extend(text.bytes().map(|byte| if byte.is_ascii_control() { b' ' } else { byte }));
+    let start = out.len();
+    out.extend_from_slice(&[sign]);
+    out.extend_from_slice(text.as_bytes());
+    out[start..].iter_mut().filter(|byte| byte.is_ascii_control()).for_each(|byte| *byte = b' ');
     out.extend_from_slice(b"\r\n");
 }
 

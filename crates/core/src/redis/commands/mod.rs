@@ -94,13 +94,16 @@ pub enum Gathered {
 
 impl Gathered {
     /// The reply to a command, from those for its keys. Each comes with whether the command writes that key.
-    pub fn gather(self, replies: impl ExactSizeIterator<Item = (Reply, bool)>) -> Reply {
+    #[inline]
+    pub fn gather(self, mut replies: impl ExactSizeIterator<Item = (Reply, bool)>) -> Reply {
+        if self == Gathered::Single {
+            return replies.next().map_or(Reply::Null, |(reply, _)| reply);
+        }
         let (count, mut all, mut sum) = (replies.len(), Vec::new(), 0);
         let (mut failed, mut first_error, mut may_have_changed, mut differ) = (0, None, false, false);
         for (reply, writes) in replies {
             may_have_changed |= writes && !matches!(&reply, Reply::Error(why) if !why.starts_with("UNKNOWN"));
             match reply {
-                _ if self == Gathered::Single => return reply,
                 Reply::Error(why) => {
                     differ |= first_error.as_ref().is_some_and(|first| *first != why);
                     (failed, first_error) = (failed + 1, first_error.or(Some(why)));

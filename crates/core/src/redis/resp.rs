@@ -1,16 +1,17 @@
-//! Reads commands in the Redis protocol, RESP. A command is a list of byte strings, or an [inline](super::inline) one.
+//! Reads commands in the Redis protocol, RESP. A command is a list of byte strings, or an *inline* line of words.
 //!
 //! Libraries for RESP read any kind of message, nested to any depth, and check its size when it is there. This module
 //! reads only commands, and refuses a command that is too large before it arrives.
 
-use super::inline;
-use crate::core::redis::reply::encode_command;
-use crate::wire::MAX_MESSAGE_BYTES;
+use super::reply::encode_command;
 use bytes::{Buf, Bytes, BytesMut};
 use std::ops::Range;
 
-/// The longest line with a number: a sign and 20 digits are enough for each.
-const MAX_NUMBER_BYTES: usize = 22;
+/// The largest command.
+pub const MAX_COMMAND_BYTES: usize = 4 << 20;
+
+/// The most digits of a number.
+const MAX_DIGITS: usize = 20;
 
 /// The largest argument that Redis accepts. A client that announces a larger one is not understood.
 const MAX_ARGUMENT_BYTES: usize = 512 << 20;
@@ -24,7 +25,7 @@ const MAX_LINE_BYTES: usize = 64 << 10;
 
 /// The client does not speak RESP.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-pub(crate) enum Malformed {
+pub enum Malformed {
     #[error("ERR Protocol error: a command is an array of bulk strings")]
     Array,
     #[error("ERR Protocol error: unbalanced quotes in request")]
@@ -35,7 +36,7 @@ pub(crate) enum Malformed {
 
 /// What was received.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Received {
+pub enum Received {
     /// The next command is not complete.
     Part,
     /// Has its whole text.
@@ -45,7 +46,7 @@ pub(crate) enum Received {
 
 /// The rest of a command that is too large. It is read and discarded, so that the client can go on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Rest {
+pub struct Rest {
     /// The rest of the present argument.
     bytes: usize,
     /// The number of arguments after it.
@@ -54,7 +55,7 @@ pub(crate) struct Rest {
 
 impl Rest {
     /// Discards what has arrived of it. Returns whether that was all.
-    pub(crate) fn discard(&mut self, received: &mut BytesMut) -> Result<bool, Malformed> {
+    pub fn discard(&mut self, received: &mut BytesMut) -> Result<bool, Malformed> {
         loop {
             let here = self.bytes.min(received.len());
             received.advance(here);
@@ -72,7 +73,7 @@ impl Rest {
 
 /// Reads commands. It goes on where it stopped, so a command that arrives in many pieces is still read only once.
 #[derive(Default)]
-pub(crate) struct Parser {
+pub struct Parser {
     /// Where the next argument begins; 0 between two commands.
     at: usize,
     /// The number of arguments that the client has announced.
@@ -87,21 +88,17 @@ pub(crate) struct Parser {
 
 impl Parser {
     /// The number of arguments of the command that is arriving.
-    pub(crate) fn announced(&self) -> usize {
+    pub fn announced(&self) -> usize {
         if self.at == 0 { 0 } else { self.count }
     }
 
     /// The command that is arriving has at least this size.
-    pub(crate) fn announced_bytes(&self) -> usize {
+    pub fn announced_bytes(&self) -> usize {
         self.end
     }
 
     /// Takes the next command out of what was received, and puts its name and arguments into `into`.
-    pub(crate) fn command(
-        &mut self,
-        received: &mut BytesMut,
-        into: &mut Vec<Bytes>,
-    ) -> Result<Received, Malformed> {
+    pub fn command(&mut self, received: &mut BytesMut, into: &mut Vec<Bytes>) -> Result<Received, Malformed> {
         into.clear();
         if self.at == 0 {
             // Some programs send an empty line between two commands.
@@ -116,7 +113,7 @@ impl Parser {
             let mut at = self.at;
             let Some(length) = argument(received, &mut at)? else { return Ok(Received::Part) };
             let end = at + length;
-            if end > MAX_MESSAGE_BYTES || self.count > MAX_ARGUMENTS {
+            if end > MAX_COMMAND_BYTES || self.count > MAX_ARGUMENTS {
                 let rest = Rest { bytes: length + 2, arguments: self.count - self.arguments.len() - 1 };
                 (*self, *received) = (Parser::default(), BytesMut::from(&received[at..]));
                 return Ok(Received::TooLarge(rest));
@@ -144,7 +141,7 @@ impl Parser {
             self.inline = to;
             return if to == MAX_LINE_BYTES { Err(Malformed::LongLine) } else { Ok(Received::Part) };
         };
-        let words = inline::words(&received.split_to(from + end + 1)).ok_or(Malformed::Quotes)?;
+        let words = words(&received.split_to(from + end + 1)).ok_or(Malformed::Quotes)?;
         let mut text = BytesMut::new();
         encode_command(&words.iter().map(Vec::as_slice).collect::<Vec<_>>(), &[], &mut text);
         self.command(&mut text, into)
@@ -152,26 +149,75 @@ impl Parser {
 }
 
 /// Reads the length of an argument.
+#[inline]
 fn argument(received: &[u8], at: &mut usize) -> Result<Option<usize>, Malformed> {
     let length = number(received, at, b'$')?;
     if length.is_some_and(|length| length > MAX_ARGUMENT_BYTES) { Err(Malformed::Array) } else { Ok(length) }
 }
 
 /// Reads a line with a number, which begins with this sign. A negative number counts as 0.
+#[inline]
 fn number(received: &[u8], at: &mut usize, sign: u8) -> Result<Option<usize>, Malformed> {
-    let rest = &received[*at..];
-    match rest.first() {
-        None => return Ok(None),
-        Some(first) if *first != sign => return Err(Malformed::Array),
-        Some(_) => {}
-    }
-    let line = &rest[1..rest.len().min(1 + MAX_NUMBER_BYTES)];
-    let Some(end) = line.windows(2).position(|two| two == b"\r\n") else {
-        return if line.len() == MAX_NUMBER_BYTES { Err(Malformed::Array) } else { Ok(None) };
+    let (digits, is_negative) = match &received[*at..] {
+        [] => return Ok(None),
+        [first, ..] if *first != sign => return Err(Malformed::Array),
+        [_, plus_or_minus @ (b'+' | b'-'), digits @ ..] => (digits, *plus_or_minus == b'-'),
+        [_, digits @ ..] => (digits, false),
     };
-    let number = std::str::from_utf8(&line[..end]).ok().and_then(|digits| digits.parse::<i64>().ok());
-    *at += 1 + end + 2;
-    Ok(Some(usize::try_from(number.ok_or(Malformed::Array)?).unwrap_or(0)))
+    let (mut number, mut count) = (0_i64, 0);
+    while let Some(digit) = digits.get(count).filter(|it| it.is_ascii_digit() && count < MAX_DIGITS) {
+        let next = number.checked_mul(10).and_then(|tens| tens.checked_add((digit - b'0').into()));
+        (number, count) = (next.ok_or(Malformed::Array)?, count + 1);
+    }
+    match &digits[count..] {
+        [b'\r', b'\n', rest @ ..] if count > 0 => *at = received.len() - rest.len(),
+        [] | [b'\r'] => return Ok(None),
+        _ => return Err(Malformed::Array),
+    }
+    Ok(Some(if is_negative { 0 } else { usize::try_from(number).unwrap_or(usize::MAX) }))
+}
+
+/// The words of a line. Quotes work as in `redis-cli`; `None` if one is not closed, or if a word goes on after that.
+fn words(line: &[u8]) -> Option<Vec<Vec<u8>>> {
+    let (mut rest, mut words) = (line.trim_ascii_start(), Vec::new());
+    while !rest.is_empty() {
+        let plain =
+            rest.iter().take_while(|byte| !byte.is_ascii_whitespace() && !b"\"'".contains(byte)).count();
+        let mut word = rest[..plain].to_vec();
+        rest = match &rest[plain..] {
+            [quote @ (b'"' | b'\''), quoted @ ..] => unquote(quoted, *quote, &mut word)?,
+            after => after,
+        };
+        if !rest.first().is_none_or(u8::is_ascii_whitespace) {
+            return None;
+        }
+        words.push(word);
+        rest = rest.trim_ascii_start();
+    }
+    Some(words)
+}
+
+/// Adds the text up to the closing quote to a word. Returns what follows the quote.
+fn unquote<'a>(mut text: &'a [u8], quote: u8, word: &mut Vec<u8>) -> Option<&'a [u8]> {
+    let digit = |byte: &u8| char::from(*byte).to_digit(16).map(|digit| digit as u8);
+    loop {
+        let (byte, rest) = match (quote, text) {
+            (b'"', [b'\\', b'x', high, low, rest @ ..]) if digit(high).and(digit(low)).is_some() => {
+                (digit(high)? << 4 | digit(low)?, rest)
+            }
+            (b'"', [b'\\', letter, rest @ ..]) => {
+                let control =
+                    b"nrtba".iter().position(|known| known == letter).map(|at| b"\n\r\t\x08\x07"[at]);
+                (control.unwrap_or(*letter), rest)
+            }
+            (b'\'', [b'\\', b'\'', rest @ ..]) => (b'\'', rest),
+            (_, [byte, rest @ ..]) if *byte == quote => return Some(rest),
+            (_, [byte, rest @ ..]) => (*byte, rest),
+            (_, []) => return None,
+        };
+        word.push(byte);
+        text = rest;
+    }
 }
 
 #[cfg(test)]
@@ -235,7 +281,7 @@ mod tests {
 
     #[test]
     fn a_command_that_is_too_large_is_discarded_wherever_the_network_cuts_it() {
-        let long = "x".repeat(MAX_MESSAGE_BYTES);
+        let long = "x".repeat(MAX_COMMAND_BYTES);
         let sent = format!("*4\r\n$4\r\nMSET\r\n${}\r\n{long}\r\n$2\r\n\r\n\r\n$1\r\na\r\n", long.len());
         for cut in [30, 1000, sent.len() - 15, sent.len() - 8, sent.len() - 1] {
             let mut received = BytesMut::from(&sent[..cut]);
@@ -248,6 +294,21 @@ mod tests {
             received.extend_from_slice(b"*1\r\n$4\r\nPING\r\n");
             assert_eq!(rest.discard(&mut received), Ok(true));
             assert_eq!(all(received), (Ok(vec![vec!["PING".into()]]), 0));
+        }
+    }
+
+    #[test]
+    fn quotes_keep_spaces_and_any_bytes_in_a_word() {
+        let check = |line: &str, expected: Option<&[&[u8]]>| {
+            let expected = expected.map(|all| all.iter().map(|word| word.to_vec()).collect());
+            assert_eq!(words(line.as_bytes()), expected, "{line}");
+        };
+        check("  SET\ta  b\r", Some(&[b"SET", b"a", b"b"]));
+        check(r#"a"b c" "" 'd\'\n'"#, Some(&[b"ab c", b"", b"d'\\n"]));
+        check(r#""\xff\n\"\xz""#, Some(&[b"\xff\n\"xz"]));
+        check(" ", Some(&[]));
+        for unbalanced in [r#""a"#, "'a", r#""a"b"#, r#""a\""#] {
+            check(unbalanced, None);
         }
     }
 }

@@ -1,0 +1,230 @@
+//! A group: the commands that share a request. The request is always at `QUORUM`.
+
+use crate::coordinator::Operation;
+use crate::record::MAX_VALUE_BYTES;
+use crate::redis::action::{Action, Watched};
+use crate::redis::commands::Part;
+use crate::redis::contents::MAX_GROWTH_BYTES;
+use crate::redis::program;
+use crate::redis::undeclared::Undeclared;
+use crate::request::judge::MOST_SENT;
+use crate::ring::token::Token;
+use crate::transaction::{Item, Transaction};
+use bytes::Bytes;
+use smallvec::SmallVec;
+use std::sync::Arc;
+
+/// The most commands of a pipeline that share a request.
+const MOST_COMMANDS: usize = 128;
+
+/// The most values in the output of a program. It leaves space for the replies of the other commands.
+const VALUES_PER_PROGRAM: usize = MOST_SENT / MAX_VALUE_BYTES;
+
+/// The most values that are taken from one read. Each becomes a copy when it is sent.
+const VALUES_PER_READ: usize = 16;
+
+/// The largest command whose copy fits into the memory that each command has.
+const SMALL_COMMAND: usize = 256;
+
+const WATCH_FAILED: &str = "TRYAGAIN a WATCH before this transaction has failed; nothing was done";
+
+pub(super) struct Group {
+    /// Each with the slot for its reply.
+    pub(super) parts: SmallVec<[(u64, Box<Part>); 1]>,
+    /// What the list of slow requests calls it.
+    pub(super) name: &'static str,
+    /// That of its [key](Group::key), from the end of its read on.
+    pub(super) token: Token,
+    pub(super) sum: Sum,
+    pub(super) state: State,
+    /// The memory that its request has reserved.
+    pub(super) reserved: usize,
+    /// Set if its request is a transaction.
+    pub(super) locking: Option<Box<Locking>>,
+}
+
+/// How far the request of a group has come.
+pub(super) enum State {
+    /// It has not begun, or waits to run again.
+    Queued,
+    /// The commands will look at the record that it reads.
+    Reading,
+    /// This program will run on the record that it reads. If it changes that, its commands get this error.
+    ReadingFor(Box<(Bytes, String)>),
+    /// Its only command is a change that the coordinator knows.
+    Changing,
+    /// The commands run as a program.
+    Running,
+    Ended,
+}
+
+/// What a transaction locks besides the keys of its commands.
+#[derive(Default)]
+pub(super) struct Locking {
+    pub(super) exec: Option<Exec>,
+    /// What the earlier runs of its scripts have missed.
+    pub(super) undeclared: Undeclared,
+    pub(super) earlier_runs: usize,
+}
+
+/// An `EXEC` after `WATCH`.
+pub(super) struct Exec {
+    pub(super) watched: Vec<(Bytes, Watched)>,
+    /// The slot for the beginning of its list. Those of the items follow.
+    pub(super) header: u64,
+    pub(super) items: usize,
+    pub(super) item_slots: u64,
+}
+
+/// What the parts of a group need together.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Sum {
+    /// The size of their program, roughly.
+    bytes: usize,
+    /// How many of the largest values their replies may hold.
+    pub(super) values: usize,
+    /// The most bytes that they make beyond their texts: padding, and a copy of each script's source.
+    made: usize,
+    writes: bool,
+    pub(super) has_scripts: bool,
+    /// Whether one of these may use keys that it doesn't declare.
+    pub(super) blocks: bool,
+}
+
+impl Sum {
+    fn add(&mut self, Part { key, action, text }: &Part) {
+        let value_bytes = if let Action::Set { value, .. } = action { value.len() } else { 0 };
+        self.bytes += text.len().max(key.len() + value_bytes);
+        self.writes |= !action.only_reads();
+        if let Action::Run(script) = action {
+            self.values += MOST_SENT.div_ceil(MAX_VALUE_BYTES);
+            self.made += script.source.len();
+            (self.has_scripts, self.blocks) = (true, self.blocks || !script.declares);
+        } else {
+            self.values += usize::from(action.returns_value());
+            self.made += action.padding();
+        }
+    }
+}
+
+impl Group {
+    pub(super) fn new(name: &'static str) -> Self {
+        let (parts, sum) = Default::default();
+        Group { parts, name, token: Token(0), sum, state: State::Queued, reserved: 0, locking: None }
+    }
+
+    pub(super) fn of_transaction(name: &'static str, exec: Option<Exec>) -> Self {
+        Group { locking: Some(Box::new(Locking { exec, ..Locking::default() })), ..Group::new(name) }
+    }
+
+    pub(super) fn add(&mut self, slot: u64, part: Box<Part>, name: &'static str) {
+        if !self.parts.is_empty() && self.name != name {
+            self.name = "pipeline";
+        }
+        self.sum.add(&part);
+        self.parts.push((slot, part));
+    }
+
+    /// Whether its program and its output still fit into a message with this part, whatever the key has.
+    pub(super) fn has_room_for(&self, part: &Part) -> bool {
+        let mut sum = self.sum;
+        sum.add(part);
+        let values = if sum.writes || sum.has_scripts { VALUES_PER_PROGRAM } else { VALUES_PER_READ };
+        self.parts.len() < MOST_COMMANDS && sum.bytes <= MAX_VALUE_BYTES && sum.values <= values
+    }
+
+    #[inline]
+    pub(super) fn parts(&self) -> impl Iterator<Item = &Part> + Clone {
+        self.parts.iter().map(|(_, part)| &**part)
+    }
+
+    /// The key of its first command; empty if that has none.
+    #[inline]
+    pub(super) fn key(&self) -> &[u8] {
+        self.parts.first().map_or(&[], |(_, part)| &part.key)
+    }
+
+    #[inline]
+    pub(super) fn is_queued(&self) -> bool {
+        matches!(self.state, State::Queued)
+    }
+
+    pub(super) fn has_ended(&self) -> bool {
+        matches!(self.state, State::Ended)
+    }
+
+    #[inline]
+    pub(super) fn watched(&self) -> &[(Bytes, Watched)] {
+        self.locking.as_ref().and_then(|it| it.exec.as_ref()).map_or(&[], |exec| &exec.watched)
+    }
+
+    /// What its earlier runs have missed, if there were any.
+    pub(super) fn undeclared(&self) -> Option<&Undeclared> {
+        self.locking.as_ref().filter(|it| it.earlier_runs > 0).map(|it| &it.undeclared)
+    }
+
+    /// Whether it needs a request. Scripts without keys don't.
+    #[inline]
+    pub(super) fn has_keys(&self) -> bool {
+        self.parts().any(|part| !part.key.is_empty())
+            || self.undeclared().is_some()
+            || !self.watched().is_empty()
+    }
+
+    /// The values that its request may return, and the bytes that it makes itself.
+    pub(super) fn demand(&self) -> (usize, usize) {
+        let Sum { bytes, values, made, has_scripts, .. } = self.sum;
+        let most = if self.locking.is_some() || has_scripts { MAX_GROWTH_BYTES } else { MAX_VALUE_BYTES };
+        // A program has a copy of each command. Small commands are counted generously, so their copies need no more.
+        let is_change = || matches!(&self.parts[..], [(_, only)] if only.action.change().is_some());
+        let copied = if bytes <= self.parts.len() * SMALL_COMMAND || is_change() { 0 } else { bytes };
+        (values, made.min(most) + copied)
+    }
+
+    /// The program of its commands. `client` names their connection.
+    pub(super) fn program(&self, client: u64) -> Result<Bytes, String> {
+        program::write(self.parts(), self.sum.has_scripts.then_some(client), self.undeclared())
+    }
+
+    /// The operation of its request, and its state meanwhile. `check_write` fails if the user may not write a key.
+    #[inline]
+    pub(super) fn operation(
+        &self,
+        client: u64,
+        check_write: impl FnOnce(&[u8]) -> Result<(), String>,
+    ) -> Result<(Operation, State), String> {
+        let Sum { writes, has_scripts, .. } = self.sum;
+        if self.locking.is_some() {
+            return Ok((Operation::Transact(Arc::new(self.transaction(client)?)), State::Running));
+        }
+        if !writes && !has_scripts {
+            return Ok((Operation::Get, State::Reading));
+        }
+        if let [(_, only)] = &self.parts[..]
+            && let Some(change) = only.action.change()
+        {
+            return Ok((Operation::Change(change), State::Changing));
+        }
+        let program = self.program(client)?;
+        // A user who may only read can run a script that turns out to change nothing.
+        let denied = if writes {
+            has_scripts.then(|| check_write(self.key()).err()).flatten()
+        } else {
+            Some(String::new())
+        };
+        Ok(match denied {
+            Some(why) => (Operation::Get, State::ReadingFor(Box::new((program, why)))),
+            None => (Operation::Run(program), State::Running),
+        })
+    }
+
+    /// Its transaction, which runs only if the watched keys are unchanged.
+    fn transaction(&self, client: u64) -> Result<Transaction, String> {
+        let unchanged =
+            |(key, watched): &(Bytes, Watched)| Some((key.clone(), Item::Require(*watched.get()?)));
+        let conditions = self.watched().iter().map(unchanged).collect::<Option<_>>().ok_or(WATCH_FAILED)?;
+        let keys =
+            self.parts().flat_map(Part::keys).chain(self.undeclared().into_iter().flat_map(Undeclared::iter));
+        Ok(Transaction::with_program(conditions, self.program(client)?, keys))
+    }
+}

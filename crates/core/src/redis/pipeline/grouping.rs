@@ -1,0 +1,82 @@
+//! Decides which commands share a request.
+//!
+//! The commands of one read for the same key do, as far as they fit into it. So a popular key costs few round trips.
+
+use super::group::{Exec, Group};
+use super::numbered::{IDLE_CAPACITY, Numbered};
+use crate::quick::Quick;
+use crate::redis::commands::Part;
+use hashbrown::HashTable;
+use std::hash::BuildHasher;
+
+/// Which of the next commands share a request.
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
+pub(super) enum Sharing {
+    /// Those for one key, if none of them can fail because of the others.
+    #[default]
+    IfTheyFit,
+    /// All for one key.
+    ByKey,
+    /// All, as a transaction. Has its group, once there is one.
+    Transaction(Option<u64>),
+}
+
+/// The groups of a connection, in the order of their first commands.
+#[derive(Default)]
+pub(super) struct Grouping {
+    pub(super) groups: Numbered<Group>,
+    sharing: Sharing,
+    /// The groups that further commands can join, with the hashes of their keys.
+    open: HashTable<(u64, u64)>,
+    hasher: Quick,
+}
+
+impl Grouping {
+    /// Lets no further command join the present groups.
+    pub(super) fn close(&mut self) {
+        self.open.clear();
+        if let Sharing::Transaction(group) = &mut self.sharing {
+            *group = None;
+        }
+    }
+
+    /// The same, and chooses how the next commands share requests.
+    pub(super) fn begin(&mut self, sharing: Sharing) {
+        self.close();
+        self.sharing = sharing;
+    }
+
+    /// Begins the transaction of an `EXEC` after `WATCH`. It has a request even if it gets no commands.
+    pub(super) fn begin_watched(&mut self, exec: Exec) {
+        let group = self.groups.push(Group::of_transaction("exec", Some(exec)));
+        self.begin(Sharing::Transaction(Some(group)));
+    }
+
+    /// Adds a part of a command with this name, whose reply belongs into this slot.
+    pub(super) fn add(&mut self, slot: u64, part: Box<Part>, name: &'static str) {
+        let Grouping { groups, sharing, open, hasher } = self;
+        let number = if let Sharing::Transaction(group) = sharing {
+            *group.get_or_insert_with(|| groups.push(Group::of_transaction(name, None)))
+        } else {
+            let (hash, new) = (hasher.hash_one(&part.key[..]), groups.end());
+            let has_key =
+                |(other, number): &(u64, u64)| *other == hash && groups[*number].key() == &part.key[..];
+            let (_, number) = open.entry(hash, has_key, |(hash, _)| *hash).or_insert((hash, new)).into_mut();
+            if *number == new || (*sharing == Sharing::IfTheyFit && !groups[*number].has_room_for(&part)) {
+                *number = groups.push(Group::new(name));
+            }
+            *number
+        };
+        groups[number].add(slot, part, name);
+    }
+
+    /// Frees the first groups, as far as they have ended.
+    pub(super) fn drop_ended(&mut self) {
+        let is_needed = |number: &u64| !self.groups[*number].has_ended();
+        let needed = (self.groups.start()..self.groups.end()).find(is_needed);
+        self.groups.drop_before(needed.unwrap_or(self.groups.end()));
+        if needed.is_none() {
+            self.open.shrink_to(IDLE_CAPACITY, |(hash, _)| *hash);
+        }
+    }
+}

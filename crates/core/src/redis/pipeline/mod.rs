@@ -1,0 +1,396 @@
+//! The commands of one connection, from their arrival to their replies.
+//!
+//! Commands and results go in. Requests and replies come out. The replies are those that the commands would get one at a
+//! time, although the requests run together. All requests of a connection are one sequence, so the coordinator keeps the
+//! order of each key. A command for several keys is one transaction, and so are the commands between `MULTI` and `EXEC`.
+//!
+//! | module | what it decides |
+//! | --- | --- |
+//! | `grouping` | which commands share a request |
+//! | `group` | which request they become |
+//! | `limits` | when it may begin |
+//! | `results` | which replies follow from its result |
+//! | `reruns` | whether it runs again, because a script has missed keys |
+//! | `order` | when a reply may leave |
+//!
+//! Requests begin in the order of their first commands. They wait only for the limits, for a login or a listing, and for
+//! scripts whose keys are not known.
+
+mod group;
+mod grouping;
+mod limits;
+mod numbered;
+mod order;
+mod reruns;
+mod results;
+
+pub use limits::REQUESTS_AT_ONCE;
+pub use results::{Outcome, Replies};
+
+use super::action::{Action, Watched};
+use super::commands::{Command, Part};
+use super::number::Random;
+use super::reply::{Reply, Version};
+use crate::coordinator::Request;
+use crate::record::Record;
+use crate::record::wall::Time;
+use crate::request::quorum::Consistency;
+use crate::ring::token::Token;
+use bytes::Bytes;
+use group::{Exec, State};
+use grouping::{Grouping, Sharing};
+use limits::Limits;
+use order::{ReplyQueue, Slot};
+use std::collections::VecDeque;
+
+/// A command or a `MULTI` with more keys is *large*: it is too much work for a thread that serves other connections.
+pub const MANY_KEYS: usize = 2048;
+
+/// What a pipeline needs from its node. An error is a text for the client.
+pub trait Node {
+    /// A command that concerns all keys.
+    type Listing;
+    type User;
+
+    /// Lets the pipeline use so much memory in all.
+    fn reserve(&self, bytes: usize) -> Result<(), String>;
+
+    /// Whether half of the connection's memory is free. The reply to a listing may need that.
+    fn has_room_for_listing(&self) -> bool;
+
+    /// Whether commands for several keys are atomic. Otherwise each key changes by itself.
+    fn has_transactions(&self) -> bool;
+
+    /// Fails if the user may not write this key.
+    fn check_write(&self, key: &[u8]) -> Result<(), String>;
+
+    /// All further work is that of this user.
+    fn log_in(&mut self, user: Self::User);
+
+    /// Notes whether a script has declared all keys that it has used.
+    fn script_has_run(&self, source: &Bytes, declares: bool);
+
+    /// Begins a request of so many commands, for [`Pipeline::ended`].
+    fn submit(&mut self, number: u64, request: Request, name: &'static str, commands: usize);
+
+    /// Runs a program on this node, for [`Pipeline::ran`].
+    fn run(&mut self, number: u64, program: LocalProgram);
+
+    /// Makes replies that take much work, for [`Pipeline::made`]. So many bytes are `reserved` for them.
+    fn make_replies(
+        &mut self,
+        number: u64,
+        replies: Replies,
+        commands: Vec<(Action, Version)>,
+        reserved: usize,
+    );
+
+    /// Begins a listing, for [`Pipeline::listed`].
+    fn list(&mut self, listing: Self::Listing, version: Version);
+}
+
+/// What a command asks for.
+pub enum Task<L> {
+    Command(Command),
+    List(L),
+    /// It concerned no key.
+    Done(Reply),
+}
+
+/// A program that needs no lock, because it has no keys or must not write.
+#[derive(Default)]
+pub struct LocalProgram {
+    pub name: &'static str,
+    pub text: Bytes,
+    pub key: Bytes,
+    /// The record of the key if it has a value, and when that was read.
+    pub found: Option<(Record, Time)>,
+    /// The error for its commands if they change the key.
+    pub denied: String,
+}
+
+/// Work that begins when all earlier requests have ended, and that later ones wait for.
+enum Barrier<N: Node> {
+    /// So it sees all commands before it and none after it. Has its slot.
+    List(u64, N::Listing),
+    /// Each user has a queue of its own in the coordinator, and a script that runs again must keep its user.
+    Login(N::User),
+}
+
+/// See the module's documentation.
+pub struct Pipeline<N: Node> {
+    pub node: N,
+    /// Tells the scripts of this connection from those of others, on all nodes.
+    id: u64,
+    random: Random,
+    grouping: Grouping,
+    limits: Limits,
+    replies: ReplyQueue,
+    /// The groups before the first of these have begun, and those before the second have their tokens.
+    begun: u64,
+    hashed: u64,
+    /// Each with the number of the first group after it.
+    barriers: VecDeque<(u64, Barrier<N>)>,
+    /// The slot of the listing in progress.
+    listing: Option<u64>,
+    /// The groups in progress whose keys are not known, in order. No later one begins.
+    blocking: Vec<u64>,
+    /// The slot after the last [large](MANY_KEYS) change.
+    large_until: u64,
+}
+
+impl<N: Node> Pipeline<N> {
+    /// `id` is a new random number.
+    pub fn new(node: N, id: u64) -> Self {
+        let (grouping, limits, replies, barriers, listing, blocking) = Default::default();
+        let (random, begun, hashed, large_until) = (Random(id), 0, 0, 0);
+        Pipeline {
+            node,
+            id,
+            random,
+            grouping,
+            limits,
+            replies,
+            begun,
+            hashed,
+            barriers,
+            listing,
+            blocking,
+            large_until,
+        }
+    }
+
+    /// Whether results are still to come.
+    pub fn is_running(&self) -> bool {
+        self.limits.running > 0 || self.listing.is_some()
+    }
+
+    /// The number of requests that have never begun.
+    pub fn queued(&self) -> usize {
+        (self.grouping.groups.end() - self.begun) as usize
+    }
+
+    /// Whether some commands have not begun.
+    pub fn is_behind(&self) -> bool {
+        let runs_again = |number: &u64| self.grouping.groups[*number].is_queued();
+        self.queued() > 0 || !self.barriers.is_empty() || self.blocking.iter().any(runs_again)
+    }
+
+    /// Whether a [large](MANY_KEYS) change has replies left.
+    pub fn has_large_change(&self) -> bool {
+        self.replies.slots.start() < self.large_until
+    }
+
+    /// The memory that it uses.
+    pub fn bytes(&self) -> usize {
+        self.replies.bytes + self.limits.reserved
+    }
+
+    /// Reserves memory for `more` bytes.
+    pub fn reserve(&self, more: usize) -> Result<(), String> {
+        self.node.reserve(self.bytes() + more)
+    }
+
+    /// The following commands are those of this user.
+    pub fn log_in(&mut self, user: N::User) {
+        self.push_barrier(Barrier::Login(user));
+    }
+
+    /// Adds a command that takes so much memory.
+    pub fn add(&mut self, task: Task<N::Listing>, name: &'static str, bytes: usize, version: Version) {
+        // A command with several keys has requests of its own. Its replies may use up the memory, and the next commands
+        // must be able to wait for that.
+        let sharing = match &task {
+            Task::Command(it) if matches!(it.first.action, Action::Watch(_)) => Sharing::IfTheyFit,
+            Task::Command(it)
+                if matches!(it.first.action, Action::Run(_) | Action::Across(_)) || !it.others.is_empty() =>
+            {
+                self.sharing(it.parts(), Sharing::IfTheyFit)
+            }
+            _ => return self.push(task, name, bytes, version),
+        };
+        let first = self.replies.slots.end();
+        self.grouping.begin(sharing);
+        self.push(task, name, bytes, version);
+        self.end_change(first);
+    }
+
+    /// Adds the commands between `MULTI` and `EXEC`. They are one change, unless one of them concerns all keys.
+    pub fn add_all(
+        &mut self,
+        tasks: Vec<(Task<N::Listing>, usize)>,
+        watched: Vec<(Bytes, Watched)>,
+        version: Version,
+    ) {
+        let commands =
+            tasks.iter().filter_map(|(task, _)| if let Task::Command(it) = task { Some(it) } else { None });
+        let header = self.replies.push(Slot { version, ..Slot::default() });
+        if watched.is_empty() {
+            self.replies.fill(header, Reply::ListOf(tasks.len()));
+            self.grouping.begin(self.sharing(commands.flat_map(Command::parts), Sharing::ByKey));
+        } else {
+            let item_slots = (tasks.len() + commands.map(|it| it.others.len()).sum::<usize>()) as u64;
+            self.grouping.begin_watched(Exec { watched, header, items: tasks.len(), item_slots });
+        }
+        tasks.into_iter().for_each(|(task, bytes)| self.push(task, "exec", bytes, version));
+        self.end_change(header);
+    }
+
+    /// How the parts of one change share requests. Those for one key need no transaction.
+    fn sharing<'a>(&self, mut parts: impl Iterator<Item = &'a Part> + Clone, otherwise: Sharing) -> Sharing {
+        let first = parts.clone().next().map(|part| &part.key);
+        let needs_one = parts.clone().any(Part::needs_transaction);
+        match needs_one || (parts.any(|part| Some(&part.key) != first) && self.node.has_transactions()) {
+            true => Sharing::Transaction(None),
+            false => otherwise,
+        }
+    }
+
+    /// The slots from this one on are one change.
+    fn end_change(&mut self, first: u64) {
+        self.grouping.begin(Sharing::IfTheyFit);
+        if self.replies.slots.end() - first > MANY_KEYS as u64 {
+            self.large_until = self.replies.slots.end();
+        }
+    }
+
+    fn push(&mut self, task: Task<N::Listing>, name: &'static str, bytes: usize, version: Version) {
+        match task {
+            Task::Done(reply) => {
+                let slot = self.replies.push(Slot { version, ..Slot::default() });
+                self.replies.fill(slot, reply);
+            }
+            Task::List(listing) => {
+                let slot = self.replies.push(Slot { bytes, version, ..Slot::default() });
+                self.push_barrier(Barrier::List(slot, listing));
+            }
+            Task::Command(Command { first, others: rest, reply: gathered }) => {
+                let (others, bytes) = (rest.len() as u32, bytes / (1 + rest.len()));
+                let mut push = |part: Box<Part>| {
+                    let writes = !part.action.only_reads();
+                    let slot = self.replies.push(Slot {
+                        bytes,
+                        version,
+                        others,
+                        gathered,
+                        writes,
+                        ..Slot::default()
+                    });
+                    self.grouping.add(slot, part, name);
+                };
+                push(first);
+                rest.into_iter().map(Box::new).for_each(push);
+            }
+        }
+    }
+
+    fn push_barrier(&mut self, barrier: Barrier<N>) {
+        self.grouping.close();
+        self.barriers.push_back((self.grouping.groups.end(), barrier));
+    }
+
+    /// The commands of a read have been added. No request of theirs begins before this call.
+    pub fn end_read(&mut self) {
+        self.grouping.close();
+        let (groups, slots) = (&mut self.grouping.groups, &mut self.replies.slots);
+        let new = std::mem::replace(&mut self.hashed, groups.end())..groups.end();
+        let tokens = Token::of_each(new.clone().map(|number| groups[number].key()));
+        new.zip(&tokens).for_each(|(number, token)| groups[number].token = *token);
+        if let Some(last) = (slots.start()..slots.end()).next_back() {
+            slots[last].ends_read = true;
+        }
+    }
+
+    /// Begins what the limits allow. `frees_memory` says whether the connection will have more memory soon.
+    pub fn begin(&mut self, frees_memory: bool) {
+        if let Some(&first) = self.blocking.first().filter(|first| self.grouping.groups[**first].is_queued())
+        {
+            self.begin_request(first);
+        }
+        while self.blocking.is_empty() && self.listing.is_none() {
+            let has_begun = match self.barriers.front() {
+                Some((next, _)) if *next == self.begun => self.begin_barrier(frees_memory),
+                _ => self.begun < self.hashed && self.begin_next(frees_memory),
+            };
+            if !has_begun {
+                return;
+            }
+        }
+    }
+
+    fn begin_barrier(&mut self, frees_memory: bool) -> bool {
+        let may_begin = |(_, barrier): &mut (u64, Barrier<N>)| {
+            let is_login = matches!(barrier, Barrier::Login(_));
+            self.limits.running == 0 && (is_login || !frees_memory || self.node.has_room_for_listing())
+        };
+        match self.barriers.front_mut().is_some_and(may_begin).then(|| self.barriers.pop_front()).flatten() {
+            Some((_, Barrier::Login(user))) => self.node.log_in(user),
+            Some((_, Barrier::List(slot, listing))) => {
+                self.listing = Some(slot);
+                self.node.list(listing, self.replies.slots[slot].version);
+            }
+            None => return false,
+        }
+        true
+    }
+
+    fn begin_next(&mut self, frees_memory: bool) -> bool {
+        let (number, used) = (self.begun, self.bytes());
+        let group = &mut self.grouping.groups[number];
+        if self.limits.running > 0 && group.watched().iter().any(|(_, watched)| watched.get().is_none()) {
+            return false;
+        }
+        let reserve = |more| self.node.reserve(used + more).is_ok();
+        let Some(reserved) = self.limits.admit(group.demand(), frees_memory, reserve) else { return false };
+        (group.reserved, self.begun) = (reserved, number + 1);
+        if group.sum.blocks {
+            self.blocking.push(number);
+        }
+        self.begin_request(number);
+        true
+    }
+
+    fn begin_request(&mut self, number: u64) {
+        if let Err(why) = self.try_request(number) {
+            self.end(number, |_| Reply::Error(why.clone()));
+        }
+    }
+
+    fn try_request(&mut self, number: u64) -> Result<(), String> {
+        let group = &mut self.grouping.groups[number];
+        if !group.has_keys() {
+            let program =
+                LocalProgram { name: group.name, text: group.program(self.id)?, ..LocalProgram::default() };
+            group.state = State::Running;
+            self.node.run(number, program);
+            return Ok(());
+        }
+        let (operation, state) = group.operation(self.id, |key| self.node.check_write(key))?;
+        group.state = state;
+        let (request, commands) = match (&group.locking, &group.parts[..]) {
+            (None, all @ [(_, first), ..]) => (
+                Request::with_token(first.key.clone(), group.token, operation, Consistency::Quorum),
+                all.len(),
+            ),
+            _ => (Request::new(Bytes::new(), operation, Consistency::Quorum), 1),
+        };
+        self.node.submit(number, request, group.name, commands);
+        Ok(())
+    }
+
+    /// Sends the replies that are next in order. Returns whether they should leave now, instead of waiting for more.
+    pub fn deliver(&mut self, send: impl FnMut(&Reply, Version)) -> bool {
+        self.grouping.drop_ended();
+        self.replies.deliver(send) || !self.is_running()
+    }
+
+    /// The client has sent nothing more. If it has all its replies, its next values may have another size.
+    pub fn forget_sizes(&mut self) {
+        if self.replies.slots.start() == self.replies.slots.end() {
+            self.limits.forget_sizes();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

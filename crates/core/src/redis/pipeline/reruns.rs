@@ -1,0 +1,77 @@
+//! Runs a request again whose scripts have met [undeclared](crate::redis::undeclared) keys.
+//!
+//! The commands after a script may use those keys, too, and must not overtake it. So they wait for its end, unless it
+//! has run on this node before and has always declared its keys. If such a script misses a key after all, it runs again
+//! only if no later command has begun on one of its keys. Otherwise it fails, and counts as not declaring from then on.
+
+use super::group::{Group, State};
+use super::{MANY_KEYS, Node, Pipeline};
+use crate::redis::action::Action;
+use crate::redis::commands::Part;
+use crate::redis::undeclared::Undeclared;
+use bytes::Bytes;
+use std::collections::BTreeSet;
+
+/// The most runs of one request. A script needs another one for each key whose name it reads from the last one.
+const MOST_RUNS: usize = 32;
+
+/// The memory that a key takes in a transaction, beside its name.
+const KEY_BYTES: usize = 256;
+
+const TOO_MANY: &str = "ERR the script still used new keys after 32 runs, or their names exceed 2 MiB; nothing was \
+    done: declare its keys, or use fewer at once";
+
+const OVERTAKEN: &str = "TRYAGAIN the script has used a key that it doesn't declare, and a later command of this \
+    pipeline has overtaken it; nothing was done: send it again, and later commands will wait for it";
+
+impl Group {
+    /// The keys of its commands, those that its scripts have missed, and the watched ones.
+    fn keys(&self) -> impl Iterator<Item = Bytes> {
+        let undeclared = self.undeclared().into_iter().flat_map(Undeclared::iter);
+        let used = self.parts().flat_map(Part::keys).chain(undeclared).map(|(key, _)| key);
+        used.chain(self.watched().iter().map(|(key, _)| key.clone()))
+    }
+}
+
+impl<N: Node> Pipeline<N> {
+    /// Looks at the output of a request's program. Returns whether the request will run again, and fails if it would
+    /// have to but can't.
+    pub(super) fn runs_again(&mut self, number: u64, output: &Bytes) -> Result<bool, String> {
+        let group = &self.grouping.groups[number];
+        let missed = group.sum.has_scripts.then(|| Undeclared::of_output(output)).flatten();
+        if group.undeclared().is_none() && (missed.is_some() || group.sum.blocks) {
+            for part in group.parts() {
+                if let Action::Run(script) = &part.action {
+                    self.node.script_has_run(&script.source, missed.is_none());
+                }
+            }
+        }
+        let Some(missed) = missed else { return Ok(false) };
+        let bytes = missed.bytes() + missed.len() * KEY_BYTES;
+        self.reserve(bytes).map_err(|why| format!("OOM {why}"))?;
+        self.replies.charge(group.parts[0].0, bytes);
+        let locking = self.grouping.groups[number].locking.get_or_insert_default();
+        locking.earlier_runs += 1;
+        if !locking.undeclared.merge(missed) || locking.earlier_runs >= MOST_RUNS {
+            return Err(TOO_MANY.into());
+        }
+        if locking.undeclared.len() > MANY_KEYS {
+            self.large_until = self.replies.slots.end();
+        }
+        if self.is_overtaken(number) {
+            return Err(OVERTAKEN.into());
+        }
+        self.grouping.groups[number].state = State::Queued;
+        if let Err(at) = self.blocking.binary_search(&number) {
+            self.blocking.insert(at, number);
+        }
+        Ok(true)
+    }
+
+    /// Whether a later request has begun on one of the keys of this one. No command passes a script by joining a group.
+    fn is_overtaken(&self, number: u64) -> bool {
+        let own = BTreeSet::from_iter(self.grouping.groups[number].keys());
+        let later = (number + 1..self.begun).map(|later| &self.grouping.groups[later]);
+        later.filter(|group| !group.is_queued()).flat_map(Group::keys).any(|key| own.contains(&key))
+    }
+}

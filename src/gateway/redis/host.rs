@@ -1,0 +1,260 @@
+//! What the node does for the [`Pipeline`] of a connection.
+//!
+//! A request of a few bytes can have replies that take seconds and gigabytes. Those are made on
+//! [other threads](offload), within a time limit, and count against the connection's memory as they are made.
+
+use super::listing::Listing;
+use super::{Client, TIMEOUT, program};
+use crate::core::coordinator::{Limit, Reply as Stored, Request};
+use crate::core::redis::action::{Action, WRONG_TYPE};
+use crate::core::redis::number::OVERFLOW;
+use crate::core::redis::pipeline::{LocalProgram, Node, Outcome, Pipeline, REQUESTS_AT_ONCE, Replies};
+use crate::core::redis::program::failed;
+use crate::core::redis::reply::{Reply, Version};
+use crate::core::ring::users::Level;
+use crate::gateway::offload::{self, processor_time};
+use crate::location::access::Access;
+use crate::store::calls::{Call, Holding, Recipient, ResultSender, check};
+use crate::store::error::StoreError;
+use crate::store::traffic::Work;
+use crate::wire::budget::Held;
+use bytes::Bytes;
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use std::collections::VecDeque;
+use std::mem::take;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+use tokio::sync::mpsc;
+
+/// Memory is reserved in steps of this size, which is enough for the commands of a usual read.
+const RESERVED_BYTES: usize = 64 << 10;
+
+/// The capacity for results that an idle connection keeps.
+const IDLE_RESULTS: usize = 32;
+
+/// The processor time for the commands that share one read.
+const READ_TIME: Duration = Duration::from_secs(2);
+
+const TOO_LONG: &str =
+    "ERR this command and those before it need more than 2 s of CPU time: send fewer at once";
+
+/// What has run on this node.
+enum Made {
+    Output(u64, Bytes),
+    Replies(u64, Vec<Reply>),
+    Listing(Reply),
+}
+
+pub(super) struct Host {
+    client: Client,
+    /// `None` until the client has logged in.
+    access: Option<Access>,
+    sequence: u64,
+    /// The requests that are submitted together next.
+    calls: Vec<Call>,
+    recipient: Arc<Holding<ResultSender>>,
+    results: mpsc::UnboundedReceiver<(u64, Result<Box<Stored>, StoreError>)>,
+    /// What runs on this node, one at a time.
+    local: VecDeque<BoxFuture<'static, Made>>,
+    /// What has arrived, and the pipeline has not taken yet.
+    arrived: Vec<(u64, Result<Box<Stored>, StoreError>)>,
+    made: Vec<Made>,
+    /// The memory of the pipeline, and that of the commands since `MULTI`.
+    held: Held,
+    pub(super) queued_bytes: usize,
+}
+
+impl Drop for Host {
+    fn drop(&mut self) {
+        self.recipient.keep(|| self.held.another_beyond(self.held.bytes().saturating_sub(self.queued_bytes)));
+    }
+}
+
+impl Host {
+    pub(super) fn pipeline(client: Client, access: Option<Access>) -> Pipeline<Host> {
+        let ((sender, results), id) =
+            (mpsc::unbounded_channel(), client.store.ring.location().sources().random());
+        let (sequence, held) = (client.store.requests.new_sequence(), client.budget.nothing());
+        let (recipient, (calls, local, arrived, made, queued_bytes)) =
+            (Holding::new(sender), Default::default());
+        let host = Host {
+            client,
+            access,
+            sequence,
+            calls,
+            recipient,
+            results,
+            local,
+            arrived,
+            made,
+            held,
+            queued_bytes,
+        };
+        Pipeline::new(host, id)
+    }
+
+    /// Submits the requests that may begin. See [`Pipeline::begin`].
+    pub(super) fn begin(pipeline: &mut Pipeline<Host>, frees_memory: bool) {
+        pipeline.node.calls = Vec::with_capacity(pipeline.queued().min(REQUESTS_AT_ONCE));
+        pipeline.begin(frees_memory);
+        let (calls, host) = (take(&mut pipeline.node.calls), &pipeline.node);
+        if !calls.is_empty() {
+            host.client.store.requests.submit(calls, host.access(), &(host.recipient.clone() as _));
+        }
+    }
+
+    /// Gives back the memory that the pipeline has reserved and doesn't use.
+    pub(super) fn release_unused(pipeline: &Pipeline<Host>) {
+        pipeline.node.held.resize(pipeline.bytes() + pipeline.node.queued_bytes);
+    }
+
+    /// Is ready if there is something for [`Host::take_results`].
+    pub(super) fn poll_results(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        _ = self.results.poll_recv_many(context, &mut self.arrived, REQUESTS_AT_ONCE);
+        while let Some(Poll::Ready(made)) = self.local.front_mut().map(|it| it.poll_unpin(context)) {
+            self.local.pop_front();
+            self.made.push(made);
+        }
+        if self.arrived.is_empty() && self.made.is_empty() { Poll::Pending } else { Poll::Ready(()) }
+    }
+
+    /// Gives the pipeline what has arrived.
+    pub(super) fn take_results(pipeline: &mut Pipeline<Host>) {
+        let mut arrived = take(&mut pipeline.node.arrived);
+        for (number, result) in arrived.drain(..) {
+            pipeline.ended(number, result.map_or_else(|error| outcome(&error), Outcome::Done));
+        }
+        for made in take(&mut pipeline.node.made) {
+            match made {
+                Made::Output(number, output) => pipeline.ran(number, output),
+                Made::Replies(number, replies) => pipeline.made(number, replies),
+                Made::Listing(reply) => pipeline.listed(reply),
+            }
+        }
+        if !pipeline.is_running() {
+            arrived.shrink_to(IDLE_RESULTS);
+        }
+        pipeline.node.arrived = arrived;
+    }
+
+    fn access(&self) -> &Access {
+        self.access.as_ref().unwrap_or_else(|| unreachable!("the session refuses keys to strangers"))
+    }
+}
+
+impl Node for Host {
+    type Listing = Listing;
+    type User = Access;
+
+    fn reserve(&self, bytes: usize) -> Result<(), String> {
+        let grow =
+            |lacking: usize| self.held.grow(lacking.max(RESERVED_BYTES)).or_else(|_| self.held.grow(lacking));
+        match (bytes + self.queued_bytes).saturating_sub(self.held.bytes()) {
+            0 => Ok(()),
+            lacking => grow(lacking).map_err(|status| status.message().into()),
+        }
+    }
+
+    fn has_room_for_listing(&self) -> bool {
+        self.client.budget.held() <= self.client.budget.most() / 2
+    }
+
+    fn has_transactions(&self) -> bool {
+        self.client.has_transactions()
+    }
+
+    fn check_write(&self, key: &[u8]) -> Result<(), String> {
+        let may =
+            self.access().check_some(Level::Write).and_then(|()| self.access().check(Level::Write, key));
+        may.map_err(|why| format!("NOPERM {}", why.message()))
+    }
+
+    fn log_in(&mut self, access: Access) {
+        self.access = Some(access);
+    }
+
+    fn script_has_run(&self, source: &Bytes, declares: bool) {
+        self.client.memory.scripts.has_run(source, declares);
+    }
+
+    #[inline]
+    fn submit(&mut self, number: u64, request: Request, name: &'static str, commands: usize) {
+        let (request, commands) = (Arc::new(request), commands as u32);
+        let (sequence, limit) = (Some(self.sequence), Limit::Backpressure(TIMEOUT));
+        match check(&request) {
+            Ok(()) => self.calls.push(Call { number, request, sequence, limit, commands, name }),
+            Err(why) => self.recipient.receive(number, Err(why)),
+        }
+    }
+
+    fn run(&mut self, number: u64, LocalProgram { name, text, key, found, denied }: LocalProgram) {
+        let (traffic, access) = (self.client.store.requests.traffic.clone(), self.access().clone());
+        let (there, time) = found.unzip();
+        let time = time.unwrap_or_else(|| self.client.store.ring.location().ring_time());
+        let ran = async move {
+            let run = program::run(&text, &key, there.as_ref(), time);
+            let (output, edit) = traffic.timed(Work::Script(name, &key), &access, run).await.0;
+            Made::Output(number, if edit.is_some() { failed(denied).0 } else { output })
+        };
+        self.local.push_back(ran.boxed());
+    }
+
+    /// The replies of a read take the rest of their memory from the connection. If they lack memory or time, the
+    /// remaining commands fail.
+    fn make_replies(
+        &mut self,
+        number: u64,
+        mut replies: Replies,
+        commands: Vec<(Action, Version)>,
+        mut reserved: usize,
+    ) {
+        let work = replies.work(commands.iter().map(|(action, _)| action));
+        let output_bytes = if let Replies::Output(output, _) = &replies { output.len() } else { 0 };
+        let (held, mut spent) =
+            (self.held.another_beyond(output_bytes.saturating_sub(reserved)), Duration::ZERO);
+        let next = move |(action, version): (Action, Version)| {
+            let began =
+                (matches!(replies, Replies::Read(..)) && work > offload::INLINE_WORK).then(processor_time);
+            let reply = replies.next(&action).compact(version);
+            let Some(began) = began else { return reply };
+            spent += processor_time().saturating_sub(began);
+            let lacking = reply.bytes().saturating_sub(reserved);
+            reserved = reserved.saturating_sub(reply.bytes());
+            let failure = match held.grow(lacking) {
+                Err(status) => Reply::Error(format!("OOM {}", status.message())),
+                Ok(()) if spent > READ_TIME => Reply::Error(TOO_LONG.into()),
+                Ok(()) => return reply,
+            };
+            replies = Replies::Same(failure.clone());
+            failure
+        };
+        self.local
+            .push_back(offload::map(work, commands, next).map(move |it| Made::Replies(number, it)).boxed());
+    }
+
+    fn list(&mut self, listing: Listing, version: Version) {
+        let (client, access) = (self.client.clone(), self.access().clone());
+        let listed = async move {
+            let (what, work) = (Work::Listing(listing.name()), listing.carry_out(&client, &access));
+            let reply = client.store.requests.traffic.timed(what, &access, work).await;
+            Made::Listing(offload::run(reply.bytes(), move || reply.compact(version)).await)
+        };
+        self.local.push_back(listed.boxed());
+    }
+}
+
+/// An error as clients know it. Its first word says what kind of error it is.
+pub(super) fn outcome(error: &StoreError) -> Outcome {
+    let text = || format!("{} {error}", error.class().redis);
+    match error {
+        StoreError::NotFound => Outcome::NotFound,
+        StoreError::ConditionNotMet(_) | StoreError::ConditionNotMetAt { .. } => Outcome::Unmet,
+        StoreError::IsStructure => Outcome::Failed(WRONG_TYPE.into()),
+        StoreError::SumOutOfRange => Outcome::Failed(OVERFLOW.into()),
+        StoreError::Impossible(_) => Outcome::Impossible(text()),
+        _ if error.outcome_unknown() => Outcome::Unknown(text()),
+        _ => Outcome::Failed(text()),
+    }
+}
