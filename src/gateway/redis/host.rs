@@ -61,8 +61,9 @@ pub(super) struct Host {
     /// What has arrived, and the pipeline has not taken yet.
     arrived: Vec<(u64, Result<Box<Stored>, StoreError>)>,
     made: Vec<Made>,
-    /// The memory of the pipeline, and that of the commands since `MULTI`.
+    /// The memory of the pipeline and the queued commands together.
     held: Held,
+    /// The memory of the watched keys, and of the commands since `MULTI`.
     pub(super) queued_bytes: usize,
 }
 
@@ -97,7 +98,7 @@ impl Host {
 
     /// Submits the requests that may begin. See [`Pipeline::begin`].
     pub(super) fn begin(pipeline: &mut Pipeline<Host>, frees_memory: bool) {
-        pipeline.node.calls = Vec::with_capacity(pipeline.queued().min(REQUESTS_AT_ONCE));
+        pipeline.node.calls = Vec::with_capacity(pipeline.new_requests().min(REQUESTS_AT_ONCE));
         pipeline.begin(frees_memory);
         let (calls, host) = (take(&mut pipeline.node.calls), &pipeline.node);
         if !calls.is_empty() {
@@ -245,7 +246,7 @@ impl Node for Host {
     }
 }
 
-/// An error as clients know it. Its first word says what kind of error it is.
+/// What an error means for the pipeline. The first word of a text tells clients what kind of error it is.
 pub(super) fn outcome(error: &StoreError) -> Outcome {
     let text = || format!("{} {error}", error.class().redis);
     match error {

@@ -20,7 +20,7 @@ pub enum Version {
 }
 
 /// The reply to a command.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub enum Reply {
     /// A word, such as `OK`.
     Word(Cow<'static, str>),
@@ -28,6 +28,7 @@ pub enum Reply {
     Error(String),
     Integer(i64),
     Text(Bytes),
+    #[default]
     Null,
     /// The reply to an `EXEC` whose watched keys have changed.
     NullList,

@@ -10,8 +10,8 @@ use std::ops::Range;
 /// The largest command.
 pub const MAX_COMMAND_BYTES: usize = 4 << 20;
 
-/// The most digits of a number.
-const MAX_DIGITS: usize = 20;
+/// The most digits of a number. They always fit into 64 bits.
+const MAX_DIGITS: usize = 19;
 
 /// The largest argument that Redis accepts. A client that announces a larger one is not understood.
 const MAX_ARGUMENT_BYTES: usize = 512 << 20;
@@ -149,30 +149,33 @@ impl Parser {
 }
 
 /// Reads the length of an argument.
-#[inline]
+#[inline(always)]
 fn argument(received: &[u8], at: &mut usize) -> Result<Option<usize>, Malformed> {
     let length = number(received, at, b'$')?;
     if length.is_some_and(|length| length > MAX_ARGUMENT_BYTES) { Err(Malformed::Array) } else { Ok(length) }
 }
 
 /// Reads a line with a number, which begins with this sign. A negative number counts as 0.
-#[inline]
+#[inline(always)]
 fn number(received: &[u8], at: &mut usize, sign: u8) -> Result<Option<usize>, Malformed> {
-    let (digits, is_negative) = match &received[*at..] {
+    let (mut rest, is_negative) = match &received[*at..] {
         [] => return Ok(None),
         [first, ..] if *first != sign => return Err(Malformed::Array),
         [_, plus_or_minus @ (b'+' | b'-'), digits @ ..] => (digits, *plus_or_minus == b'-'),
         [_, digits @ ..] => (digits, false),
     };
-    let (mut number, mut count) = (0_i64, 0);
-    while let Some(digit) = digits.get(count).filter(|it| it.is_ascii_digit() && count < MAX_DIGITS) {
-        let next = number.checked_mul(10).and_then(|tens| tens.checked_add((digit - b'0').into()));
-        (number, count) = (next.ok_or(Malformed::Array)?, count + 1);
-    }
-    match &digits[count..] {
-        [b'\r', b'\n', rest @ ..] if count > 0 => *at = received.len() - rest.len(),
-        [] | [b'\r'] => return Ok(None),
-        _ => return Err(Malformed::Array),
+    let (mut number, mut digits) = (0_u64, 0);
+    loop {
+        match rest {
+            [digit @ b'0'..=b'9', after @ ..] if digits < MAX_DIGITS => {
+                (number, digits, rest) = (10 * number + u64::from(digit - b'0'), digits + 1, after);
+            }
+            [b'\r', b'\n', after @ ..] if digits > 0 && i64::try_from(number).is_ok() => {
+                break *at = received.len() - after.len();
+            }
+            [] | [b'\r'] => return Ok(None),
+            _ => return Err(Malformed::Array),
+        }
     }
     Ok(Some(if is_negative { 0 } else { usize::try_from(number).unwrap_or(usize::MAX) }))
 }
@@ -268,6 +271,7 @@ mod tests {
             "*1\r\n+GET\r\n",
             "*1\r\n*1\r\n",
             "*x\r\n",
+            "*9223372036854775808\r\n",
             "*1\r\n$3\r\nGETxx",
             "*99999999999999999999999999",
             "*1\r\n$9223372036854775807\r\n",

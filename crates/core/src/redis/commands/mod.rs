@@ -97,7 +97,7 @@ impl Gathered {
     #[inline]
     pub fn gather(self, mut replies: impl ExactSizeIterator<Item = (Reply, bool)>) -> Reply {
         if self == Gathered::Single {
-            return replies.next().map_or(Reply::Null, |(reply, _)| reply);
+            return replies.next().map(|(reply, _)| reply).unwrap_or_default();
         }
         let (count, mut all, mut sum) = (replies.len(), Vec::new(), 0);
         let (mut failed, mut first_error, mut may_have_changed, mut differ) = (0, None, false, false);
@@ -131,6 +131,7 @@ impl Gathered {
 }
 
 /// The key under which the ring stores a key of a command.
+#[inline]
 pub(super) fn stored_key(database: Database, key: &Bytes) -> Result<Bytes, String> {
     let stored = database.stored(key.clone());
     let most = MAX_KEY_BYTES - (stored.len() - key.len());

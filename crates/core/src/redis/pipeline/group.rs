@@ -53,7 +53,7 @@ pub(super) enum State {
     ReadingFor(Box<(Bytes, String)>),
     /// Its only command is a change that the coordinator knows.
     Changing,
-    /// The commands run as a program.
+    /// The commands run as a program, or their replies are being made.
     Running,
     Ended,
 }
@@ -154,8 +154,13 @@ impl Group {
     }
 
     #[inline]
+    pub(super) fn exec(&self) -> Option<&Exec> {
+        self.locking.as_ref()?.exec.as_ref()
+    }
+
+    #[inline]
     pub(super) fn watched(&self) -> &[(Bytes, Watched)] {
-        self.locking.as_ref().and_then(|it| it.exec.as_ref()).map_or(&[], |exec| &exec.watched)
+        self.exec().map_or(&[], |exec| &exec.watched)
     }
 
     /// What its earlier runs have missed, if there were any.

@@ -1,8 +1,9 @@
 //! The commands of one connection, from their arrival to their replies.
 //!
-//! Commands and results go in. Requests and replies come out. The replies are those that the commands would get one at a
-//! time, although the requests run together. All requests of a connection are one sequence, so the coordinator keeps the
-//! order of each key. A command for several keys is one transaction, and so are the commands between `MULTI` and `EXEC`.
+//! Commands and results go in. Requests and replies come out. The replies are those that the commands would get one at
+//! a time, although the requests run together. All requests of a connection are one sequence, so the coordinator keeps
+//! the order of each key. A command for several keys is one transaction, and so are the commands between `MULTI` and
+//! `EXEC`.
 //!
 //! | module | what it decides |
 //! | --- | --- |
@@ -13,8 +14,8 @@
 //! | `reruns` | whether it runs again, because a script has missed keys |
 //! | `order` | when a reply may leave |
 //!
-//! Requests begin in the order of their first commands. They wait only for the limits, for a login or a listing, and for
-//! scripts whose keys are not known.
+//! Requests begin in the order of their first commands. They wait only for the limits, for a login or a listing, and
+//! for scripts whose keys are not known.
 
 mod group;
 mod grouping;
@@ -70,7 +71,7 @@ pub trait Node {
     /// Notes whether a script has declared all keys that it has used.
     fn script_has_run(&self, source: &Bytes, declares: bool);
 
-    /// Begins a request of so many commands, for [`Pipeline::ended`].
+    /// Begins a request, for [`Pipeline::ended`]. `commands` is the number of commands that share it.
     fn submit(&mut self, number: u64, request: Request, name: &'static str, commands: usize);
 
     /// Runs a program on this node, for [`Pipeline::ran`].
@@ -109,9 +110,9 @@ pub struct LocalProgram {
     pub denied: String,
 }
 
-/// Work that begins when all earlier requests have ended, and that later ones wait for.
+/// Work that runs alone: after all earlier requests have ended, and before any later one begins.
 enum Barrier<N: Node> {
-    /// So it sees all commands before it and none after it. Has its slot.
+    /// A listing sees all commands before it and none after it. Has its slot.
     List(u64, N::Listing),
     /// Each user has a queue of its own in the coordinator, and a script that runs again must keep its user.
     Login(N::User),
@@ -126,8 +127,9 @@ pub struct Pipeline<N: Node> {
     grouping: Grouping,
     limits: Limits,
     replies: ReplyQueue,
-    /// The groups before the first of these have begun, and those before the second have their tokens.
+    /// The groups before this one have begun.
     begun: u64,
+    /// The groups before this one have their tokens.
     hashed: u64,
     /// Each with the number of the first group after it.
     barriers: VecDeque<(u64, Barrier<N>)>,
@@ -166,14 +168,14 @@ impl<N: Node> Pipeline<N> {
     }
 
     /// The number of requests that have never begun.
-    pub fn queued(&self) -> usize {
+    pub fn new_requests(&self) -> usize {
         (self.grouping.groups.end() - self.begun) as usize
     }
 
     /// Whether some commands have not begun.
     pub fn is_behind(&self) -> bool {
         let runs_again = |number: &u64| self.grouping.groups[*number].is_queued();
-        self.queued() > 0 || !self.barriers.is_empty() || self.blocking.iter().any(runs_again)
+        self.new_requests() > 0 || !self.barriers.is_empty() || self.blocking.iter().any(runs_again)
     }
 
     /// Whether a [large](MANY_KEYS) change has replies left.
@@ -199,7 +201,7 @@ impl<N: Node> Pipeline<N> {
     /// Adds a command that takes so much memory.
     pub fn add(&mut self, task: Task<N::Listing>, name: &'static str, bytes: usize, version: Version) {
         // A command with several keys has requests of its own. Its replies may use up the memory, and the next commands
-        // must be able to wait for that.
+        // must be able to wait for that. So has a script, because its order among the others must be clear for a rerun.
         let sharing = match &task {
             Task::Command(it) if matches!(it.first.action, Action::Watch(_)) => Sharing::IfTheyFit,
             Task::Command(it)
@@ -337,6 +339,7 @@ impl<N: Node> Pipeline<N> {
     fn begin_next(&mut self, frees_memory: bool) -> bool {
         let (number, used) = (self.begun, self.bytes());
         let group = &mut self.grouping.groups[number];
+        // A transaction needs what the reads of its `WATCH` have found.
         if self.limits.running > 0 && group.watched().iter().any(|(_, watched)| watched.get().is_none()) {
             return false;
         }
@@ -381,6 +384,9 @@ impl<N: Node> Pipeline<N> {
     /// Sends the replies that are next in order. Returns whether they should leave now, instead of waiting for more.
     pub fn deliver(&mut self, send: impl FnMut(&Reply, Version)) -> bool {
         self.grouping.drop_ended();
+        if self.barriers.is_empty() {
+            self.barriers.shrink_to_fit();
+        }
         self.replies.deliver(send) || !self.is_running()
     }
 

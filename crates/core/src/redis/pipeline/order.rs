@@ -64,7 +64,7 @@ impl ReplyQueue {
                 let slot = &mut self.slots[next];
                 (next, self.bytes, ends_read) =
                     (next + 1, self.bytes - slot.bytes, ends_read || slot.ends_read);
-                (slot.reply.take().unwrap_or(Reply::Null), slot.writes)
+                (slot.reply.take().unwrap_or_default(), slot.writes)
             }));
             if !is_dropped {
                 send(&reply, version);

@@ -9,6 +9,7 @@ use super::{MANY_KEYS, Node, Pipeline};
 use crate::redis::action::Action;
 use crate::redis::commands::Part;
 use crate::redis::undeclared::Undeclared;
+use crate::transaction::Usage;
 use bytes::Bytes;
 use std::collections::BTreeSet;
 
@@ -25,11 +26,9 @@ const OVERTAKEN: &str = "TRYAGAIN the script has used a key that it doesn't decl
     pipeline has overtaken it; nothing was done: send it again, and later commands will wait for it";
 
 impl Group {
-    /// The keys of its commands, those that its scripts have missed, and the watched ones.
-    fn keys(&self) -> impl Iterator<Item = Bytes> {
-        let undeclared = self.undeclared().into_iter().flat_map(Undeclared::iter);
-        let used = self.parts().flat_map(Part::keys).chain(undeclared).map(|(key, _)| key);
-        used.chain(self.watched().iter().map(|(key, _)| key.clone()))
+    /// The keys of its commands, and those that its scripts have missed.
+    fn keys(&self) -> impl Iterator<Item = (Bytes, Usage)> {
+        self.parts().flat_map(Part::keys).chain(self.undeclared().into_iter().flat_map(Undeclared::iter))
     }
 }
 
@@ -68,10 +67,15 @@ impl<N: Node> Pipeline<N> {
         Ok(true)
     }
 
-    /// Whether a later request has begun on one of the keys of this one. No command passes a script by joining a group.
+    /// Whether a later request has begun that uses or watches a key of this one, or writes a key that this one watches.
+    /// No command passes a script by joining an earlier group.
     fn is_overtaken(&self, number: u64) -> bool {
-        let own = BTreeSet::from_iter(self.grouping.groups[number].keys());
-        let later = (number + 1..self.begun).map(|later| &self.grouping.groups[later]);
-        later.filter(|group| !group.is_queued()).flat_map(Group::keys).any(|key| own.contains(&key))
+        let groups = &self.grouping.groups;
+        let used = BTreeSet::from_iter(groups[number].keys().map(|(key, _)| key));
+        let watched = BTreeSet::from_iter(groups[number].watched().iter().map(|(key, _)| key));
+        (number + 1..self.begun).map(|later| &groups[later]).filter(|later| !later.is_queued()).any(|later| {
+            later.keys().any(|(key, usage)| used.contains(&key) || (usage.writes && watched.contains(&key)))
+                || later.watched().iter().any(|(key, _)| used.contains(key))
+        })
     }
 }

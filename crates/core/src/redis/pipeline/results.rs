@@ -1,6 +1,6 @@
 //! Turns the result of a request into the replies of its commands.
 
-use super::group::{Exec, State};
+use super::group::State;
 use super::{LocalProgram, Node, Pipeline};
 use crate::coordinator::{Reply as Stored, RequestKind};
 use crate::record::Record;
@@ -23,7 +23,7 @@ pub enum Outcome {
     NotFound,
     /// Its condition doesn't hold. For a transaction, a watched key has changed.
     Unmet,
-    /// The value doesn't allow this change.
+    /// The key's value is not what the change needs, such as a number.
     Impossible(String),
     /// Nothing was done.
     Failed(String),
@@ -92,6 +92,7 @@ impl Replies {
     }
 
     /// The reply for the next command.
+    #[inline]
     pub fn next(&mut self, action: &Action) -> Reply {
         match self {
             Replies::Read(there, time, workspace) => {
@@ -116,7 +117,7 @@ impl<N: Node> Pipeline<N> {
         match (replace(&mut group.state, State::Running), outcome) {
             (State::Changing, outcome) => {
                 let mut reply = Some(outcome.into_reply(&group.parts[0].1.action));
-                self.end(number, |_| reply.take().unwrap_or(Reply::Null));
+                self.end(number, |_| reply.take().unwrap_or_default());
             }
             (State::Reading, read @ (Outcome::Done(_) | Outcome::NotFound)) => {
                 let workspace = Workspace::new(Random(self.random.below(usize::MAX) as u64));
@@ -128,12 +129,13 @@ impl<N: Node> Pipeline<N> {
                 self.node.run(number, LocalProgram { name: group.name, text, key, found, denied });
             }
             (State::Running, Outcome::Done(done)) => self.ran(number, done.value),
-            (State::Running, Outcome::Unmet) if !group.watched().is_empty() => {
-                if let Some(Exec { header, item_slots, .. }) = group.locking.take().and_then(|it| it.exec) {
-                    self.replies.fill(header, Reply::NullList);
+            (State::Running, Outcome::Unmet) if group.exec().is_some() => {
+                let list = group.exec().map(|exec| (exec.header, exec.item_slots));
+                self.end(number, |_| Reply::Null);
+                if let Some((header, item_slots)) = list {
+                    self.replies.slots[header].reply = Some(Reply::NullList);
                     (1..=item_slots).for_each(|at| self.replies.slots[header + at].is_dropped = true);
                 }
-                self.end(number, |_| Reply::Null);
             }
             // The commands of a program take effect together, so they all get the same error.
             (state, failed) => {
@@ -154,7 +156,7 @@ impl<N: Node> Pipeline<N> {
     /// Takes the result of [`Node::make_replies`].
     pub fn made(&mut self, number: u64, replies: Vec<Reply>) {
         let mut replies = replies.into_iter();
-        self.end(number, |_| replies.next().unwrap_or(Reply::Null));
+        self.end(number, |_| replies.next().unwrap_or_default());
     }
 
     /// Takes the result of [`Node::list`].
@@ -183,7 +185,7 @@ impl<N: Node> Pipeline<N> {
         group.state = State::Ended;
         self.limits.release(values, group.reserved);
         self.blocking.retain(|other| *other != number);
-        if let Some(exec) = group.locking.as_mut().and_then(|it| it.exec.take()) {
+        if let Some(exec) = group.exec() {
             self.replies.fill(exec.header, Reply::ListOf(exec.items));
         }
         for at in 0..count {

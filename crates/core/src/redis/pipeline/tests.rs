@@ -479,3 +479,35 @@ fn a_read_with_an_unknown_outcome_may_be_repeated() {
         assert_eq!(connection.replies, [Reply::Error(format!("{word} timeout"))]);
     }
 }
+
+/// The replies if a script that has always declared its keys misses one. All later requests end before its first run.
+fn replies_after_a_late_miss(watched: &'static str, first: Sent, later: Sent) -> Vec<Reply> {
+    let mut connection = Connection::new();
+    let finish = |connection: &mut Connection| {
+        connection.begin(false);
+        while connection.pipeline.is_running() {
+            connection.work(connection.requests() - 1);
+            connection.begin(false);
+        }
+    };
+    connection.read([Sent::Watch(watched)]);
+    finish(&mut connection);
+    connection.read([first, later]);
+    finish(&mut connection);
+    connection.replies.into_iter().skip(1).collect()
+}
+
+#[test]
+fn a_script_runs_again_unless_that_would_change_what_a_later_request_has_done() {
+    let script = || Sent::Script { source: "SET a 1".into(), keys: vec!["b"], declares: true };
+    let command = |text: &str| Sent::Command(text.into());
+    let is_overtaken = |watched, first, later| {
+        let replies = replies_after_a_late_miss(watched, first, later);
+        replies.iter().any(|reply| matches!(reply, Reply::Error(why) if why.starts_with("TRYAGAIN")))
+    };
+    assert!(is_overtaken("d", script(), command("GET a")));
+    assert!(is_overtaken("a", script(), Sent::Multi(vec![command("SET c 1")])));
+    assert!(is_overtaken("d", Sent::Multi(vec![script()]), command("SET d 1")));
+    assert!(!is_overtaken("d", Sent::Multi(vec![script()]), command("GET d")));
+    assert!(!is_overtaken("d", script(), command("SET c 1")));
+}
