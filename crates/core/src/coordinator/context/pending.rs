@@ -85,6 +85,11 @@ impl Place {
 }
 
 impl<W: Waiter> Pending<W> {
+    /// Whether it comes from a client or a node that has stopped waiting.
+    pub(crate) fn is_waiter_gone(&self) -> bool {
+        matches!(&self.reply_to, ReplyTo::Waiter(waiter) if waiter.is_gone())
+    }
+
     /// The id of its client; 0 if it has none on this node.
     pub(crate) fn client_id(&self) -> u64 {
         let ReplyTo::Waiter(waiter) = &self.reply_to else { return 0 };

@@ -148,18 +148,22 @@ impl<W: Waiter> Router<W> {
 
     /// Takes a request that has arrived.
     pub(crate) fn submit(&mut self, submitted: Submitted<W>, local: &mut Local<'_, W>, now: &Now<'_>) {
-        let (request, in_progress) = (&submitted.request, local.cx.requests.len());
+        let Submitted { request, waiter, is_routed, sequence, limit } = submitted;
+        let client = waiter.client().filter(|_| !admission::never_waits(&request));
+        let mut pending = Box::new(Pending::new(request, ReplyTo::Waiter(waiter), limit, now.moment));
+        pending.is_routed = is_routed;
+        let (request, in_progress) = (&pending.request, local.cx.requests.len());
         // Scans have a limit of their own.
         let is_exempt = || matches!(request.operation, Operation::Scan(_)) || request.continues();
-        let refused = match submitted.waiter.client().filter(|_| !admission::never_waits(request)) {
-            Some(client) => self.admission.push(client, submitted, in_progress, now.moment),
+        let refused = match client {
+            Some(client) => self.admission.push(client, pending, sequence, in_progress, now.moment),
             None if in_progress < MOST_REQUESTS || is_exempt() => {
-                return self.accept(submitted, None, None, local, now);
+                return self.accept(pending, sequence, local, now);
             }
-            None => Some(submitted),
+            None => Some(pending),
         };
         match refused {
-            Some(submitted) => refuse(submitted, Failure::Overloaded, None, local.cx),
+            Some(pending) => refuse(*pending, Failure::Overloaded, local.cx),
             None => _ = self.admit_next(local, now),
         }
     }
@@ -178,34 +182,34 @@ impl<W: Waiter> Router<W> {
         let next = (local.cx.requests.len() < MOST_REQUESTS)
             .then(|| self.admission.pop(&local.cx.memory, now))
             .flatten();
-        let Some((Waiting { submitted, arrived, .. }, permit)) = next else { return false };
+        let Some((Waiting { mut pending, sequence, arrived, .. }, permit)) = next else { return false };
         // A request under backpressure is meant to wait, so that doesn't make it slow.
-        let waits = matches!(submitted.limit, Limit::Deadline(_)).then(|| Waits::queued(arrived, now.moment));
-        match permit {
-            Some(_) => self.accept(submitted, permit, waits.flatten(), local, now),
-            None => refuse(submitted, Failure::Overloaded, waits.flatten(), local.cx),
+        if matches!(pending.limit, Limit::Deadline(_)) {
+            pending.waits = Waits::queued(arrived, now.moment);
+        }
+        (pending.since, pending.router.permit) = (now.moment, permit);
+        match pending.router.permit {
+            Some(_) => self.accept(pending, sequence, local, now),
+            None => refuse(*pending, Failure::Overloaded, local.cx),
         }
         true
     }
 
     fn accept(
         &mut self,
-        Submitted { request, waiter, is_routed, sequence, limit }: Submitted<W>,
-        permit: Option<Permit>,
-        waits: Option<Box<Waits>>,
+        mut pending: Box<Pending<W>>,
+        sequence: Option<u64>,
         local: &mut Local<'_, W>,
         now: &Now<'_>,
     ) {
-        let mut pending = Box::new(Pending::new(request, ReplyTo::Waiter(waiter), limit, now.moment));
         let is_get = matches!(
             pending.request.operation,
             Operation::Get | Operation::GetLocal | Operation::GetRecord { .. }
         );
         if is_get && pending.allowance.is_none() && !planted(Mutant::NoAllowance) {
-            let chosen = permit.as_ref().zip(local.cx.memory.least_allowance);
+            let chosen = pending.router.permit.as_ref().zip(local.cx.memory.least_allowance);
             pending.allowance = chosen.map(|(permit, least)| self.admission.allowance(permit, least));
         }
-        (pending.is_routed, pending.waits, pending.router.permit) = (is_routed, waits, permit);
         let id = local.cx.requests.insert(pending);
         if sequence.is_none_or(|sequence| self.sequences.join(id, sequence, local.cx)) {
             self.start(id, local, now);
@@ -246,9 +250,9 @@ impl<W: Waiter> Router<W> {
     pub(crate) fn tick(&mut self, cx: &mut Context<W>, now: &Now<'_>) {
         timeouts::watch_nodes(cx, now);
         self.cancel_abandoned(cx, now.moment);
-        for Waiting { submitted, arrived, .. } in self.admission.tick(now.moment) {
-            let why = if submitted.waiter.is_gone() { Failure::Late } else { Failure::Overloaded };
-            refuse(submitted, why, Waits::queued(arrived, now.moment), cx);
+        for Waiting { pending, arrived, .. } in self.admission.tick(now.moment) {
+            let why = if pending.is_waiter_gone() { Failure::Late } else { Failure::Overloaded };
+            refuse(Pending { waits: Waits::queued(arrived, now.moment), ..*pending }, why, cx);
         }
     }
 }
@@ -274,12 +278,10 @@ impl<W> Router<W> {
     }
 }
 
-fn refuse<W>(
-    Submitted { request, waiter, .. }: Submitted<W>,
-    why: Failure,
-    waits: Option<Box<Waits>>,
-    cx: &mut Context<W>,
-) {
-    let (result, has_waited) = (Err(why), waits.is_some());
-    cx.out.ended.push(Ended { request, waiter, result, took: None, waits, has_waited });
+/// Ends a request that has not begun.
+fn refuse<W>(Pending { request, reply_to, waits, .. }: Pending<W>, why: Failure, cx: &mut Context<W>) {
+    if let ReplyTo::Waiter(waiter) = reply_to {
+        let (result, has_waited) = (Err(why), waits.is_some());
+        cx.out.ended.push(Ended { request, waiter, result, took: None, waits, has_waited });
+    }
 }

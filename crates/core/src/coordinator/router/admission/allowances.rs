@@ -43,7 +43,7 @@ impl<W> Admission<W> {
         let scheduler = &mut self.schedulers[Class::Read];
         scheduler.throttle.advance(now);
         let is_next = scheduler.running >= MOST_RUNNING
-            || scheduler.heads.first().is_none_or(|(other, _)| finish <= *other);
+            || scheduler.heads.first().is_none_or(|(other, _)| finish <= other);
         if is_next && scheduler.cost < scheduler.throttle.limit() {
             scheduler.virtual_time = scheduler.virtual_time.max(finish);
         } else if scheduler.retrying > 0 && !planted(Mutant::RetriesBeginAtOnce) {

@@ -26,14 +26,15 @@
 
 mod allowances;
 mod cost;
+mod heads;
 mod throttle;
 
 pub(super) use allowances::MARGIN;
 
-use crate::coordinator::context::MOST_REQUESTS;
+use crate::coordinator::context::{MOST_REQUESTS, Pending};
 use crate::coordinator::waits::FIRST_LOOK;
 use crate::coordinator::{
-    Client, Failure, Limit, MemoryLimits, Now, Operation, Reply, Request, RequestId, Submitted, Waiter,
+    Client, Failure, Limit, MemoryLimits, Now, Operation, Reply, Request, RequestId, Waiter,
 };
 use crate::mutants::{Mutant, planted};
 use crate::record::database::is_internal;
@@ -42,6 +43,7 @@ use crate::request::quorum::Consistency;
 use crate::ring::node::Moment;
 use cost::{CLASSES, Class, Estimate};
 use foldhash::fast::FixedState;
+use heads::Heads;
 use slotmap::SlotMap;
 use std::cmp::Reverse;
 use std::collections::binary_heap::PeekMut;
@@ -64,7 +66,7 @@ const FORGET_EVERY: Duration = Duration::from_secs(5);
 /// Divides the requests of a connection into flows.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 enum Stream {
-    /// Those that are in a [sequence](Submitted::sequence). They begin in the order of their arrival.
+    /// Those that are in a [sequence](crate::coordinator::Submitted::sequence). They begin in the order of their arrival.
     Ordered,
     /// Renewals of locks. They count as another client, so that a program keeps its locks while it floods the ring.
     Renewals,
@@ -118,7 +120,7 @@ struct Scheduler {
     extra: usize,
     retrying: usize,
     /// The flows whose first request is of this class, by that request's virtual finish time.
-    heads: BTreeSet<(u64, FlowId)>,
+    heads: Heads,
     /// The virtual finish time of the last request that began in its turn.
     virtual_time: u64,
     /// The number of accounts that have requests of this class.
@@ -167,7 +169,8 @@ struct Head {
 /// A request in the queue.
 #[derive(Debug)]
 pub(super) struct Waiting<W> {
-    pub(super) submitted: Submitted<W>,
+    pub(super) pending: Box<Pending<W>>,
+    pub(super) sequence: Option<u64>,
     pub(super) arrived: Moment,
     class: Class,
     /// The part of its cost that is known beforehand.
@@ -240,17 +243,18 @@ impl<W> Admission<W> {
     pub(super) fn push(
         &mut self,
         client: Client,
-        submitted: Submitted<W>,
+        pending: Box<Pending<W>>,
+        sequence: Option<u64>,
         in_progress: usize,
         now: Moment,
-    ) -> Option<Submitted<W>> {
-        let (class, known) = (Class::of(&submitted.request), cost::known(&submitted.request));
-        let id = self.flow(FlowName { client, stream: Stream::of(&submitted, class, known) });
-        let request = Waiting { submitted, arrived: now, class, known };
+    ) -> Option<Box<Pending<W>>> {
+        let (class, known) = (Class::of(&pending.request), cost::known(&pending.request));
+        let request = Waiting { pending, sequence, arrived: now, class, known };
+        let id = self.flow(FlowName { client, stream: request.stream() });
         self.count_in(id, class);
         if !request.has_backpressure() && !self.has_place(id, class, in_progress) {
             self.count_out(id, class);
-            return Some(request.submitted);
+            return Some(request.pending);
         }
         self.waiting += 1;
         self.backpressured += usize::from(request.has_backpressure());
@@ -321,7 +325,7 @@ impl<W> Admission<W> {
             let took = now.moment.saturating_sub(Moment::from_micros(began_us));
             let sample = is_typical.then_some(Sample { took, was_forwarded });
             let others_wait =
-                !scheduler.heads.is_empty() || (class == Class::Read && !self.retries.is_empty());
+                scheduler.heads.first().is_some() || (class == Class::Read && !self.retries.is_empty());
             scheduler.throttle.succeeded(cost.into(), sample, others_wait, now);
             self.observe(id, class, cost);
         }
@@ -354,8 +358,8 @@ impl<W> Admission<W> {
         W: Waiter,
     {
         let mut refused = Vec::new();
-        let heads = self.schedulers.iter().flat_map(|scheduler| &scheduler.heads);
-        for id in heads.map(|(_, id)| *id).collect::<Vec<_>>() {
+        let heads = self.schedulers.iter().flat_map(|scheduler| scheduler.heads.iter());
+        for id in heads.map(|(_, id)| id).collect::<Vec<_>>() {
             let flow = &self.flows[id];
             if now >= flow.refuse_at || flow.waiting.front().is_some_and(Waiting::is_abandoned) {
                 self.refuse_late(id, now, &mut refused);
@@ -472,7 +476,7 @@ impl<W> Admission<W> {
     /// Lists a flow under its first request, which has changed.
     fn schedule(&mut self, id: FlowId) {
         if let Some(Head { class, finish }) = self.flows[id].head.take() {
-            self.schedulers[class].heads.remove(&(finish, id));
+            self.schedulers[class].heads.remove((finish, id));
         }
         let flow = &self.flows[id];
         let Some(first) = flow.waiting.front() else { return self.flows[id].refuse_at = Moment::MAX };
@@ -529,7 +533,7 @@ impl<W> Admission<W> {
     /// Whether a request whose turn has come is likely to end before its deadline. One that has not waited is always
     /// tried, so that the node notices when the ring is quick again.
     fn has_time(&self, request: &Waiting<W>, now: Moment) -> bool {
-        let Limit::Deadline(deadline) = request.submitted.limit else { return true };
+        let Limit::Deadline(deadline) = request.pending.limit else { return true };
         let ends = || now + self.schedulers[request.class].throttle.expected_duration();
         let mut ends_in_time = now == request.arrived || ends() <= deadline;
         if planted(Mutant::BeginsTooLate) {
@@ -635,7 +639,7 @@ impl<W> Admission<W> {
         ensure(u64::from(running) == count, "each permit counts for its flow")?;
         let is_listed = |(id, flow): (FlowId, &Flow<W>)| match (flow.waiting.front(), flow.head) {
             (Some(first), Some(Head { class, finish })) => {
-                first.class == class && self.schedulers[class].heads.contains(&(finish, id))
+                first.class == class && self.schedulers[class].heads.iter().any(|it| it == (finish, id))
             }
             (first, head) => first.is_none() && head.is_none(),
         };
@@ -654,25 +658,15 @@ impl Scheduler {
     }
 
     /// The flow whose turn it is, if the limit lets a request begin, and fewer than `most` run.
+    #[inline]
     fn next(&mut self, most: usize, now: &Now<'_>) -> Option<FlowId> {
-        let (finish, id) = *self.heads.first()?;
+        let (finish, id) = self.heads.first()?;
         self.throttle.advance(now);
         let has_room = self.cost < self.throttle.limit() && self.running < most;
         has_room.then(|| {
             self.virtual_time = self.virtual_time.max(finish);
             id
         })
-    }
-}
-
-impl Stream {
-    fn of<W>(submitted: &Submitted<W>, class: Class, known: u32) -> Self {
-        match &submitted.request.operation {
-            _ if submitted.sequence.is_some() => Stream::Ordered,
-            Operation::Change(Change { condition: Some(_), edit: Edit::Touch(_) }) => Stream::Renewals,
-            _ if u64::from(known) >= throttle::FLOOR => Stream::Large(class),
-            _ => Stream::Small(class),
-        }
     }
 }
 
@@ -700,18 +694,27 @@ impl<W> Flow<W> {
 
 impl<W: Waiter> Waiting<W> {
     fn is_abandoned(&self) -> bool {
-        self.submitted.waiter.is_gone() && !planted(Mutant::AbandonedKept)
+        self.pending.is_waiter_gone() && !planted(Mutant::AbandonedKept)
     }
 }
 
 impl<W> Waiting<W> {
+    fn stream(&self) -> Stream {
+        match &self.pending.request.operation {
+            _ if self.sequence.is_some() => Stream::Ordered,
+            Operation::Change(Change { condition: Some(_), edit: Edit::Touch(_) }) => Stream::Renewals,
+            _ if u64::from(self.known) >= throttle::FLOOR => Stream::Large(self.class),
+            _ => Stream::Small(self.class),
+        }
+    }
+
     fn has_backpressure(&self) -> bool {
-        matches!(self.submitted.limit, Limit::Backpressure(_))
+        matches!(self.pending.limit, Limit::Backpressure(_))
     }
 
     /// One whose deadline had passed at its arrival is not refused, because the load is not to blame.
     fn refuse_at(&self) -> Moment {
-        match self.submitted.limit {
+        match self.pending.limit {
             Limit::Deadline(deadline) => {
                 self.arrived + (deadline.saturating_sub(self.arrived) / 2).max(Duration::from_nanos(1))
             }

@@ -43,10 +43,10 @@ const PROBE_SPANS: u32 = 2;
 const PROBE_DIVISOR: f64 = 4.0;
 
 /// A request is quick if it has spent at most a span, divided by this, in queues.
-const QUICK_DIVISOR: u32 = 4;
+const QUICK_DIVISOR: u64 = 4;
 
 /// The number of recent requests that the average duration reflects.
-const DURATION_WEIGHT: u32 = 8;
+const DURATION_WEIGHT: u64 = 8;
 
 /// How long a request has taken that is typical of its class.
 #[derive(Clone, Copy, Debug)]
@@ -65,10 +65,11 @@ pub(super) struct Throttle {
     at: Moment,
     /// The number of the present period.
     period: u64,
-    /// The duration of the quickest request in the period before it, and in this one.
-    quickest: [Option<Duration>; 2],
+    /// The duration of the quickest request in the period before it, and in this one. Integers are quicker than a
+    /// [`Duration`], and each request updates them.
+    quickest_ns: [Option<u64>; 2],
     /// The duration of recent requests, as a moving average.
-    usual: Duration,
+    usual_ns: u64,
     is_probing: bool,
     /// There is no slow start before this moment, because a request was not [quick](QUICK_DIVISOR).
     congested_until: Moment,
@@ -83,12 +84,12 @@ impl Throttle {
 
     /// The time that a request needs now, with a margin.
     pub(super) fn expected_duration(&self) -> Duration {
-        self.usual * 3 / 2
+        Duration::from_nanos(self.usual_ns * 3 / 2)
     }
 
     /// Whether the recent requests that succeeded took no longer than the limit intends.
     pub(super) fn is_keeping_up(&self) -> bool {
-        self.usual <= self.span()
+        self.usual_ns <= self.span_ns()
     }
 
     /// Lets time pass.
@@ -102,10 +103,10 @@ impl Throttle {
     fn advance_to(&mut self, moment: Moment, ring_ms: u64) {
         let period = ring_ms / PERIOD_MS;
         if period != self.period {
-            self.quickest = [self.quickest[1].filter(|_| period == self.period + 1), None];
+            self.quickest_ns = [self.quickest_ns[1].filter(|_| period == self.period + 1), None];
             self.period = period;
         }
-        let span = self.span();
+        let span = Duration::from_nanos(self.span_ns());
         let spans = moment.saturating_sub(self.at).div_duration_f64(span);
         self.done *= (1.0 - spans / averaged_spans()).max(0.0);
         self.at = moment;
@@ -128,28 +129,30 @@ impl Throttle {
     }
 
     fn observe(&mut self, Sample { took, was_forwarded }: Sample, now: Moment) {
-        self.quickest[1] = Some(self.quickest[1].map_or(took, |quickest| quickest.min(took)));
-        self.usual = (self.usual * (DURATION_WEIGHT - 1) + took) / DURATION_WEIGHT;
-        let mut round_trips = 1 + u32::from(was_forwarded);
+        let took_ns = took.as_nanos() as u64;
+        self.quickest_ns[1] = Some(self.quickest_ns[1].map_or(took_ns, |quickest| quickest.min(took_ns)));
+        self.usual_ns = (self.usual_ns * (DURATION_WEIGHT - 1) + took_ns) / DURATION_WEIGHT;
+        let mut round_trips = 1 + u64::from(was_forwarded);
         if planted(Mutant::ForwardingIgnored) {
             round_trips = 1;
         }
-        let span = self.span();
-        if took > self.quickest() * round_trips + span / QUICK_DIVISOR {
-            self.congested_until = now + span * SPANS;
+        let span_ns = self.span_ns();
+        if took_ns > self.quickest_ns() * round_trips + span_ns / QUICK_DIVISOR {
+            self.congested_until = now + Duration::from_nanos(span_ns) * SPANS;
         }
     }
 
-    fn quickest(&self) -> Duration {
-        let quickest = self.quickest.into_iter().flatten().min().unwrap_or_default();
+    fn quickest_ns(&self) -> u64 {
+        let [before, present] = self.quickest_ns;
+        let quickest = before.or(present).min(present.or(before)).unwrap_or(0);
         if planted(Mutant::DistanceIgnored) {
-            return Duration::ZERO;
+            return 0;
         }
         quickest
     }
 
-    fn span(&self) -> Duration {
-        (self.quickest() * 2).clamp(SHORTEST_SPAN, LONGEST_SPAN)
+    fn span_ns(&self) -> u64 {
+        (self.quickest_ns() * 2).clamp(SHORTEST_SPAN.as_nanos() as u64, LONGEST_SPAN.as_nanos() as u64)
     }
 }
 
