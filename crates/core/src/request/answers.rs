@@ -31,10 +31,30 @@ pub(crate) enum Whom {
 /// A set of owners.
 #[derive(Clone, Copy, Debug)]
 enum Set {
-    Current = 1,
-    Next = 2,
+    Current,
+    Next,
     /// It has the same owners as one of the others.
-    Read = 4,
+    Read,
+}
+
+/// A number of owners for each [`Set`], in 16 bits each. So one addition counts an owner for all its sets.
+#[derive(Clone, Copy, Debug, Default)]
+struct Counts(u64);
+
+impl Counts {
+    /// One owner, for each combination of [sets](Owner::sets).
+    const ONE: [u64; 8] =
+        [0, 1, 1 << 16, 1 << 16 | 1, 1 << 32, 1 << 32 | 1, 1 << 32 | 1 << 16, 1 << 32 | 1 << 16 | 1];
+
+    #[inline]
+    fn and<T>(self, owner: &Owner<T>) -> Self {
+        Counts(self.0 + Counts::ONE[usize::from(owner.sets % 8)])
+    }
+
+    #[inline]
+    fn of(self, set: Set) -> usize {
+        usize::from((self.0 >> (16 * set as u32)) as u16)
+    }
 }
 
 /// The sets of which a request needs enough answers.
@@ -98,8 +118,16 @@ impl<T> Owner<T> {
         self.is_in(Set::Read)
     }
 
+    fn is_due(&self, others_at: Moment, now: Moment) -> bool {
+        match self.state {
+            OwnerState::Unasked => now >= others_at,
+            OwnerState::Silent(until) => now >= until,
+            OwnerState::Asked | OwnerState::Answered(_) => false,
+        }
+    }
+
     fn is_in(&self, set: Set) -> bool {
-        self.sets & set as u8 != 0
+        self.sets & (1 << set as u8) != 0
     }
 }
 
@@ -109,6 +137,7 @@ pub(crate) struct OwnerAnswers<T> {
     layout: Arc<Layout>,
     /// In preference order.
     owners: SmallVec<[Owner<T>; 3]>,
+    sizes: Counts,
     /// When the owners that were not asked at first are asked, too.
     others_at: Moment,
 }
@@ -116,7 +145,7 @@ pub(crate) struct OwnerAnswers<T> {
 impl<T> OwnerAnswers<T> {
     /// It has no owners until it [lists](OwnerAnswers::list) them.
     pub(crate) fn new(layout: Arc<Layout>) -> Self {
-        OwnerAnswers { layout, owners: SmallVec::new(), others_at: Moment::ZERO }
+        OwnerAnswers { layout, owners: SmallVec::new(), sizes: Counts::default(), others_at: Moment::ZERO }
     }
 
     /// Lists the owners of a segment. None has been asked. A request that asks only some of them at first asks the
@@ -125,7 +154,7 @@ impl<T> OwnerAnswers<T> {
         let OwnerAnswers { layout, owners, .. } = self;
         owners.clear();
         let mut add = |id, set: Set, reads: bool| {
-            let sets = set as u8 | if reads { Set::Read as u8 } else { 0 };
+            let sets = (1 << set as u8) | (u8::from(reads) << Set::Read as u8);
             match owners.iter_mut().find(|owner| owner.id == id) {
                 Some(owner) => owner.sets |= sets,
                 None => owners.push(Owner { id, state: OwnerState::Unasked, liveness: Liveness::Up, sets }),
@@ -140,7 +169,7 @@ impl<T> OwnerAnswers<T> {
             Whom::Readers => layout.readable(segment).for_each(|id| add(id, Set::Current, true)),
             Whom::Only(id) => layout.slot(id, segment).into_iter().for_each(|_| add(id, Set::Current, true)),
         }
-        self.others_at = others_at;
+        (self.sizes, self.others_at) = (self.count(|_| true), others_at);
     }
 
     /// Begins again with the owners of a newer layout. The answers that `keeps` chooses count at the new epoch, too;
@@ -183,45 +212,48 @@ impl<T> OwnerAnswers<T> {
         those
     }
 
+    /// How many such owners each set has.
+    #[inline]
+    fn count(&self, is_such: impl Fn(&Owner<T>) -> bool) -> Counts {
+        self.owners().filter(|owner| is_such(owner)).fold(Counts::default(), Counts::and)
+    }
+
+    /// The sets that count.
+    #[inline]
     fn sets(&self, of: Of) -> &'static [Set] {
         match of {
             Of::ReadSet => &[Set::Read],
-            Of::EachSet if self.owners().any(|owner| owner.is_in(Set::Next)) => &[Set::Current, Set::Next],
+            Of::EachSet if self.sizes.of(Set::Next) > 0 => &[Set::Current, Set::Next],
             Of::EachSet => &[Set::Current],
         }
     }
 
-    fn members(&self, set: Set) -> impl Iterator<Item = &Owner<T>> {
-        self.owners().filter(move |owner| owner.is_in(set))
-    }
-
-    fn set_has(&self, set: Set, consistency: Consistency, is_such: impl Fn(&Owner<T>) -> bool) -> bool {
-        self.members(set).filter(|owner| is_such(owner)).count()
-            >= consistency.need(self.members(set).count())
+    #[inline]
+    fn is_enough(&self, counts: Counts, set: Set, consistency: Consistency) -> bool {
+        counts.of(set) >= consistency.need(self.sizes.of(set))
     }
 
     /// Whether there are enough such owners for this consistency.
+    #[inline]
     pub(crate) fn has(&self, consistency: Consistency, of: Of, is_such: impl Fn(&Owner<T>) -> bool) -> bool {
-        self.sets(of).iter().all(|set| self.set_has(*set, consistency, &is_such))
+        let such = self.count(is_such);
+        self.sets(of).iter().all(|set| self.is_enough(such, *set, consistency))
     }
 
     /// Just enough owners for this consistency: this node (`me`) first, which needs no network, then those that are up,
     /// in preference order.
     pub(crate) fn enough(&self, consistency: Consistency, of: Of, me: NodeId) -> Owners {
-        let mut chosen = Owners::new();
+        let (mut chosen, mut counts, own) = (Owners::new(), Counts::default(), self.owner(me));
         for &set in self.sets(of) {
-            if self.members(set).any(|owner| owner.id == me) && !chosen.contains(&me) {
-                chosen.push(me);
-            }
-            let there = self.members(set).filter(|owner| chosen.contains(&owner.id)).count();
-            let mut lacking = consistency.need(self.members(set).count()).saturating_sub(there);
-            for is_up in [true, false] {
-                for owner in self.members(set).filter(|owner| owner.is_up() == is_up) {
-                    if lacking > 0 && !chosen.contains(&owner.id) {
-                        chosen.push(owner.id);
-                        lacking -= 1;
-                    }
+            let mut next = own.filter(|own| own.is_in(set) && !chosen.contains(&me));
+            loop {
+                let others = || self.owners().filter(|owner| owner.is_in(set) && !chosen.contains(&owner.id));
+                if next.is_none() && !self.is_enough(counts, set, consistency) {
+                    next = others().find(|owner| owner.is_up()).or_else(|| others().next());
                 }
+                let Some(owner) = next.take() else { break };
+                chosen.push(owner.id);
+                counts = counts.and(owner);
             }
         }
         chosen
@@ -297,11 +329,15 @@ impl<T> OwnerAnswers<T> {
 
     /// The owners to ask now: silent ones again, and perhaps those that were not asked yet.
     pub(crate) fn due(&self, now: Moment) -> Owners {
-        self.those(|owner| match owner.state {
-            OwnerState::Unasked => now >= self.others_at,
-            OwnerState::Silent(until) => now >= until,
-            OwnerState::Asked | OwnerState::Answered(_) => false,
-        })
+        self.those(|owner| owner.is_due(self.others_at, now))
+    }
+
+    /// Sends a question to the owners that are [due](OwnerAnswers::due).
+    pub(crate) fn ask_due(&mut self, now: Moment, ask: impl Fn() -> Ask, out: &mut Vec<Action>) {
+        for owner in self.owners.iter_mut().filter(|owner| owner.is_due(self.others_at, now)) {
+            owner.state = OwnerState::Asked;
+            out.push(Action::Ask(owner.id, self.layout.epoch, ask()));
+        }
     }
 }
 
@@ -326,7 +362,7 @@ impl OwnerAnswers<Consent> {
     pub(crate) fn verdict(&self, consistency: Consistency) -> Verdict {
         let agreed = |owner: &Owner<_>| owner.answer() == Some(&Consent::Given);
         let any = planted(Mutant::AnySetIsEnough)
-            && self.sets(Of::EachSet).iter().any(|set| self.set_has(*set, consistency, agreed));
+            && self.sets(Of::EachSet).iter().any(|set| self.is_enough(self.count(agreed), *set, consistency));
         if any || self.has(consistency, Of::EachSet, agreed) {
             Verdict::Met
         } else if self.has(consistency, Of::EachSet, |owner| owner.answer() != Some(&Consent::Refused)) {
@@ -350,6 +386,7 @@ mod tests {
             let owner = Owner { id: NodeId(id), state: OwnerState::Unasked, liveness: Liveness::Up, sets };
             answers.owners.extend((sets != 0).then_some(owner));
         }
+        answers.sizes = answers.count(|_| true);
         answers
     }
 

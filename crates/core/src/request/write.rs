@@ -145,13 +145,13 @@ impl Write {
 
     fn ask_everyone(&mut self, out: &mut Vec<Action>) {
         self.lost_at = None;
-        self.answers.due(Moment::ZERO).into_iter().for_each(|id| self.ask(id, out));
+        self.ask_due(Moment::ZERO, out);
     }
 
-    fn ask(&mut self, id: NodeId, out: &mut Vec<Action>) {
-        let record = self.record.clone();
-        let ask = if self.write_back { Ask::WriteBack(record) } else { Ask::Write(record) };
-        self.answers.ask(id, ask, out);
+    fn ask_due(&mut self, now: Moment, out: &mut Vec<Action>) {
+        let record = || self.record.clone();
+        let ask = || if self.write_back { Ask::WriteBack(record()) } else { Ask::Write(record()) };
+        self.answers.ask_due(now, ask, out);
     }
 
     fn judge(&mut self, now: Moment) {
@@ -291,7 +291,7 @@ impl Machine for Write {
         if self.outcome.is_some() {
             return;
         }
-        self.answers.due(now).into_iter().for_each(|id| self.ask(id, out));
+        self.ask_due(now, out);
         self.judge(now);
     }
 }

@@ -64,7 +64,7 @@ impl Prepare {
     /// Asks all owners that were not asked yet, or did not answer.
     pub(super) fn ask(&mut self, now: Moment, out: &mut Vec<Action>) {
         let ask = Ask::Prepare(self.version);
-        self.answers.due(now).into_iter().for_each(|id| self.answers.ask(id, ask.clone(), out));
+        self.answers.ask_due(now, || ask.clone(), out);
     }
 
     pub(super) fn answered(&mut self, from: NodeId, answer: Answer, now: Moment) {
