@@ -17,6 +17,7 @@
 
 mod topology;
 
+pub(crate) use topology::Ranking;
 pub use topology::Topology;
 
 use crate::request::quorum::majority;
@@ -453,7 +454,7 @@ mod tests {
         let ranked = |census: Census| {
             let mut all = [1, 2, 3].map(NodeId);
             if let Some(topology) = Topology::of(census) {
-                topology.rank(&mut all, &ring_of(3, 3, 8), Segment(0), |_| true);
+                topology.ranking(&ring_of(3, 3, 8), Segment(0)).sort(&mut all, |_| true);
             }
             all.map(|id| id.0)
         };

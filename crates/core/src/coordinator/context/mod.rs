@@ -7,6 +7,7 @@
 //! | `failure_detector` | which other nodes answer this one |
 //! | `stall` | whether this node waits for its disk or for a layout |
 //! | `grace` | how much longer a silent node keeps its leases on a slow ring |
+//! | `rankings` | which coordinators are quick, while some link is slow |
 //! | `memory` | the limits for the values of requests and transactions |
 
 mod events;
@@ -14,6 +15,7 @@ mod failure_detector;
 mod grace;
 mod memory;
 mod pending;
+mod rankings;
 mod stall;
 
 pub(crate) use events::{Decision, Due, Event, Written};
@@ -35,6 +37,7 @@ use crate::ring::protocol::CONDITIONAL_WRITES;
 use crate::ring::token::{Segment, Token};
 use failure_detector::FailureDetector;
 use grace::GracePeriod;
+use rankings::Rankings;
 use slotmap::SlotMap;
 use stall::Stall;
 use std::collections::{BTreeMap, VecDeque};
@@ -74,6 +77,7 @@ pub(crate) struct Context<W> {
     pub(crate) led_bytes: usize,
     pub(crate) due: VecDeque<Due>,
     pub(crate) out: Outputs<W>,
+    rankings: Rankings,
     events: VecDeque<Event>,
     ended_rounds: VecDeque<RoundId>,
     last_write_id: WriteId,
@@ -94,6 +98,7 @@ impl<W> Context<W> {
             led_bytes: 0,
             due: VecDeque::new(),
             out: Outputs::default(),
+            rankings: Rankings::default(),
             events: VecDeque::new(),
             ended_rounds: VecDeque::new(),
             // The hash keeps the secret out of the ids.
@@ -105,11 +110,13 @@ impl<W> Context<W> {
         self.can_lock = layout.speaks(CONDITIONAL_WRITES);
         self.detector.retain(|id| layout.is_member(id));
         self.stall.installed(layout.epoch);
+        self.rankings.clear();
         self.layout = layout;
     }
 
-    /// Lets the times that wait for another node follow the ring's round trip.
+    /// Lets the rankings, and the times that wait for another node, follow the ring's topology.
     pub(crate) fn begin_step(&mut self, now: &Now<'_>) {
+        self.rankings.follow(now.topology);
         let round_trip = now.round_trip();
         (self.grace.round_trip, self.stall.round_trip) = (round_trip, round_trip);
     }
@@ -188,7 +195,8 @@ impl<W> Context<W> {
     pub(crate) fn rank(&self, candidates: &mut [NodeId], token: Token, now: &Now<'_>) {
         if let Some(topology) = now.topology.filter(|_| !planted(Mutant::PartialPartitionIgnored)) {
             let (segment, liveness) = (self.layout.segments.segment(token), self.detector.liveness(now));
-            topology.rank(candidates, &self.layout, segment, |id| liveness(id) == Liveness::Up);
+            let ranking = self.rankings.get(segment, || topology.ranking(&self.layout, segment));
+            ranking.sort(candidates, |id| liveness(id) == Liveness::Up);
         }
     }
 
@@ -196,7 +204,10 @@ impl<W> Context<W> {
     #[inline]
     pub(crate) fn measure(&self, terms: Terms, token: Token, now: &Now<'_>) -> Terms {
         let Some(topology) = now.topology.filter(|_| !planted(Mutant::TimesAreFixed)) else { return terms };
-        let time = topology.time_to_quorum(self.me, &self.layout, self.layout.segments.segment(token));
+        let segment = self.layout.segments.segment(token);
+        let ranked =
+            self.rankings.get(segment, || topology.ranking(&self.layout, segment)).time_to_quorum(self.me);
+        let time = ranked.unwrap_or_else(|| topology.time_to_quorum(self.me, &self.layout, segment));
         Terms { round_trip_ms: time.map_or(0, |it| it.as_millis() as u16), ..terms }
     }
 

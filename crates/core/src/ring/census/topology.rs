@@ -4,7 +4,7 @@
 //! so all nodes make the same one, and a busy key keeps one coordinator. Owners that are about equally quick keep the
 //! order of the table. A wrong choice only costs time, because any owner may coordinate.
 
-use super::{Census, Copies};
+use super::{Census, Copies, Service};
 use crate::mutants::{Mutant, planted};
 use crate::request::quorum::majority;
 use crate::ring::layout::Layout;
@@ -13,6 +13,7 @@ use crate::ring::token::Segment;
 use smallvec::SmallVec;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// An owner is passed over if its quorum takes more than twice as long as the best one's, plus this. It is
@@ -25,10 +26,41 @@ const LONGEST_ALLOWED: Duration = Duration::from_millis(300);
 /// The census of a ring in which some link is slow or broken.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Topology {
-    census: Census,
+    census: Arc<Census>,
     /// See [`Census::knows_all_links`]. Older programs follow the table.
     is_complete: bool,
     round_trip: Duration,
+}
+
+/// What a topology says about the coordinators of one segment.
+#[derive(Debug)]
+pub(crate) struct Ranking(SmallVec<[Rank; 3]>);
+
+#[derive(Debug)]
+struct Rank {
+    id: NodeId,
+    /// How well it can serve the segment, if that is in a partial partition.
+    service: Option<Option<Service>>,
+    is_slow: bool,
+    time_to_quorum: Option<Duration>,
+}
+
+impl Ranking {
+    /// Orders coordinators: first by how well they can serve the segment in a partial partition, then by liveness, then
+    /// by speed. Equal ones keep their order.
+    pub(crate) fn sort(&self, coordinators: &mut [NodeId], is_up: impl Fn(NodeId) -> bool) {
+        let key = |id| self.of(id).map(|it| (Reverse(it.service), !is_up(id), it.is_slow));
+        coordinators.sort_by_key(|id| key(*id));
+    }
+
+    /// The [time](Topology::time_to_quorum) of a node; `None` if it is no coordinator.
+    pub(crate) fn time_to_quorum(&self, id: NodeId) -> Option<Option<Duration>> {
+        self.of(id).map(|it| it.time_to_quorum)
+    }
+
+    fn of(&self, id: NodeId) -> Option<&Rank> {
+        self.0.iter().find(|it| it.id == id)
+    }
 }
 
 impl Topology {
@@ -45,7 +77,12 @@ impl Topology {
             round_trip = Duration::ZERO;
         }
         let matters = longest.is_some() || census.has_partial_partition();
-        matters.then_some(Topology { census, is_complete, round_trip })
+        matters.then_some(Topology { census: Arc::new(census), is_complete, round_trip })
+    }
+
+    /// Only its clones have the same one, as long as one of them exists.
+    pub(crate) fn identity(&self) -> *const Census {
+        Arc::as_ptr(&self.census)
     }
 
     /// The round trip for which timeouts have to allow: that of the slowest link, up to a limit.
@@ -82,35 +119,28 @@ impl Topology {
         among(|copies| copies.good).or_else(|| among(|copies| copies.readable))
     }
 
-    /// Whether an owner is far slower to reach a quorum of a segment than the best one.
-    fn is_slow_for<'a>(&'a self, layout: &'a Layout, segment: Segment) -> impl Fn(NodeId) -> bool + 'a {
-        let time = move |id| self.time_to_quorum(id, layout, segment);
-        let able = layout.coordinators(segment).into_iter().filter(|id| self.census.can_coordinate(*id));
-        let mut best = able.filter_map(time).min();
+    /// Compares the coordinators of a segment. One is slow if it takes far longer to reach a quorum than the best one.
+    pub(crate) fn ranking(&self, layout: &Layout, segment: Segment) -> Ranking {
+        let (census, is_partitioned) = (&self.census, self.census.is_partitioned(layout, segment));
+        let rank = |id| Rank {
+            id,
+            service: is_partitioned.then(|| census.view_of(id, layout, segment).map(|it| it.0)),
+            is_slow: false,
+            time_to_quorum: self.time_to_quorum(id, layout, segment),
+        };
+        let mut ranks: SmallVec<_> = layout.coordinators(segment).into_iter().map(rank).collect();
+        let able = ranks.iter().filter(|it: &&Rank| census.can_coordinate(it.id));
+        let mut best = able.filter_map(|it| it.time_to_quorum).min();
         if planted(Mutant::SlowOwnerCoordinates) {
             best = None;
         }
-        move |id| {
-            let time = time(id);
+        for Rank { is_slow, time_to_quorum: time, .. } in &mut ranks {
             // Older programs would choose another coordinator. Two are better than one only if its requests fail.
-            let may_choose = self.is_complete || time > Some(LONGEST_ALLOWED);
-            may_choose && best.is_some_and(|best| time.is_none_or(|time| time > 2 * best + MARGIN))
+            let may_choose = self.is_complete || *time > Some(LONGEST_ALLOWED);
+            *is_slow =
+                may_choose && best.is_some_and(|best| time.is_none_or(|time| time > 2 * best + MARGIN));
         }
-    }
-
-    /// Orders the coordinators of a segment: first by how well they can serve it in a partial partition, then by
-    /// liveness, then by speed. Equal ones keep their order.
-    pub(crate) fn rank(
-        &self,
-        coordinators: &mut [NodeId],
-        layout: &Layout,
-        segment: Segment,
-        is_up: impl Fn(NodeId) -> bool,
-    ) {
-        let (census, is_slow) = (&self.census, self.is_slow_for(layout, segment));
-        let is_partitioned = census.is_partitioned(layout, segment);
-        let service = |id| is_partitioned.then(|| census.view_of(id, layout, segment).map(|it| it.0));
-        coordinators.sort_by_cached_key(|id| (Reverse(service(*id)), !is_up(*id), is_slow(*id)));
+        Ranking(ranks)
     }
 
     /// The members that are passed over for most of the segments of which they are the first owner. Clients and scans
@@ -131,7 +161,7 @@ impl Topology {
         for segment in layout.segments.all() {
             let mut owners = layout.coordinators(segment);
             let Some(first) = owners.first().copied().filter(|id| self.census.answers(*id)) else { continue };
-            self.rank(&mut owners, layout, segment, |id| self.census.answers(id));
+            self.ranking(layout, segment).sort(&mut owners, |id| self.census.answers(id));
             if owners[0] != first {
                 *passed_over.entry(first).or_default() += 1;
             }
@@ -160,7 +190,7 @@ mod tests {
 
     fn ranked(census: Census, silent: u128) -> [u128; 3] {
         let (topology, mut all) = (Topology::of(census).unwrap(), [1, 2, 3].map(NodeId));
-        topology.rank(&mut all, &ring_of(3, 3, 8), Segment(0), |id| id.0 != silent);
+        topology.ranking(&ring_of(3, 3, 8), Segment(0)).sort(&mut all, |id| id.0 != silent);
         all.map(|id| id.0)
     }
 
