@@ -29,7 +29,7 @@ const MAX_ITEMS: usize = MAX_MESSAGE_BYTES / 7;
 const TO_ITEMS: [u32; 2] = [1, 9];
 
 /// A larger message consists mostly of values, which should not be copied once more.
-const MOST_SLICED: usize = 64 << 10;
+const MOST_COPIED: usize = 64 << 10;
 
 /// The first size of a call's buffer, which grows with its messages. A request keeps it alive, because its key and value
 /// are parts of it. With the default of 8 KiB, an overloaded node would fill its memory with them.
@@ -55,11 +55,11 @@ where
 {
     type Encode = T;
     type Decode = U;
-    type Encoder = SliceEncoder<T>;
+    type Encoder = VecEncoder<T>;
     type Decoder = BoundedDecoder<U>;
 
-    fn encoder(&mut self) -> SliceEncoder<T> {
-        SliceEncoder(self.0.encoder())
+    fn encoder(&mut self) -> VecEncoder<T> {
+        VecEncoder(self.0.encoder())
     }
 
     fn decoder(&mut self) -> BoundedDecoder<U> {
@@ -68,21 +68,21 @@ where
 }
 
 /// The half of [`Bounded`] that encodes. The buffer of tonic calls `memcpy` for each byte of a number, so a message is
-/// encoded into a slice first.
+/// encoded into a vector first.
 #[derive(Debug)]
-pub struct SliceEncoder<T>(ProstEncoder<T>);
+pub struct VecEncoder<T>(ProstEncoder<T>);
 
-impl<T: Message> Encoder for SliceEncoder<T> {
+impl<T: Message> Encoder for VecEncoder<T> {
     type Item = T;
     type Error = Status;
 
     fn encode(&mut self, message: T, out: &mut EncodeBuf<'_>) -> Result<(), Status> {
         let bytes = message.encoded_len();
-        if bytes > MOST_SLICED {
+        if bytes > MOST_COPIED {
             return self.0.encode(message, out);
         }
-        let mut encoded = vec![0_u8; bytes];
-        message.encode_raw(&mut encoded.as_mut_slice());
+        let mut encoded = Vec::with_capacity(bytes);
+        message.encode_raw(&mut encoded);
         out.put_slice(&encoded);
         Ok(())
     }

@@ -16,6 +16,7 @@ use crate::core::request::sketch::Sampler;
 use crate::core::ring::layout::Layout;
 use crate::core::ring::node::{Liveness, Moment, NodeId};
 use crate::core::ring::token::Epoch;
+use crate::location::Location;
 use crate::replica::Replica;
 use crate::storage::memory_limit::shares;
 use crate::store::blocking;
@@ -84,6 +85,23 @@ struct Task {
     held: Held,
     /// When the last step began.
     now: Moment,
+}
+
+/// What gossip has said about nodes in one step. Each request asks several times.
+#[derive(Default)]
+struct Seen(RefCell<Vec<(NodeId, Liveness)>>);
+
+impl Seen {
+    fn get(&self, id: NodeId) -> Option<Liveness> {
+        self.0.borrow().iter().find(|(other, _)| *other == id).map(|(_, liveness)| *liveness)
+    }
+
+    #[cold]
+    fn look_up(&self, id: NodeId, location: &Location) -> Liveness {
+        let liveness = location.liveness(id);
+        self.0.borrow_mut().push((id, liveness));
+        liveness
+    }
 }
 
 impl Requests {
@@ -232,16 +250,8 @@ impl Task {
 
     fn step<'c>(&mut self, coordinator: &'c mut Coordinator<Caller>) -> &'c mut Outputs<Caller> {
         let (layout, location) = (&self.layout, self.requests.ring.location());
-        // Each request asks several times.
-        let seen = RefCell::new(Vec::<(NodeId, Liveness)>::new());
-        let liveness = |id| {
-            let mut seen = seen.borrow_mut();
-            let at = seen.iter().position(|(other, _)| *other == id).unwrap_or_else(|| {
-                seen.push((id, location.liveness(id)));
-                seen.len() - 1
-            });
-            seen[at].1
-        };
+        let seen = Seen::default();
+        let liveness = |id| seen.get(id).unwrap_or_else(|| seen.look_up(id, location));
         let (known, (time, knows_time)) = (location.topology(), location.read_time());
         let now = Now {
             layout,

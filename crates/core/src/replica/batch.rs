@@ -30,7 +30,9 @@ use crate::replica::engine::codec;
 use crate::request::question::{Ask, Direction, Question, Stretch, TraceId};
 use crate::ring::token::{Epoch, Segment, Token};
 use bytes::{Buf, BufMut, Bytes};
+use smallvec::SmallVec;
 use std::mem::take;
+use std::ops::Range;
 use std::sync::Arc;
 
 /// The most items in a batch.
@@ -70,6 +72,7 @@ impl Kind {
         [Kind::Read, Kind::Version, Kind::Write, Kind::WriteBack, Kind::Prepare, Kind::Page];
 
     /// Whether it changes what the replica stores.
+    #[inline]
     pub fn writes(self) -> bool {
         matches!(self, Kind::Write | Kind::WriteBack | Kind::Prepare)
     }
@@ -80,6 +83,7 @@ impl Kind {
 pub struct Batch {
     epoch: Epoch,
     count: usize,
+    writes: bool,
     items: Bytes,
     large_value: Option<Bytes>,
 }
@@ -88,19 +92,24 @@ impl Batch {
     /// Checks the [parts](Batch::into_parts) that another node has sent. A record is checked only when it is
     /// [decoded](Item::ask), so that a bad one doesn't fail the other questions.
     pub fn received(epoch: Epoch, items: Bytes, large_value: Option<Bytes>) -> Option<Batch> {
-        let batch = Batch { epoch, count: 0, items, large_value };
-        let (mut count, mut bytes, mut keys) = (0, 0, Vec::with_capacity(USUAL_ITEMS));
+        let batch = Batch { epoch, count: 0, writes: false, items, large_value };
+        let (mut count, mut bytes, mut writes, mut keys) = (0, 0, false, Vec::with_capacity(USUAL_ITEMS));
         for item in batch.items().take(MOST_ITEMS) {
             let is_valid =
                 item.key.len() <= MAX_KEY_BYTES && (item.kind == Kind::Page || !item.key.is_empty());
             (count, bytes) = is_valid.then_some((count + 1, bytes + item.all.len()))?;
+            writes |= item.kind.writes();
             if item.kind != Kind::Page {
                 keys.push((item.key, item.token));
             }
         }
         let is_whole = count > 0 && bytes == batch.items.len() && (count == 1 || batch.large_value.is_none());
         let tokens = Token::of_each(keys.iter().map(|(key, _)| *key));
-        (is_whole && keys.iter().map(|(_, token)| token).eq(&tokens)).then_some(Batch { count, ..batch })
+        (is_whole && keys.iter().map(|(_, token)| token).eq(&tokens)).then_some(Batch {
+            count,
+            writes,
+            ..batch
+        })
     }
 
     /// The epoch, the items, and the large value.
@@ -125,7 +134,7 @@ impl Batch {
 
     /// Whether any item changes what the replica stores.
     pub fn writes(&self) -> bool {
-        self.items().any(|item| item.kind.writes())
+        self.writes
     }
 
     /// The items in order.
@@ -170,38 +179,58 @@ impl Batch {
     pub fn last(self, count: usize) -> Option<Batch> {
         let first = self.count.checked_sub(count).filter(|_| count > 0)?;
         let start: usize = self.items().take(first).map(|item| item.all.len()).sum();
-        Some(Batch { count, items: self.items.slice(start..), ..self })
+        let writes = self.writes && self.items().skip(first).any(|item| item.kind.writes());
+        Some(Batch { count, writes, items: self.items.slice(start..), ..self })
     }
 
     /// Divides the items into groups, and with them their `tags`. Each group keeps the order.
     pub fn split<T, G: PartialEq>(
         self,
         tags: Vec<T>,
-        group: impl FnMut(Item<'_>) -> G,
+        mut group: impl FnMut(Item<'_>) -> G,
     ) -> Vec<(G, Batch, Vec<T>)> {
-        let mut groups = Vec::with_capacity(self.count);
-        groups.extend(self.items().map(group));
-        if groups.iter().all(|group| *group == groups[0]) {
-            return vec![(groups.swap_remove(0), self, tags)];
+        let (mut runs, mut end) = (SmallVec::<[(G, Run); 4]>::new(), 0);
+        for item in self.items() {
+            let (start, writes, group) = (end, item.kind.writes(), group(item));
+            end += item.all.len();
+            match runs.last_mut().filter(|(last, _)| *last == group) {
+                Some((_, run)) => {
+                    (run.bytes.end, run.count, run.writes) = (end, run.count + 1, run.writes || writes)
+                }
+                None => runs.push((group, Run { bytes: start..end, count: 1, writes })),
+            }
         }
-        let mut parts: Vec<(G, Vec<u8>, Vec<T>)> = Vec::new();
-        for ((item, group), tag) in self.items().zip(groups).zip(tags) {
+        if runs.len() == 1 {
+            return vec![(runs.swap_remove(0).0, self, tags)];
+        }
+        let (mut parts, mut tags) = (Vec::<(G, SmallVec<[Run; 1]>, Vec<T>)>::new(), tags.into_iter());
+        for (group, run) in runs {
             let at = parts.iter().rposition(|(other, ..)| *other == group).unwrap_or_else(|| {
-                let bytes = self.items.len().min(USUAL_ITEMS * item.all.len());
-                parts.push((group, Vec::with_capacity(bytes), Vec::with_capacity(USUAL_ITEMS)));
+                parts.push((group, SmallVec::new(), Vec::new()));
                 parts.len() - 1
             });
-            parts[at].1.extend_from_slice(item.all);
-            parts[at].2.push(tag);
+            parts[at].2.extend(tags.by_ref().take(run.count));
+            parts[at].1.push(run);
         }
-        let batch = |items: Vec<u8>, count| Batch {
-            epoch: self.epoch,
-            count,
-            items: items.into(),
-            large_value: None,
-        };
-        parts.into_iter().map(|(group, items, tags)| (group, batch(items, tags.len()), tags)).collect()
+        parts.into_iter().map(|(group, runs, tags)| (group, self.part(&runs), tags)).collect()
     }
+
+    /// A batch of these items. One run needs no copy.
+    fn part(&self, runs: &[Run]) -> Batch {
+        let items = match runs {
+            [only] => self.items.slice(only.bytes.clone()),
+            _ => Vec::from_iter(runs.iter().map(|run| &self.items[run.bytes.clone()])).concat().into(),
+        };
+        let (count, writes) = (runs.iter().map(|run| run.count).sum(), runs.iter().any(|run| run.writes));
+        Batch { epoch: self.epoch, count, writes, items, large_value: None }
+    }
+}
+
+/// Consecutive items of a batch.
+struct Run {
+    bytes: Range<usize>,
+    count: usize,
+    writes: bool,
 }
 
 /// Takes the first bytes. Each item is read several times, and the methods of [`Buf`] cost a call each.
@@ -312,13 +341,14 @@ pub struct Questions<T> {
     full: Vec<(Batch, Vec<T>)>,
     /// The last batch, which still grows.
     epoch: Epoch,
+    writes: bool,
     items: Vec<u8>,
     tags: Vec<T>,
 }
 
 impl<T> Default for Questions<T> {
     fn default() -> Self {
-        Questions { full: Vec::new(), epoch: 0, items: Vec::new(), tags: Vec::new() }
+        Questions { full: Vec::new(), epoch: 0, writes: false, items: Vec::new(), tags: Vec::new() }
     }
 }
 
@@ -368,7 +398,7 @@ impl<T> Questions<T> {
             items.extend_from_slice(&(annex.len() as u32).to_be_bytes());
             items.extend_from_slice(annex);
         }
-        self.epoch = epoch;
+        (self.epoch, self.writes) = (epoch, self.writes || kind.writes());
         self.tags.push(tag);
         if large.is_some() {
             self.close(large.cloned());
@@ -384,7 +414,10 @@ impl<T> Questions<T> {
     fn close(&mut self, large_value: Option<Bytes>) {
         if !self.tags.is_empty() {
             let (epoch, count, items) = (self.epoch, self.tags.len(), take(&mut self.items).into());
-            self.full.push((Batch { epoch, count, items, large_value }, take(&mut self.tags)));
+            self.full.push((
+                Batch { epoch, count, writes: take(&mut self.writes), items, large_value },
+                take(&mut self.tags),
+            ));
         }
     }
 }

@@ -411,7 +411,8 @@ impl<E: Engine> Replica<E> {
     }
 
     fn warm(&self, layout: &Layout, batch: &Batch) {
-        let slot = |item: &Item<'_>| layout.slot(self.me, layout.segments.segment(item.token));
+        let slot_of = layout.slot_finder(self.me);
+        let slot = |item: &Item<'_>| slot_of(layout.segments.segment(item.token));
         let mut keys = Vec::with_capacity(batch.count());
         keys.extend(batch.items().filter_map(|item| Some((slot(&item)?, item.key))));
         self.engine.warm(&keys);
@@ -432,7 +433,7 @@ impl<E: Engine> Replica<E> {
         let (mut handled, mut entries) = (Vec::with_capacity(count), Vec::new());
         // The annex of each entry, and where in `handled` its answer belongs. That is known after the merge.
         let mut writers = Vec::new();
-        let lost = self.lost.load();
+        let (lost, slot_of) = (self.lost.load(), layout.slot_finder(self.me));
         let is_lost = |slot| lost.slots.contains(&slot) && !planted(Mutant::LostSegmentCounted);
         for item in batches.iter().flat_map(Batch::items) {
             if bytes_left == Some(0) {
@@ -455,7 +456,7 @@ impl<E: Engine> Replica<E> {
                 None => Some(layout.segments.segment(item.token)),
             };
             // A correct coordinator asks only valid questions, and only about segments that this node owns.
-            let slot = segment.and_then(|segment| layout.slot(self.me, segment));
+            let slot = segment.and_then(&slot_of);
             let stores = matches!(item.kind, Kind::Write | Kind::WriteBack);
             let Some(slot) = slot.filter(|slot| stores || !is_lost(*slot)) else {
                 handled.push(Handled::Now(Answer::Silence));

@@ -404,10 +404,17 @@ impl Layout {
 
     /// The slot under which a node keeps a segment at this epoch; `None` if it doesn't own it.
     pub fn slot(&self, node: NodeId, segment: Segment) -> Option<Slot> {
-        let index = self.members.binary_search_by_key(&node, |m| m.id).ok()?;
-        self.slot_of(index as u16, segment)
+        self.slot_finder(node)(segment)
     }
 
+    /// The same for many segments. It looks for the node only once.
+    #[inline]
+    pub(crate) fn slot_finder(&self, node: NodeId) -> impl Fn(Segment) -> Option<Slot> {
+        let index = self.members.binary_search_by_key(&node, |m| m.id).ok();
+        move |segment| self.slot_of(index? as u16, segment)
+    }
+
+    #[inline]
     fn slot_of(&self, member: u16, segment: Segment) -> Option<Slot> {
         let find = |table: &Table| table.row(segment).iter().find(|cell| cell.member == member).copied();
         let epochs = u64::from(!planted(Mutant::LeftoversMerged));

@@ -39,6 +39,7 @@ const ALL_FLAGS: u8 = HAS_VALUE | HAS_EXPIRY | HAS_CONTENT_TYPE | HAS_LOCK | REN
 const FLAGS_AT: usize = 16;
 
 /// The number of bytes that [`encode`] adds.
+#[inline]
 pub fn encoded_len(record: &Record) -> usize {
     let expiry = if record.expires_at_ms.is_some() { 8 } else { 0 };
     let content_type = if record.content_type.is_empty() { 0 } else { 1 + record.content_type.len() };
@@ -73,7 +74,12 @@ pub fn encode(record: &Record, out: &mut Vec<u8>) {
     }
     put_version(record.version, out);
     out.push(flags);
-    record.promised.iter().chain(&record.renews).for_each(|version| put_version(*version, out));
+    if let Some(promised) = record.promised {
+        put_version(promised, out);
+    }
+    if let Some(renews) = record.renews {
+        put_version(renews, out);
+    }
     if let Some(at) = record.expires_at_ms {
         out.extend_from_slice(&at.to_be_bytes());
     }
@@ -112,11 +118,12 @@ pub fn with_lock(encoded: &[u8], promised: Option<Version>) -> Result<Vec<u8>, S
     Ok(record)
 }
 
+#[inline]
 fn put_version(version: Version, out: &mut Vec<u8>) {
-    out.extend_from_slice(&version.hlc.to_be_bytes());
-    out.extend_from_slice(&version.node.to_be_bytes());
+    out.extend_from_slice(&(u128::from(version.hlc) << 64 | u128::from(version.node)).to_be_bytes());
 }
 
+#[inline]
 fn take_version(bytes: &[u8]) -> Result<(Version, &[u8]), StorageError> {
     let (hlc, rest) = bytes.split_first_chunk::<8>().ok_or_else(short)?;
     let (node, rest) = rest.split_first_chunk::<8>().ok_or_else(short)?;
@@ -174,6 +181,7 @@ impl Head {
 
 impl<'a> Parts<'a> {
     /// The parts that the engine's stats need.
+    #[inline]
     pub fn head(&self) -> Head {
         let Parts { version, promised, value, apart, .. } = *self;
         let value_bytes = value.map(<[u8]>::len).or(apart.map(|apart| apart.bytes));
@@ -202,7 +210,8 @@ impl<'a> Parts<'a> {
         if self.apart.is_some() {
             return Err(bad("its value is elsewhere"));
         }
-        let content_type = std::str::from_utf8(self.content_type);
+        let content_type =
+            if self.content_type.is_empty() { Ok("") } else { str::from_utf8(self.content_type) };
         Ok(Record {
             version: self.version,
             renews: self.renews,
@@ -214,7 +223,8 @@ impl<'a> Parts<'a> {
     }
 }
 
-/// Parses an encoded record.
+/// Parses an encoded record. Inlined, it skips the parts that its caller ignores.
+#[inline(always)]
 pub fn parse(bytes: &[u8]) -> Result<Parts<'_>, StorageError> {
     let (version, rest) = take_version(bytes)?;
     let (&flags, mut rest) = rest.split_first().ok_or_else(short)?;
@@ -260,10 +270,12 @@ pub fn parse(bytes: &[u8]) -> Result<Parts<'_>, StorageError> {
     Ok(Parts { version, value, apart, promised, renews, expires_at_ms, content_type })
 }
 
+#[cold]
 fn short() -> StorageError {
     bad("it ends early")
 }
 
+#[cold]
 fn bad(why: &str) -> StorageError {
     StorageError::corrupt(format!("a stored record can't be read: {why}"))
 }
