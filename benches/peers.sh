@@ -65,6 +65,8 @@ row bitmaps '≤ 1.03' 'beside_bitmaps bitmaps' 'resp_cost plain set' \
 for load in set get; do
   row "tuned-$load" '≤ 0.85' "resp_cost tuned $load" "resp_cost plain $load" \
     "CPU time of three nodes on disk for a \`${load^^}\`, in ns: the tuned build / this one"
+  row "earlier-cost-$load" '≤ 1' "resp_cost plain $load" "resp_cost earlier_plain $load" \
+    "CPU time of three nodes on disk for a \`${load^^}\`, in ns: this build / the earlier one"
 done
 row copied '≤ 1' 'copied counted set' 'constant limit 15000' \
   'bytes that three nodes copy for a `SET` on disk / the limit'
@@ -116,14 +118,14 @@ rustc --edition 2024 -O -o "$work/pipelines" benches/pipelines.rs
 declare -A port=([null]=9800 [one]=9801 [million]=9802 [quiet_one]=9803 [earlier_one]=9804 [memory]=9810 [disk]=9820
   [etcd]=9830 [redis]=9850 [replicas]=9851 [large_replicas]=9854 [large]=9860 [quiet]=9870 [earlier]=9880
   [aged]=9883 [new]=9886 [expiring]=9889 [counted]=9892 [listed]=9813 [earlier_listed]=9816 [huge]=9823
-  [bitmaps]=9826 [plain]=9863 [tuned]=9866)
+  [bitmaps]=9826 [plain]=9863 [tuned]=9866 [earlier_plain]=9873)
 keys() { # SERVERS
   case $1 in
     huge) echo 5000000 ;;
     large*) echo 2000000 ;;
     million) echo 1000000 ;;
     *listed | etcd) echo 50000 ;;
-    quiet* | earlier*) echo 1000 ;;
+    quiet* | earlier | earlier_one) echo 1000 ;;
     *) echo 100000 ;;
   esac
 }
@@ -155,7 +157,7 @@ start() { # SERVERS
       serve "$name-1" "$at" --ring "$name" --bootstrap --memory
       await "$name" logged "$name" 1 'started ring' ;;
     memory) ring "$name" "$at" --memory ;;
-    disk | large | quiet | earlier | aged | new | expiring | *listed | huge | bitmaps | plain | tuned) ring "$name" "$at" ;;
+    disk | large | quiet | earlier | aged | new | expiring | *listed | huge | bitmaps | *plain | tuned) ring "$name" "$at" ;;
     counted)
       cc -O2 -fno-builtin -shared -fPIC -o "$work/copies.so" benches/copies.c
       preload=$work/copies.so ring "$name" "$at" ;;

@@ -17,7 +17,7 @@ from pathlib import Path
 from cluster.clients import LOOPBACK, VALUE, Redis, RequestError
 from cluster.servers import BenchmarkError, storebench
 
-from .callgrind import CountedRing, Profile
+from .callgrind import CACHE_MISSES, INSTRUCTIONS, CountedRing, Profile
 
 RECORDED = Path(__file__).with_name("recorded.json")
 
@@ -68,9 +68,9 @@ LOADS = {
 """Each sends its requests for random keys. If it `fills` the ring, it gives each key a value instead."""
 
 
-async def measure(programs: Path, place: str, name: str) -> Profile:
+async def measure(programs: Path, place: str, name: str, events: tuple[str, ...] = INSTRUCTIONS) -> Profile:
     """Counts one load on a ring of its own."""
-    with tempfile.TemporaryDirectory() as work, closing(await CountedRing.create(Path(work), programs)) as ring:
+    with tempfile.TemporaryDirectory() as work, closing(await CountedRing.create(Path(work), programs, events)) as ring:
         size, ring.storage = RINGS[place]
         await ring.start(size)
         await LOADS["SET" if name == "GET" else name](ring, fills=True)
@@ -90,16 +90,20 @@ async def main() -> int:
     parser.add_argument("--earlier", type=Path, help="such a folder of another build, to compare each function with")
     parser.add_argument("--rings", nargs="+", choices=RINGS, default=RINGS, help="one node in memory, or three on disk")
     parser.add_argument("--loads", nargs="+", choices=LOADS, default=LOADS, help="those in capitals are of Redis")
-    parser.add_argument("--record", action="store_true", help="save the counts, instead of failing if one has grown")
+    mode = parser.add_mutually_exclusive_group()
+    mode.add_argument("--record", action="store_true", help="save the counts, instead of failing if one has grown")
+    mode.add_argument("--cache-misses", action="store_true", help="count simulated misses of the first cache instead")
     options = parser.parse_args()
     recorded, grown = json.loads(RECORDED.read_text()), []
+    events = CACHE_MISSES if options.cache_misses else INSTRUCTIONS
     for place, name in ((place, name) for place in options.rings for name in options.loads):
-        row, profile = f"{place} {name}", await measure(options.programs.resolve(), place, name)
+        row, profile = f"{place} {name}", await measure(options.programs.resolve(), place, name, events)
         count = profile.total() // REQUESTS
-        growth = count / recorded.get(row, count) - 1
-        print(f"{row:16}{count:9,} instructions, {growth:+6.1%} beside the recorded count", flush=True)
+        growth = 0 if options.cache_misses else count / recorded.get(row, count) - 1
+        unit = "cache misses" if options.cache_misses else f"instructions, {growth:+6.1%} beside the recorded count"
+        print(f"{row:16}{count:9,} {unit}", flush=True)
         if options.earlier:
-            earlier = await measure(options.earlier.resolve(), place, name)
+            earlier = await measure(options.earlier.resolve(), place, name, events)
             print(f"{'  earlier':16}{earlier.total() // REQUESTS:9,}")
             compare(earlier, profile)
         if options.record:
