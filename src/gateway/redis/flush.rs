@@ -33,7 +33,7 @@ pub(super) async fn flush(
     flush.run(database).await.map_or_else(|why| failed(&why, flush.deleted, flush.unknown), |()| Reply::OK)
 }
 
-/// The error after so many deletes. Any other first word than `UNKNOWN` tells clients that nothing was done.
+/// The error of a flush that may have deleted keys. Any other first word than `UNKNOWN` says that nothing was done.
 fn failed(why: &StoreError, deleted: u64, unknown: u64) -> Reply {
     let perhaps = match (deleted, unknown) {
         // Only the listing can have timed out, and that is a read.

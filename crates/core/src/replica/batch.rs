@@ -38,7 +38,7 @@ use std::sync::Arc;
 /// The most items in a batch.
 pub const MOST_ITEMS: usize = 128;
 
-/// The lists of a batch with several items begin with space for so many. A list that grows is copied each time.
+/// The first capacity of the lists for a batch with several items. A list that grows is copied each time.
 const USUAL_ITEMS: usize = 32;
 
 /// A batch ends when it has this many bytes, and larger values are not copied.

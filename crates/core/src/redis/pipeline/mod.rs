@@ -198,10 +198,11 @@ impl<N: Node> Pipeline<N> {
         self.push_barrier(Barrier::Login(user));
     }
 
-    /// Adds a command that takes so much memory.
+    /// Adds a command that takes `bytes` of memory.
     pub fn add(&mut self, task: Task<N::Listing>, name: &'static str, bytes: usize, version: Version) {
-        // A command with several keys has requests of its own. Its replies may use up the memory, and the next commands
-        // must be able to wait for that. So has a script, because its order among the others must be clear for a rerun.
+        // These commands share no request with others. A `WATCH` can't be part of a program. The replies for several
+        // keys may use up the memory, and the next commands must be able to wait for it. A script may have to run
+        // again, so each other request must be wholly before it or wholly after it.
         let sharing = match &task {
             Task::Command(it) if matches!(it.first.action, Action::Watch(_)) => Sharing::IfTheyFit,
             Task::Command(it)
