@@ -85,7 +85,7 @@ pub(super) struct Sum {
     pub(super) values: usize,
     /// The most bytes that they make beyond their texts: padding, and a copy of each script's source.
     made: usize,
-    writes: bool,
+    pub(super) writes: bool,
     pub(super) has_scripts: bool,
     /// Whether one of these may use keys that it doesn't declare.
     pub(super) blocks: bool,

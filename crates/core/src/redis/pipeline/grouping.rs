@@ -52,8 +52,15 @@ impl Grouping {
         self.begin(Sharing::Transaction(Some(group)));
     }
 
-    /// Adds a part of a command with this name, whose reply belongs into this slot.
-    pub(super) fn add(&mut self, slot: u64, part: Box<Part>, name: &'static str) {
+    /// Adds a part of a command with this name, whose reply belongs into this slot. `may_write` says whether its user
+    /// certainly has the right to write a key.
+    pub(super) fn add(
+        &mut self,
+        slot: u64,
+        part: Box<Part>,
+        name: &'static str,
+        may_write: impl FnOnce(&[u8]) -> bool,
+    ) {
         let Grouping { groups, sharing, open, hasher } = self;
         let number = if let Sharing::Transaction(group) = sharing {
             *group.get_or_insert_with(|| groups.push(Group::of_transaction(name, None)))
@@ -62,7 +69,12 @@ impl Grouping {
             let has_key =
                 |(other, number): &(u64, u64)| *other == hash && groups[*number].key() == &part.key[..];
             let (_, number) = open.entry(hash, has_key, |(hash, _)| *hash).or_insert((hash, new)).into_mut();
-            if *number == new || (*sharing == Sharing::IfTheyFit && !groups[*number].has_room_for(&part)) {
+            let fits = |group: &Group| {
+                // The refusal of a write would be that of the reads in its request, too.
+                let is_mixed = group.sum.writes == part.action.only_reads();
+                group.has_room_for(&part) && (!is_mixed || may_write(&part.key))
+            };
+            if *number == new || (*sharing == Sharing::IfTheyFit && !fits(&groups[*number])) {
                 *number = groups.push(Group::new(name));
             }
             *number

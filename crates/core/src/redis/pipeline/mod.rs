@@ -279,7 +279,10 @@ impl<N: Node> Pipeline<N> {
                         writes,
                         ..Slot::default()
                     });
-                    self.grouping.add(slot, part, name);
+                    // A barrier may change the user.
+                    let may_write =
+                        |key: &[u8]| self.barriers.is_empty() && self.node.check_write(key).is_ok();
+                    self.grouping.add(slot, part, name, may_write);
                 };
                 push(first);
                 rest.into_iter().map(Box::new).for_each(push);

@@ -21,6 +21,9 @@ const KEYS: [&str; 4] = ["a", "b", "c", "d"];
 const NOW: Time = Time { now_ms: 1, latest_ms: 1 };
 const COMMAND_BYTES: usize = 1 << 10;
 
+/// A user who may not write.
+const READER: &str = "reader";
+
 fn words(text: &str) -> Vec<Bytes> {
     text.split(' ').map(|word| Bytes::from(word.to_owned())).collect()
 }
@@ -211,7 +214,7 @@ impl Node for Simulated {
     }
 
     fn check_write(&self, _: &[u8]) -> Result<(), String> {
-        Ok(())
+        if self.user == READER { Err("NOPERM".into()) } else { Ok(()) }
     }
 
     fn log_in(&mut self, user: &'static str) {
@@ -438,6 +441,24 @@ fn commands_of_one_read_for_one_key_share_a_request_as_far_as_they_fit() {
     assert_eq!(requests("INCR #", 1, 5), 5);
     assert_eq!(requests("SET a # GET", 1, 4), 2, "three values fit into a message");
     assert_eq!(requests("INCR #", 1, 1000), REQUESTS_AT_ONCE);
+}
+
+#[test]
+fn reads_share_no_request_with_a_write_that_will_be_refused() {
+    let mixed = || ["GET a", "STRLEN a", "SET a 1", "GET a"].map(|text| Sent::Command(text.into()));
+    let requests_read = |reads: Vec<Vec<Sent>>| {
+        let mut connection = Connection::new();
+        for read in reads {
+            connection.read(read);
+            connection.begin(false);
+        }
+        let work = connection.pipeline.node.work.iter();
+        Vec::from_iter(work.map(|it| matches!(it, Work::Request(_, request) if request.reads())))
+    };
+    let log_in = || vec![Sent::LogIn(READER)];
+    assert_eq!(requests_read(vec![mixed().into()]), [false]);
+    assert_eq!(requests_read(vec![log_in(), mixed().into()]), [true, false, true]);
+    assert_eq!(requests_read(vec![[log_in(), mixed().into()].concat()]), [true, false, true]);
 }
 
 #[test]
