@@ -20,11 +20,11 @@
 //! Each frame of answers says how old the pipe is by the other end's clock. Requests name their
 //! [deadlines](crate::core::request::deadline) in that clock.
 
-use crate::core::quick::QuickMap;
 use crate::core::request::deadline::PeerClock;
 use parking_lot::{Mutex, MutexGuard};
 use prost::Message;
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
+use std::hash::{BuildHasherDefault, Hasher};
 use std::ops::Range;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -163,7 +163,7 @@ struct State<P: Protocol> {
     /// The size of the questions in the queue.
     queued_bytes: usize,
     /// The questions that have no answer yet, by number. Those in the queue are here, too.
-    waiting: QuickMap<u64, Asker<P>>,
+    waiting: HashMap<u64, Asker<P>, BuildHasherDefault<Adjacent>>,
     /// The numbers of questions that were sent, and whose callers have given up since.
     cancelled: Vec<u64>,
     /// The number of the next question.
@@ -173,6 +173,24 @@ struct State<P: Protocol> {
     /// What came of tagged questions, until it is reported.
     outcomes: Outcomes<P>,
     report: Option<Report<P>>,
+}
+
+/// Puts runs of eight numbers next to each other in a table, because a frame adds or removes consecutive ones. Only this
+/// end chooses the numbers, so it needs no secret.
+#[derive(Default)]
+struct Adjacent(u64);
+
+impl Hasher for Adjacent {
+    fn write(&mut self, bytes: &[u8]) {
+        self.0 = bytes.try_into().map_or(0, u64::from_ne_bytes);
+    }
+
+    /// A table finds the place by the lowest bits, and tells neighbours apart by the highest seven.
+    fn finish(&self) -> u64 {
+        const GOLDEN_RATIO: u64 = 0x9e37_79b9_7f4a_7c15;
+        let (run, at) = (self.0 / 8, self.0 % 8);
+        (run.wrapping_mul(GOLDEN_RATIO) << 3) ^ at ^ (at << 57)
+    }
 }
 
 /// What came of tagged questions.
@@ -214,7 +232,7 @@ impl<P: Protocol> Pipe<P> {
             sends: true,
             queue: VecDeque::new(),
             queued_bytes: 0,
-            waiting: QuickMap::default(),
+            waiting: HashMap::default(),
             cancelled: Vec::new(),
             next: 0,
             waker: None,
