@@ -36,27 +36,34 @@ pub(super) enum LatchMode {
 /// The rounds that run for one key, and the requests that wait.
 #[derive(Debug, Default)]
 struct Latch {
-    reading: usize,
+    reading: u32,
     is_written: bool,
     /// Whether no read has begun since the last write.
     wrote_last: bool,
+    /// Few keys have any. The box keeps the table of all latches small.
+    queues: Option<Box<Queues>>,
+}
+
+#[derive(Debug, Default)]
+struct Queues {
     reads: VecDeque<RequestId>,
     writes: VecDeque<RequestId>,
 }
 
 impl Latch {
     fn has_waiting(&self) -> bool {
-        !self.reads.is_empty() || !self.writes.is_empty()
+        self.queues.as_ref().is_some_and(|it| !it.reads.is_empty() || !it.writes.is_empty())
     }
 
     fn is_free_for(&self, mode: LatchMode) -> bool {
         !self.is_written && !self.has_waiting() && (mode == LatchMode::Read || self.reading == 0)
     }
 
-    fn begin(&mut self, mode: LatchMode, rounds: usize) {
+    /// Each of these reads is a round. All the writes are one.
+    fn begin(&mut self, mode: LatchMode, requests: usize) {
         self.wrote_last = mode == LatchMode::Write;
         match mode {
-            LatchMode::Read => self.reading += rounds,
+            LatchMode::Read => self.reading += requests as u32,
             LatchMode::Write => self.is_written = true,
         }
     }
@@ -85,12 +92,20 @@ impl Latches {
         self.0.entry(token).or_default().begin(mode, 1);
     }
 
+    fn queues(&mut self, token: Token) -> &mut Queues {
+        self.0.entry(token).or_default().queues.get_or_insert_default()
+    }
+
+    fn queues_if_any(&mut self, token: Token) -> Option<&mut Queues> {
+        self.0.get_mut(&token)?.queues.as_deref_mut()
+    }
+
     /// Adds a request to those that wait. Returns `false` if there are too many.
     pub(super) fn wait(&mut self, token: Token, mode: LatchMode, id: RequestId) -> bool {
-        let latch = self.0.entry(token).or_default();
+        let Queues { reads, writes } = self.queues(token);
         match mode {
-            LatchMode::Read => latch.reads.push_back(id),
-            LatchMode::Write if latch.writes.len() < MOST_WRITES => latch.writes.push_back(id),
+            LatchMode::Read => reads.push_back(id),
+            LatchMode::Write if writes.len() < MOST_WRITES => writes.push_back(id),
             LatchMode::Write => return false,
         }
         true
@@ -98,7 +113,7 @@ impl Latches {
 
     /// Moves the last write that waits for a key forward, up to one that it may not overtake.
     pub(super) fn overtake(&mut self, token: Token, may_overtake: impl Fn(RequestId) -> bool) {
-        let Some(Latch { writes, .. }) = self.0.get_mut(&token) else { return };
+        let Some(Queues { writes, .. }) = self.queues_if_any(token) else { return };
         if let Some(last) = writes.pop_back() {
             writes.insert(writes.iter().rposition(|id| !may_overtake(*id)).map_or(0, |at| at + 1), last);
         }
@@ -106,21 +121,20 @@ impl Latches {
 
     /// The requests that wait for a key: the writes in their order, and then the reads.
     pub(super) fn waiting(&self, token: Token) -> impl Iterator<Item = RequestId> {
-        self.0.get(&token).into_iter().flat_map(|latch| latch.writes.iter().chain(&latch.reads)).copied()
+        let queues = self.0.get(&token).and_then(|latch| latch.queues.as_deref());
+        queues.into_iter().flat_map(|it| it.writes.iter().chain(&it.reads)).copied()
     }
 
     /// Puts writes before all others that wait.
     pub(super) fn wait_again(&mut self, token: Token, mut writes: VecDeque<RequestId>) {
-        let latch = self.0.entry(token).or_default();
-        writes.append(&mut latch.writes);
-        latch.writes = writes;
+        let queues = self.queues(token);
+        writes.append(&mut queues.writes);
+        queues.writes = writes;
     }
 
     /// Takes out a request that waits.
     pub(super) fn leave(&mut self, token: Token, id: RequestId) {
-        for queue in
-            self.0.get_mut(&token).into_iter().flat_map(|latch| [&mut latch.reads, &mut latch.writes])
-        {
+        for queue in self.queues_if_any(token).into_iter().flat_map(|it| [&mut it.reads, &mut it.writes]) {
             if let Some(at) = queue.iter().position(|waiting| *waiting == id) {
                 queue.remove(at);
                 return;
@@ -146,19 +160,19 @@ impl Latches {
     /// Gives a latch to the requests that are next. Each of the reads is a round. All the writes are one.
     pub(super) fn next(&mut self, token: Token) -> Option<(LatchMode, VecDeque<RequestId>)> {
         let latch = self.0.get_mut(&token).filter(|latch| !latch.is_written)?;
-        if !latch.reads.is_empty() && (latch.wrote_last || latch.writes.is_empty()) {
-            latch.begin(LatchMode::Read, latch.reads.len());
-            return Some((LatchMode::Read, take(&mut latch.reads)));
-        }
-        if latch.reading > 0 {
+        let Queues { reads, writes } = &mut **latch.queues.get_or_insert_default();
+        let (mode, next) = if !reads.is_empty() && (latch.wrote_last || writes.is_empty()) {
+            (LatchMode::Read, take(reads))
+        } else if latch.reading > 0 {
             return None;
-        }
-        if latch.writes.is_empty() {
+        } else if writes.is_empty() {
             self.0.remove(&token);
             return None;
-        }
-        latch.begin(LatchMode::Write, 1);
-        Some((LatchMode::Write, take(&mut latch.writes)))
+        } else {
+            (LatchMode::Write, take(writes))
+        };
+        latch.begin(mode, next.len());
+        Some((mode, next))
     }
 }
 
@@ -177,7 +191,10 @@ impl Latches {
             let latch = self.0.get(token).ok_or("each round and hold has its latch")?;
             let reads = modes.iter().filter(|mode| **mode == LatchMode::Read).count();
             ensure(reads == modes.len() || modes.len() == 1, "a write has its key alone")?;
-            ensure((latch.reading, latch.is_written) == (reads, reads == 0), "a latch says what runs")?;
+            ensure(
+                (latch.reading as usize, latch.is_written) == (reads, reads == 0),
+                "a latch says what runs",
+            )?;
             queued.extend(self.waiting(*token).map(|id| (id, *token)));
         }
         waiting.sort_unstable();
