@@ -257,13 +257,17 @@ impl Cache {
 
     /// Drops the cached value of a key after a change. Loads in progress won't be cached or shared any more.
     pub fn forget(&self, key: &Bytes) {
-        // Without any read so far the cache is empty, and writes need not take the lock.
-        if self.misses.load(Ordering::Acquire) > 0 {
+        if self.is_in_use() {
             let mut loads = self.loads();
             loads.remove(key);
             self.kept.invalidate(key);
             self.reads.invalidate(key);
         }
+    }
+
+    /// Without any read so far the cache is empty, and writes need not take the lock.
+    pub(crate) fn is_in_use(&self) -> bool {
+        self.misses.load(Ordering::Acquire) > 0
     }
 
     /// Counts a read of a key. Returns whether the key is read often enough to be cached.

@@ -223,7 +223,7 @@ impl Peers {
                 if let (Some(trace), Some(what)) = (item.trace, asked_of_replica(item.kind)) {
                     Trace::from(trace).say(format_args!("node {from:.8} asks this one to {what}"));
                 }
-                if matches!(item.kind, Kind::Write | Kind::WriteBack) {
+                if matches!(item.kind, Kind::Write | Kind::WriteBack) && self.requests.cache.is_in_use() {
                     self.requests.cache.forget(&item.shared_key());
                 }
                 convert::stamp(item.newest_stamp(), latest).is_ok()
