@@ -34,6 +34,8 @@ pub mod coordinator;
 pub mod group;
 pub mod mutants;
 #[doc(hidden)]
+pub mod prefetch;
+#[doc(hidden)]
 pub mod quick;
 pub mod record;
 #[cfg(feature = "redis")]

@@ -6,6 +6,7 @@
 use super::listing::Listing;
 use super::{Client, TIMEOUT, program};
 use crate::core::coordinator::{Limit, Reply as Stored, Request};
+use crate::core::prefetch::prefetch;
 use crate::core::redis::action::{Action, WRONG_TYPE};
 use crate::core::redis::number::OVERFLOW;
 use crate::core::redis::pipeline::{LocalProgram, Node, Outcome, Pipeline, REQUESTS_AT_ONCE, Replies};
@@ -124,6 +125,10 @@ impl Host {
     /// Gives the pipeline what has arrived.
     pub(super) fn take_results(pipeline: &mut Pipeline<Host>) {
         let mut arrived = take(&mut pipeline.node.arrived);
+        for (number, result) in &arrived {
+            result.iter().for_each(|reply| prefetch(&**reply));
+            pipeline.prefetch(*number);
+        }
         for (number, result) in arrived.drain(..) {
             pipeline.ended(number, result.map_or_else(|error| outcome(&error), Outcome::Done));
         }

@@ -68,8 +68,8 @@ impl RecordCache {
     }
 
     /// See [`Memtable::warm`].
-    pub(super) fn warm(&self, keys: &[(Slot, &[u8])]) {
-        self.0.read().records.warm(keys.iter().copied());
+    pub(super) fn warm<'a>(&self, keys: impl Iterator<Item = (Slot, &'a [u8])>) {
+        self.0.read().records.warm(keys, |_| {});
     }
 
     /// A flush has added this memtable to the tree. Its other records get copies only while these push out none.

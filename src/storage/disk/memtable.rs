@@ -35,10 +35,8 @@ impl Memtable {
     }
 
     /// [Warms](Table::warm) these keys.
-    pub(super) fn warm<'a>(&self, keys: impl ExactSizeIterator<Item = (Slot, &'a [u8])>) {
-        let mut lookups = Vec::with_capacity(keys.len());
-        lookups.extend(keys.filter_map(|(slot, key)| Some((self.table(slot)?, key))));
-        Table::warm(&lookups);
+    pub(super) fn warm<'a>(&self, keys: impl Iterator<Item = (Slot, &'a [u8])>, found: impl FnMut(usize)) {
+        Table::warm(&Vec::from_iter(keys.map(|(slot, key)| (self.table(slot), key))), found);
     }
 
     /// Stores an encoded record. An empty one removes the key.

@@ -215,20 +215,22 @@ impl Records {
 
     /// [Warms](Memtable::warm) keys that are read next.
     pub(super) fn warm(&self, keys: &[(Slot, &[u8])]) {
-        self.warm_active(keys.iter().copied());
-        self.cache.warm(keys);
+        let mut missing = Vec::from_iter(keys.iter().copied().map(Some));
+        self.recent.read().active.warm(keys.iter().copied(), |at| missing[at] = None);
+        self.cache.warm(missing.into_iter().flatten());
     }
 
     /// The same for keys that are written next, which seldom need the cache.
-    pub(super) fn warm_active<'a>(&self, keys: impl ExactSizeIterator<Item = (Slot, &'a [u8])>) {
-        self.recent.read().active.warm(keys);
+    pub(super) fn warm_active<'a>(&self, keys: impl Iterator<Item = (Slot, &'a [u8])>) {
+        self.recent.read().active.warm(keys, |_| {});
     }
 
     /// The same for the counts of these keys.
     pub(super) fn warm_counts(&self, keys: impl Iterator<Item = (Slot, Token)>) {
         let counts = self.counts();
-        let touch = |(slot, token)| counts.stats.get(&slot).map_or(0, |stats| stats.touch(token));
-        std::hint::black_box(keys.fold(0, |all, key| all ^ touch(key)));
+        for (slot, token) in keys {
+            counts.stats.get(&slot).into_iter().for_each(|stats| stats.warm(token));
+        }
     }
 
     /// What is known of a record.

@@ -29,6 +29,7 @@
 
 use super::Forward;
 use crate::core::coordinator::{Failure, Operation, Reply, Request, RequestKind};
+use crate::core::prefetch::boxed;
 use crate::core::record::clock::Stamp;
 use crate::core::record::{MAX_CONTENT_TYPE_BYTES, Record, Version};
 use crate::core::repeat::Window;
@@ -265,7 +266,7 @@ impl Item {
             RequestKind::Increment => Reply { sum, ..reply },
             _ => Reply { value_bytes: usize::try_from(sum).ok()?, ..reply },
         };
-        Some(Ok(Box::new(Reply { value: value?, content_type, expires_at_ms, ..reply })))
+        Some(Ok(boxed(Reply { value: value?, content_type, expires_at_ms, ..reply })))
     }
 
     /// A forwarded request, which is checked like that of a client.

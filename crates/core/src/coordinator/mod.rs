@@ -142,7 +142,9 @@ impl<W: Waiter> Coordinator<W> {
     fn take(&mut self, input: Input<W>, now: &Now<'_>) {
         match input {
             Input::Requests(requests) => {
-                for submitted in requests {
+                let mut requests = requests.into_iter();
+                while let Some(submitted) = requests.next() {
+                    self.context.prefetch_submitted(requests.as_slice());
                     let (router, local) = &mut self.split();
                     router.submit(submitted, local, now);
                     self.handle_events(now);
@@ -152,7 +154,10 @@ impl<W: Waiter> Coordinator<W> {
                 if answers.iter().any(|(_, answer)| !matches!(answer, Answer::Silence | Answer::Unsent)) {
                     self.context.detector.heard(from, now.moment);
                 }
-                for (ticket, answer) in answers {
+                self.executor.observe_versions(from, &answers, &self.context, now);
+                let mut answers = answers.into_iter();
+                while let Some((ticket, answer)) = answers.next() {
+                    self.executor.prefetch_rounds(answers.as_slice(), &self.context);
                     self.executor.answered(from, ticket, answer, &mut self.context, now);
                     self.handle_events(now);
                 }
@@ -160,7 +165,9 @@ impl<W: Waiter> Coordinator<W> {
             Input::Results(from, results) => {
                 let failures = results.iter().map(|(_, result)| result.as_ref().err());
                 self.context.detector.reported(from, failures, now.moment);
-                for (id, result) in results {
+                let mut results = results.into_iter();
+                while let Some((id, result)) = results.next() {
+                    self.context.prefetch_forwarded(results.as_slice());
                     let (router, local) = &mut self.split();
                     router.forward_ended(id, from, result, local, now);
                     self.handle_events(now);

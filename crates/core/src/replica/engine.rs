@@ -19,6 +19,7 @@
 //! be [forgotten](Engine::forget): too early, this would bring deleted values back.
 
 use crate::mutants::{Mutant, planted};
+use crate::prefetch::prefetch;
 use crate::record::clock::Stamp;
 use crate::record::{MAX_CONTENT_TYPE_BYTES, MAX_KEY_BYTES, MAX_STORED_BYTES, Record, Version};
 use crate::replica::digest::{Digest, Held, Parts, part_of};
@@ -134,6 +135,8 @@ impl From<codec::Head> for Held {
 
 /// Counts and digests of the records in a slot.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
+// In this order, the counts share a cache line with those of an `Arc` around them.
+#[repr(C)]
 pub struct SlotStats {
     /// Keys with a value. Expired values count, tombstones don't.
     pub keys: u64,
@@ -154,10 +157,11 @@ impl SlotStats {
         self.parts.add(token, record);
     }
 
-    /// Reads what a write of this key changes, to [warm](table::Table::warm) that memory. The result means nothing.
+    /// [Prefetches](prefetch) what a write of this key changes.
     #[inline]
-    pub fn touch(&self, token: Token) -> u64 {
-        self.records ^ self.parts.0[part_of(token)].0 as u64
+    pub fn warm(&self, token: Token) {
+        prefetch(&self.records);
+        prefetch(&self.parts.0[part_of(token)]);
     }
 
     /// Subtracts a record.

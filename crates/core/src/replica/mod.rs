@@ -54,6 +54,7 @@ pub mod repair;
 pub mod snapshots;
 
 use crate::mutants::{Mutant, planted};
+use crate::prefetch::boxed;
 use crate::quick::QuickMap;
 use crate::record::clock::{Clock, Stamp};
 use crate::record::{Record, Version};
@@ -433,6 +434,8 @@ impl<E: Engine> Replica<E> {
         let (mut handled, mut entries) = (Vec::with_capacity(count), Vec::new());
         // The annex of each entry, and where in `handled` its answer belongs. That is known after the merge.
         let mut writers = Vec::new();
+        // Where in `handled` the answer of each read is, and its key.
+        let mut reads = Vec::new();
         let (lost, slot_of) = (self.lost.load(), layout.slot_finder(self.me));
         let is_lost = |slot| lost.slots.contains(&slot) && !planted(Mutant::LostSegmentCounted);
         for item in batches.iter().flat_map(Batch::items) {
@@ -469,7 +472,9 @@ impl<E: Engine> Replica<E> {
             if !item.kind.writes() {
                 let answer = self.read(slot, &item)?;
                 bytes_left = bytes_left.map(|left| left.saturating_sub(answer.bytes()));
-                handled.push(self.once_durable(item.token, answer));
+                reads.reserve(count - handled.len());
+                reads.push((handled.len(), item.token));
+                handled.push(Handled::Now(answer));
                 continue;
             }
             let Some(mut record) = item.record() else {
@@ -496,6 +501,7 @@ impl<E: Engine> Replica<E> {
             }
             handled.push(Handled::Now(Answer::Silence));
         }
+        self.hold_back_unsynced(&reads, &mut handled);
         let merged = match self.merge_labelled(&entries, |at| writers[at].1) {
             Err(StorageError::NoSpace { .. }) => {
                 writers.iter().for_each(|(at, _)| handled[*at] = Handled::Now(Answer::NoSpace));
@@ -513,12 +519,15 @@ impl<E: Engine> Replica<E> {
                 (Merged::Older(version), _) => Answer::Superseded(version),
                 (Merged::Promised(version), _) => Answer::Promised(version),
             };
-            handled[at] = match merged {
-                Merged::Equal if planted(Mutant::EqualAnsweredUnsynced) => Handled::Now(answer),
-                // This merge has just made the key unsynced.
-                Merged::Newer if self.waits_for_syncs() => Handled::AfterSync(answer),
-                _ => self.once_durable(entry.token, answer),
-            };
+            // This merge has just made the key unsynced.
+            if merged == Merged::Newer && self.waits_for_syncs() {
+                handled[at] = Handled::AfterSync(answer);
+                continue;
+            }
+            handled[at] = Handled::Now(answer);
+            if !(merged == Merged::Equal && planted(Mutant::EqualAnsweredUnsynced)) {
+                self.hold_back_unsynced(&[(at, entry.token)], &mut handled);
+            }
         }
         Ok(handled)
     }
@@ -532,7 +541,7 @@ impl<E: Engine> Replica<E> {
             }
         }
         Ok(match self.engine.get_within(slot, item.key, item.allowance())? {
-            Ok(record) => Answer::Record(record.map(Box::new)),
+            Ok(record) => Answer::Record(record.map(boxed)),
             Err(size) => Answer::OverAllowance(size as u32),
         })
     }
@@ -613,10 +622,14 @@ impl<E: Engine> Replica<E> {
         self.engine.needs_sync() && !planted(Mutant::UnsyncedReported)
     }
 
-    fn once_durable(&self, key: Token, answer: Answer) -> Handled {
-        match self.waits_for_syncs() && self.unsynced().keys.contains_key(&key) {
-            true => Handled::AfterSync(answer),
-            false => Handled::Now(answer),
+    /// Lets the answers at these positions wait for a sync, if the newest versions of their keys are not durable.
+    fn hold_back_unsynced(&self, answers: &[(usize, Token)], handled: &mut [Handled]) {
+        if answers.is_empty() || !self.waits_for_syncs() {
+            return;
+        }
+        let unsynced = self.unsynced();
+        for (at, _) in answers.iter().filter(|(_, key)| unsynced.keys.contains_key(key)) {
+            handled[*at] = Handled::AfterSync(std::mem::replace(&mut handled[*at], Handled::Behind).into());
         }
     }
 

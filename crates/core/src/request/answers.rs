@@ -242,6 +242,7 @@ impl<T> OwnerAnswers<T> {
 
     /// Just enough owners for this consistency: this node (`me`) first, which needs no network, then those that are up,
     /// in preference order.
+    #[inline]
     pub(crate) fn enough(&self, consistency: Consistency, of: Of, me: NodeId) -> Owners {
         let (mut chosen, mut counts, own) = (Owners::new(), Counts::default(), self.owner(me));
         for &set in self.sets(of) {

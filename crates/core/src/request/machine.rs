@@ -125,6 +125,7 @@ pub struct Terms {
 
 impl Terms {
     /// The terms of a request that starts `now`. The fallback applies after half of the time until the deadline.
+    #[inline]
     pub fn new(consistency: Consistency, fallback_to_one: bool, now: Moment, deadline: Moment) -> Self {
         let patience = now + deadline.saturating_sub(now) / 2;
         Terms { consistency, fallback_to_one, deadline, judge_by: deadline, patience, round_trip_ms: 0 }
@@ -146,6 +147,7 @@ impl Terms {
     }
 
     /// The consistency for which enough owners are up: the requested one, or `One` if these terms allow it.
+    #[inline]
     pub(crate) fn achievable(&self, are_enough_up: impl Fn(Consistency) -> bool) -> Option<Consistency> {
         if are_enough_up(self.consistency) {
             Some(self.consistency)

@@ -214,6 +214,7 @@ pub enum Answer {
 
 impl Answer {
     /// The size of the values or the page in it.
+    #[inline]
     pub fn bytes(&self) -> usize {
         match self {
             Answer::Record(Some(record)) | Answer::Granted(_, Some(record)) => {

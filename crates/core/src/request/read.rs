@@ -25,6 +25,7 @@
 //! An *optimistic* read is aborted if its first quorum doesn't agree. So it never writes, and waits for no lock.
 
 use crate::mutants::{Mutant, planted};
+use crate::prefetch::boxed;
 use crate::record::{Record, Version};
 use crate::request::answers::{Of, Owner, OwnerAnswers, OwnerState, Whom};
 use crate::request::machine::{Action, Locks, Machine, Outcome, RETRY, Terms};
@@ -165,7 +166,7 @@ impl Read {
         terms: Terms,
         now: Moment,
     ) -> Box<Self> {
-        let mut read = Box::new(Read {
+        let mut read = boxed(Read {
             me,
             segment,
             mode,
@@ -188,6 +189,11 @@ impl Read {
     /// The outcome; `None` while the read is in progress.
     pub fn outcome(&self) -> Option<Outcome<Option<&Record>>> {
         Some(self.outcome.clone()?.map(|()| self.record.as_deref()))
+    }
+
+    /// The newest record that it has received.
+    pub(crate) fn record(&self) -> Option<&Record> {
+        self.record.as_deref()
     }
 
     /// Takes the record out of a read that is done.

@@ -15,6 +15,7 @@
 //! never "failed". The exception is a write that all owners refused because their disks are full.
 
 use crate::mutants::{Mutant, planted};
+use crate::prefetch::boxed;
 use crate::record::Record;
 use crate::repeat::label::Label;
 use crate::request::answers::{Consent, Of, Owner, OwnerAnswers, Whom};
@@ -92,7 +93,7 @@ impl Write {
     }
 
     fn new(me: NodeId, layout: Arc<Layout>, segment: Segment, record: Record, terms: Terms) -> Box<Self> {
-        let mut write = Box::new(Write {
+        let mut write = boxed(Write {
             me,
             segment,
             record: Arc::new(record),
@@ -122,6 +123,11 @@ impl Write {
     /// Notes which owners are up. After a refusal, the write waits only for these.
     pub(crate) fn observe(&mut self, liveness: &dyn Fn(NodeId) -> Liveness) {
         self.answers.observe(liveness);
+    }
+
+    /// The record that it writes.
+    pub(crate) fn record(&self) -> &Record {
+        &self.record
     }
 
     /// The outcome; `None` while the write is in progress.

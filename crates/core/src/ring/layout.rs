@@ -345,6 +345,7 @@ impl Layout {
     }
 
     /// The owners that answer reads.
+    #[inline]
     pub fn read_owners(&self, segment: Segment) -> Owners {
         let mut owners = Owners::new();
         self.readable(segment).for_each(|id| owners.push(id));
@@ -385,12 +386,14 @@ impl Layout {
     ///
     /// A new owner that still gathers the segment may not. The others may have collected tombstones that it has never
     /// seen, and its clock may still be behind them.
+    #[inline]
     pub fn may_coordinate(&self, node: NodeId, segment: Segment) -> bool {
         self.readable(segment).any(|id| id == node)
     }
 
     /// The nodes that [may](Layout::may_coordinate) coordinate requests for a segment. Those that own it in both tables
     /// come first.
+    #[inline]
     pub fn coordinators(&self, segment: Segment) -> Owners {
         let mut owners = self.read_owners(segment);
         if let Some(next) = &self.next {

@@ -9,12 +9,14 @@
 //! | `grace` | how much longer a silent node keeps its leases on a slow ring |
 //! | `rankings` | which coordinators are quick, while some link is slow |
 //! | `memory` | the limits for the values of requests and transactions |
+//! | `prefetching` | which memory the next inputs of a batch will need |
 
 mod events;
 mod failure_detector;
 mod grace;
 mod memory;
 mod pending;
+mod prefetching;
 mod rankings;
 mod stall;
 

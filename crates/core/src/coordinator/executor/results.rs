@@ -13,6 +13,7 @@ use crate::coordinator::{
     Traced, Waiter,
 };
 use crate::mutants::{Mutant, planted};
+use crate::prefetch::boxed;
 use crate::record::{Record, Version};
 use crate::request::judge::Effect;
 use crate::request::machine::{Machine, Outcome};
@@ -75,7 +76,7 @@ fn found(
             Ok(Box::new(Reply::of_record(Record::as_read(Some(*record), now_ms))))
         }
         (_, Some(record)) if record.visible(now_ms).is_some() => {
-            Ok(Box::new(Reply { consistency: achieved, ..Reply::of_value(*record, epoch) }))
+            Ok(boxed(Reply { consistency: achieved, ..Reply::of_value(*record, epoch) }))
         }
         (Operation::GetLocal, _) => Err(Failure::NotFound),
         _ if achieved < request.consistency => Err(Failure::PerhapsNotFound),
@@ -129,7 +130,7 @@ impl Executor {
                 let Some(id) = first else { return };
                 let pending = &mut cx.requests[id];
                 let kind = pending.request.kind();
-                let reply = |(_, achieved)| Box::new(Reply::new(kind, *version, achieved, write.epoch()));
+                let reply = |(_, achieved)| boxed(Reply::new(kind, *version, achieved, write.epoch()));
                 match done(outcome, write.without_space()) {
                     Err(failure) if pending.repeats_here(*version, &failure, now.moment) => {
                         self.wait_again(round.token, [id].into(), cx);
@@ -302,8 +303,8 @@ fn has_read<W>(
     cx.out.trace(traces, || Traced::Ended { outcome: outcome.clone().map(Option::<&_>::cloned), now_ms });
     let Some(id) = request else { return };
     let has_time = now.moment < cx.requests[id].deadline;
-    let may_move = has_time && cx.requests[id].request.operation != Operation::GetLocal;
-    if matches!(outcome, Outcome::TimedOut) && may_move && !keeps(id, cx, now) {
+    let may_move = || has_time && cx.requests[id].request.operation != Operation::GetLocal;
+    if matches!(outcome, Outcome::TimedOut) && may_move() && !keeps(id, cx, now) {
         return;
     }
     if matches!(outcome, Outcome::Locked) && has_time {

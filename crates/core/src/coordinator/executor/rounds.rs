@@ -13,6 +13,7 @@ use crate::coordinator::{
     Cause, Declined, Failure, Need, Now, Operation, Request, RequestId, RoundId, Scanning, Ticket, TraceId,
     Traced, Waiter,
 };
+use crate::prefetch::{boxed, prefetch};
 use crate::record::Version;
 use crate::record::intent::{AttemptId, is_decision};
 use crate::repeat::label::Label;
@@ -105,7 +106,7 @@ impl Round {
     /// A round without requests and without a latch.
     #[inline]
     pub(super) fn new(key: Bytes, token: Token, task: Task, terms: Terms, now: Moment) -> Box<Self> {
-        Box::new(Round {
+        boxed(Round {
             key,
             token,
             requests: SmallVec::new(),
@@ -292,6 +293,55 @@ impl Executor {
         self.perform(id, cx, now);
     }
 
+    /// Raises the clock, because the next version of this node has to be newer than those in the answers of other owners.
+    pub(crate) fn observe_versions<W>(
+        &self,
+        from: NodeId,
+        answers: &[(Ticket, Answer)],
+        cx: &Context<W>,
+        now: &Now<'_>,
+    ) {
+        let awaited =
+            answers.iter().filter(|(ticket, _)| from != cx.me && self.rounds.contains_key(ticket.round));
+        let stamps = awaited.filter_map(|(_, answer)| match answer {
+            Answer::Superseded(version) | Answer::Promised(version) | Answer::Version(version) => {
+                Some(version.hlc)
+            }
+            Answer::Record(Some(record)) => Some(record.version.hlc),
+            _ => None,
+        });
+        if let Some(newest) = stamps.max() {
+            (now.clock)().observe(newest);
+        }
+    }
+
+    /// Prefetches the rounds of the answers that are taken next, one pointer further for each that is nearer.
+    #[inline]
+    pub(crate) fn prefetch_rounds<W>(&self, next: &[(Ticket, Answer)], cx: &Context<W>) {
+        let round = |at: usize| self.rounds.get(next.get(at)?.0.round);
+        if let Some(third) = round(2) {
+            prefetch(&**third);
+        }
+        if let Some(second) = round(1) {
+            second.requests.first().into_iter().for_each(|id| cx.prefetch_pending(*id));
+            match &second.task {
+                Task::Read { read, .. } | Task::OptimisticRead(read) => prefetch(&**read),
+                Task::Write { write, .. } => prefetch(&**write),
+                _ => {}
+            }
+        }
+        if let Some(first) = round(0) {
+            first.requests.first().into_iter().for_each(|id| cx.prefetch_request(*id));
+            match &first.task {
+                Task::Read { read, .. } | Task::OptimisticRead(read) => {
+                    read.record().into_iter().for_each(prefetch)
+                }
+                Task::Write { write, .. } => prefetch(write.record()),
+                _ => {}
+            }
+        }
+    }
+
     pub(crate) fn answered(
         &mut self,
         from: NodeId,
@@ -307,15 +357,6 @@ impl Executor {
             answer = Answer::Silence;
         }
         (round.doublings, round.tick_at) = (0, round.tick_at.min(now.moment + PAUSE));
-        // The next version of this node has to be newer than those of other owners.
-        match &answer {
-            _ if from == cx.me => {}
-            Answer::Superseded(version) | Answer::Promised(version) | Answer::Version(version) => {
-                (now.clock)().observe(version.hlc);
-            }
-            Answer::Record(Some(record)) => (now.clock)().observe(record.version.hlc),
-            _ => {}
-        }
         self.tell(ticket.round, cx, now, |machine, out| {
             machine.answered(from, ticket.epoch, answer, now.moment, out);
         });

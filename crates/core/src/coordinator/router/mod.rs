@@ -38,6 +38,7 @@ use super::{
     Cause, Declined, Ended, Failure, Limit, Now, Operation, Reply, RequestId, Submitted, Waiter, Waits,
 };
 use crate::mutants::{Mutant, planted};
+use crate::prefetch::boxed;
 use crate::ring::node::{Moment, NodeId};
 use admission::{Admission, Permit, Waiting};
 use contention::Contention;
@@ -150,7 +151,7 @@ impl<W: Waiter> Router<W> {
     pub(crate) fn submit(&mut self, submitted: Submitted<W>, local: &mut Local<'_, W>, now: &Now<'_>) {
         let Submitted { request, waiter, is_routed, sequence, limit } = submitted;
         let client = waiter.client().filter(|_| !admission::never_waits(&request));
-        let mut pending = Box::new(Pending::new(request, ReplyTo::Waiter(waiter), limit, now.moment));
+        let mut pending = boxed(Pending::new(request, ReplyTo::Waiter(waiter), limit, now.moment));
         pending.is_routed = is_routed;
         let (request, in_progress) = (&pending.request, local.cx.requests.len());
         // Scans have a limit of their own.

@@ -45,13 +45,14 @@ impl Sequences {
         if planted(Mutant::SequenceIgnored) {
             return true;
         }
-        let (request, mut earlier) = (cx.requests[id].request.clone(), 0);
-        for (_, token, _) in request.keys() {
-            if let Some(before) = self.last.insert(Chain { sequence, token }, id).filter(|it| *it != id) {
-                cx.requests[before].router.position.next.push(id);
-                earlier += 1;
+        let mut before = SmallVec::<[RequestId; 1]>::new();
+        for (_, token, _) in cx.requests[id].request.keys() {
+            if let Some(last) = self.last.insert(Chain { sequence, token }, id).filter(|it| *it != id) {
+                before.push(last);
             }
         }
+        before.iter().for_each(|last| cx.requests[*last].router.position.next.push(id));
+        let earlier = before.len() as u32;
         cx.requests[id].router.position =
             Position { sequence: Some(sequence), earlier, next: SmallVec::new() };
         earlier == 0

@@ -67,14 +67,11 @@ impl RouterPlace {
 /// Whether a request stops waiting for a coordinator that hangs. A read needs less evidence than a write.
 fn leaves<W>(pending: &Pending<W>, node: NodeId, leader: &Leader, cx: &Context<W>, now: &Now<'_>) -> bool {
     let Pending { request, reply_to, router, window, .. } = pending;
-    if request.reads() && window.is_none() {
+    if window.is_none() && request.reads() {
         let hedge = HEDGE + 2 * now.distance(cx.me, node);
         return now.moment >= router.route.sent_at() + hedge
             && router.route.has_untried()
             && !cx.detector.has_heard(node, hedge, now.moment);
-    }
-    if request.operation == Operation::Cancel {
-        return false;
     }
     let may_leave =
         || window.is_some() || matches!(reply_to, ReplyTo::Lead { lead, .. } if leader.is_small(*lead));
@@ -84,6 +81,7 @@ fn leaves<W>(pending: &Pending<W>, node: NodeId, leader: &Leader, cx: &Context<W
         now.moment < router.route.sent_at() + time || cx.detector.has_heard(node, time, now.moment)
     };
     cx.detector.is_silent(node)
+        && request.operation != Operation::Cancel
         && may_leave()
         && !may_be_sending()
         && cx.has_stand_in(node, request.token, now)

@@ -12,6 +12,7 @@ pub use table::{COMMANDS, Known, check_count};
 
 use super::action::{Action, Watched};
 use super::reply::Reply;
+use crate::prefetch::boxed;
 use crate::record::database::Database;
 use crate::record::{MAX_KEY_BYTES, RESERVED_KEY, is_reserved};
 use crate::transaction::Usage;
@@ -30,7 +31,7 @@ pub struct Command {
 impl Command {
     #[inline]
     pub(super) fn single(first: Part) -> Self {
-        Command { first: Box::new(first), others: Vec::new(), reply: Gathered::Single }
+        Command { first: boxed(first), others: Vec::new(), reply: Gathered::Single }
     }
 
     /// A command with any number of keys, which don't depend on each other.

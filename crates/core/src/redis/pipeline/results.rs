@@ -3,6 +3,7 @@
 use super::group::State;
 use super::{LocalProgram, Node, Pipeline};
 use crate::coordinator::{Reply as Stored, RequestKind};
+use crate::prefetch::prefetch;
 use crate::record::Record;
 use crate::record::wall::Time;
 use crate::redis::action::{Action, Says, Workspace};
@@ -107,6 +108,17 @@ impl Replies {
 }
 
 impl<N: Node> Pipeline<N> {
+    /// [Prefetches](prefetch) the commands of a request that has ended, and the slots for their replies.
+    #[inline]
+    pub fn prefetch(&self, number: u64) {
+        let group = &self.grouping.groups[number];
+        prefetch(group);
+        for (slot, part) in &group.parts {
+            prefetch(&self.replies.slots[*slot]);
+            prefetch(&**part);
+        }
+    }
+
     /// Takes the result of [`Node::submit`].
     pub fn ended(&mut self, number: u64, outcome: Outcome) {
         let group = &mut self.grouping.groups[number];

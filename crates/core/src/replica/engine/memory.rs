@@ -178,17 +178,17 @@ impl MemoryEngine {
         read(self.shards.of(slot)).get(&slot).map(|records| look(records))
     }
 
-    /// [Warms](Table::warm) these keys. `touch` gets the position of each, and the stats of its slot.
-    fn warm_with(&self, keys: &[(Slot, &[u8])], touch: impl Fn(usize, &SlotStats) -> u64) {
+    /// [Warms](Table::warm) these keys. `also` gets the position of each, and the stats of its slot.
+    fn warm_with(&self, keys: &[(Slot, &[u8])], also: impl Fn(usize, &SlotStats)) {
         // It holds several locks, so it must not wait for any.
         let shards: Vec<_> = keys.iter().map(|(slot, _)| self.shards.of(*slot).try_read().ok()).collect();
-        let slots: Vec<_> =
-            shards.iter().zip(keys).map(|(shard, (slot, _))| shard.as_ref()?.get(slot)).collect();
-        let found = || slots.iter().enumerate().filter_map(|(at, records)| Some((at, (*records)?)));
-        std::hint::black_box(found().fold(0, |all, (at, records)| all ^ touch(at, &records.stats)));
         let mut lookups = Vec::with_capacity(keys.len());
-        lookups.extend(found().map(|(at, records)| (&records.table, keys[at].1)));
-        Table::warm(&lookups);
+        for (at, (shard, (slot, key))) in shards.iter().zip(keys).enumerate() {
+            let records = shard.as_ref().and_then(|shard| shard.get(slot));
+            records.into_iter().for_each(|records| also(at, &records.stats));
+            lookups.push((records.map(|records| &records.table), *key));
+        }
+        Table::warm(&lookups, |_| {});
     }
 
     /// Changes a slot, and counts its memory.
@@ -234,7 +234,7 @@ impl Engine for MemoryEngine {
     }
 
     fn warm(&self, keys: &[(Slot, &[u8])]) {
-        self.warm_with(keys, |_, _| 0);
+        self.warm_with(keys, |_, _| {});
     }
 
     fn merge(&self, entries: &[Entry]) -> Result<Vec<Merged>, StorageError> {
@@ -243,7 +243,7 @@ impl Engine for MemoryEngine {
         for entries in entries.chunks(WARMED) {
             if entries.len() > 1 {
                 let keys: Vec<_> = entries.iter().map(|entry| (entry.slot, &*entry.key)).collect();
-                self.warm_with(&keys, |at, stats| stats.touch(entries[at].token));
+                self.warm_with(&keys, |at, stats| stats.warm(entries[at].token));
             }
             // Locks one slot at a time, for all consecutive entries of that slot. Two locks at once could deadlock with
             // a batch that takes them in the opposite order.

@@ -13,10 +13,10 @@
 //!
 //! Clients choose the keys, so the engine supplies a hasher with a secret. No result depends on that secret.
 
+use crate::prefetch::prefetch;
 use crate::request::question::Direction;
 use hashbrown::HashTable;
 use std::hash::{BuildHasher, Hasher};
-use std::hint::black_box;
 use std::ops::Bound;
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -25,6 +25,9 @@ const CELLS_PER_REMOVED: usize = 8;
 
 /// So many keys are [warmed](Table::warm) together. Their memory stays in the processor's first cache until it is used.
 pub const WARMED: usize = 32;
+
+/// The most bytes of a cell that are warmed. The processor foresees the rest of a long copy by itself.
+const WARMED_BYTES: usize = 256;
 
 /// See the module's documentation.
 #[derive(Default)]
@@ -47,24 +50,28 @@ impl<S: BuildHasher> Table<S> {
         self.find(self.hash(key), key).map(|at| self.cells[at].record())
     }
 
-    /// Brings the memory for these lookups into the processor's cache. It changes nothing, and returns nothing.
+    /// Brings the memory for these lookups into the processor's cache. `found` gets the position of each lookup that
+    /// will probably find its key.
     ///
     /// A lookup follows five pointers, and waits for the main memory at each. Here each loop takes one step for all
     /// keys, so the processor waits for all of them at once.
-    pub fn warm(lookups: &[(&Self, &[u8])]) {
-        for lookups in lookups.chunks(WARMED) {
-            black_box(lookups.iter().fold(0, |all, (table, _)| all ^ table.cells.len() ^ table.index.len()));
-            let (mut hashes, mut cells) = ([0; WARMED], [None; WARMED]);
-            for ((table, key), hash) in lookups.iter().zip(&mut hashes) {
-                *hash = table.hash(key);
+    pub fn warm(lookups: &[(Option<&Self>, &[u8])], mut found: impl FnMut(usize)) {
+        for (lookups, first) in lookups.chunks(WARMED).zip((0..).step_by(WARMED)) {
+            let (mut hashes, mut entries, mut cells) = ([0; WARMED], [None; WARMED], [None; WARMED]);
+            let tables = || lookups.iter().enumerate().filter_map(|(at, (table, _))| Some((at, (*table)?)));
+            tables().for_each(|(_, table)| prefetch(table));
+            tables().for_each(|(at, table)| hashes[at] = table.hash(lookups[at].1));
+            for (at, table) in tables() {
+                entries[at] = table.index.iter_hash(spread(hashes[at])).next().inspect(|it| prefetch(*it));
             }
-            for (((table, _), hash), cell) in lookups.iter().zip(hashes).zip(&mut cells) {
-                let indexed = table.index.iter_hash(spread(hash)).next();
-                *cell = indexed.and_then(|indexed| table.cells.get(indexed.at as usize));
+            for (at, table) in tables() {
+                let entry = entries[at].filter(|entry| entry.hash == hashes[at]);
+                cells[at] = entry.and_then(|it| table.cells.get(it.at as usize)).inspect(|it| prefetch(*it));
             }
-            black_box(cells.iter().flatten().fold(0, |all, cell| all ^ cell.0.len()));
-            let touch = |Cell(bytes): &Cell| bytes[0] ^ bytes[bytes.len() / 2] ^ bytes[bytes.len() - 1];
-            black_box(cells.iter().flatten().fold(0, |all, cell| all ^ touch(cell)));
+            for (at, Cell(bytes)) in tables().filter_map(|(at, _)| Some((at, cells[at]?))) {
+                prefetch(&bytes[..bytes.len().min(WARMED_BYTES)]);
+                found(first + at);
+            }
         }
     }
 
@@ -128,7 +135,7 @@ impl<S: BuildHasher> Table<S> {
         self.cells.shrink_to(self.cells.len().next_power_of_two());
         order.shrink_to(self.cells.capacity());
         self.index.shrink_to_fit(|indexed| spread(indexed.hash));
-        (self.cell_bytes, self.removed) = (self.cells.iter().map(Cell::footprint).sum(), 0);
+        (self.cell_bytes, self.removed) = (self.cells.iter().map(|cell| footprint(cell.0.len())).sum(), 0);
     }
 
     /// The memory that the table takes, in bytes. It includes the order, so a scan adds nothing.
@@ -204,20 +211,26 @@ impl<S> Place<'_, S> {
             table.cells.push(Cell::default());
             at as usize
         });
-        let old = std::mem::take(&mut table.cells[at]);
-        if !old.0.is_empty() {
-            table.cell_bytes -= old.footprint();
-            table.removed -= usize::from(old.record().is_empty());
-        }
-        let length = KEY_AT + key.len() + bytes;
-        let mut cell = if old.0.len() == length { old.0.into_vec() } else { Vec::with_capacity(length) };
-        cell.clear();
-        cell.extend_from_slice(&key_bytes.to_be_bytes());
-        cell.extend_from_slice(key);
+        let (old, length) = (std::mem::take(&mut table.cells[at]), KEY_AT + key.len() + bytes);
+        let mut cell = if old.0.len() == length {
+            let mut cell = old.0.into_vec();
+            cell.truncate(KEY_AT + key.len());
+            cell
+        } else {
+            if !old.0.is_empty() {
+                table.cell_bytes -= footprint(old.0.len());
+                table.removed -= usize::from(old.record().is_empty());
+            }
+            table.cell_bytes += footprint(length);
+            table.removed += usize::from(bytes == 0);
+            let mut cell = Vec::with_capacity(length);
+            cell.extend_from_slice(&key_bytes.to_be_bytes());
+            cell.extend_from_slice(key);
+            cell
+        };
         encode(&mut cell);
+        debug_assert_eq!(cell.len(), length);
         table.cells[at] = Cell(cell.into_boxed_slice());
-        table.cell_bytes += table.cells[at].footprint();
-        table.removed += usize::from(bytes == 0);
     }
 }
 
@@ -249,13 +262,12 @@ impl Cell {
     fn record(&self) -> &[u8] {
         self.parts().1
     }
+}
 
-    /// The memory of the cell. The allocator rounds sizes up to a multiple of 16 bytes, or to one of four sizes between
-    /// two powers of two, whichever is more. In measurements, a process grows by up to a tenth more than this.
-    fn footprint(&self) -> u64 {
-        let len = self.0.len() as u64;
-        len.next_multiple_of((len.next_power_of_two() / 8).max(16))
-    }
+/// The memory of a cell of this length. The allocator rounds sizes up to a multiple of 16 bytes, or to one of four sizes
+/// between two powers of two, whichever is more. In measurements, a process grows by up to a tenth more than this.
+fn footprint(length: usize) -> u64 {
+    length.next_multiple_of((length.next_power_of_two() / 8).max(16)) as u64
 }
 
 #[cfg(test)]
@@ -296,7 +308,7 @@ mod tests {
                     oracle.range::<[u8], _>((from, Bound::Unbounded)).map(|(key, record)| (*key, *record));
                 assert!(table.sorted(Direction::Forward, from).filter(there).eq(all.filter(there)));
             }
-            assert_eq!(table.cell_bytes, table.cells.iter().map(Cell::footprint).sum::<u64>());
+            assert_eq!(table.cell_bytes, table.cells.iter().map(|cell| footprint(cell.0.len())).sum::<u64>());
             assert_eq!(table.removed, table.cells.iter().filter(|cell| cell.record().is_empty()).count());
         }
     }
