@@ -265,7 +265,7 @@ impl Cache {
         }
     }
 
-    /// Without any read so far the cache is empty, and writes need not take the lock.
+    /// Whether any key was read. Until then the cache is empty, and writes need not take its lock.
     pub(crate) fn is_in_use(&self) -> bool {
         self.misses.load(Ordering::Acquire) > 0
     }

@@ -176,7 +176,7 @@ struct State<P: Protocol> {
 }
 
 /// Puts runs of eight numbers next to each other in a table, because a frame adds or removes consecutive ones. Only this
-/// end chooses the numbers, so it needs no secret.
+/// end chooses the numbers, so it needs no secret. It hashes nothing but a `u64`.
 #[derive(Default)]
 struct Adjacent(u64);
 

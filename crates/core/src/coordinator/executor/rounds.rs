@@ -342,6 +342,7 @@ impl Executor {
         }
     }
 
+    /// Takes an answer whose version was [observed](Executor::observe_versions).
     pub(crate) fn answered(
         &mut self,
         from: NodeId,

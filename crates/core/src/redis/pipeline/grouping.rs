@@ -12,7 +12,7 @@ use std::hash::BuildHasher;
 /// Which of the next commands share a request.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 pub(super) enum Sharing {
-    /// Those for one key, if none of them can fail because of the others.
+    /// Those for one key, unless their size or the user's rights could make them fail together.
     #[default]
     IfTheyFit,
     /// All for one key.

@@ -279,7 +279,7 @@ impl<N: Node> Pipeline<N> {
                         writes,
                         ..Slot::default()
                     });
-                    // A barrier may change the user.
+                    // The user is known only if no barrier waits, because that may be a login.
                     let may_write =
                         |key: &[u8]| self.barriers.is_empty() && self.node.check_write(key).is_ok();
                     self.grouping.add(slot, part, name, may_write);
