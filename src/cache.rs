@@ -6,7 +6,7 @@
 //! caches, too, their `ttl` adds to its own.
 //!
 //! **Expiry.** The cache never returns a value after its expiry. A node judges that by the ring's time. Other programs
-//! go by their machine's clock: if it is slow, they may get an expired value until that is `ttl` old.
+//! use their machine's clock: if it is slow, they may get an expired value until that is `ttl` old.
 //!
 //! **Changes.** A writer announces a change with [`Cache::changing`]. Reads after the end of the change see the new
 //! value, because the cache drops every value whose read began before that. [`Cache::transact`] and [`Cache::commit`]

@@ -16,7 +16,7 @@
 //! | [`repeat`] | how a write is sent again without taking effect twice |
 //! | [`replica`] | what a node does with its own copies: serve, compare, hand over and forget them |
 //! | [`transaction`] | what a request for several keys consists of, and why it takes effect at one moment |
-//! | [`coordinator`] | where and when a client's request runs, and what the client is told |
+//! | [`coordinator`] | where and when a client's request runs, and which result it returns |
 //! | [`accounts`] | how much of a node's memory each client may have |
 //! | [`upkeep`] | when and in which order a node copies, mends and collects records in the background |
 //! | [`backup`] | how all nodes take snapshots of one moment, and what a backup reads from them |

@@ -117,8 +117,8 @@ impl Dead {
 pub enum Merged {
     /// The entry was stored, because its record or lock wins over the one that was there.
     Newer,
-    /// The same record or lock was there already. Its value may have expired since, and
-    /// [make room](crate::replica::Replica::free_expired) for others.
+    /// The same record or lock was there already. Its value may have expired since, so that its memory can be
+    /// [freed](crate::replica::Replica::free_expired).
     Equal,
     /// The entry was not stored, because the record that is there wins. Has the version of that record. It is newer, or
     /// the same in a tie, which should never happen.
@@ -135,7 +135,7 @@ impl From<codec::Head> for Held {
 
 /// Counts and digests of the records in a slot.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-// In this order, the counts share a cache line with those of an `Arc` around them.
+// In this order, the first fields share a cache line with the reference counts of an `Arc` around them.
 #[repr(C)]
 pub struct SlotStats {
     /// Keys with a value. Expired values count, tombstones don't.

@@ -206,7 +206,7 @@ pub enum Answer {
     Stale(Epoch),
     /// The replica's disk is full. Nothing was done.
     NoSpace,
-    /// No answer came. The replica may have done what was asked, or not.
+    /// No answer came. The replica may have carried out the question, or not.
     Silence,
     /// The question was never sent. Nothing was done.
     Unsent,

@@ -315,7 +315,7 @@ impl Executor {
         }
     }
 
-    /// Prefetches the rounds of the answers that are taken next, one pointer further for each that is nearer.
+    /// Prefetches for the next three answers: the round of the third, the machine of the second, the record of the first.
     #[inline]
     pub(crate) fn prefetch_rounds<W>(&self, next: &[(Ticket, Answer)], cx: &Context<W>) {
         let round = |at: usize| self.rounds.get(next.get(at)?.0.round);

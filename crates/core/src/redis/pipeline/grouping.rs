@@ -71,7 +71,8 @@ impl Grouping {
             let (_, number) = open.entry(hash, has_key, |(hash, _)| *hash).or_insert((hash, new)).into_mut();
             let fits = |group: &Group| {
                 // The refusal of a write would be that of the reads in its request, too.
-                let is_mixed = group.sum.writes == part.action.only_reads();
+                let writes = !part.action.only_reads();
+                let is_mixed = group.sum.writes != writes;
                 group.has_room_for(&part) && (!is_mixed || may_write(&part.key))
             };
             if *number == new || (*sharing == Sharing::IfTheyFit && !fits(&groups[*number])) {
