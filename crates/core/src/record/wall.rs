@@ -12,7 +12,8 @@
 //! - Otherwise, the median of all clocks decides: this node's wall clock, its time so far, and the wall clocks of its
 //!   peers. If there are only two clocks and they differ, the wall clock wins. The node follows the new time only
 //!   once at least half of its peers have sent theirs since the jump.
-//! - A node that ignores its wall clock uses the median of its peers' clocks, or else its steady clock.
+//! - A node that ignores its wall clock uses the median of its peers' clocks, or else its steady clock. It follows
+//!   the wall clock again only when that is clearly nearer than [`APART_MS`].
 //!
 //! Stamps come from this time. The ring's time (`wall/ring.rs`) decides whether values have expired.
 
@@ -24,6 +25,10 @@ use std::collections::BTreeMap;
 
 /// If two clocks differ by more than this, one of them is wrong; in milliseconds: an hour.
 pub const APART_MS: i64 = 3_600_000;
+
+/// A clock that is ignored has to come this near to be followed again, in milliseconds. A wrong time zone puts a clock
+/// exactly [`APART_MS`] away. With one limit, each message's delay could change the decision.
+const NEAR_AGAIN_MS: i64 = APART_MS - 300_000;
 
 /// The longest time that a node may have been switched off, in milliseconds: thirty years.
 pub const MAX_OFF_MS: i64 = 30 * 366 * 24 * 3_600_000;
@@ -118,7 +123,7 @@ impl WallClock {
         if gained_ms > JUMP_MS {
             self.ring.jumped(gained_ms, now);
         }
-        if wall_ahead.abs_diff(self.ahead_ms) <= APART_MS.unsigned_abs() {
+        if self.is_near(wall_ahead, self.ahead_ms) {
             (self.ahead_ms, self.trust) = (wall_ahead, Trust::Followed);
         } else if self.trust == Trust::Followed {
             self.trust = Trust::Doubted(now);
@@ -194,7 +199,7 @@ impl WallClock {
         let jumped = (self.trust != Trust::Followed).then_some(self.ahead_ms);
         let Some(median) = median(heard.into_iter().chain(jumped).chain(own).collect(), own) else { return };
         match own {
-            Some(own) if own.abs_diff(median) <= APART_MS.unsigned_abs() => {
+            Some(own) if self.is_near(own, median) => {
                 if enough {
                     (self.ahead_ms, self.trust) = (own, Trust::Followed);
                 }
@@ -219,6 +224,11 @@ impl WallClock {
     /// Whether the node ignores its wall clock because it considers it wrong.
     pub fn is_ignored(&self) -> bool {
         matches!(self.trust, Trust::Ignored(_))
+    }
+
+    /// Whether its wall clock is plausible beside another clock.
+    fn is_near(&self, wall_ms: i64, other_ms: i64) -> bool {
+        wall_ms.abs_diff(other_ms) <= if self.is_ignored() { NEAR_AGAIN_MS } else { APART_MS }.unsigned_abs()
     }
 }
 

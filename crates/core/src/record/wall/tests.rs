@@ -91,6 +91,20 @@ impl Ring {
 }
 
 #[test]
+fn a_clock_that_is_an_hour_off_stays_ignored_until_it_is_corrected() {
+    for sign in [1, -1] {
+        let mut ring = Ring::started(&[sign * (APART_MS + 1), 0, 0]);
+        for jitter in [-1, 1, 0, -1] {
+            ring.set(0, sign * (APART_MS + jitter));
+            ring.run(2);
+            assert_eq!((ring.off(), ring.ignored()), (vec![0; 3], vec![true, false, false]));
+        }
+        ring.set(0, sign * MINUTE);
+        assert_eq!((ring.off(), ring.ignored()), (vec![sign * MINUTE, 0, 0], vec![false; 3]));
+    }
+}
+
+#[test]
 fn a_jump_by_minutes_is_followed_at_once() {
     for off in [MINUTE, -MINUTE, 50 * MINUTE] {
         let mut ring = Ring::started(&[0, 0, 0]);
