@@ -35,6 +35,14 @@ impl Location {
         self.gauged(vitals)
     }
 
+    /// Whether this node is full, or gossip says so of another one.
+    #[cfg(feature = "store")]
+    pub(crate) fn is_any_full(&self) -> bool {
+        let is_member = |id| self.layout().is_some_and(|layout| layout.is_member(id));
+        self.shared.holdings.0.upgrade().is_some_and(|host| host.is_full())
+            || self.heard_vitals().iter().any(|(id, vitals)| vitals.is_full && is_member(*id))
+    }
+
     /// The census by gossip.
     pub(crate) fn census(&self, layout: &Layout) -> Census {
         let mut all = BTreeMap::new();

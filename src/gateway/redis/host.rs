@@ -177,6 +177,10 @@ impl Node for Host {
         may.map_err(|why| format!("NOPERM {}", why.message()))
     }
 
+    fn is_any_full(&self) -> bool {
+        self.client.store.ring.location().is_any_full()
+    }
+
     fn log_in(&mut self, access: Access) {
         self.access = Some(access);
     }

@@ -16,6 +16,20 @@ fn answer(address: &str, sent: &str) -> String {
 }
 
 #[test]
+fn a_full_node_refuses_only_the_commands_of_a_pipeline_that_need_space() {
+    let rig = Rig::new();
+    let node = rig.node("1", &rig.any_port(), &["--bootstrap", "--memory", "--max-memory", "4MiB"]);
+    rig.settled(std::slice::from_ref(&node));
+    let mut redis = connect(&node);
+    redis.set::<_, _, ()>("a", "apple").unwrap();
+    let refused = (0..1000).find_map(|key| redis.set::<_, _, ()>(key, vec![b'v'; 10_000]).err());
+    assert_eq!(refused.unwrap().code(), Some("OOM"));
+    let replies = answer(&node.address(), "GET a\r\nSET a b\r\nGET a\r\nDEL a\r\nGET a\r\n");
+    let words = Vec::from_iter(replies.lines().filter_map(|line| line.split(' ').next()));
+    assert_eq!(words, ["$5", "apple", "-OOM", "$5", "apple", ":1", "$-1"]);
+}
+
+#[test]
 fn inline_commands_work_at_the_port_and_the_gate_but_not_from_web_pages() {
     let rig = Rig::new();
     let gate = rig.at(6379);

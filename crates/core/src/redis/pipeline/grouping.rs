@@ -12,7 +12,7 @@ use std::hash::BuildHasher;
 /// Which of the next commands share a request.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 pub(super) enum Sharing {
-    /// Those for one key, unless their size or the user's rights could make them fail together.
+    /// Those for one key, unless their size, the user's rights or a full node could make them fail together.
     #[default]
     IfTheyFit,
     /// All for one key.
@@ -53,7 +53,7 @@ impl Grouping {
     }
 
     /// Adds a part of a command with this name, whose reply belongs into this slot. `may_write` says whether its user
-    /// certainly has the right to write a key.
+    /// certainly has the right to write a key, and the ring has space for it.
     pub(super) fn add(
         &mut self,
         slot: u64,
@@ -70,9 +70,9 @@ impl Grouping {
                 |(other, number): &(u64, u64)| *other == hash && groups[*number].key() == &part.key[..];
             let (_, number) = open.entry(hash, has_key, |(hash, _)| *hash).or_insert((hash, new)).into_mut();
             let fits = |group: &Group| {
-                // The refusal of a write would be that of the reads in its request, too.
+                // The refusal of a write would be that of the other commands in its request, too. Some need no space.
                 let writes = !part.action.only_reads();
-                let is_mixed = group.sum.writes != writes;
+                let is_mixed = group.sum.writes != writes || (writes && group.name != name);
                 group.has_room_for(&part) && (!is_mixed || may_write(&part.key))
             };
             if *number == new || (*sharing == Sharing::IfTheyFit && !fits(&groups[*number])) {

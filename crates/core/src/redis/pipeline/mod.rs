@@ -65,6 +65,9 @@ pub trait Node {
     /// Fails if the user may not write this key.
     fn check_write(&self, key: &[u8]) -> Result<(), String>;
 
+    /// Whether some node refuses new values for lack of space.
+    fn is_any_full(&self) -> bool;
+
     /// All further work is that of this user.
     fn log_in(&mut self, user: Self::User);
 
@@ -280,8 +283,11 @@ impl<N: Node> Pipeline<N> {
                         ..Slot::default()
                     });
                     // The user is known only if no barrier waits, because that may be a login.
-                    let may_write =
-                        |key: &[u8]| self.barriers.is_empty() && self.node.check_write(key).is_ok();
+                    let may_write = |key: &[u8]| {
+                        self.barriers.is_empty()
+                            && self.node.check_write(key).is_ok()
+                            && !self.node.is_any_full()
+                    };
                     self.grouping.add(slot, part, name, may_write);
                 };
                 push(first);

@@ -195,6 +195,7 @@ struct Simulated {
     work: Vec<Work>,
     user: &'static str,
     lacks_memory: bool,
+    is_full: bool,
 }
 
 impl Node for Simulated {
@@ -215,6 +216,10 @@ impl Node for Simulated {
 
     fn check_write(&self, _: &[u8]) -> Result<(), String> {
         if self.user == READER { Err("NOPERM".into()) } else { Ok(()) }
+    }
+
+    fn is_any_full(&self) -> bool {
+        self.is_full
     }
 
     fn log_in(&mut self, user: &'static str) {
@@ -407,8 +412,10 @@ proptest! {
     fn a_pipeline_has_the_effect_of_its_commands_one_at_a_time(
         all in prop::collection::vec(sent(), 0..40),
         choices in prop::collection::vec((0..24_usize, any::<usize>(), any::<bool>()), 1..50),
+        is_full in any::<bool>(),
     ) {
         let (mut connection, mut unread) = (Connection::new(), VecDeque::from(all.clone()));
+        connection.pipeline.node.is_full = is_full;
         for &(commands, choice, lacks_memory) in choices.iter().cycle() {
             let may_read = !unread.is_empty() && !connection.pipeline.is_behind();
             match connection.pipeline.is_running() {
@@ -459,6 +466,20 @@ fn reads_share_no_request_with_a_write_that_will_be_refused() {
     assert_eq!(requests_read(vec![mixed().into()]), [false]);
     assert_eq!(requests_read(vec![log_in(), mixed().into()]), [true, false, true]);
     assert_eq!(requests_read(vec![[log_in(), mixed().into()].concat()]), [true, false, true]);
+}
+
+#[test]
+fn beside_a_full_node_a_write_shares_a_request_only_with_the_same_command() {
+    let sizes = |is_full| {
+        let mut pipeline = Pipeline::new(Simulated { is_full, ..Simulated::default() }, 1);
+        for text in ["GET a", "STRLEN a", "INCR a", "INCR a", "GET a", "DEL a", "HSET a f 1", "HDEL a f"] {
+            let name = text.split(' ').next().unwrap();
+            pipeline.add(Sent::Command(text.into()).task(), name, COMMAND_BYTES, Version::Two);
+        }
+        let groups = &pipeline.grouping.groups;
+        Vec::from_iter((0..groups.end()).map(|at| groups[at].parts.len()))
+    };
+    assert_eq!((sizes(false), sizes(true)), (vec![8], vec![2, 2, 1, 1, 1, 1]));
 }
 
 #[test]
