@@ -94,9 +94,9 @@ use crate::core::replica::digest::Parts;
 use crate::core::replica::healing::Lost;
 use crate::core::request::question::{Direction, ScanPage, Stretch};
 use crate::core::ring::token::{Segment, Slot, Token};
-use crate::storage::engine::table::WARMED;
+use crate::storage::engine::table::{Hashed, WARMED};
 use crate::storage::engine::{
-    Dead, Engine, Entry, Merged, Sender, SlotStats, Snapshot, check, decide, decide_by_head,
+    Dead, Engine, Entry, Merged, NewRecord, Sender, SlotStats, Snapshot, check, decide, decide_by_head,
 };
 use crate::storage::engine::{Within, codec};
 use crate::storage::{Batches, StorageError};
@@ -109,7 +109,6 @@ pub(crate) use records::{split_stored_key, stored_key};
 #[cfg(feature = "bin")]
 pub(crate) use salvage::Salvaged;
 use snapshot::DiskSnapshot;
-use std::borrow::Cow;
 use std::collections::{HashSet, hash_map};
 use std::ops::Bound;
 use std::path::PathBuf;
@@ -225,7 +224,7 @@ impl DiskEngine {
         &self,
         changed: Option<&Record>,
         entry: &'a Entry,
-    ) -> Result<(Merged, Option<Cow<'a, Record>>), StorageError> {
+    ) -> Result<(Merged, Option<NewRecord<'a>>), StorageError> {
         let stored = changed.map_or_else(|| self.record(entry.slot, &entry.key), |it| Ok(Some(it.clone())));
         let Some(stored) = stored? else { return decide(None, entry) };
         let mut whole = Vec::new();
@@ -236,7 +235,7 @@ impl DiskEngine {
             && entry.sender == Sender::Owner
             && !stored.is_lost()
             && self.data.damaged.lock().contains(&stored_key(entry.slot, &entry.key));
-        Ok(if mends { (Merged::Newer, Some(Cow::Owned(stored))) } else { (merged, record) })
+        Ok(if mends { (Merged::Newer, Some(NewRecord::Owned(stored.into()))) } else { (merged, record) })
     }
 
     /// Writes the changes of a batch.
@@ -256,7 +255,13 @@ impl DiskEngine {
         let mut changes = Vec::with_capacity(page.len());
         for (key, record) in &page {
             let before = Before::Read(Some(Known::of(record)?));
-            changes.push(KeyChange { slot, token: Token::of(key), key, before, record: None });
+            changes.push(KeyChange {
+                slot,
+                token: Token::of(key),
+                key: Hashed::new(key),
+                before,
+                record: None,
+            });
         }
         self.commit(&mut writer, &changes)?;
         Ok(page.last().filter(|_| page.len() == DROP_BATCH).map(|(last, _)| last.clone()))
@@ -278,7 +283,7 @@ impl Engine for DiskEngine {
     }
 
     fn head(&self, slot: Slot, key: &[u8]) -> Result<Option<codec::Head>, StorageError> {
-        Ok(self.data.records.known(slot, key)?.map(|known| known.head))
+        Ok(self.data.records.known(slot, Hashed::new(key))?.map(|known| known.head))
     }
 
     fn warm(&self, keys: &[(Slot, &[u8])]) {
@@ -295,18 +300,17 @@ impl Engine for DiskEngine {
         let mut changes = Vec::<KeyChange<'_>>::with_capacity(entries.len());
         // Where the change of each key is.
         let mut positions = QuickMap::<_, usize>::with_capacity_and_hasher(entries.len(), Default::default());
-        for (at, entry) in entries.iter().enumerate() {
+        let keys = Vec::from_iter(entries.iter().map(|entry| (entry.slot, Hashed::new(&entry.key))));
+        for (at, (entry, &(slot, key))) in entries.iter().zip(&keys).enumerate() {
             if at % WARMED == 0 && at + 1 < entries.len() {
-                let next = entries[at..].iter().take(WARMED);
-                self.data.records.warm_active(next.map(|entry| (entry.slot, &*entry.key)));
+                self.data.records.warm_active(keys[at..].iter().take(WARMED).copied());
             }
-            let Entry { slot, token, ref key, .. } = *entry;
-            let position = positions.entry((slot, &**key));
+            let position = positions.entry((slot, key));
             let (before, changed) = match &position {
                 hash_map::Entry::Occupied(at) => {
                     (changes[*at.get()].before, changes[*at.get()].record.as_deref())
                 }
-                _ if existing.as_ref().is_some_and(|existing| !existing.contains(key)) => {
+                _ if existing.as_ref().is_some_and(|existing| !existing.contains(&entry.key)) => {
                     (Before::Read(None), None)
                 }
                 _ if in_tree
@@ -327,7 +331,7 @@ impl Engine for DiskEngine {
                 let at = *position.or_insert(changes.len());
                 match changes.get_mut(at) {
                     Some(change) => change.record = record,
-                    None => changes.push(KeyChange { slot, token, key, before, record }),
+                    None => changes.push(KeyChange { slot, token: entry.token, key, before, record }),
                 }
             }
         }
@@ -416,6 +420,7 @@ impl Engine for DiskEngine {
         let mut writer = self.data.turn()?;
         let (mut changes, mut removed) = (Vec::new(), HashSet::new());
         for one @ &Dead { slot, token, ref key, .. } in dead {
+            let key = Hashed::new(key);
             let before = self.data.records.known(slot, key)?;
             if before.is_some_and(|before| one.is(before.head)) && removed.insert((slot, key)) {
                 changes.push(KeyChange { slot, token, key, before: Before::Read(before), record: None });

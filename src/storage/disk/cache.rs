@@ -11,6 +11,7 @@ use super::memtable::Memtable;
 use crate::core::mutants::{Mutant, planted};
 use crate::core::ring::token::Slot;
 use crate::storage::StorageError;
+use crate::storage::engine::table::Hashed;
 use crate::storage::memory_limit::shares;
 use lsm_tree::Slice;
 use parking_lot::RwLock;
@@ -30,7 +31,7 @@ struct Copies {
 }
 
 impl Copies {
-    fn put(&mut self, slot: Slot, key: &[u8], record: &[u8]) {
+    fn put(&mut self, slot: Slot, key: Hashed<'_>, record: &[u8]) {
         if self.records.table(slot).is_none() {
             self.slots.push_back(slot);
         }
@@ -48,7 +49,7 @@ impl RecordCache {
     pub(super) fn get<T>(
         &self,
         slot: Slot,
-        key: &[u8],
+        key: Hashed<'_>,
         read: impl FnOnce() -> Result<Option<Slice>, StorageError>,
         parse: impl FnOnce(&[u8]) -> Result<T, StorageError>,
     ) -> Result<Option<T>, StorageError> {
@@ -68,7 +69,7 @@ impl RecordCache {
     }
 
     /// See [`Memtable::warm`].
-    pub(super) fn warm<'a>(&self, keys: impl Iterator<Item = (Slot, &'a [u8])>) {
+    pub(super) fn warm<'a>(&self, keys: impl Iterator<Item = (Slot, Hashed<'a>)>) {
         self.0.read().records.warm(keys, |_| {});
     }
 
@@ -76,7 +77,7 @@ impl RecordCache {
     pub(super) fn flushed(&self, memtable: &Memtable) {
         self.0.write().flushes += 1;
         for (slot, key, record) in memtable.records() {
-            let mut copies = self.0.write();
+            let (key, mut copies) = (Hashed::new(key), self.0.write());
             let copies_it = match copies.records.get(slot, key) {
                 Some(_) => !planted(Mutant::CachedRecordKept),
                 None => !record.is_empty() && copies.records.bytes() < shares().record_cache / 16 * 15,
@@ -100,12 +101,14 @@ mod tests {
     /// Reads a key for which the tree has this record.
     fn get(cache: &RecordCache, segment: u16, key: &str, in_tree: &str) -> Option<String> {
         let parse = |record: &[u8]| Ok(String::from_utf8_lossy(record).into());
-        cache.get(slot(segment), key.as_bytes(), || Ok(Some(in_tree.into())), parse).unwrap()
+        cache.get(slot(segment), Hashed::new(key.as_bytes()), || Ok(Some(in_tree.into())), parse).unwrap()
     }
 
     fn flush(cache: &RecordCache, records: &[(&str, &str)]) {
         let mut memtable = Memtable::default();
-        records.iter().for_each(|(key, record)| memtable.put(slot(0), key.as_bytes(), record.as_bytes()));
+        records
+            .iter()
+            .for_each(|(key, record)| memtable.put(slot(0), Hashed::new(key.as_bytes()), record.as_bytes()));
         cache.flushed(&memtable);
     }
 
@@ -125,7 +128,7 @@ mod tests {
             flush(&cache, &[("a", "")]);
             Ok(Some("old".into()))
         };
-        cache.get(slot(0), b"a", overtaken, |_| Ok(())).unwrap();
+        cache.get(slot(0), Hashed::new(b"a"), overtaken, |_| Ok(())).unwrap();
         assert_eq!(get(&cache, 0, "a", "new").unwrap(), "new");
     }
 

@@ -11,8 +11,8 @@ use super::records::{Before, split_stored_key};
 use crate::core::record::Record;
 use crate::core::ring::token::Token;
 use crate::storage::StorageError;
-use crate::storage::engine::codec;
-use std::borrow::Cow;
+use crate::storage::engine::table::Hashed;
+use crate::storage::engine::{NewRecord, codec};
 use std::sync::atomic::Ordering;
 
 /// The cleaner begins when a third of all bytes is garbage.
@@ -77,7 +77,7 @@ pub(super) fn clean(data: &Data) -> Result<bool, StorageError> {
 /// What is known of a record, if its value is still the one that ends here.
 fn current(data: &Data, stored_key: &[u8], end: Position) -> Result<Option<Known>, StorageError> {
     let (slot, key) = split_stored_key(stored_key)?;
-    let known = data.records.known(slot, key)?;
+    let known = data.records.known(slot, Hashed::new(key))?;
     Ok(known.filter(|known| known.pointer.is_some_and(|pointer| pointer.end() == end)))
 }
 
@@ -91,10 +91,10 @@ fn write_again(data: &Data, batch: &[Found]) -> Result<(), StorageError> {
             changes.push(KeyChange {
                 slot,
                 token: Token::of(key),
-                key,
+                key: Hashed::new(key),
                 before: Before::Read(Some(known)),
                 // The key may have been locked while its value could not be read.
-                record: Some(Cow::Owned(record.clone().with_lock(known.head.promised))),
+                record: Some(NewRecord::Owned(record.clone().with_lock(known.head.promised).into())),
             });
         }
     }

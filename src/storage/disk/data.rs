@@ -8,12 +8,11 @@ use super::records::{Before, Records, Writer};
 use super::snapshot::DiskSnapshot;
 use super::values::MOST_DAMAGED;
 use crate::core::mutants::{Mutant, planted};
-use crate::core::record::Record;
 use crate::core::ring::token::{Slot, Token};
 use crate::storage::StorageError;
-use crate::storage::engine::table::WARMED;
+use crate::storage::engine::NewRecord;
+use crate::storage::engine::table::{Hashed, WARMED};
 use parking_lot::{Condvar, Mutex, MutexGuard};
-use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::io;
 use std::ops::{Deref, DerefMut};
@@ -48,10 +47,10 @@ const WRITING: &str = "writing to the journal in";
 pub(super) struct KeyChange<'a> {
     pub(super) slot: Slot,
     pub(super) token: Token,
-    pub(super) key: &'a [u8],
+    pub(super) key: Hashed<'a>,
     pub(super) before: Before,
     /// The new record; `None` removes the key.
-    pub(super) record: Option<Cow<'a, Record>>,
+    pub(super) record: Option<NewRecord<'a>>,
 }
 
 /// See the module's documentation.
@@ -252,7 +251,8 @@ impl Data {
         if changes.is_empty() {
             return Ok(());
         }
-        let written = changes.iter().map(|change| (change.slot, change.key, change.record.as_deref()));
+        let written =
+            changes.iter().map(|change| (change.slot, change.key.bytes(), change.record.as_deref()));
         let frame = Frame::new(writer.batches + 1, written);
         let mut append = || self.append(writer, &frame);
         let start = if frees { self.with_spare(frame.bytes().into(), append) } else { append() };
@@ -268,8 +268,9 @@ impl Data {
                 self.records.warm_counts(next().map(|change| (change.slot, change.token)));
                 self.records.warm_active(next().map(|change| (change.slot, change.key)));
             }
+            let KeyChange { slot, token, key, before, .. } = *change;
             self.written(
-                found.and_then(|found| self.records.apply(writer, found, change.token, change.before)),
+                found.and_then(|found| self.records.apply(writer, found, (slot, token, key), before)),
             )?;
         }
         self.batches.store(writer.batches, Ordering::Release);

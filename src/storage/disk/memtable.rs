@@ -4,9 +4,8 @@ use super::records::stored_key;
 use crate::core::quick::QuickMap;
 use crate::core::request::question::Direction;
 use crate::core::ring::token::Slot;
-use crate::storage::engine::table::Table;
+use crate::storage::engine::table::{Hashed, Table};
 use lsm_tree::{InternalValue, SeqNo, ValueType};
-use std::hash::RandomState;
 use std::ops::Bound;
 
 /// A memtable is also full when it has received this many times its size. Records that replace each other take no more
@@ -16,7 +15,7 @@ const REWRITES: u64 = 4;
 /// See the module's documentation.
 #[derive(Default)]
 pub(super) struct Memtable {
-    tables: QuickMap<Slot, Table<RandomState>>,
+    tables: QuickMap<Slot, Table>,
     /// The memory of the tables.
     bytes: u64,
     /// The size of all keys and records that it has received.
@@ -25,27 +24,27 @@ pub(super) struct Memtable {
 
 impl Memtable {
     /// The table of a slot, if anything was written there.
-    pub(super) fn table(&self, slot: Slot) -> Option<&Table<RandomState>> {
+    pub(super) fn table(&self, slot: Slot) -> Option<&Table> {
         self.tables.get(&slot)
     }
 
     /// See [`Table::get`].
-    pub(super) fn get(&self, slot: Slot, key: &[u8]) -> Option<&[u8]> {
+    pub(super) fn get(&self, slot: Slot, key: Hashed<'_>) -> Option<&[u8]> {
         self.table(slot)?.get(key)
     }
 
     /// [Warms](Table::warm) these keys.
-    pub(super) fn warm<'a>(&self, keys: impl Iterator<Item = (Slot, &'a [u8])>, found: impl FnMut(usize)) {
-        Table::warm(&Vec::from_iter(keys.map(|(slot, key)| (self.table(slot), key))), found);
+    pub(super) fn warm<'a>(&self, keys: impl Iterator<Item = (Slot, Hashed<'a>)>, found: impl FnMut(usize)) {
+        Table::warm(keys.map(|(slot, key)| (self.table(slot), key)), found);
     }
 
     /// Stores an encoded record. An empty one removes the key.
-    pub(super) fn put(&mut self, slot: Slot, key: &[u8], record: &[u8]) {
+    pub(super) fn put(&mut self, slot: Slot, key: Hashed<'_>, record: &[u8]) {
         let table = self.tables.entry(slot).or_default();
         self.bytes -= table.bytes();
         table.place(key).put(record);
         self.bytes += table.bytes();
-        self.received += (key.len() + record.len()) as u64;
+        self.received += (key.bytes().len() + record.len()) as u64;
     }
 
     pub(super) fn bytes(&self) -> u64 {

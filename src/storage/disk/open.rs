@@ -11,6 +11,7 @@ use super::{JOURNAL, TREE, folder, upgrade};
 use crate::core::mutants::{Mutant, planted};
 use crate::core::ring::token::Token;
 use crate::storage::StorageError;
+use crate::storage::engine::table::Hashed;
 use crate::storage::vault::sync_folder;
 use std::fs;
 use std::path::Path;
@@ -96,7 +97,8 @@ fn replay(
             for change in changes {
                 let change = change?;
                 let (slot, key) = split_stored_key(change.key)?;
-                records.apply(writer, change, Token::of(key), Before::Read(records.known(slot, key)?))?;
+                let (token, key) = (Token::of(key), Hashed::new(key));
+                records.apply(writer, change, (slot, token, key), Before::Read(records.known(slot, key)?))?;
             }
             // Only a frame moves the end, because the last file may have been prepared and not used yet.
             if number > synced.unwrap_or(0) {

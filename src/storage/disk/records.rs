@@ -29,7 +29,7 @@ use crate::core::record::clock::Stamp;
 use crate::core::request::question::Direction;
 use crate::core::ring::token::{Segment, Slot, Token};
 use crate::storage::StorageError;
-use crate::storage::engine::table::Table;
+use crate::storage::engine::table::{Hashed, Table};
 use crate::storage::engine::{SlotStats, codec};
 use bytes::Bytes;
 use lsm_tree::{InternalValue, Slice, ValueType};
@@ -157,7 +157,7 @@ impl Recent {
     }
 
     /// The record of a key; empty if the key was removed.
-    fn get(&self, slot: Slot, key: &[u8]) -> Option<&[u8]> {
+    fn get(&self, slot: Slot, key: Hashed<'_>) -> Option<&[u8]> {
         self.memtables().find_map(|memtable| memtable.get(slot, key))
     }
 }
@@ -204,24 +204,25 @@ impl Records {
     pub(super) fn read<T>(
         &self,
         slot: Slot,
-        key: &[u8],
+        key: Hashed<'_>,
         parse: impl FnOnce(&[u8]) -> Result<T, StorageError>,
     ) -> Result<Option<T>, StorageError> {
         if let Some(record) = self.recent.read().get(slot, key) {
             return (!record.is_empty()).then(|| parse(record)).transpose();
         }
-        self.cache.get(slot, key, || self.tree.get(&stored_key(slot, key)), parse)
+        self.cache.get(slot, key, || self.tree.get(&stored_key(slot, key.bytes())), parse)
     }
 
     /// [Warms](Memtable::warm) keys that are read next.
     pub(super) fn warm(&self, keys: &[(Slot, &[u8])]) {
-        let mut missing = Vec::from_iter(keys.iter().copied().map(Some));
+        let keys = Vec::from_iter(keys.iter().map(|(slot, key)| (*slot, Hashed::new(key))));
+        let mut missing = Vec::from_iter(keys.iter().map(Some));
         self.recent.read().active.warm(keys.iter().copied(), |at| missing[at] = None);
-        self.cache.warm(missing.into_iter().flatten());
+        self.cache.warm(missing.into_iter().flatten().copied());
     }
 
     /// The same for keys that are written next, which seldom need the cache.
-    pub(super) fn warm_active<'a>(&self, keys: impl Iterator<Item = (Slot, &'a [u8])>) {
+    pub(super) fn warm_active<'a>(&self, keys: impl Iterator<Item = (Slot, Hashed<'a>)>) {
         self.recent.read().active.warm(keys, |_| {});
     }
 
@@ -234,12 +235,12 @@ impl Records {
     }
 
     /// What is known of a record.
-    pub(super) fn known(&self, slot: Slot, key: &[u8]) -> Result<Option<Known>, StorageError> {
+    pub(super) fn known(&self, slot: Slot, key: Hashed<'_>) -> Result<Option<Known>, StorageError> {
         self.read(slot, key, Known::of)
     }
 
     /// The record that a write replaces which wins over all in the tree. Only the memtables are read.
-    pub(super) fn before_winner(&self, slot: Slot, key: &[u8]) -> Result<Before, StorageError> {
+    pub(super) fn before_winner(&self, slot: Slot, key: Hashed<'_>) -> Result<Before, StorageError> {
         Ok(match self.recent.read().get(slot, key) {
             None => Before::Deferred,
             Some([]) => Before::Read(None),
@@ -382,10 +383,9 @@ impl Records {
         &self,
         writer: &mut Writer,
         Found { key: stored_key, record, end }: Found<'_>,
-        token: Token,
+        (slot, token, key): (Slot, Token, Hashed<'_>),
         before: Before,
     ) -> Result<(), StorageError> {
-        let (slot, key) = split_stored_key(stored_key)?;
         let (mut after, mut without_value) = (None, None);
         if !record.is_empty() {
             let parts = codec::parse(record)?;
@@ -405,10 +405,10 @@ impl Records {
         }
         let mut recent = self.recent.write();
         recent.active.put(slot, key, without_value.as_deref().unwrap_or(record));
-        recent.counts.replace(slot, token, key, before.known(), after);
+        recent.counts.replace(slot, token, key.bytes(), before.known(), after);
         if let Before::Deferred = before {
             recent.deferred.entry(slot).or_default().push(Deferred {
-                key: key.into(),
+                key: key.bytes().into(),
                 token,
                 batch: writer.batches,
             });

@@ -6,6 +6,7 @@ use super::{DiskEngine, Known};
 use crate::core::record::Record;
 use crate::core::ring::token::Slot;
 use crate::storage::StorageError;
+use crate::storage::engine::table::Hashed;
 use crate::storage::engine::{Within, codec};
 use bytes::Bytes;
 
@@ -60,7 +61,7 @@ impl DiskEngine {
         // Locked first, because a write that replaces the value removes it from the list afterwards.
         let mut damaged = self.data.damaged.lock();
         // The cleaner deletes a file after it has moved its values.
-        if self.data.records.read(slot, key, decode)?.as_ref() != Some(&decoded) {
+        if self.data.records.read(slot, Hashed::new(key), decode)?.as_ref() != Some(&decoded) {
             return Ok(None);
         }
         let mut damaged_at = self.data.damaged_at.lock();
@@ -88,7 +89,9 @@ impl DiskEngine {
         most: usize,
     ) -> Result<Within<Option<Record>>, StorageError> {
         loop {
-            let Some(decoded) = self.data.records.read(slot, key, decode)? else { return Ok(Ok(None)) };
+            let Some(decoded) = self.data.records.read(slot, Hashed::new(key), decode)? else {
+                return Ok(Ok(None));
+            };
             let bytes = match &decoded {
                 (_, Some(pointer)) => pointer.bytes,
                 (record, None) => record.value.as_ref().map_or(0, Bytes::len),

@@ -27,9 +27,8 @@ use crate::replica::healing::Lost;
 use crate::request::question::{Direction, ScanPage, Stretch};
 use crate::ring::token::{Segment, Slot, Token};
 use bytes::Bytes;
-use std::borrow::Cow;
 use std::cmp::Ordering;
-use std::ops::{Bound, RangeBounds};
+use std::ops::{Bound, Deref, RangeBounds};
 use std::sync::Arc;
 
 pub mod codec;
@@ -70,6 +69,7 @@ pub struct Entry {
 
 impl Entry {
     /// Checks that an engine can store the entry. Otherwise returns [`StorageError::TooLarge`].
+    #[inline]
     pub fn check(&self) -> Result<(), StorageError> {
         let Entry { token, key, record, .. } = self;
         debug_assert_eq!(*token, Token::of(key), "stats are rebuilt from keys alone");
@@ -484,12 +484,33 @@ pub fn check(entries: &[Entry]) -> Result<(), StorageError> {
     entries.iter().try_for_each(Entry::check)
 }
 
+/// The record that an engine stores for an entry. A `Cow` would be as large as a record, and each write would copy it.
+#[derive(Debug)]
+pub enum NewRecord<'a> {
+    /// That of the entry.
+    Borrowed(&'a Record),
+    /// One that also has parts of the stored record.
+    Owned(Box<Record>),
+}
+
+impl Deref for NewRecord<'_> {
+    type Target = Record;
+
+    #[inline]
+    fn deref(&self) -> &Record {
+        match self {
+            NewRecord::Borrowed(record) => record,
+            NewRecord::Owned(record) => record,
+        }
+    }
+}
+
 /// Decides between an entry and the stored record, if any. Returns the record to store, if anything changes.
 pub fn decide<'a>(
     stored: Option<&codec::Parts<'_>>,
     entry: &'a Entry,
-) -> Result<(Merged, Option<Cow<'a, Record>>), StorageError> {
-    let Some(stored) = stored else { return Ok((Merged::Newer, Some(Cow::Borrowed(&entry.record)))) };
+) -> Result<(Merged, Option<NewRecord<'a>>), StorageError> {
+    let Some(stored) = stored else { return Ok((Merged::Newer, Some(NewRecord::Borrowed(&entry.record)))) };
     if let Some(decided) = decide_by_head(stored.head(), entry) {
         return Ok(decided);
     }
@@ -500,14 +521,15 @@ pub fn decide<'a>(
         None => stored.clone().merge(entry.record.clone()),
     };
     Ok(match merged == stored {
-        false => (Merged::Newer, Some(Cow::Owned(merged))),
+        false => (Merged::Newer, Some(NewRecord::Owned(merged.into()))),
         true if entry.prepares().is_some() || entry.record == stored => (Merged::Equal, None),
         true => (Merged::Older(stored.version), None),
     })
 }
 
 /// Like [`decide`], by the versions alone. Returns `None` if that needs the whole record.
-pub fn decide_by_head(stored: codec::Head, entry: &Entry) -> Option<(Merged, Option<Cow<'_, Record>>)> {
+#[inline]
+pub fn decide_by_head(stored: codec::Head, entry: &Entry) -> Option<(Merged, Option<NewRecord<'_>>)> {
     if entry.sender == Sender::Coordinator {
         let version = entry.prepares().unwrap_or(entry.record.version);
         let heeds = match entry.prepares() {
@@ -525,9 +547,9 @@ pub fn decide_by_head(stored: codec::Head, entry: &Entry) -> Option<(Merged, Opt
         return None;
     }
     match entry.record.version.cmp(&stored.version) {
-        Ordering::Greater => Some((Merged::Newer, Some(Cow::Borrowed(&entry.record)))),
+        Ordering::Greater => Some((Merged::Newer, Some(NewRecord::Borrowed(&entry.record)))),
         Ordering::Equal => match (stored.value_bytes, &entry.record.value) {
-            (Some(_), None) => Some((Merged::Newer, Some(Cow::Borrowed(&entry.record)))),
+            (Some(_), None) => Some((Merged::Newer, Some(NewRecord::Borrowed(&entry.record)))),
             (None, Some(_)) => Some((Merged::Equal, None)),
             _ => None,
         },

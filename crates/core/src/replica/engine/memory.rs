@@ -19,7 +19,7 @@ mod snapshot;
 
 use crate::record::Record;
 use crate::record::clock::Stamp;
-use crate::replica::engine::table::{Table, WARMED};
+use crate::replica::engine::table::{Hashed, Table, WARMED};
 use crate::replica::engine::{Dead, Engine, Entry, Merged, SlotStats, Snapshot, check, decide};
 use crate::replica::engine::{StorageError, codec};
 use crate::request::question::{Direction, ScanPage, Stretch};
@@ -27,7 +27,6 @@ use crate::ring::token::{Slot, Token};
 use bytes::Bytes;
 use snapshot::{Changed, MemorySnapshot};
 use std::collections::BTreeMap;
-use std::hash::{BuildHasher, RandomState};
 use std::iter::once;
 use std::ops::Bound;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -38,15 +37,15 @@ const SHARDS: usize = 128;
 
 /// All records of one slot, with their stats.
 #[derive(Default)]
-pub(super) struct SlotRecords<S> {
-    pub(super) table: Table<S>,
+pub(super) struct SlotRecords {
+    pub(super) table: Table,
     pub(super) stats: SlotStats,
 }
 
-impl<S: BuildHasher> SlotRecords<S> {
+impl SlotRecords {
     /// The encoded record of a key.
     pub(super) fn encoded(&self, key: &[u8]) -> Option<&[u8]> {
-        self.table.get(key).filter(|record| !record.is_empty())
+        self.table.get(Hashed::new(key)).filter(|record| !record.is_empty())
     }
 
     /// The parsed record of a key.
@@ -63,9 +62,9 @@ impl<S: BuildHasher> SlotRecords<S> {
         records.map(|parts| parts.head().newest_stamp()).max().unwrap_or_default()
     }
 
-    /// Stores an entry if it wins.
-    pub(super) fn merge(&mut self, entry: &Entry) -> Result<Merged, StorageError> {
-        let place = self.table.place(&entry.key);
+    /// Stores an entry if it wins. `key` is its own.
+    pub(super) fn merge(&mut self, key: Hashed<'_>, entry: &Entry) -> Result<Merged, StorageError> {
+        let place = self.table.place(key);
         let stored = place.record().filter(|record| !record.is_empty()).map(codec::parse).transpose()?;
         let (merged, record) = decide(stored.as_ref(), entry)?;
         if let Some(record) = record {
@@ -87,7 +86,7 @@ impl<S: BuildHasher> SlotRecords<S> {
         let old = self.parts(key)?.map(|old| old.head());
         old.into_iter().for_each(|old| self.stats.remove(token, key, old));
         new.into_iter().for_each(|new| self.stats.add(token, key, new.head()));
-        self.table.place(key).put(record.unwrap_or_default());
+        self.table.place(Hashed::new(key)).put(record.unwrap_or_default());
         self.table.purge();
         Ok(())
     }
@@ -133,8 +132,8 @@ pub(super) fn page_of<'a>(
     Ok(ScanPage { records, last: true })
 }
 
-/// The slots under one lock. None of them is empty. Their hashers have the secret of the standard library's maps.
-type Shard = BTreeMap<Slot, Box<SlotRecords<RandomState>>>;
+/// The slots under one lock. None of them is empty.
+type Shard = BTreeMap<Slot, Box<SlotRecords>>;
 
 /// What an engine shares with its snapshots.
 struct Shards {
@@ -174,25 +173,24 @@ impl MemoryEngine {
     }
 
     /// Reads a slot, unless it is empty.
-    fn look<T>(&self, slot: Slot, look: impl FnOnce(&SlotRecords<RandomState>) -> T) -> Option<T> {
+    fn look<T>(&self, slot: Slot, look: impl FnOnce(&SlotRecords) -> T) -> Option<T> {
         read(self.shards.of(slot)).get(&slot).map(|records| look(records))
     }
 
     /// [Warms](Table::warm) these keys. `also` gets the position of each, and the stats of its slot.
-    fn warm_with(&self, keys: &[(Slot, &[u8])], also: impl Fn(usize, &SlotStats)) {
+    fn warm_with(&self, keys: &[(Slot, Hashed<'_>)], also: impl Fn(usize, &SlotStats)) {
         // It holds several locks, so it must not wait for any.
         let shards: Vec<_> = keys.iter().map(|(slot, _)| self.shards.of(*slot).try_read().ok()).collect();
-        let mut lookups = Vec::with_capacity(keys.len());
-        for (at, (shard, (slot, key))) in shards.iter().zip(keys).enumerate() {
+        let lookups = shards.iter().zip(keys).enumerate().map(|(at, (shard, (slot, key)))| {
             let records = shard.as_ref().and_then(|shard| shard.get(slot));
             records.into_iter().for_each(|records| also(at, &records.stats));
-            lookups.push((records.map(|records| &records.table), *key));
-        }
-        Table::warm(&lookups, |_| {});
+            (records.map(|records| &records.table), *key)
+        });
+        Table::warm(lookups, |_| {});
     }
 
     /// Changes a slot, and counts its memory.
-    fn change<T>(&self, slot: Slot, change: impl FnOnce(&mut SlotRecords<RandomState>) -> T) -> T {
+    fn change<T>(&self, slot: Slot, change: impl FnOnce(&mut SlotRecords) -> T) -> T {
         let mut shard = write(self.shards.of(slot));
         let records = shard.entry(slot).or_default();
         let before = records.table.bytes();
@@ -234,23 +232,26 @@ impl Engine for MemoryEngine {
     }
 
     fn warm(&self, keys: &[(Slot, &[u8])]) {
-        self.warm_with(keys, |_, _| {});
+        self.warm_with(&Vec::from_iter(keys.iter().map(|(slot, key)| (*slot, Hashed::new(key)))), |_, _| {});
     }
 
     fn merge(&self, entries: &[Entry]) -> Result<Vec<Merged>, StorageError> {
         check(entries)?;
         let mut merged = Vec::with_capacity(entries.len());
         for entries in entries.chunks(WARMED) {
+            let keys = Vec::from_iter(entries.iter().map(|entry| (entry.slot, Hashed::new(&entry.key))));
             if entries.len() > 1 {
-                let keys: Vec<_> = entries.iter().map(|entry| (entry.slot, &*entry.key)).collect();
                 self.warm_with(&keys, |at, stats| stats.warm(entries[at].token));
             }
+            let mut keys = keys.into_iter();
             // Locks one slot at a time, for all consecutive entries of that slot. Two locks at once could deadlock with
             // a batch that takes them in the opposite order.
             for run in entries.chunk_by(|a, b| a.slot == b.slot) {
                 self.change(run[0].slot, |records| {
                     self.shards.keep(run[0].slot, records, || run.iter().map(|entry| &*entry.key));
-                    run.iter().try_for_each(|entry| records.merge(entry).map(|outcome| merged.push(outcome)))
+                    run.iter()
+                        .zip(&mut keys)
+                        .try_for_each(|(entry, (_, key))| records.merge(key, entry).map(|it| merged.push(it)))
                 })?;
             }
         }

@@ -24,6 +24,7 @@ use crate::record::Record;
 use crate::record::clock::Stamp;
 use crate::replica::digest::Digest;
 use crate::replica::engine::memory::{SlotRecords, page_of};
+use crate::replica::engine::table::Hashed;
 use crate::replica::engine::{Dead, Engine, Entry, Merged, SlotStats, Snapshot, check};
 use crate::replica::engine::{StorageError, codec};
 use crate::replica::healing::Lost;
@@ -31,19 +32,15 @@ use crate::request::question::{Direction, ScanPage};
 use crate::ring::token::{Segment, Slot, Token};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
-use std::hash::{BuildHasherDefault, DefaultHasher};
 use std::ops::Bound;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-
-/// The simulator chooses the keys itself, so their hashes need no secret.
-type Table = SlotRecords<BuildHasherDefault<DefaultHasher>>;
 
 /// How to undo one operation.
 enum Undo {
     /// Restore the records that were replaced or removed, the last one first.
     Restore(Vec<Replaced>),
     /// Restore a whole slot.
-    Drop(Slot, Box<Table>),
+    Drop(Slot, Box<SlotRecords>),
 }
 
 /// A key that was written or removed, and its old record.
@@ -56,7 +53,7 @@ struct Replaced {
 
 #[derive(Default)]
 struct State {
-    slots: BTreeMap<Slot, Table>,
+    slots: BTreeMap<Slot, SlotRecords>,
     unsynced: Vec<Undo>,
     lost: Lost,
     has_damaged_files: bool,
@@ -210,7 +207,7 @@ impl Engine for SimulatedEngine {
         for entry in entries {
             let table = state.slots.entry(entry.slot).or_default();
             let old = table.encoded(&entry.key).map(<[u8]>::to_vec);
-            let outcome = table.merge(entry)?;
+            let outcome = table.merge(Hashed::new(&entry.key), entry)?;
             if outcome == Merged::Newer {
                 // The key is copied, like the value, so that the caller's buffer can be freed.
                 let key = Bytes::copy_from_slice(&entry.key);
@@ -280,7 +277,7 @@ impl Engine for SimulatedEngine {
     }
 
     fn snapshot(&self) -> Result<Arc<dyn Snapshot>, StorageError> {
-        let copy = |(slot, Table { table, stats }): (&Slot, &Table)| {
+        let copy = |(slot, SlotRecords { table, stats }): (&Slot, &SlotRecords)| {
             let records = table.sorted(Direction::Forward, Bound::Unbounded);
             (*slot, (stats.parts.total(), records.map(|(key, record)| (key.into(), record.into())).collect()))
         };
@@ -288,7 +285,7 @@ impl Engine for SimulatedEngine {
     }
 
     fn newest_at_open(&self) -> Stamp {
-        self.state().slots.values().map(Table::newest).max().unwrap_or_default()
+        self.state().slots.values().map(SlotRecords::newest).max().unwrap_or_default()
     }
 
     fn needs_sync(&self) -> bool {

@@ -11,14 +11,15 @@
 //! An empty record says that the key is removed. On disk, it hides the record in older files. An engine without such
 //! files [purges](Table::purge) these cells.
 //!
-//! Clients choose the keys, so the engine supplies a hasher with a secret. No result depends on that secret.
+//! Clients choose the keys, so their [hashes](Hashed) need a secret. No result depends on that secret.
 
 use crate::prefetch::prefetch;
 use crate::request::question::Direction;
 use hashbrown::HashTable;
-use std::hash::{BuildHasher, Hasher};
+use smallvec::SmallVec;
+use std::hash::{BuildHasher, Hash, Hasher, RandomState};
 use std::ops::Bound;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 
 /// A purge visits all cells, so it waits until one in this many is removed.
 const CELLS_PER_REMOVED: usize = 8;
@@ -29,10 +30,40 @@ pub const WARMED: usize = 32;
 /// The most bytes of a cell that are warmed. The processor foresees the rest of a long copy by itself.
 const WARMED_BYTES: usize = 256;
 
+/// All tables of a process share it, so a key is hashed once for all of them.
+static SECRET: LazyLock<RandomState> = LazyLock::new(RandomState::new);
+
+/// A key with its hash.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Hashed<'a> {
+    hash: u32,
+    key: &'a [u8],
+}
+
+impl<'a> Hashed<'a> {
+    /// Hashes a key.
+    pub fn new(key: &'a [u8]) -> Self {
+        let mut hasher = SECRET.build_hasher();
+        hasher.write(key);
+        Hashed { hash: hasher.finish() as u32, key }
+    }
+
+    /// The key.
+    #[inline]
+    pub fn bytes(self) -> &'a [u8] {
+        self.key
+    }
+}
+
+impl Hash for Hashed<'_> {
+    fn hash<H: Hasher>(&self, hasher: &mut H) {
+        hasher.write_u32(self.hash);
+    }
+}
+
 /// See the module's documentation.
 #[derive(Default)]
-pub struct Table<S> {
-    hasher: S,
+pub struct Table {
     /// In the order of their first writes.
     cells: Vec<Cell>,
     index: HashTable<Indexed>,
@@ -44,10 +75,11 @@ pub struct Table<S> {
     removed: usize,
 }
 
-impl<S: BuildHasher> Table<S> {
+impl Table {
     /// The encoded record of a key. It is empty if the key was removed.
-    pub fn get(&self, key: &[u8]) -> Option<&[u8]> {
-        self.find(self.hash(key), key).map(|at| self.cells[at].record())
+    #[inline]
+    pub fn get(&self, key: Hashed<'_>) -> Option<&[u8]> {
+        self.find(key).map(|at| self.cells[at].record())
     }
 
     /// Brings the memory for these lookups into the processor's cache. `found` gets the position of each lookup that
@@ -55,30 +87,37 @@ impl<S: BuildHasher> Table<S> {
     ///
     /// A lookup follows five pointers, and waits for the main memory at each. Here each loop takes one step for all
     /// keys, so the processor waits for all of them at once.
-    pub fn warm(lookups: &[(Option<&Self>, &[u8])], mut found: impl FnMut(usize)) {
-        for (lookups, first) in lookups.chunks(WARMED).zip((0..).step_by(WARMED)) {
-            let (mut hashes, mut entries, mut cells) = ([0; WARMED], [None; WARMED], [None; WARMED]);
-            let tables = || lookups.iter().enumerate().filter_map(|(at, (table, _))| Some((at, (*table)?)));
-            tables().for_each(|(_, table)| prefetch(table));
-            tables().for_each(|(at, table)| hashes[at] = table.hash(lookups[at].1));
-            for (at, table) in tables() {
-                entries[at] = table.index.iter_hash(spread(hashes[at])).next().inspect(|it| prefetch(*it));
+    pub fn warm<'a>(
+        lookups: impl Iterator<Item = (Option<&'a Self>, Hashed<'a>)>,
+        mut found: impl FnMut(usize),
+    ) {
+        let mut lookups = lookups.enumerate().filter_map(|(at, (table, key))| Some((at, table?, key.hash)));
+        loop {
+            let mut tables = SmallVec::<[_; WARMED]>::new();
+            tables.extend(lookups.by_ref().take(WARMED).inspect(|(_, table, _)| prefetch(*table)));
+            let (mut entries, mut cells) = ([None; WARMED], [None; WARMED]);
+            for (entry, (_, table, hash)) in entries.iter_mut().zip(&tables) {
+                *entry = table.index.iter_hash(spread(*hash)).next().inspect(|it| prefetch(*it));
             }
-            for (at, table) in tables() {
-                let entry = entries[at].filter(|entry| entry.hash == hashes[at]);
-                cells[at] = entry.and_then(|it| table.cells.get(it.at as usize)).inspect(|it| prefetch(*it));
+            for ((cell, entry), (_, table, hash)) in cells.iter_mut().zip(entries).zip(&tables) {
+                let entry = entry.filter(|entry| entry.hash == *hash);
+                *cell = entry.and_then(|it| table.cells.get(it.at as usize)).inspect(|it| prefetch(*it));
             }
-            for (at, Cell(bytes)) in tables().filter_map(|(at, _)| Some((at, cells[at]?))) {
+            for (cell, (at, ..)) in cells.into_iter().zip(&tables) {
+                let Some(Cell(bytes)) = cell else { continue };
                 prefetch(&bytes[..bytes.len().min(WARMED_BYTES)]);
-                found(first + at);
+                found(*at);
+            }
+            if tables.len() < WARMED {
+                return;
             }
         }
     }
 
     /// Looks up a key once, to read its record and then to replace it.
-    pub fn place<'a>(&'a mut self, key: &'a [u8]) -> Place<'a, S> {
-        let hash = self.hash(key);
-        Place { at: self.find(hash, key), table: self, key, hash }
+    #[inline]
+    pub fn place<'a>(&'a mut self, key: Hashed<'a>) -> Place<'a> {
+        Place { at: self.find(key), table: self, key }
     }
 
     /// The keys and records in key order, with the removed ones.
@@ -86,7 +125,7 @@ impl<S: BuildHasher> Table<S> {
         &'a self,
         direction: Direction,
         from: Bound<&[u8]>,
-    ) -> impl Iterator<Item = (&'a [u8], &'a [u8])> + use<'a, S> {
+    ) -> impl Iterator<Item = (&'a [u8], &'a [u8])> + use<'a> {
         let (order, is_forward) = (self.order(), direction == Direction::Forward);
         // The number of keys below the place where the walk begins.
         let below = order.partition_point(|at| match (from, is_forward) {
@@ -104,10 +143,7 @@ impl<S: BuildHasher> Table<S> {
         tables: impl Iterator<Item = &'a Self>,
         direction: Direction,
         from: Bound<&[u8]>,
-    ) -> impl Iterator<Item = (&'a [u8], &'a [u8])>
-    where
-        S: 'a,
-    {
+    ) -> impl Iterator<Item = (&'a [u8], &'a [u8])> {
         let mut tables: Vec<_> = tables.map(|table| table.sorted(direction, from).peekable()).collect();
         std::iter::from_fn(move || {
             let heads = tables.iter_mut().filter_map(|table| table.peek().copied());
@@ -139,18 +175,13 @@ impl<S: BuildHasher> Table<S> {
     }
 
     /// The memory that the table takes, in bytes. It includes the order, so a scan adds nothing.
+    #[inline]
     pub fn bytes(&self) -> u64 {
         let lists = self.cells.capacity() * (size_of::<Cell>() + size_of::<u32>());
         self.cell_bytes + (lists + self.index.allocation_size()) as u64
     }
 
-    fn hash(&self, key: &[u8]) -> u32 {
-        let mut hasher = self.hasher.build_hasher();
-        hasher.write(key);
-        hasher.finish() as u32
-    }
-
-    fn find(&self, hash: u32, key: &[u8]) -> Option<usize> {
+    fn find(&self, Hashed { hash, key }: Hashed<'_>) -> Option<usize> {
         let found =
             self.index.find(spread(hash), |indexed| indexed.hash == hash && self.key(indexed.at) == key);
         found.map(|indexed| indexed.at as usize)
@@ -183,14 +214,13 @@ impl<S: BuildHasher> Table<S> {
 }
 
 /// The place of one key in a table, whether the key is there or not.
-pub struct Place<'a, S> {
-    table: &'a mut Table<S>,
-    key: &'a [u8],
-    hash: u32,
+pub struct Place<'a> {
+    table: &'a mut Table,
+    key: Hashed<'a>,
     at: Option<usize>,
 }
 
-impl<S> Place<'_, S> {
+impl Place<'_> {
     /// See [`Table::get`].
     pub fn record(&self) -> Option<&[u8]> {
         self.at.map(|at| self.table.cells[at].record())
@@ -203,7 +233,7 @@ impl<S> Place<'_, S> {
 
     /// Stores the record of `bytes` bytes that `encode` appends. If the old one is as long, nothing is allocated.
     pub(super) fn write(self, bytes: usize, encode: impl FnOnce(&mut Vec<u8>)) {
-        let Place { table, key, hash, at } = self;
+        let Place { table, key: Hashed { hash, key }, at } = self;
         let key_bytes = u16::try_from(key.len()).expect("engines check the lengths of keys");
         let at = at.unwrap_or_else(|| {
             let at = u32::try_from(table.cells.len()).expect("a slot has fewer than 2^32 keys");
@@ -275,29 +305,16 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
     use std::collections::BTreeMap;
-    use std::hash::{BuildHasherDefault, RandomState};
-
-    /// Gives all keys the same hash.
-    #[derive(Default)]
-    struct Colliding;
-
-    impl Hasher for Colliding {
-        fn write(&mut self, _: &[u8]) {}
-
-        fn finish(&self) -> u64 {
-            0
-        }
-    }
 
     /// Each step writes a record, may purge the table, and may scan it from the key.
-    fn check<S: BuildHasher + Default>(steps: &[(String, String, bool, Option<bool>)]) {
-        let (mut table, mut oracle) = (Table::<S>::default(), BTreeMap::new());
+    fn check(steps: &[(String, String, bool, Option<bool>)], hashed: fn(&[u8]) -> Hashed<'_>) {
+        let (mut table, mut oracle) = (Table::default(), BTreeMap::new());
         for (key, record, purges, scan) in steps {
             let (key, record) = (key.as_bytes(), record.as_bytes());
             let old = oracle.insert(key, record).unwrap_or_default();
-            assert_eq!(table.place(key).record().unwrap_or_default(), old);
-            table.place(key).put(record);
-            assert_eq!(table.get(key), Some(record));
+            assert_eq!(table.place(hashed(key)).record().unwrap_or_default(), old);
+            table.place(hashed(key)).put(record);
+            assert_eq!(table.get(hashed(key)), Some(record));
             if *purges {
                 table.purge();
             }
@@ -321,26 +338,26 @@ mod tests {
                 0..80,
             ),
         ) {
-            check::<RandomState>(&steps);
-            check::<BuildHasherDefault<Colliding>>(&steps);
+            check(&steps, |key| Hashed::new(key));
+            check(&steps, |key| Hashed { hash: 0, key });
         }
     }
 
-    fn filled(keys: u128, record: &[u8]) -> Table<RandomState> {
+    fn filled(keys: u128, record: &[u8]) -> Table {
         let mut table = Table::default();
-        (0..keys).for_each(|key| table.place(&key.to_le_bytes()).put(record));
+        (0..keys).for_each(|key| table.place(Hashed::new(&key.to_le_bytes())).put(record));
         table
     }
 
     #[test]
     fn writes_and_purges_keep_what_is_sorted() {
         let mut table = filled(1000, b"old");
-        let sorted = |table: &Table<_>| table.order.lock().unwrap().len();
+        let sorted = |table: &Table| table.order.lock().unwrap().len();
         assert_eq!(sorted(&table), 0);
         assert_eq!(table.sorted(Direction::Forward, Bound::Unbounded).count(), 1000);
-        (500..1500_u128).for_each(|key| table.place(&key.to_le_bytes()).put(b"longer"));
+        (500..1500_u128).for_each(|key| table.place(Hashed::new(&key.to_le_bytes())).put(b"longer"));
         assert_eq!(sorted(&table), 1000);
-        (0..300_u128).for_each(|key| table.place(&key.to_le_bytes()).put(b""));
+        (0..300_u128).for_each(|key| table.place(Hashed::new(&key.to_le_bytes())).put(b""));
         table.purge();
         assert_eq!((sorted(&table), table.cells.len()), (700, 1200));
     }
@@ -357,7 +374,7 @@ mod tests {
     #[test]
     fn a_purge_frees_the_lists_too() {
         let mut table = filled(1000, b"record");
-        (10..1000_u128).for_each(|key| table.place(&key.to_le_bytes()).put(b""));
+        (10..1000_u128).for_each(|key| table.place(Hashed::new(&key.to_le_bytes())).put(b""));
         table.purge();
         assert_eq!(table.bytes(), filled(10, b"record").bytes());
     }

@@ -2,12 +2,11 @@
 
 use super::{Shards, SlotRecords, page_of, read, write};
 use crate::replica::digest::Digest;
-use crate::replica::engine::table::Table;
+use crate::replica::engine::table::{Hashed, Table};
 use crate::replica::engine::{Snapshot, StorageError};
 use crate::request::question::{Direction, ScanPage};
 use crate::ring::token::Slot;
 use std::collections::BTreeMap;
-use std::hash::RandomState;
 use std::ops::Bound;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -26,7 +25,7 @@ pub(super) struct Changed(Mutex<BTreeMap<Slot, Before>>);
 struct Before {
     digest: Digest,
     /// The records of the keys that have changed; empty for a key that had none.
-    records: Table<RandomState>,
+    records: Table,
 }
 
 impl Changed {
@@ -40,7 +39,7 @@ impl Shards {
     pub(super) fn keep<'a, K: Iterator<Item = &'a [u8]>>(
         &self,
         slot: Slot,
-        now: &SlotRecords<RandomState>,
+        now: &SlotRecords,
         keys: impl Fn() -> K,
     ) {
         for changed in read(&self.snapshots).iter() {
@@ -49,7 +48,7 @@ impl Shards {
             let Before { records, .. } = changed.entry(slot).or_insert_with(first);
             let bytes = records.bytes();
             for key in keys() {
-                let place = records.place(key);
+                let place = records.place(Hashed::new(key));
                 if place.record().is_none() {
                     place.put(now.encoded(key).unwrap_or_default());
                 }
