@@ -197,6 +197,12 @@ impl Committer {
             Some(_) => READS_TOGETHER,
             None => MOST_ITEMS,
         };
+        if !batch.has(|kind| !kind.writes()) {
+            return vec![(Group::Writes, batch, tags)];
+        }
+        if batch.count() <= together && !batch.has(|kind| kind.writes() || kind == Kind::Page) {
+            return vec![(Group::Reads(0), batch, tags)];
+        }
         let mut reads = 0;
         batch.split(tags, |item| {
             reads += usize::from(!item.kind.writes());

@@ -78,12 +78,23 @@ impl Kind {
     }
 }
 
+/// A set of kinds, with one bit for each.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+struct Kinds(u8);
+
+impl Kinds {
+    #[inline]
+    fn and(self, kind: Kind) -> Self {
+        Kinds(self.0 | 1 << kind as u8)
+    }
+}
+
 /// Questions of one epoch, at least one. See the module's documentation.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Batch {
     epoch: Epoch,
     count: usize,
-    writes: bool,
+    kinds: Kinds,
     items: Bytes,
     large_value: Option<Bytes>,
 }
@@ -92,13 +103,14 @@ impl Batch {
     /// Checks the [parts](Batch::into_parts) that another node has sent. A record is checked only when it is
     /// [decoded](Item::ask), so that a bad one doesn't fail the other questions.
     pub fn received(epoch: Epoch, items: Bytes, large_value: Option<Bytes>) -> Option<Batch> {
-        let batch = Batch { epoch, count: 0, writes: false, items, large_value };
-        let (mut count, mut bytes, mut writes, mut keys) = (0, 0, false, Vec::with_capacity(USUAL_ITEMS));
+        let batch = Batch { epoch, count: 0, kinds: Kinds::default(), items, large_value };
+        let (mut count, mut bytes, mut kinds, mut keys) =
+            (0, 0, batch.kinds, Vec::with_capacity(USUAL_ITEMS));
         for item in batch.items().take(MOST_ITEMS) {
             let is_valid =
                 item.key.len() <= MAX_KEY_BYTES && (item.kind == Kind::Page || !item.key.is_empty());
             (count, bytes) = is_valid.then_some((count + 1, bytes + item.all.len()))?;
-            writes |= item.kind.writes();
+            kinds = kinds.and(item.kind);
             if item.kind != Kind::Page {
                 keys.push((item.key, item.token));
             }
@@ -107,7 +119,7 @@ impl Batch {
         let tokens = Token::of_each(keys.iter().map(|(key, _)| *key));
         (is_whole && keys.iter().map(|(_, token)| token).eq(&tokens)).then_some(Batch {
             count,
-            writes,
+            kinds,
             ..batch
         })
     }
@@ -134,7 +146,13 @@ impl Batch {
 
     /// Whether any item changes what the replica stores.
     pub fn writes(&self) -> bool {
-        self.writes
+        self.has(Kind::writes)
+    }
+
+    /// Whether any item is of such a kind. It reads none of them.
+    #[inline]
+    pub fn has(&self, is_such: impl Fn(Kind) -> bool) -> bool {
+        Kind::ALL.into_iter().any(|kind| self.kinds.and(kind) == self.kinds && is_such(kind))
     }
 
     /// The items in order.
@@ -179,8 +197,8 @@ impl Batch {
     pub fn last(self, count: usize) -> Option<Batch> {
         let first = self.count.checked_sub(count).filter(|_| count > 0)?;
         let start: usize = self.items().take(first).map(|item| item.all.len()).sum();
-        let writes = self.writes && self.items().skip(first).any(|item| item.kind.writes());
-        Some(Batch { count, writes, items: self.items.slice(start..), ..self })
+        let kinds = self.items().skip(first).map(|item| item.kind).fold(Kinds::default(), Kinds::and);
+        Some(Batch { count, kinds, items: self.items.slice(start..), ..self })
     }
 
     /// Divides the items into groups, and with them their `tags`. Each group keeps the order.
@@ -191,13 +209,15 @@ impl Batch {
     ) -> Vec<(G, Batch, Vec<T>)> {
         let (mut runs, mut end) = (SmallVec::<[(G, Run); 4]>::new(), 0);
         for item in self.items() {
-            let (start, writes, group) = (end, item.kind.writes(), group(item));
+            let (start, kind, group) = (end, item.kind, group(item));
             end += item.all.len();
             match runs.last_mut().filter(|(last, _)| *last == group) {
                 Some((_, run)) => {
-                    (run.bytes.end, run.count, run.writes) = (end, run.count + 1, run.writes || writes)
+                    (run.bytes.end, run.count, run.kinds) = (end, run.count + 1, run.kinds.and(kind))
                 }
-                None => runs.push((group, Run { bytes: start..end, count: 1, writes })),
+                None => {
+                    runs.push((group, Run { bytes: start..end, count: 1, kinds: Kinds::default().and(kind) }))
+                }
             }
         }
         if runs.len() == 1 {
@@ -221,8 +241,9 @@ impl Batch {
             [only] => self.items.slice(only.bytes.clone()),
             _ => Vec::from_iter(runs.iter().map(|run| &self.items[run.bytes.clone()])).concat().into(),
         };
-        let (count, writes) = (runs.iter().map(|run| run.count).sum(), runs.iter().any(|run| run.writes));
-        Batch { epoch: self.epoch, count, writes, items, large_value: None }
+        let count = runs.iter().map(|run| run.count).sum();
+        let kinds = Kinds(runs.iter().fold(0, |all, run| all | run.kinds.0));
+        Batch { epoch: self.epoch, count, kinds, items, large_value: None }
     }
 }
 
@@ -230,7 +251,7 @@ impl Batch {
 struct Run {
     bytes: Range<usize>,
     count: usize,
-    writes: bool,
+    kinds: Kinds,
 }
 
 /// Takes the first bytes. Each item is read several times, and the methods of [`Buf`] cost a call each.
@@ -341,14 +362,14 @@ pub struct Questions<T> {
     full: Vec<(Batch, Vec<T>)>,
     /// The last batch, which still grows.
     epoch: Epoch,
-    writes: bool,
+    kinds: Kinds,
     items: Vec<u8>,
     tags: Vec<T>,
 }
 
 impl<T> Default for Questions<T> {
     fn default() -> Self {
-        Questions { full: Vec::new(), epoch: 0, writes: false, items: Vec::new(), tags: Vec::new() }
+        Questions { full: Vec::new(), epoch: 0, kinds: Kinds::default(), items: Vec::new(), tags: Vec::new() }
     }
 }
 
@@ -398,7 +419,7 @@ impl<T> Questions<T> {
             items.extend_from_slice(&(annex.len() as u32).to_be_bytes());
             items.extend_from_slice(annex);
         }
-        (self.epoch, self.writes) = (epoch, self.writes || kind.writes());
+        (self.epoch, self.kinds) = (epoch, self.kinds.and(kind));
         self.tags.push(tag);
         if large.is_some() {
             self.close(large.cloned());
@@ -415,7 +436,7 @@ impl<T> Questions<T> {
         if !self.tags.is_empty() {
             let (epoch, count, items) = (self.epoch, self.tags.len(), take(&mut self.items).into());
             self.full.push((
-                Batch { epoch, count, writes: take(&mut self.writes), items, large_value },
+                Batch { epoch, count, kinds: take(&mut self.kinds), items, large_value },
                 take(&mut self.tags),
             ));
         }
@@ -518,6 +539,20 @@ mod tests {
         assert_eq!(received(items.repeat(MOST_ITEMS + 1)), None);
         assert_eq!(received([&items[..1], &[0; 16], &items[17..]].concat()), None);
         assert_eq!(Batch::received(1, items.repeat(2).into(), Some("v".into())), None);
+    }
+
+    #[test]
+    fn a_batch_and_its_parts_know_the_kinds_of_their_items() {
+        let asks = [Ask::Prepare(VERSION), Ask::Read, Ask::Version, write(1), Ask::Read];
+        let (batch, tags) = batches(&asks.map(|ask| (1, ask))).remove(0);
+        let groups =
+            batch.clone().split(tags, |item| item.kind.writes()).into_iter().map(|(_, part, _)| part);
+        let ends = (1..=batch.count()).filter_map(|count| batch.clone().last(count));
+        for part in groups.chain(ends).chain([batch.clone()]) {
+            for kind in Kind::ALL {
+                assert_eq!(part.has(|it| it == kind), part.items().any(|item| item.kind == kind), "{kind:?}");
+            }
+        }
     }
 
     #[test]

@@ -208,6 +208,14 @@ impl Unsynced {
     fn ended(&self) -> u64 {
         self.merging.first().map_or(self.begun, |first| first - 1)
     }
+
+    /// The merges up to this number are durable. Usually no other one has begun, and no key has to be looked at.
+    fn synced(&mut self, number: u64) {
+        match self.begun == number {
+            true => self.keys.clear(),
+            false => self.keys.retain(|_, of| *of > number),
+        }
+    }
 }
 
 impl<E: Engine> Replica<E> {
@@ -402,6 +410,9 @@ impl<E: Engine> Replica<E> {
 
     /// About how many bytes a batch of writes makes the engine store. A lock is stored with the value that its key has.
     pub fn bytes_to_store(&self, batch: &Batch) -> usize {
+        if !batch.has(|kind| kind == Kind::Prepare) {
+            return batch.bytes();
+        }
         let layout = self.layout();
         let value_bytes = |item: Item<'_>| {
             let slot = layout.slot(self.me, layout.segments.segment(item.token))?;
@@ -431,11 +442,13 @@ impl<E: Engine> Replica<E> {
         mut bytes_left: Option<usize>,
     ) -> Result<Vec<Handled>, StorageError> {
         let count = batches.iter().map(Batch::count).sum();
-        let (mut handled, mut entries) = (Vec::with_capacity(count), Vec::new());
+        let (read_count, write_count) =
+            if batches.iter().any(Batch::writes) { (0, count) } else { (count, 0) };
+        let (mut handled, mut entries) = (Vec::with_capacity(count), Vec::with_capacity(write_count));
         // The annex of each entry, and where in `handled` its answer belongs. That is known after the merge.
-        let mut writers = Vec::new();
+        let mut writers = Vec::with_capacity(write_count);
         // Where in `handled` the answer of each read is, and its key.
-        let mut reads = Vec::new();
+        let mut reads = Vec::with_capacity(read_count);
         let (lost, slot_of) = (self.lost.load(), layout.slot_finder(self.me));
         let is_lost = |slot| lost.slots.contains(&slot) && !planted(Mutant::LostSegmentCounted);
         for item in batches.iter().flat_map(Batch::items) {
@@ -472,7 +485,6 @@ impl<E: Engine> Replica<E> {
             if !item.kind.writes() {
                 let answer = self.read(slot, &item)?;
                 bytes_left = bytes_left.map(|left| left.saturating_sub(answer.bytes()));
-                reads.reserve(count - handled.len());
                 reads.push((handled.len(), item.token));
                 handled.push(Handled::Now(answer));
                 continue;
@@ -492,11 +504,10 @@ impl<E: Engine> Replica<E> {
                 let value_bytes = || self.engine.head(slot, item.key).ok()??.value_bytes;
                 bytes_left = bytes_left.map(|left| left.saturating_sub(value_bytes().unwrap_or(0)));
             }
-            entries.reserve(count - handled.len());
-            writers.reserve(count - handled.len());
             let (token, key) = (item.token, item.shared_key());
-            entries.push(Entry { slot, token, key, record, sender: Sender::Coordinator });
-            if entries.pop_if(|entry| entry.check().is_err()).is_none() {
+            let entry = Entry { slot, token, key, record, sender: Sender::Coordinator };
+            if entry.check().is_ok() {
+                entries.push(entry);
                 writers.push((handled.len(), item.annex));
             }
             handled.push(Handled::Now(Answer::Silence));
@@ -638,7 +649,7 @@ impl<E: Engine> Replica<E> {
         // Merges that are still in progress may not be covered by this sync.
         let number = self.unsynced().ended();
         self.engine.sync().map_err(StorageError::with_unknown_effect)?;
-        self.unsynced().keys.retain(|_, of| *of > number);
+        self.unsynced().synced(number);
         Ok(())
     }
 
