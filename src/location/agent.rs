@@ -154,6 +154,7 @@ pub(crate) fn start_with(
         layout: Default::default(),
         layouts: watch::channel(None).0,
         members: Default::default(),
+        doubtful: Default::default(),
         announcement: Default::default(),
         announcements: Default::default(),
         names: Names::new(state.names.clone()).into(),
@@ -653,6 +654,7 @@ impl Agent {
     fn publish_members(&mut self) {
         self.members.see(self.gossip.seen());
         self.location.shared.members.store(Arc::new(self.members.clone()));
+        self.location.shared.doubtful.store(Arc::new(self.members.doubtful()));
     }
 
     /// Performs the outputs of the membership, in order. `reply` is the call that waits for the answer to the message

@@ -404,6 +404,13 @@ impl Members {
         }
     }
 
+    /// The nodes that gossip has not reached, or doesn't call up. All others [are up](Members::liveness).
+    pub(super) fn doubtful(&self) -> Vec<NodeId> {
+        let unseen = self.expected.keys().filter(|id| !self.seen.contains_key(id));
+        let not_up = self.seen.iter().filter(|(_, seen)| seen.liveness != Liveness::Up).map(|(id, _)| id);
+        unseen.chain(not_up).copied().collect()
+    }
+
     /// Replaces what gossip knows.
     pub fn see(&mut self, seen: HashMap<NodeId, Seen>) {
         for (id, now) in &seen {
@@ -578,5 +585,16 @@ mod tests {
         }
         one.receive(NodeId(2), &greeting(2, 1_000_000, 1), ANYBODY);
         assert_eq!((generation(&one), liveness(&one, 2)), (1_000_000, Liveness::Up));
+    }
+
+    #[test]
+    fn a_member_is_doubtful_unless_gossip_calls_it_up() {
+        let expected = [1, 2, 3].map(|id| (NodeId(id), Instant::now())).into();
+        let mut members = Members { expected, ..Members::default() };
+        let seen = |liveness| Seen { liveness, address: "127.0.0.1:1".parse().unwrap(), generation: 1 };
+        members.see([(NodeId(1), seen(Liveness::Up)), (NodeId(2), seen(Liveness::Suspect))].into());
+        assert_eq!(members.doubtful(), [NodeId(3), NodeId(2)]);
+        members.see([1, 2, 3].map(|id| (NodeId(id), seen(Liveness::Up))).into());
+        assert_eq!(members.doubtful(), []);
     }
 }

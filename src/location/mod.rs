@@ -429,6 +429,8 @@ struct Shared {
     layout: ArcSwapOption<Layout>,
     layouts: watch::Sender<Option<Arc<Layout>>>,
     members: ArcSwap<Members>,
+    /// See [`Members::doubtful`]. Usually there are none.
+    doubtful: ArcSwap<Vec<NodeId>>,
     /// What this node announces. It is set before the node serves, or never.
     announcement: OnceLock<Arc<Announcement>>,
     /// What the other members announce.
@@ -531,6 +533,13 @@ impl Location {
     /// gossip has had time to reach it.
     pub fn liveness(&self, id: NodeId) -> Liveness {
         if id == self.shared.me { Liveness::Up } else { self.shared.members.load().liveness(id) }
+    }
+
+    /// The same for all nodes at this moment. It is quicker, which matters because each request asks several times.
+    #[cfg(feature = "store")]
+    pub(crate) fn present_liveness(&self) -> impl Fn(NodeId) -> Liveness + use<> {
+        let doubtful = Vec::from_iter(self.shared.doubtful.load().iter().map(|id| (*id, self.liveness(*id))));
+        move |id| doubtful.iter().find(|(other, _)| *other == id).map_or(Liveness::Up, |(_, it)| *it)
     }
 
     /// The address of a node: the one that it last announced itself, or else the one in the layout.

@@ -208,7 +208,8 @@ struct Queued<P: Protocol> {
     numbers: Range<u64>,
     ask: P::Ask,
     size: usize,
-    since: Instant,
+    /// The age of the pipe when it was queued.
+    since: Duration,
 }
 
 impl<P: Protocol> Pipe<P> {
@@ -267,7 +268,7 @@ impl<P: Protocol> Pipe<P> {
     pub fn ask(&self, ask: P::Ask) -> PendingAnswer<P> {
         let (reply, answer) = oneshot::channel();
         let mut number = 0;
-        self.0.change(|state| number = state.put(ask, [Asker::Task(reply)], Instant::now()));
+        self.0.change(|state| number = state.put(ask, [Asker::Task(reply)], state.opened.elapsed()));
         PendingAnswer { shared: self.0.clone(), number, answer, ended: false }
     }
 }
@@ -334,7 +335,7 @@ impl<P: Protocol> Shared<P> {
 
 impl<P: Protocol> State<P> {
     /// Queues questions, and returns the number of the first. If there are too many, they are never sent.
-    fn put(&mut self, ask: P::Ask, askers: impl IntoIterator<Item = Asker<P>>, since: Instant) -> u64 {
+    fn put(&mut self, ask: P::Ask, askers: impl IntoIterator<Item = Asker<P>>, since: Duration) -> u64 {
         let (first, size) = (self.next, P::size(&ask));
         let full = self.queue.len() >= QUEUE || self.queued_bytes + size > QUEUE_BYTES;
         let takes_more = self.sends && self.waiting.len() < MAX_PENDING;
@@ -399,11 +400,12 @@ impl<P: Protocol> State<P> {
 
     /// Subtracts the time that a question has waited in the queue from its timeout, and sets its deadline. Returns
     /// `false` if no time is left: its caller no longer waits for the answer.
-    fn schedule(&self, ask: &mut P::Ask, clock: PeerClock, since: Instant, now: Instant) -> bool {
+    fn schedule(ask: &mut P::Ask, clock: PeerClock, since: Duration, now: Duration) -> bool {
         let Some((timeout_ms, deadline_us)) = P::times(ask) else { return true };
-        let deadline = clock.deadline(since - self.opened, Duration::from_millis((*timeout_ms).into()));
+        let deadline = clock.deadline(since, Duration::from_millis((*timeout_ms).into()));
         *deadline_us = u64::try_from(deadline.as_micros()).unwrap_or(u64::MAX);
-        *timeout_ms = timeout_ms.saturating_sub(u32::try_from((now - since).as_millis()).unwrap_or(u32::MAX));
+        *timeout_ms = timeout_ms
+            .saturating_sub(u32::try_from(now.saturating_sub(since).as_millis()).unwrap_or(u32::MAX));
         *timeout_ms > 0
     }
 
@@ -423,7 +425,7 @@ impl<P: Protocol> State<P> {
             self.waker = Some(context.waker().clone());
             return Poll::Pending;
         };
-        let now = Instant::now();
+        let now = self.opened.elapsed();
         let mut questions = Vec::with_capacity(self.queue.len().min(FRAME_ITEMS));
         let (mut bytes, mut count) = (0, 0);
         while bytes < FRAME_BYTES
@@ -437,7 +439,7 @@ impl<P: Protocol> State<P> {
                 continue;
             }
             // The caller may have given up, or its time may have run out while this process was suspended.
-            if self.waiting.contains_key(&numbers.start) && self.schedule(&mut ask, clock, since, now) {
+            if self.waiting.contains_key(&numbers.start) && Self::schedule(&mut ask, clock, since, now) {
                 questions.push((numbers.start, ask));
                 (bytes, count) = (bytes + size, count + numbers.count());
             } else {
@@ -488,12 +490,13 @@ impl<P: Protocol> PipePair<P> {
         asks: impl IntoIterator<Item = (impl IntoIterator<Item = P::Tag>, P::Ask)>,
         open: impl Fn() -> Pipe<P>,
     ) -> Vec<P::Tag> {
-        let (mut asks, mut unsent, now) = (asks.into_iter().peekable(), Vec::new(), Instant::now());
+        let (mut asks, mut unsent) = (asks.into_iter().peekable(), Vec::new());
         while let Some((_, first)) = asks.peek() {
             let is_large = P::size(first) > SMALL;
             let mut alike =
                 std::iter::from_fn(|| asks.next_if(|(_, ask)| (P::size(ask) > SMALL) == is_large));
             self.pipe(is_large, &open).0.change(|state| {
+                let now = state.opened.elapsed();
                 (&mut alike)
                     .for_each(|(tags, ask)| _ = state.put(ask, tags.into_iter().map(Asker::Tagged), now));
             });

@@ -14,9 +14,8 @@ use crate::core::record::database::is_internal;
 use crate::core::request::machine::Outcome;
 use crate::core::request::sketch::Sampler;
 use crate::core::ring::layout::Layout;
-use crate::core::ring::node::{Liveness, Moment, NodeId};
+use crate::core::ring::node::Moment;
 use crate::core::ring::token::Epoch;
-use crate::location::Location;
 use crate::replica::Replica;
 use crate::storage::memory_limit::shares;
 use crate::store::blocking;
@@ -30,7 +29,6 @@ use crate::store::traffic::Finished;
 use crate::wire::budget::Held;
 use crate::wire::trace::Trace;
 use futures_util::FutureExt;
-use std::cell::RefCell;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -85,23 +83,6 @@ struct Task {
     held: Held,
     /// When the last step began.
     now: Moment,
-}
-
-/// What gossip has said about nodes in one step. Each request asks several times.
-#[derive(Default)]
-struct Seen(RefCell<Vec<(NodeId, Liveness)>>);
-
-impl Seen {
-    fn get(&self, id: NodeId) -> Option<Liveness> {
-        self.0.borrow().iter().find(|(other, _)| *other == id).map(|(_, liveness)| *liveness)
-    }
-
-    #[cold]
-    fn look_up(&self, id: NodeId, location: &Location) -> Liveness {
-        let liveness = location.liveness(id);
-        self.0.borrow_mut().push((id, liveness));
-        liveness
-    }
 }
 
 impl Requests {
@@ -250,8 +231,7 @@ impl Task {
 
     fn step<'c>(&mut self, coordinator: &'c mut Coordinator<Caller>) -> &'c mut Outputs<Caller> {
         let (layout, location) = (&self.layout, self.requests.ring.location());
-        let seen = Seen::default();
-        let liveness = |id| seen.get(id).unwrap_or_else(|| seen.look_up(id, location));
+        let liveness = location.present_liveness();
         let (known, (time, knows_time)) = (location.topology(), location.read_time());
         let now = Now {
             layout,

@@ -149,9 +149,9 @@ async fn a_question_gets_the_rest_of_its_timeout_and_a_deadline_in_the_clock_of_
     let (pipe, _frames) = pipe();
     tokio::time::advance(Duration::from_secs(5)).await;
     answer(&pipe, 0);
-    let (mut ask, since) = ((1, (1_000, 0)), Instant::now());
     let state = pipe.0.lock().take().unwrap();
-    assert!(state.schedule(&mut ask, state.clock.unwrap(), since, since + Duration::from_millis(300)));
+    let (mut ask, clock, since) = ((1, (1_000, 0)), state.clock.unwrap(), state.opened.elapsed());
+    assert!(State::<Sizes>::schedule(&mut ask, clock, since, since + Duration::from_millis(300)));
     assert_eq!(ask.1, (700, AGE_US + 999_000));
 }
 

@@ -111,8 +111,7 @@ impl SegmentCount {
 
     /// The segment a token falls into: its top k bits.
     pub fn segment(self, token: Token) -> Segment {
-        // If k is 0, the shift by 128 bits overflows, and the only segment is 0.
-        Segment(token.0.checked_shr(128 - u32::from(self.bits)).unwrap_or(0) as u16)
+        Segment((((token.0 >> 112) as u32) << self.bits >> 16) as u16)
     }
 
     /// All segments, in order.
