@@ -6,12 +6,14 @@
 # The data goes into a new folder under the given one, which needs 2.5 times the space. The folder is deleted afterwards.
 # The script ends only processes that it started.
 #
-#   bash benches/size.sh [GIGABYTES] [FOLDER]
+#   [PROGRAMS=FOLDER] bash benches/size.sh [GIGABYTES] [FOLDER]
+#
+# With PROGRAMS, cargo builds nothing. That folder must have storeserver, storebench and storeget.
 set -euo pipefail
 gb=${1:-20} folder=$(realpath "${2:-.}")
+bin=$(realpath -m "${PROGRAMS:-$(dirname "$0")/../target/release}")
 cd "$(dirname "$0")/.."
-cargo build --quiet --release --bin storeserver --bin storebench --bin storeget
-bin=$PWD/target/release
+[ -n "${PROGRAMS:-}" ] || cargo build --quiet --release --bin storeserver --bin storebench --bin storeget
 work=$(mktemp -d -p "$folder") peer=127.0.0.1:9840 pids=()
 finish() {
   for pid in "${pids[@]}"; do kill -9 "$pid" 2>/dev/null || true; done
