@@ -111,6 +111,7 @@ impl SegmentCount {
 
     /// The segment a token falls into: its top k bits.
     pub fn segment(self, token: Token) -> Segment {
+        // k is at most 16, so the top 16 bits are enough.
         Segment((((token.0 >> 112) as u32) << self.bits >> 16) as u16)
     }
 
