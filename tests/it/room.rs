@@ -41,6 +41,10 @@ fn full_node_counts_in_no_quorum() {
     assert!(stopped.stderr.contains("64 of 64 segments have no quorum"), "{stopped:?}");
     nodes[1].ends_well();
     assert_eq!(tool(&["status"]).code, Some(3));
+    until("a write that needs a lock names the full disk", || {
+        let said = tool(&["--timeout", "1", "incr", "visits"]).stderr;
+        if said.contains("disks are full") && said.contains("nothing was done") { Ok(()) } else { Err(said) }
+    });
 }
 
 #[test]

@@ -6,7 +6,7 @@ use crate::core::record::database::is_internal;
 use crate::core::record::intent::is_decision;
 use crate::core::request::change::Unmet;
 use crate::core::request::machine::Outcome;
-use crate::core::request::quorum::{Consistency, everyone};
+use crate::core::request::quorum::{Consistency, all_meet};
 use crate::core::ring::layout::Layout;
 use crate::core::ring::node::{Liveness, NodeId};
 use crate::core::ring::token::Segment;
@@ -116,9 +116,11 @@ impl Requests {
             Failure::Owners(outcome, full) => {
                 let (consistency, owners) = (request.consistency.name(), self.describe_owners(segment));
                 let whom = format!("segment {segment} at epoch {epoch}, {consistency} of {owners}");
-                let is_up = |id: &NodeId| self.ring.location().liveness(*id) == Liveness::Up;
-                if outcome == Outcome::Unavailable && everyone(&layout.owner_sets(segment)).iter().all(is_up)
-                {
+                let is_up = |id| self.ring.location().liveness(id) == Liveness::Up;
+                // A conditional write needs a quorum, whatever it asks for.
+                let needed = request.consistency.max(Consistency::Quorum);
+                let are_enough_up = all_meet(&layout.owner_sets(segment), needed, is_up);
+                if outcome == Outcome::Unavailable && are_enough_up && full.is_empty() {
                     let why = "they are slow or have lost data, see `storectl doctor`";
                     return nothing_done(&format!("too few owners answered in time ({whom}): {why}"));
                 }
@@ -168,6 +170,9 @@ impl Requests {
     fn of_owners(&self, outcome: &Outcome<()>, full: &[NodeId], whom: &str) -> StoreError {
         let (is_full, full) = (!full.is_empty(), self.describe_full(full));
         match outcome {
+            Outcome::Unavailable if is_full => StoreError::Unavailable(format!(
+                "some owners' {full}, and too few others answered in time ({whom}); nothing was done"
+            )),
             Outcome::Unavailable => {
                 StoreError::Unavailable(format!("too few owners are up ({whom}); nothing was done"))
             }
@@ -240,9 +245,12 @@ mod tests {
         let layout = ring_of(3, 3, 4);
         let store = member_of(layout.clone()).await;
         let request = Request::new("k".into(), Operation::Get, Consistency::Quorum);
-        for (outcome, unknown) in
-            [(Outcome::NoSpace, false), (Outcome::Aborted, true), (Outcome::TimedOut, true)]
-        {
+        for (outcome, unknown) in [
+            (Outcome::NoSpace, false),
+            (Outcome::Unavailable, false),
+            (Outcome::Aborted, true),
+            (Outcome::TimedOut, true),
+        ] {
             let error = store.requests.explain(Failure::Owners(outcome, vec![NodeId(2)]), &request, &layout);
             assert_eq!(error.outcome_unknown(), unknown, "{error}");
             let address = layout.member(NodeId(2)).unwrap().address.to_string();

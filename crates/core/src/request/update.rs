@@ -149,7 +149,6 @@ pub struct Update {
     refused_at: Option<Moment>,
     /// See [`Update::above`].
     above: Stamp,
-    no_space: Vec<NodeId>,
     step: Step,
     outcome: Option<Outcome<Updated>>,
 }
@@ -185,7 +184,6 @@ impl Update {
             backs_off: false,
             refused_at: None,
             above: 0,
-            no_space: Vec::new(),
             step: Step::Stamp,
             outcome: (!possible).then_some(Outcome::Unavailable),
         };
@@ -208,8 +206,9 @@ impl Update {
     /// The owners that refused the write because their disks are full.
     pub fn without_space(&self) -> &[NodeId] {
         match &self.step {
+            Step::Prepare(prepare) => &prepare.no_space,
             Step::Write { write, .. } => write.without_space(),
-            _ => &self.no_space,
+            _ => &[],
         }
     }
 
@@ -427,10 +426,7 @@ impl Update {
                 }
                 Verdict::Met if self.seeks_notes(prepare, now) => {}
                 Verdict::Met => self.judge(out),
-                Verdict::Lost if !prepare.no_space.is_empty() => {
-                    self.no_space.clone_from(&prepare.no_space);
-                    self.outcome = Some(Outcome::NoSpace);
-                }
+                Verdict::Lost if !prepare.no_space.is_empty() => self.outcome = Some(Outcome::NoSpace),
                 Verdict::Lost => self.pause(now),
             },
             Step::Write { write, judged, .. } => {

@@ -232,6 +232,13 @@ fn a_request_that_runs_out_of_time_before_it_sends_a_record_did_nothing() {
 }
 
 #[test]
+fn a_request_that_waits_in_vain_for_a_dead_owner_names_the_full_one() {
+    let mut run = Run::of(&ring_of(3, 3, 1), None, put("new"));
+    run.prepare(9).answer(A, Answer::Granted(at(9), None)).answer(B, Answer::NoSpace).tick(DEADLINE);
+    assert_eq!((run.update.outcome(), run.update.without_space()), (Some(&Outcome::Unavailable), &[B][..]));
+}
+
+#[test]
 fn a_request_waits_while_other_coordinators_write_the_key() {
     let mut run = Run::of(&ring_of(3, 3, 1), None, put("new"));
     let locked = |hlc| Answer::Record(Some(Record::lock(Version { hlc, node: 2 }).into()));
