@@ -1,7 +1,7 @@
 //! How a ring starts when its nodes get no flags.
 
 use crate::rig::load::Load;
-use crate::rig::{Node, Rig, until};
+use crate::rig::{Node, Rig, program, until};
 use serde_json::json;
 use std::collections::BTreeSet;
 use thrifty::core::ring::layout::Layout;
@@ -163,4 +163,22 @@ fn location_nodes_started_like_the_predecessor_form_one_ring() {
         node.interrupt();
         node.ends_well();
     }
+}
+
+#[test]
+fn a_node_whose_working_directory_was_deleted_opens_its_data() {
+    let rig = Rig::new();
+    let script = r#"mkdir gone && cd gone && rmdir ../gone && exec "$@""#;
+    let (listen, data) = (rig.any_port(), rig.data("1").display().to_string());
+    let server = [
+        program("storeserver"),
+        "--bootstrap",
+        "--ring",
+        rig.ring(),
+        "--listen",
+        &listen,
+        "--data-dir",
+        &data,
+    ];
+    rig.spawn("/bin/sh", &[&["-c", script, "sh"], &server[..]].concat()).says("started ring");
 }
