@@ -7,12 +7,14 @@
 # is a cgroup quota, which needs root. Beside each rate, the table shows how much of its share the idlest node used, and
 # how much of a processor the client used. The script runs for a limited time and ends only processes that it started.
 #
-#   bash benches/hot_key.sh [SECONDS_OF_EACH] [PERCENT_OF_A_PROCESSOR] [ZIPF_EXPONENT] [MOST_NODES]
+#   [PROGRAMS=FOLDER] bash benches/hot_key.sh [SECONDS_OF_EACH] [PERCENT_OF_A_PROCESSOR] [ZIPF_EXPONENT] [MOST_NODES]
+#
+# With PROGRAMS, cargo builds nothing. That folder must have storeserver and storebench.
 set -euo pipefail
+bin=$(realpath -m "${PROGRAMS:-$(dirname "$0")/../target/release}")
 cd "$(dirname "$0")/.."
 seconds=${1:-3} percent=${2:-10} zipf=${3:-1.2} most=${4:-4} port=9830
-cargo build --quiet --release --bin storeserver --bin storebench
-bin=$PWD/target/release
+[ -n "${PROGRAMS:-}" ] || cargo build --quiet --release --bin storeserver --bin storebench
 work=$(mktemp -d) pids=() groups=()
 finish() {
   for pid in "${pids[@]}"; do kill -9 "$pid" 2>/dev/null || true; done
