@@ -170,7 +170,7 @@ pub(crate) fn start_with(
         unreachable: Default::default(),
         links: Default::default(),
         topology: Default::default(),
-        reroutings: Default::default(),
+        reroutes: Default::default(),
         room: Default::default(),
         written: Default::default(),
         events,

@@ -1,10 +1,9 @@
 //! Keeps what the members say about their copies, and takes the core's [`Census`] from it.
 
 use super::{Address, Layout, Location, NodeId};
-use crate::core::ring::census::{Census, Topology, Vitals};
+use crate::core::ring::census::{Census, Reroutes, Topology, Vitals};
 #[cfg(feature = "store")]
 use crate::core::ring::probes::LinkReport;
-use crate::core::ring::token::Epoch;
 use crate::wire::channel::Channel;
 use parking_lot::MutexGuard;
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,13 +11,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// A topology, with what follows from it for the layout of an epoch.
+/// A topology, with what follows from it for this node.
 #[derive(Debug)]
 pub(crate) struct KnownTopology {
     pub(crate) topology: Topology,
-    epoch: Epoch,
-    pub(crate) passed_over: BTreeMap<NodeId, usize>,
-    distant: BTreeSet<NodeId>,
     /// The members to which this node has a broken link.
     broken: BTreeSet<NodeId>,
 }
@@ -84,15 +80,9 @@ impl Location {
         self.topology().map_or(Duration::ZERO, |known| known.topology.round_trip())
     }
 
-    /// The members that clients and scans ask last because of their links.
-    pub(crate) fn distant(&self) -> BTreeSet<NodeId> {
-        self.topology().map(|known| known.distant.clone()).unwrap_or_default()
-    }
-
-    /// How often the owners that are passed over have changed.
-    #[cfg(feature = "store")]
-    pub(crate) fn reroutings(&self) -> u64 {
-        self.shared.reroutings.load(Ordering::Relaxed)
+    /// The members that are passed over because of their links.
+    pub(crate) fn reroutes(&self) -> MutexGuard<'_, Reroutes> {
+        self.shared.reroutes.lock()
     }
 
     /// The connection to a member for a call with a large answer. On a broken link that answer would block the connection
@@ -119,25 +109,13 @@ impl Location {
         let is_reported = !self.shared.unreachable.load().is_empty()
             || self.shared.links.load().as_deref().is_some_and(|own| *own != Default::default())
             || self.heard_vitals().values().any(Vitals::reports_links);
-        let (topology, before) =
-            (is_reported.then(|| self.census(layout)).and_then(Topology::of), self.topology());
-        if before.as_ref().map(|it| (&it.topology, it.epoch))
-            == topology.as_ref().map(|it| (it, layout.epoch))
-        {
-            return;
+        let topology = is_reported.then(|| self.census(layout)).and_then(Topology::of);
+        self.reroutes().follow(topology.as_ref(), layout, self.shared.started.elapsed());
+        if self.topology().as_ref().map(|known| &known.topology) != topology.as_ref() {
+            let known =
+                |topology: Topology| KnownTopology { broken: topology.broken_at(self.me()), topology };
+            self.shared.topology.store(topology.map(known).map(Arc::new));
         }
-        let known = topology.map(|topology| {
-            let (passed_over, distant) = (topology.passed_over(layout), topology.distant(layout));
-            let broken = topology.broken_at(self.me());
-            Arc::new(KnownTopology { topology, epoch: layout.epoch, passed_over, distant, broken })
-        });
-        let passed_over = |it: &Option<Arc<KnownTopology>>| {
-            it.as_ref().map(|it| it.passed_over.clone()).unwrap_or_default()
-        };
-        self.shared
-            .reroutings
-            .fetch_add((passed_over(&before) != passed_over(&known)).into(), Ordering::Relaxed);
-        self.shared.topology.store(known);
     }
 
     /// Shows what each member has last said about its copies. `own` is that of this node.

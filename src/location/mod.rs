@@ -76,7 +76,7 @@ pub(crate) use room::FormerData;
 use crate::core::record::clock::ACCEPT_AHEAD;
 use crate::core::replica::collection::Found;
 use crate::core::ring::announcement::Announcements;
-use crate::core::ring::census::Vitals;
+use crate::core::ring::census::{Reroutes, Vitals};
 use crate::core::ring::layout::Kind;
 use crate::core::ring::leave::{self, Sent};
 use crate::core::ring::names::{Name, Names};
@@ -99,7 +99,7 @@ pub(crate) use sources::Sources;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
@@ -457,8 +457,7 @@ struct Shared {
     /// What the probes of this node's links have found; `None` if it sends none.
     links: ArcSwapOption<LinkReport>,
     topology: ArcSwapOption<census::KnownTopology>,
-    /// How often the owners that are passed over have changed.
-    reroutings: AtomicU64,
+    reroutes: Mutex<Reroutes>,
     room: Mutex<room::Room>,
     /// Whether the agent waits for the disk.
     at_disk: AtomicBool,

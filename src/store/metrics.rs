@@ -5,7 +5,7 @@
 
 use crate::core::accounts::Purpose;
 use crate::core::request::latency::{BUCKETS, upper_bound};
-use crate::core::ring::census::{Census, Redundancy};
+use crate::core::ring::census::{Census, Redundancy, Reroutes};
 use crate::core::ring::layout::{Layout, Phase};
 use crate::location::access::Access;
 use crate::location::{Holdings, Location, Progress, SegmentHost};
@@ -277,7 +277,7 @@ impl Metrics {
             "Links that carry gossip but no records, by the address of the member at fault: the end that has more of them.",
             broken.iter().map(|(address, count)| ([("member", address.as_str())], *count as f64)),
         );
-        let passed_over = location.topology().map(|known| known.passed_over.clone()).unwrap_or_default();
+        let Reroutes { passed_over, changes, .. } = location.reroutes().clone();
         self.gauge(
             "segments_rerouted",
             "Segments whose first owner doesn't coordinate, because its links are slow or broken.",
@@ -291,7 +291,7 @@ impl Metrics {
         self.counter(
             "reroutings_total",
             "Changes of the coordinators because of slow or broken links.",
-            Some(location.reroutings()),
+            Some(changes),
         );
     }
 

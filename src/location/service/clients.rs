@@ -240,7 +240,8 @@ impl Service {
         let mut all =
             BTreeSet::from_iter(layout.ids().filter(|id| self.location.liveness(*id) != Liveness::Up));
         let room = (layout.members.len() / 2).saturating_sub(all.len());
-        all.extend((&self.location.distant() - &all).into_iter().take(room));
+        let distant = &self.location.reroutes().distant - &all;
+        all.extend(distant.into_iter().filter(|id| layout.is_member(*id)).take(room));
         all.into_iter()
     }
 

@@ -8,7 +8,7 @@ use crate::core::replica::digest::{Digest, MAX_FINGERPRINTS, Parts};
 use crate::core::replica::handoff::Wanted;
 use crate::core::replica::{Refusal, Replica, SnapshotPage};
 use crate::core::request::question::{Answer, Question};
-use crate::core::ring::census::Census;
+use crate::core::ring::census::{Census, Reroutes};
 use crate::core::ring::layout::Layout;
 use crate::core::ring::node::{Address, Liveness, Moment, NodeId};
 use crate::core::ring::token::{Epoch, Segment, Slot};
@@ -182,6 +182,10 @@ impl Driver for Upkeep {
 
     fn census(&self, layout: &Layout) -> Census {
         self.ring.location().census(layout)
+    }
+
+    fn reroutes(&self) -> Reroutes {
+        self.ring.location().reroutes().clone()
     }
 
     fn report(&self, event: Event<'_>) {

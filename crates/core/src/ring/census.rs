@@ -15,12 +15,14 @@
 //! A node takes its census from gossip, which carries the [`Vitals`] of its sender. A status asks each member instead,
 //! because gossip is some seconds late.
 
+mod reroutes;
 mod topology;
 
+pub use reroutes::Reroutes;
 pub(crate) use topology::Ranking;
 pub use topology::Topology;
 
-use crate::request::quorum::majority;
+use crate::request::quorum::{everyone, majority};
 use crate::ring::layout::{Kind, Layout, Replicas};
 use crate::ring::node::{Liveness, NodeId};
 use crate::ring::probes::LinkReport;
@@ -73,6 +75,11 @@ impl Vitals {
     /// The members that get no records from the node, although they are not down.
     pub fn missed(&self) -> impl Iterator<Item = NodeId> {
         self.unreachable.iter().copied().chain(self.broken())
+    }
+
+    /// Whether it has [missed](Vitals::missed) this member.
+    fn misses(&self, id: NodeId) -> bool {
+        self.unreachable.contains(&id) || self.links.as_ref().is_some_and(|links| links.broken.contains(&id))
     }
 
     /// The members to which the node calls its link broken.
@@ -206,7 +213,7 @@ impl Census {
     /// Whether a working link joins two members. Both directions count, because a node hears no vitals from a member
     /// that it is cut off from.
     fn joins(&self, one: NodeId, other: NodeId) -> bool {
-        let misses = |from, to| self.vitals.get(&from).is_some_and(|it| it.missed().any(|id| id == to));
+        let misses = |from, to| self.vitals.get(&from).is_some_and(|it| it.misses(to));
         !misses(one, other) && !misses(other, one)
     }
 
@@ -228,20 +235,16 @@ impl Census {
 
     /// Whether an owner of a segment can't reach another one.
     fn is_partitioned(&self, layout: &Layout, segment: Segment) -> bool {
-        let sets = layout.owner_sets(segment);
-        let mut missed = sets.iter().flat_map(|set| set.owners()).flat_map(|id| self.missed_by(*id));
-        missed.any(|id| layout.slot(id, segment).is_some())
-    }
-
-    /// The members that answer, but not this one.
-    fn missed_by(&self, member: NodeId) -> impl Iterator<Item = NodeId> {
-        let listed = self.vitals.get(&member).into_iter().flat_map(Vitals::missed);
-        listed.filter(move |id| self.answers(member) && self.answers(*id))
+        let owners = everyone(&layout.owner_sets(segment));
+        let misses_one = |vitals: &Vitals| owners.iter().any(|id| vitals.misses(*id) && self.answers(*id));
+        owners.iter().any(|id| self.vitals.get(id).is_some_and(misses_one) && self.answers(*id))
     }
 
     /// Whether some member can't reach another one, and both answer.
     pub fn has_partial_partition(&self) -> bool {
-        self.vitals.keys().any(|id| self.missed_by(*id).next().is_some())
+        self.vitals
+            .iter()
+            .any(|(id, vitals)| self.answers(*id) && vitals.missed().any(|other| self.answers(other)))
     }
 
     /// The links that only probes show to be broken, by the member at fault: the end that has more of them, or else
@@ -249,17 +252,19 @@ impl Census {
     pub fn broken_links(&self) -> BTreeMap<NodeId, Vec<NodeId>> {
         let is_cut = |from, to| self.vitals.get(&from).is_some_and(|it| it.unreachable.contains(&to));
         let mut links = BTreeSet::new();
-        for &from in self.vitals.keys() {
-            let broken = self.missed_by(from).filter(|to| !is_cut(from, *to) && !is_cut(*to, from));
+        for (&from, vitals) in self.vitals.iter().filter(|(id, _)| self.answers(**id)) {
+            let broken =
+                vitals.broken().filter(|to| !is_cut(from, *to) && self.answers(*to) && !is_cut(*to, from));
             links.extend(broken.map(|to| [from.min(to), from.max(to)]));
         }
-        let count = |id: &NodeId| {
-            let slow = self.vitals.keys().filter(|other| !self.distance(*id, **other).is_zero());
-            (links.iter().filter(|ends| ends.contains(id)).count(), slow.count())
-        };
+        let slow = |id| self.vitals.keys().filter(|other| !self.distance(id, **other).is_zero()).count();
+        let mut counts = BTreeMap::new();
+        for &id in links.iter().flatten() {
+            counts.entry(id).or_insert_with(|| (0, slow(id))).0 += 1;
+        }
         let mut by_fault = BTreeMap::<_, Vec<_>>::new();
         for [one, other] in &links {
-            let (at_fault, other) = if count(one) >= count(other) { (one, other) } else { (other, one) };
+            let (at_fault, other) = if counts[one] >= counts[other] { (one, other) } else { (other, one) };
             by_fault.entry(*at_fault).or_default().push(*other);
         }
         by_fault
@@ -298,6 +303,11 @@ impl Census {
         all
     }
 
+    /// Whether no segment is [without a quorum](Redundancy::without_quorum). It stops at the first that is.
+    pub(super) fn has_all_quorums(&self, layout: &Layout) -> bool {
+        layout.segments.all().all(|segment| self.state(layout, segment).0 >= Service::NoRoom)
+    }
+
     /// Whether some keys lose their quorum if this member stops.
     pub fn needs(&self, layout: &Layout, id: NodeId) -> bool {
         let suffers = |census: &Census| {
@@ -306,9 +316,7 @@ impl Census {
         };
         // If this is the member's own census, those that it can't reach are silent. But others may still use them.
         let mut of_others = self.clone();
-        of_others
-            .silent
-            .retain(|other| self.vitals.get(&id).is_none_or(|it| it.missed().all(|id| id != *other)));
+        of_others.silent.retain(|other| self.vitals.get(&id).is_none_or(|it| !it.misses(*other)));
         layout.kind == Kind::Store && (suffers(self) || suffers(&of_others))
     }
 

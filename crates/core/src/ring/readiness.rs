@@ -117,7 +117,7 @@ pub fn readiness(
     let serves_all_keys = || {
         let unreached = layout.ids().filter(|id| *id != me && !in_contact(*id));
         let census = Census { vitals: vitals(layout), ..Census::default() }.without(unreached);
-        layout.kind == Kind::Store && census.redundancy(layout).without_quorum == 0
+        layout.kind == Kind::Store && census.has_all_quorums(layout)
     };
     match reached >= needed || serves_all_keys() {
         true => Ok(()),

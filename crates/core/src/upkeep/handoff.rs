@@ -117,7 +117,7 @@ async fn check(node: &impl Driver, dual: &Layout, progress: &Arc<Progress>) -> b
 
 /// Offers the records that this node gives up to the owners that stay and lack them.
 async fn offer_all(node: &impl Driver, layout: &Layout, progress: &Progress) -> bool {
-    let (liveness, distant) = (|id| node.liveness(id), distant(node, layout));
+    let (liveness, distant) = (|id| node.liveness(id), distant(node));
     // A distant owner gets offers only for segments that no other one can take.
     let unless_distant = |id| if distant.contains(&id) { Liveness::Down } else { liveness(id) };
     let mut leaver = Leaver::new(layout, node.replica().id(), unless_distant);

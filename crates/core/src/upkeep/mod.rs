@@ -31,7 +31,7 @@ use crate::replica::handoff::Wanted;
 use crate::replica::repair::RepairProgress;
 use crate::replica::{Refusal, Replica, SnapshotPage};
 use crate::request::question::{Answer, Question};
-use crate::ring::census::Census;
+use crate::ring::census::{Census, Reroutes};
 use crate::ring::layout::Layout;
 use crate::ring::node::{Liveness, Moment, NodeId};
 use crate::ring::token::{Epoch, Segment, Slot};
@@ -77,6 +77,9 @@ pub trait Driver: Sync {
 
     /// What this node knows of the members of a layout.
     fn census(&self, layout: &Layout) -> Census;
+
+    /// The members that are passed over because of their links.
+    fn reroutes(&self) -> Reroutes;
 
     /// Logs or counts an event.
     fn report(&self, event: Event<'_>);

@@ -8,7 +8,6 @@ use super::{Driver, Event, Page, Progress, Setback, give_way, mend, sleep};
 use crate::mutants::{Mutant, planted};
 use crate::replica::digest::{Digest, Fingerprints, PartSet, Parts};
 use crate::replica::handoff::{PullTask, Puller, Wanted};
-use crate::ring::census::Topology;
 use crate::ring::layout::{Layout, Phase};
 use crate::ring::node::{Liveness, NodeId};
 use crate::ring::token::{Epoch, Segment, Slot};
@@ -42,7 +41,7 @@ pub(super) async fn pull_all(
     let mut gathered = Gathered { sources: BTreeSet::new(), keys: 0 };
     let goes_on = || !node.replica().is_full() && node.replica().layout().epoch == layout.epoch;
     while serve_again(node, puller).await.is_ok() && !puller.is_complete() {
-        let distant = distant(node, layout);
+        let distant = distant(node);
         let liveness = |id| match node.liveness(id) {
             Liveness::Up if distant.contains(&id) => Liveness::Suspect,
             liveness => liveness,
@@ -88,9 +87,9 @@ pub(super) async fn pull_all(
 }
 
 /// The members whose links are far slower than those of the others, or broken. Handoff avoids them if it can.
-pub(super) fn distant(node: &impl Driver, layout: &Layout) -> BTreeSet<NodeId> {
-    let topology = Topology::of(node.census(layout)).filter(|_| !planted(Mutant::HandoffIgnoresLinks));
-    topology.filter(|it| !it.round_trip().is_zero()).map(|it| it.distant(layout)).unwrap_or_default()
+pub(super) fn distant(node: &impl Driver) -> BTreeSet<NodeId> {
+    let reroutes = Some(node.reroutes()).filter(|_| !planted(Mutant::HandoffIgnoresLinks));
+    reroutes.filter(|it| it.has_slow_link()).map(|it| it.distant).unwrap_or_default()
 }
 
 /// Serves the lost slots again that have been copied completely.
@@ -231,7 +230,7 @@ impl<'a, D: Driver> Transfer<'a, D> {
                 }
             }
             ended.map_or(Ok(()), Err)?;
-            if self.was_near && distant(self.node, self.layout).contains(&self.source) {
+            if self.was_near && distant(self.node).contains(&self.source) {
                 return Err("its links are slow".into());
             }
             if self.bytes >= synced + SYNCED_BYTES {

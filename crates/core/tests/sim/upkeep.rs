@@ -27,7 +27,7 @@ use thrifty_core::replica::engine::Engine;
 use thrifty_core::replica::handoff::Wanted;
 use thrifty_core::replica::{Refusal, Replica, SnapshotPage};
 use thrifty_core::request::question::{Answer, Ask, Question};
-use thrifty_core::ring::census::{Census, Vitals};
+use thrifty_core::ring::census::{Census, Reroutes, Topology, Vitals};
 use thrifty_core::ring::layout::{Layout, Phase};
 use thrifty_core::ring::node::{Liveness, Moment, NodeId};
 use thrifty_core::ring::token::{Epoch, Segment, Slot};
@@ -65,6 +65,7 @@ struct State {
     view: View,
     /// Only runs with links have them.
     vitals: BTreeMap<NodeId, Vitals>,
+    reroutes: Reroutes,
     tasks: Vec<Task>,
 }
 
@@ -111,8 +112,8 @@ impl Upkeep {
             },
             garbage_bytes: LIST_PAGES * plan.page_bytes + usize::from(plan.transacts) * DECISIONS_BYTES,
         };
-        let (view, vitals, tasks) = Default::default();
-        let state = State { settings, now: env.now, time_ms: 0, view, vitals, tasks };
+        let (view, vitals, reroutes, tasks) = Default::default();
+        let state = State { settings, now: env.now, time_ms: 0, view, vitals, reroutes, tasks };
         let shell = Arc::new(Shell {
             replica,
             is_woken: AtomicBool::new(true),
@@ -366,6 +367,14 @@ impl Driver for Shell {
     fn census(&self, layout: &Layout) -> Census {
         let vitals = self.state().vitals.clone();
         Census::new(layout, |id| self.liveness(id), vitals)
+    }
+
+    fn reroutes(&self) -> Reroutes {
+        let (layout, now) = (self.replica.layout(), self.now());
+        let topology = Topology::of(self.census(&layout));
+        let reroutes = &mut self.state().reroutes;
+        reroutes.follow(topology.as_ref(), &layout, now);
+        reroutes.clone()
     }
 
     fn report(&self, event: Event<'_>) {

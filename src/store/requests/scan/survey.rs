@@ -27,7 +27,7 @@ impl Requests {
             };
             (node, tokio::time::timeout(self.group_timeout(), empty).await)
         };
-        let distant = self.ring.location().distant();
+        let distant = self.ring.location().reroutes().distant.clone();
         let liveness = |id| match self.ring.location().liveness(id) {
             Liveness::Up if distant.contains(&id) => Liveness::Suspect,
             liveness => liveness,

@@ -143,18 +143,6 @@ impl Topology {
         Ranking(ranks)
     }
 
-    /// The members that are passed over for most of the segments of which they are the first owner. Clients and scans
-    /// ask them last.
-    pub fn distant(&self, layout: &Layout) -> BTreeSet<NodeId> {
-        let first =
-            |id| layout.segments.all().filter(|at| layout.coordinators(*at).first() == Some(&id)).count();
-        self.passed_over(layout)
-            .into_iter()
-            .filter(|(id, count)| 2 * count > first(*id))
-            .map(|(id, _)| id)
-            .collect()
-    }
-
     /// The first owners that don't coordinate because of their links, each with the number of such segments.
     pub fn passed_over(&self, layout: &Layout) -> BTreeMap<NodeId, usize> {
         let mut passed_over = BTreeMap::new();
@@ -270,6 +258,5 @@ mod tests {
         let first = ring.segments.all().filter(|at| ring.coordinators(*at)[0] == NodeId(1)).count();
         let topology = Topology::of(census(&[(2, 1, 100), (3, 1, 100)])).unwrap();
         assert_eq!(topology.passed_over(&ring), [(NodeId(1), first)].into());
-        assert_eq!(topology.distant(&ring), [NodeId(1)].into());
     }
 }
