@@ -30,7 +30,8 @@ row() { # TEXT COMMAND...
 import json, sys
 runs = [json.loads(line) for line in sys.stdin]
 worst = lambda name: max(run["latency_us"][name] for run in runs) / 1000
-print(sum(sum(run["errors"].values()) + run["unsent"] for run in runs), "|", round(worst("p99")), "|", round(worst("max")))' >"$work/load"
+failed, unsent = sum(sum(run["errors"].values()) for run in runs), sum(run["unsent"] for run in runs)
+print(failed, unsent, round(worst("p99")), round(worst("max")), sep=" | ")' >"$work/load"
   wait "$command"
   echo "| $1 | $(cat "$work/took") | $(cat "$work/load") | $(($(memory VmHWM) - before)) |"
   rm -rf "$work/saved"
@@ -48,8 +49,8 @@ snapshots() {
   done
 }
 
-echo "| what | seconds | failed requests | worst p99 of ten seconds, ms | longest wait, ms | more memory of a node, MiB |"
-echo "| --- | --- | --- | --- | --- | --- |"
+echo "| what | seconds | failed requests | not sent in time | worst p99 of ten seconds, ms | longest wait, ms | more memory of a node, MiB |"
+echo "| --- | --- | --- | --- | --- | --- | --- |"
 row 'no backup' sleep 30
 for _ in $(seq "$rounds"); do
   row 'a backup' backup "$bin/storectl" --one-moment
