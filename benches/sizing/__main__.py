@@ -189,7 +189,7 @@ async def distance(programs: Path, round_trip_ms: float) -> None:
 async def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--programs", type=Path, required=True, help="the folder with storeserver and storebench")
-    parser.add_argument("--nodes", type=int, nargs="*", default=[3, 50], help="sizes of idle rings")
+    parser.add_argument("--nodes", type=int, nargs="*", default=[3, 100], help="sizes of idle rings")
     parser.add_argument("--loaded", type=int, nargs="*", default=[3, 6, 12], help="sizes of rings that get puts")
     parser.add_argument("--apart", type=float, nargs="*", default=[30, 100], help="round trips in milliseconds")
     options = parser.parse_args()
