@@ -11,7 +11,7 @@ use crate::ring::token::Epoch;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// All segments are ranked at most once in this time for each member.
+/// The pause between two rankings of all segments is this time, multiplied by the number of members.
 const PAUSE_PER_MEMBER: Duration = Duration::from_millis(100);
 
 /// See the module's documentation.
