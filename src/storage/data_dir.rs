@@ -35,7 +35,7 @@ use std::io::ErrorKind::{
     InvalidInput, PermissionDenied, QuotaExceeded, ReadOnlyFilesystem, StorageFull, Unsupported,
 };
 use std::io::{self, Read, Write};
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 
 /// The name of the file that marks a folder as ours.
 pub const MARKER: &str = "THRIFTY";
@@ -118,9 +118,9 @@ impl DataDir {
     /// Opens and locks the folder. Creates it and its parents if it is missing.
     pub fn open(path: impl Into<PathBuf>) -> Result<Self, DataDirError> {
         let path = path.into();
-        let unreadable = |source| DataDirError::Unreadable { path: path.clone(), source };
         let existed = path.is_dir();
-        fs::create_dir_all(&path).map_err(unreadable)?;
+        let path = create(&path).map_err(|source| DataDirError::Unreadable { path, source })?;
+        let unreadable = |source| DataDirError::Unreadable { path: path.clone(), source };
         // Checked before locking, because locking creates a file, which must not happen in a user's own folder.
         let marked = || match marker(&path) {
             Err(DataDirError::Damaged { .. }) if has_vault(&path) => Ok(false),
@@ -149,7 +149,7 @@ impl DataDir {
         Ok(DataDir { path, vault, _lock: lock })
     }
 
-    /// The folder.
+    /// The folder, as it was given. Only a path with `..` is resolved.
     pub fn path(&self) -> &Path {
         &self.path
     }
@@ -203,6 +203,17 @@ impl DataDir {
             .collect();
         named.sort();
         named.into_iter().map(|(_, _, path)| path).collect()
+    }
+}
+
+/// Creates a folder, and returns a path to it without `..`. For `a/../b` stops working when `a` is deleted, and so does
+/// `../b` with the working directory.
+fn create(path: &Path) -> io::Result<PathBuf> {
+    fs::create_dir_all(path)?;
+    if path.components().any(|it| it == Component::ParentDir) {
+        fs::canonicalize(path)
+    } else {
+        Ok(path.into())
     }
 }
 

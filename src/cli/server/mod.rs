@@ -201,7 +201,7 @@ async fn run_node(
         }
         place => place?,
     };
-    // `lsm-tree` panics if the working directory was deleted, although it doesn't use it.
+    // The engine opens only in a process that has a working directory.
     if directory.as_ref().is_some_and(|it| it.path().is_absolute()) && std::env::current_dir().is_err() {
         std::env::set_current_dir("/").context("the working directory is gone, and / can't replace it")?;
     }

@@ -30,6 +30,10 @@ pub(super) struct Opened {
 
 /// Opens or creates the engine in a folder. `existed` says that there must be data.
 pub(super) fn open(path: &Path, existed: bool, disk_bytes: Option<u64>) -> Result<Opened, StorageError> {
+    // `lsm-tree` would panic, although it doesn't use that directory.
+    std::env::current_dir().map_err(|error| {
+        StorageError::io("the working directory is gone, so change to another before opening the data", error)
+    })?;
     let (tree, journal) = (path.join(TREE), path.join(JOURNAL));
     lost::finish_replacing(path)?;
     let has_lost_files = || {

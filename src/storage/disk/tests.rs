@@ -4,6 +4,7 @@ mod blocks;
 mod damage;
 mod format_1;
 mod memtables;
+mod paths;
 mod snapshots;
 mod space;
 
