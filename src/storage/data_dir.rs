@@ -35,7 +35,7 @@ use std::io::ErrorKind::{
     InvalidInput, PermissionDenied, QuotaExceeded, ReadOnlyFilesystem, StorageFull, Unsupported,
 };
 use std::io::{self, Read, Write};
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 
 /// The name of the file that marks a folder as ours.
 pub const MARKER: &str = "THRIFTY";
@@ -84,6 +84,16 @@ pub enum DataDirError {
         source: io::Error,
     },
 
+    /// The path is relative, and the process has no working directory.
+    #[error(
+        "{} can't be found, because the working directory is gone; change to another, or give an absolute path",
+        path.display()
+    )]
+    NoWorkingDirectory {
+        /// The folder.
+        path: PathBuf,
+    },
+
     /// A newer version of the program wrote it.
     #[error("{} has data format {found}, this program knows {FORMAT}; use a newer thrifty", path.display())]
     TooNew {
@@ -119,7 +129,7 @@ impl DataDir {
     pub fn open(path: impl Into<PathBuf>) -> Result<Self, DataDirError> {
         let path = path.into();
         let existed = path.is_dir();
-        let path = create(&path).map_err(|source| DataDirError::Unreadable { path, source })?;
+        let path = create(path)?;
         let unreadable = |source| DataDirError::Unreadable { path: path.clone(), source };
         // Checked before locking, because locking creates a file, which must not happen in a user's own folder.
         let marked = || match marker(&path) {
@@ -149,7 +159,7 @@ impl DataDir {
         Ok(DataDir { path, vault, _lock: lock })
     }
 
-    /// The folder, as it was given. Only a path with `..` is resolved.
+    /// The folder, as it was given. Only a path with `..` or a link is resolved.
     pub fn path(&self) -> &Path {
         &self.path
     }
@@ -206,14 +216,16 @@ impl DataDir {
     }
 }
 
-/// Creates a folder, and returns a path to it without `..`. For `a/../b` stops working when `a` is deleted, and so does
-/// `../b` with the working directory.
-fn create(path: &Path) -> io::Result<PathBuf> {
-    fs::create_dir_all(path)?;
-    if path.components().any(|it| it == Component::ParentDir) {
-        fs::canonicalize(path)
-    } else {
-        Ok(path.into())
+/// Creates a folder. Resolves its path if that has `..` or a link, because it would stop working when another folder
+/// is deleted, such as that of an earlier release.
+fn create(path: PathBuf) -> Result<PathBuf, DataDirError> {
+    if path.is_relative() && std::env::current_dir().is_err() {
+        return Err(DataDirError::NoWorkingDirectory { path });
+    }
+    match fs::create_dir_all(&path).and_then(|()| fs::canonicalize(&path)) {
+        Ok(resolved) if std::path::absolute(&path).is_ok_and(|given| given == resolved) => Ok(path),
+        Ok(resolved) => Ok(resolved),
+        Err(source) => Err(DataDirError::Unreadable { path, source }),
     }
 }
 

@@ -118,6 +118,21 @@ fn renewed_certificates_are_used_without_a_restart() {
 }
 
 #[test]
+fn certificates_are_renewed_although_a_folder_on_the_way_was_deleted() {
+    let rig = Rig::new();
+    certify(&rig, "certs");
+    fs::create_dir(rig.data("gone")).unwrap();
+    let mut node = rig.node("1", &rig.any_port(), &["--tls", "gone/../certs/node", "--bootstrap"]);
+    node.says("started ring");
+    fs::remove_dir(rig.data("gone")).unwrap();
+    certify(&rig, "certs");
+    until("the node has the renewed files", || {
+        rig.tool("storectl", &["--peer", &node.address(), "--tls", "certs/client", "ls"]).ok();
+        node.stderr().contains("new connections use the renewed files").then_some(())
+    });
+}
+
+#[test]
 fn certificates_are_only_renewed_with_the_key_of_their_authority() {
     let rig = Rig::new();
     let init = |folder: &str, more: &[&str]| rig.tool("storectl", &[&["tls", "init", folder], more].concat());

@@ -201,10 +201,6 @@ async fn run_node(
         }
         place => place?,
     };
-    // The engine opens only in a process that has a working directory.
-    if directory.as_ref().is_some_and(|it| it.path().is_absolute()) && std::env::current_dir().is_err() {
-        std::env::set_current_dir("/").context("the working directory is gone, and / can't replace it")?;
-    }
     let bound = listener.local_addr().context("the bound address can't be read")?;
     let former_data = directory.as_deref().map(former::find).unwrap_or_default();
     let run = |end| {

@@ -20,6 +20,7 @@ use crate::location::lan::own_address;
 use crate::location::{Announcement, LocationConfig};
 use crate::node::Command;
 use crate::wire::tls::{Holder, Tls};
+use anyhow::anyhow;
 use clap::builder::TypedValueParser;
 use clap::error::ErrorKind;
 use clap::{CommandFactory, FromArgMatches, Parser, ValueEnum};
@@ -32,6 +33,16 @@ const MAX_EXPECTED: i64 = 64;
 
 /// The reason why the options are invalid.
 struct Usage(String);
+
+/// The node looks for renewed files as long as it runs, even if its working directory is deleted. So the path is
+/// resolved up to its last `..`. Later links stay, because replacing one may renew the certificate.
+fn open_tls(mut folder: PathBuf) -> anyhow::Result<Tls> {
+    if let Some(start) = folder.ancestors().find(|it| it.ends_with("..")) {
+        let lost = |error| anyhow!("{} can't be found: {error}; give an absolute path", start.display());
+        folder = start.canonicalize().map_err(lost)?.join(folder.strip_prefix(start)?);
+    }
+    Ok(Tls::open(folder)?)
+}
 
 #[derive(Clone, Copy, ValueEnum, Debug)]
 enum OnTerm {
@@ -78,7 +89,7 @@ pub(crate) struct Options {
     /// Encrypt all traffic, and serve only programs that have a certificate of the ring or a user's token. DIR has the
     /// certificate of this node, for example DIR/node of `storectl tls init DIR`. All nodes of a ring need this option,
     /// or none; see --tls-mode for the way from one to the other.
-    #[arg(long, value_name = "DIR", env = "THRIFTY_TLS", value_parser = path().try_map(|folder| Tls::open(&folder)))]
+    #[arg(long, value_name = "DIR", env = "THRIFTY_TLS", value_parser = path().try_map(open_tls))]
     pub(crate) tls: Option<Tls>,
 
     /// For the rolling restarts that turn TLS on, in this order, or off. With `accept`, the node takes connections with

@@ -166,6 +166,11 @@ pub(crate) fn choose(kind: Kind, options: &Parsed, again: Option<&Former>) -> an
     // The port is bound before the directory is opened, for two reasons: "port in use" is a clearer message than
     // "directory in use", and a start that fails must not leave a new directory behind.
     if let Some(path) = again.and_then(|former| former.path.as_ref()).or(options.data_dir.as_ref()) {
+        // The engine opens only in a process that has a working directory.
+        if path.is_absolute() && std::env::current_dir().is_err() {
+            std::env::set_current_dir("/")
+                .context("the working directory is gone, and / can't replace it")?;
+        }
         let listener = match listen {
             Some(address) => bind(address)?,
             None => next_free_port(|_| true)?,
@@ -336,7 +341,9 @@ fn replaced(directory: DataDir, of: Option<ShortId>, bootstrap: bool) -> anyhow:
         || match peeked {
             // A member whose id is lost.
             Ok((Memory::Member(_), _)) if here.is_none() => true,
-            Ok((memory @ (Memory::Member(Kind::Store) | Memory::Fresh), _)) => is_damaged(&directory, memory),
+            Ok((memory @ (Memory::Member(Kind::Store) | Memory::Fresh), _)) => {
+                is_damaged(&directory, memory)?
+            }
             Ok(_) => false,
             Err(_) => true,
         };
@@ -364,8 +371,14 @@ fn replaced(directory: DataDir, of: Option<ShortId>, bootstrap: bool) -> anyhow:
     }
 }
 
-fn is_damaged(directory: &DataDir, memory: Memory) -> bool {
-    matches!(open_engine(directory, memory), Err(StorageError::Corrupt { .. } | StorageError::Foreign { .. }))
+fn is_damaged(directory: &DataDir, memory: Memory) -> anyhow::Result<bool> {
+    match open_engine(directory, memory) {
+        Err(StorageError::Corrupt { .. } | StorageError::Foreign { .. }) => Ok(true),
+        Err(error @ StorageError::Io { .. }) => {
+            Err(error).context("the data can't be checked, so only --replace with its node's id gives it up")
+        }
+        _ => Ok(false),
+    }
 }
 
 fn port_of(path: &Path) -> Option<u16> {

@@ -94,7 +94,13 @@ fn work(data: &Data, step: Step) -> Result<(), StorageError> {
             Ok(true) => quiet = 0,
             Ok(false) if quiet >= QUIET_LOOKS => data.rest(REST),
             Ok(false) => data.wait(LOOK),
-            Err(error) => return data.written(Err(error)),
+            Err(error) => {
+                // A write may find the engine poisoned, and end the node, before anybody asks for this error.
+                if let StorageError::Io { what, source } = &error {
+                    tracing::error!(target: "thrifty::news", "{what}: {source}");
+                }
+                return data.written(Err(error));
+            }
         }
     }
     Ok(())

@@ -206,6 +206,7 @@ impl Update {
     /// The owners that refused the write because their disks are full.
     pub fn without_space(&self) -> &[NodeId] {
         match &self.step {
+            Step::Read(read) => read.without_space(),
             Step::Prepare(prepare) => &prepare.no_space,
             Step::Write { write, .. } => write.without_space(),
             _ => &[],

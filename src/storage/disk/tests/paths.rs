@@ -1,23 +1,27 @@
 //! Folders outside the data that are deleted, such as that of an earlier release.
 
 use super::*;
-use crate::storage::data_dir::DataDir;
+use crate::storage::data_dir::{DataDir, DataDirError};
 use std::env;
 use std::process::Command;
 
 #[test]
-fn tables_are_written_although_a_folder_before_two_dots_was_deleted() {
-    let root = tempfile::tempdir().unwrap();
-    fs::create_dir(root.path().join("gone")).unwrap();
-    let directory = DataDir::open(root.path().join("gone/../data")).unwrap();
-    let engine = open(&directory.engine_path()).unwrap();
-    fs::remove_dir(root.path().join("gone")).unwrap();
-    let write = entry(1, "a", 1, Some("one"));
-    engine.merge(std::slice::from_ref(&write)).unwrap();
-    flush(&engine);
-    drop(engine);
-    let engine = open(&directory.engine_path()).unwrap();
-    assert_eq!(engine.get(slot(1), b"a").unwrap(), Some(write.record));
+#[cfg(unix)]
+fn tables_are_written_although_a_folder_on_the_way_was_deleted() {
+    for path in ["gone/../data", "gone/link"] {
+        let root = tempfile::tempdir().unwrap();
+        ["gone", "data"].into_iter().for_each(|name| fs::create_dir(root.path().join(name)).unwrap());
+        std::os::unix::fs::symlink("../data", root.path().join("gone/link")).unwrap();
+        let directory = DataDir::open(root.path().join(path)).unwrap();
+        let engine = open(&directory.engine_path()).unwrap();
+        fs::remove_dir_all(root.path().join("gone")).unwrap();
+        let write = entry(1, "a", 1, Some("one"));
+        engine.merge(std::slice::from_ref(&write)).unwrap();
+        flush(&engine);
+        drop(engine);
+        let engine = open(&directory.engine_path()).unwrap();
+        assert_eq!(engine.get(slot(1), b"a").unwrap(), Some(write.record), "{path}");
+    }
 }
 
 #[test]
@@ -37,6 +41,7 @@ fn opening_without_a_working_directory_fails_and_changes_nothing() {
     let error = open(folder.path()).err().unwrap();
     assert!(error.to_string().contains("the working directory is gone"), "{error}");
     assert!(below(folder.path()).unwrap().is_empty());
+    assert!(matches!(DataDir::open("../data"), Err(DataDirError::NoWorkingDirectory { .. })));
     env::set_current_dir("/").unwrap();
     open(folder.path()).unwrap();
 }

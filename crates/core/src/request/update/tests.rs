@@ -239,6 +239,15 @@ fn a_request_that_waits_in_vain_for_a_dead_owner_names_the_full_one() {
 }
 
 #[test]
+fn a_request_whose_read_can_not_be_written_back_names_the_full_owner() {
+    let mut run = Run::of(&ring_of(3, 3, 1), Some(Condition::Absent), put("new"));
+    let there = || Answer::Record(Some(Record::value(at(5), "old").into()));
+    run.stamp(9).answer(A, there());
+    run.answer(A, there()).answer(B, Answer::Version(at(4))).answer(B, Answer::NoSpace).tick(DEADLINE);
+    assert_eq!((run.update.outcome(), run.update.without_space()), (Some(&Outcome::Unavailable), &[B][..]));
+}
+
+#[test]
 fn a_request_waits_while_other_coordinators_write_the_key() {
     let mut run = Run::of(&ring_of(3, 3, 1), None, put("new"));
     let locked = |hlc| Answer::Record(Some(Record::lock(Version { hlc, node: 2 }).into()));
