@@ -44,7 +44,8 @@ const MAX_CONNECTIONS: usize = 8192;
 pub struct Peers {
     tls: Option<Tls>,
     sources: Sources,
-    channels: Mutex<HashMap<Address, Channel>>,
+    /// Each with whether it has small packets.
+    channels: Mutex<HashMap<Address, (Channel, bool)>>,
     apart: Mutex<BTreeSet<Address>>,
     /// What gossip says of this node's copies. [`Sender`] is released, and can't get a field for it.
     vitals: ArcSwapOption<Vitals>,
@@ -115,15 +116,20 @@ impl Peers {
 
     /// The connection to an address.
     pub fn channel(&self, address: &Address) -> Channel {
+        // After a delay, TCP sends many small messages in one packet. With a wrong MTU, that blocks the connection.
+        let is_small = self.apart().contains(address);
         let mut channels = self.channels.lock();
-        if let Some(channel) = channels.get(address) {
+        if let Some((channel, _)) = channels.get(address).filter(|(_, was_small)| *was_small == is_small) {
             return channel.clone();
         }
         if channels.len() >= MAX_CONNECTIONS {
             channels.clear();
         }
-        let channel = channel::lazy_for_nodes(address, self.tls.as_ref(), Default::default());
-        channels.insert(address.clone(), channel.clone());
+        let channel = match is_small {
+            true => channel::lazy_with_small_packets(address, self.tls.as_ref()),
+            false => channel::lazy_for_nodes(address, self.tls.as_ref(), Default::default()),
+        };
+        channels.insert(address.clone(), (channel.clone(), is_small));
         channel
     }
 

@@ -15,7 +15,7 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::TcpStream;
+use tokio::net::TcpSocket;
 use tonic::body::Body;
 use tonic::codegen::http::header::AUTHORIZATION;
 use tonic::codegen::http::{HeaderValue, Request, Response, Uri};
@@ -83,16 +83,24 @@ pub fn connect_by(connect: Connect) {
     let _only_once = CONNECT.set(connect);
 }
 
+/// Sets options of a socket before it connects.
+type Options = fn(&TcpSocket);
+
+const NO_OPTIONS: Options = |_| {};
+
 /// Opens the connections of a channel.
 struct Connector {
     tls: Option<Tls>,
+    options: Options,
 }
 
 /// Connects to the first address of a host that accepts. The time for that begins when the name is resolved.
-fn system_tcp(to: &Uri) -> Connecting {
+fn system_tcp(to: &Uri, options: Options) -> Connecting {
     let name = to.authority().map(ToString::to_string).unwrap_or_default();
-    let connect = |address| async move {
-        let stream = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await??;
+    let connect = move |address: SocketAddr| async move {
+        let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+        options(&socket);
+        let stream = tokio::time::timeout(CONNECT_TIMEOUT, socket.connect(address)).await??;
         stream.set_nodelay(true)?;
         Ok(Box::new(stream) as Box<dyn Stream>)
     };
@@ -104,10 +112,10 @@ fn system_tcp(to: &Uri) -> Connecting {
 
 /// Opens a stream. The time is limited here, because the library reports its own timeout like that of a request that
 /// was sent.
-async fn open(to: &Uri) -> io::Result<Box<dyn Stream>> {
+async fn open(to: &Uri, options: Options) -> io::Result<Box<dyn Stream>> {
     match CONNECT.get() {
         Some(simulated) => tokio::time::timeout(CONNECT_TIMEOUT, simulated(to)).await?,
-        None => system_tcp(to).await,
+        None => system_tcp(to, options).await,
     }
 }
 
@@ -121,9 +129,9 @@ impl Service<Uri> for Connector {
     }
 
     fn call(&mut self, to: Uri) -> Self::Future {
-        let tls = self.tls.clone();
+        let (tls, options) = (self.tls.clone(), self.options);
         Box::pin(async move {
-            let stream = open(&to).await?;
+            let stream = open(&to, options).await?;
             Ok(TokioIo::new(match tls {
                 Some(tls) => Box::new(tokio::time::timeout(CONNECT_TIMEOUT, tls.connect(stream)).await??),
                 None => stream,
@@ -176,15 +184,28 @@ impl Service<Request<Body>> for Channel {
 
 /// A channel that connects on first use, and again when the connection is lost.
 pub fn lazy(address: &Address, tls: Option<&Tls>) -> Channel {
-    lazy_to(endpoint(LARGE_WINDOWS, OF_REQUESTS, address), tls, Received::default())
+    lazy_to(endpoint(LARGE_WINDOWS, OF_REQUESTS, address), tls, Received::default(), NO_OPTIONS)
 }
 
 /// The same from one node to another. It notices that its connection is dead only during a call. Its answers count
 /// in `received`.
 #[cfg(feature = "location")]
 pub(crate) fn lazy_for_nodes(address: &Address, tls: Option<&Tls>, received: Received) -> Channel {
+    lazy_to(endpoint_of_node(address), tls, received, NO_OPTIONS)
+}
+
+/// The same with packets of at most 1,280 bytes in both directions, the smallest MTU of IPv6.
+#[cfg(feature = "location")]
+pub(crate) fn lazy_with_small_packets(address: &Address, tls: Option<&Tls>) -> Channel {
+    lazy_to(endpoint_of_node(address), tls, Received::default(), |socket| {
+        let _not_on_all_systems = socket2::SockRef::from(socket).set_tcp_mss(1220);
+    })
+}
+
+#[cfg(feature = "location")]
+fn endpoint_of_node(address: &Address) -> Endpoint {
     let unnamed = endpoint(LARGE_WINDOWS, OF_NODES, address);
-    lazy_to(unnamed.clone().user_agent(NODE_AGENT).unwrap_or(unnamed), tls, received)
+    unnamed.clone().user_agent(NODE_AGENT).unwrap_or(unnamed)
 }
 
 /// Whether a request says that it comes from a node. That is no proof.
@@ -195,13 +216,18 @@ pub(crate) fn is_of_node<B>(request: &Request<B>) -> bool {
 
 /// The same for calls that wait for changes. It notices sooner that its connection is dead.
 pub fn lazy_for_waiting(address: &Address, tls: Option<&Tls>) -> Channel {
-    lazy_to(endpoint(LARGE_WINDOWS, OF_WAITING, address), tls, Received::default())
+    lazy_to(endpoint(LARGE_WINDOWS, OF_WAITING, address), tls, Received::default(), NO_OPTIONS)
 }
 
 /// The same for the watches of clients. Those that are not read don't hold up the others. Their windows are small,
 /// so that the node sees the progress of a slow reader.
 pub fn lazy_for_watches(address: &Address, tls: Option<&Tls>) -> Channel {
-    lazy_to(endpoint((64 << 10, MAX_STREAMS * (64 << 10)), OF_WAITING, address), tls, Received::default())
+    lazy_to(
+        endpoint((64 << 10, MAX_STREAMS * (64 << 10)), OF_WAITING, address),
+        tls,
+        Received::default(),
+        NO_OPTIONS,
+    )
 }
 
 fn endpoint((of_stream, of_all): Windows, keepalive: Keepalive, address: &Address) -> Endpoint {
@@ -216,9 +242,9 @@ fn endpoint((of_stream, of_all): Windows, keepalive: Keepalive, address: &Addres
         .initial_connection_window_size(of_all)
 }
 
-fn lazy_to(endpoint: Endpoint, tls: Option<&Tls>, received: Received) -> Channel {
+fn lazy_to(endpoint: Endpoint, tls: Option<&Tls>, received: Received, options: Options) -> Channel {
     let tls = tls.cloned();
-    let inner = endpoint.connect_with_connector_lazy(Connector { tls: tls.clone() });
+    let inner = endpoint.connect_with_connector_lazy(Connector { tls: tls.clone(), options });
     Channel { inner, tls, ring: None, received }
 }
 
@@ -257,14 +283,14 @@ pub async fn probe(
 /// [`CONNECT_TIMEOUT`].
 pub async fn accepts(address: &Address) -> bool {
     let Ok(to) = Uri::try_from(format!("http://{address}")) else { return false };
-    open(&to).await.is_ok()
+    open(&to, NO_OPTIONS).await.is_ok()
 }
 
 /// Whether the program at an address accepts a connection and then says nothing, or closes it. So does a node that has
 /// too many connections.
 pub async fn hangs_up(address: &Address) -> bool {
     let Ok(to) = Uri::try_from(format!("http://{address}")) else { return false };
-    match open(&to).await {
+    match open(&to, NO_OPTIONS).await {
         Ok(stream) => says_nothing(stream).await,
         Err(_) => false,
     }

@@ -20,6 +20,7 @@ use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
 
 /// The prefix of namespace names, before the process id.
 const PREFIX: &str = "torture";
@@ -258,6 +259,14 @@ pub(crate) struct Router<'n> {
 }
 
 impl Router<'_> {
+    /// Delays all packets for so long.
+    pub(crate) fn stall(&self, time: Duration) {
+        let pid = Pid::from_child(&self.process);
+        kill_process(pid, Signal::STOP).unwrap();
+        std::thread::sleep(time);
+        kill_process(pid, Signal::CONT).unwrap();
+    }
+
     fn change_routes(&self, verb: &str) -> Result<(), String> {
         let (network, router) = (self.network, self.network.ip(ROUTER));
         self.detours.iter().try_for_each(|(from, to)| {

@@ -2,6 +2,7 @@
 
 use crate::partial_partition::all_say;
 use crate::rig::{LinkFault, Network, Node, Rig, until};
+use std::time::Duration;
 use thrifty::core::ring::layout::Phase;
 
 /// With so many segments, a layout needs large packets. A node that is its own peer starts the ring.
@@ -65,6 +66,8 @@ fn a_node_that_gets_no_large_packets_is_up_but_has_no_good_copies() {
     all_say(&nodes[healthy..=healthy], &broken_at(healthy), |it| it == 0.0);
     all_say(&nodes, "ready", |it| it == 1.0);
     doctor_says(&rig, &network, healthy, faulty, ": gossip passes its link");
+    // More gossip piles up than fits into 1,400 bytes. A suspect is down only after three seconds.
+    router.stall(Duration::from_millis(2200));
 
     nodes.push(start(&rig, &network, 3, healthy));
     fourth_has_joined(&rig, &network.address(healthy));
