@@ -259,7 +259,7 @@ pub(crate) struct Router<'n> {
 }
 
 impl Router<'_> {
-    /// Delays all packets for so long.
+    /// Holds all packets back until `time` has passed.
     pub(crate) fn stall(&self, time: Duration) {
         let pid = Pid::from_child(&self.process);
         kill_process(pid, Signal::STOP).unwrap();
