@@ -458,10 +458,10 @@ impl Failure {
         matches!(self, Failure::PutOff | Failure::Overloaded | Failure::CoordinatorOverloaded)
     }
 
-    /// Whether other nodes have not answered in time, and this request has changed nothing.
+    /// Whether other nodes were not asked or have not answered in time, and this request has changed nothing.
     pub(super) fn has_timed_out_undone(&self, request: &Request) -> bool {
         match self {
-            Failure::Owners(Outcome::Unavailable, _) => true,
+            Failure::Owners(Outcome::Unavailable, _) | Failure::NoOwnerReached => true,
             Failure::Owners(Outcome::TimedOut, _) | Failure::CoordinatorSilent(_) => request.reads(),
             _ => false,
         }

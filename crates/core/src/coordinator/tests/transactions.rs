@@ -7,7 +7,7 @@ use crate::record::intent::{AttemptId, Intent, aborted, is_decision};
 use crate::replica::engine::Engine;
 use crate::request::question::{Direction, Stretch};
 use crate::ring::protocol::TRANSACTIONS;
-use crate::transaction::{Item, LockStep, Number, Step, Transaction};
+use crate::transaction::{Item, LockStep, Number, STEP_TIMEOUT, Step, Transaction};
 use std::collections::BTreeSet;
 
 /// An attempt of another leader.
@@ -324,6 +324,45 @@ fn requests_under_backpressure_outlast_a_pause_of_their_node_but_not_owners_that
         [0, 1, 2].map(|at| matches!(rig.results[at], Some(Ok(_) | Err(Failure::NotFound))))
     };
     assert_eq!((outcomes(true), outcomes(false)), ([true; 3], [false; 3]));
+}
+
+/// The result of a request whose node is paused twice. It makes so many round trips before the first pause, unless it
+/// arrives after that, and so many between the pauses.
+fn across_two_pauses(
+    request: Request,
+    limit: Limit,
+    before: Option<usize>,
+    between: usize,
+) -> Result<Reply, Failure> {
+    let (mut rig, pause_ms) = (Rig::transacting(A), 2 * STEP_TIMEOUT.as_millis() as u64);
+    rig.step(Input::Tick);
+    rig.ms += if before.is_none() { pause_ms } else { 0 };
+    rig.submit_as([request], |submitted| submitted.limit = limit);
+    for trips in before.into_iter().chain([between]) {
+        (0..trips).for_each(|_| _ = rig.deliver());
+        rig.ms += pause_ms;
+    }
+    rig.step(Input::Tick);
+    rig.pass(pause_ms);
+    rig.results[0].clone().unwrap()
+}
+
+#[test]
+fn a_request_with_time_left_begins_again_if_pauses_of_its_node_kept_it_from_its_owners() {
+    let backpressure = Limit::Backpressure(Duration::from_millis(TIMEOUT_MS));
+    for (request, limit) in [(transfer(), until(60_000)), (transfer(), backpressure), (add(1), backpressure)]
+    {
+        for before in [None, Some(0), Some(1), Some(2), Some(3)] {
+            for between in 0..3 {
+                // A write that was sent before a pause may have an unknown outcome.
+                let failure = across_two_pauses(request.clone(), limit, before, between).err();
+                assert!(
+                    failure.iter().all(Failure::is_unknown),
+                    "{limit:?}, {before:?}, {between}: {failure:?}"
+                );
+            }
+        }
+    }
 }
 
 #[test]
