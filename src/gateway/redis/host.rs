@@ -9,7 +9,7 @@ use crate::core::coordinator::{Limit, Reply as Stored, Request};
 use crate::core::prefetch::prefetch;
 use crate::core::redis::action::{Action, WRONG_TYPE};
 use crate::core::redis::number::OVERFLOW;
-use crate::core::redis::pipeline::{LocalProgram, Node, Outcome, Pipeline, REQUESTS_AT_ONCE, Replies};
+use crate::core::redis::pipeline::{Loan, LocalProgram, Node, Outcome, Pipeline, REQUESTS_AT_ONCE, Replies};
 use crate::core::redis::program::failed;
 use crate::core::redis::reply::{Reply, Version};
 use crate::core::ring::users::Level;
@@ -64,12 +64,14 @@ pub(super) struct Host {
     made: Vec<Made>,
     /// The memory of the pipeline and the queued commands together.
     held: Held,
+    loan: Loan,
     /// The memory of the watched keys, and of the commands since `MULTI`.
     pub(super) queued_bytes: usize,
 }
 
 impl Drop for Host {
     fn drop(&mut self) {
+        self.client.memory.places.lock().take_back(&mut self.loan);
         self.recipient.keep(|| self.held.another_beyond(self.held.bytes().saturating_sub(self.queued_bytes)));
     }
 }
@@ -79,7 +81,7 @@ impl Host {
         let ((sender, results), id) =
             (mpsc::unbounded_channel(), client.store.ring.location().sources().random());
         let (sequence, held) = (client.store.requests.new_sequence(), client.budget.nothing());
-        let (recipient, (calls, local, arrived, made, queued_bytes)) =
+        let (recipient, (calls, local, arrived, made, loan, queued_bytes)) =
             (Holding::new(sender), Default::default());
         let host = Host {
             client,
@@ -92,6 +94,7 @@ impl Host {
             arrived,
             made,
             held,
+            loan,
             queued_bytes,
         };
         Pipeline::new(host, id)
@@ -161,6 +164,11 @@ impl Node for Host {
             0 => Ok(()),
             lacking => grow(lacking).map_err(|status| status.message().into()),
         }
+    }
+
+    fn borrow_places(&mut self, wanted: usize) -> usize {
+        let client = self.access.as_ref().map_or(0, |access| access.client().id);
+        self.client.memory.places.lock().resize(&mut self.loan, client, wanted)
     }
 
     fn has_room_for_listing(&self) -> bool {

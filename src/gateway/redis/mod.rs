@@ -35,6 +35,7 @@ pub(crate) use connection::serve;
 pub(crate) use inline::is_redis;
 pub(crate) use program::interpreter;
 
+use crate::core::redis::pipeline::Places;
 use crate::core::redis::program::MAX_PROGRAM_BYTES;
 use crate::core::redis::resp::MAX_COMMAND_BYTES;
 use crate::core::ring::protocol::TRANSACTIONS;
@@ -45,6 +46,7 @@ use crate::wire::budget::Budget;
 use crate::wire::{MAX_CONNECTION_BYTES, MAX_MESSAGE_BYTES};
 use clients::Clients;
 use info::Statistics;
+use parking_lot::Mutex;
 use script::Scripts;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -91,4 +93,5 @@ pub(crate) struct Memory {
     scripts: Scripts,
     statistics: Statistics,
     clients: Clients,
+    places: Mutex<Places>,
 }

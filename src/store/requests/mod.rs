@@ -310,7 +310,7 @@ impl Requests {
     }
 
     /// How many requests have been submitted and have not ended, with those in the inbox.
-    pub(super) fn in_flight(&self) -> usize {
+    pub(crate) fn in_flight(&self) -> usize {
         self.in_flight.load(Ordering::Acquire)
     }
 }

@@ -1,15 +1,20 @@
 use super::super::interpreter;
 use super::*;
+use crate::core::redis::pipeline::{Loan, REQUESTS_AT_ONCE};
 use crate::core::ring::layout::Kind;
 use crate::core::ring::node::NodeId;
 use crate::core::testing::ring_of;
+use crate::location::access::Access;
 use crate::location::state::NodeState;
 use crate::location::{LocationConfig, agent};
 use crate::storage::engine::memory::MemoryEngine;
 use crate::storage::vault::MemoryVault;
 use crate::store::Store;
+use crate::store::tests::member_of;
 use crate::wire::budget::Budget;
+use futures_util::FutureExt;
 use std::sync::Arc;
+use tokio::task::JoinSet;
 
 /// The only member of a ring without transactions. It runs programs.
 async fn store() -> Store {
@@ -48,6 +53,25 @@ async fn a_client_that_has_sent_its_whole_pipeline_may_read_slowly() {
     };
     expect(format!("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n{value}"), "+OK\r\n".into()).await;
     expect("*2\r\n$3\r\nGET\r\n$1\r\nk\r\n".repeat(100), value.repeat(100)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn deep_pipelines_of_many_connections_stay_in_their_sockets_and_return_their_places() {
+    // The other owners never answer.
+    let client = Client { store: member_of(ring_of(3, 3, 4)).await, ..client(1 << 30).await };
+    let mut connections = JoinSet::new();
+    for number in 0..100 {
+        let (mut ours, theirs) = tokio::io::duplex(1 << 20);
+        let commands: String = (0..REQUESTS_AT_ONCE).map(|key| format!("SET {number}/{key} v\r\n")).collect();
+        ours.write_all(commands.as_bytes()).await.unwrap();
+        connections.spawn(serve(theirs, client.clone()).map(|()| ours));
+    }
+    sleep(Duration::from_millis(10)).await;
+    let in_flight = client.store.requests.in_flight();
+    assert!((4_000..6_000).contains(&in_flight), "{in_flight}");
+    connections.shutdown().await;
+    let (places, id) = (&client.memory.places, Access::FULL.client().id);
+    assert_eq!(places.lock().resize(&mut Loan::default(), id, REQUESTS_AT_ONCE), REQUESTS_AT_ONCE);
 }
 
 /// The replies to these commands, of which each word is an argument. They are sent before the first reply is read.
@@ -266,7 +290,7 @@ async fn the_padding_of_values_counts_as_memory_of_their_connection() {
     let commands: String = (0..10).map(|key| format!("SETRANGE {key} 999999 x\r\n")).collect();
     ours.write_all(format!("{commands}QUIT\r\n").as_bytes()).await.unwrap();
     let mut serving = Box::pin(serve(theirs, client.clone()));
-    assert!(futures_util::FutureExt::now_or_never(&mut serving).is_none());
+    assert!((&mut serving).now_or_never().is_none());
     assert!((3 << 20..=4 << 20).contains(&client.budget.held()), "{}", client.budget.held());
     tokio::spawn(serving);
     let mut all = String::new();

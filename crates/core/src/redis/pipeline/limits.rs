@@ -3,7 +3,9 @@
 //! The size of a value is known only after it has arrived. So a request reserves memory for values like the last ones.
 //! A connection that lacks this memory then waits for its own replies to leave, instead of refusing the next values.
 
-/// The most requests in flight. A node accepts a few times as many, so one connection can't take all places.
+use super::places::OWN_PLACES;
+
+/// The most requests in flight. Beside other busy connections, there are [places](super::places) for fewer.
 pub const REQUESTS_AT_ONCE: usize = 512;
 
 /// The most values that are asked for at the same time.
@@ -17,6 +19,8 @@ pub(super) const FIRST_VALUES: usize = 24;
 #[derive(Default)]
 pub(super) struct Limits {
     pub(super) running: usize,
+    /// The places that the connection has besides its own.
+    pub(super) borrowed: usize,
     /// The values that they may return.
     values: usize,
     pub(super) reserved: usize,
@@ -35,8 +39,8 @@ impl Limits {
         reserve: impl FnOnce(usize) -> bool,
     ) -> Option<usize> {
         let most = if self.expected.is_some() { VALUES_AT_ONCE } else { FIRST_VALUES };
-        if self.running >= REQUESTS_AT_ONCE || (values > 0 && self.values > 0 && self.values + values > most)
-        {
+        let has_place = self.running < OWN_PLACES + self.borrowed;
+        if !has_place || (values > 0 && self.values > 0 && self.values + values > most) {
             return None;
         }
         let reserved = match made + values * self.expected.unwrap_or(0) {

@@ -10,6 +10,7 @@
 //! | `grouping` | which commands share a request |
 //! | `group` | which request they become |
 //! | `limits` | when it may begin |
+//! | `places` | how many requests all connections of a node have in progress |
 //! | `results` | which replies follow from its result |
 //! | `reruns` | whether it runs again, because a script has missed keys |
 //! | `order` | when a reply may leave |
@@ -22,10 +23,12 @@ mod grouping;
 mod limits;
 mod numbered;
 mod order;
+mod places;
 mod reruns;
 mod results;
 
 pub use limits::REQUESTS_AT_ONCE;
+pub use places::{Loan, Places};
 pub use results::{Outcome, Replies};
 
 use super::action::{Action, Watched};
@@ -42,6 +45,7 @@ use group::{Exec, State};
 use grouping::{Grouping, Sharing};
 use limits::Limits;
 use order::{ReplyQueue, Slot};
+use places::OWN_PLACES;
 use std::collections::VecDeque;
 
 /// A command or a `MULTI` with more keys is *large*: it is too much work for a thread that serves other connections.
@@ -55,6 +59,9 @@ pub trait Node {
 
     /// Lets the pipeline use so much memory in all.
     fn reserve(&self, bytes: usize) -> Result<(), String>;
+
+    /// Changes the connection's [`Loan`]. See [`Places::resize`].
+    fn borrow_places(&mut self, wanted: usize) -> usize;
 
     /// Whether half of the connection's memory is free. The reply to a listing may need that.
     fn has_room_for_listing(&self) -> bool;
@@ -315,6 +322,7 @@ impl<N: Node> Pipeline<N> {
 
     /// Begins what the limits allow. `frees_memory` says whether the connection will have more memory soon.
     pub fn begin(&mut self, frees_memory: bool) {
+        self.borrow_for(self.limits.running + self.new_requests());
         if let Some(&first) = self.blocking.first().filter(|first| self.grouping.groups[**first].is_queued())
         {
             self.begin_request(first);
@@ -327,6 +335,14 @@ impl<N: Node> Pipeline<N> {
             if !has_begun {
                 return;
             }
+        }
+    }
+
+    /// Borrows or returns places to match this number of `requests`. The node may lend fewer.
+    fn borrow_for(&mut self, requests: usize) {
+        let wanted = requests.min(REQUESTS_AT_ONCE).saturating_sub(OWN_PLACES);
+        if wanted != self.limits.borrowed {
+            self.limits.borrowed = self.node.borrow_places(wanted);
         }
     }
 
@@ -393,6 +409,7 @@ impl<N: Node> Pipeline<N> {
 
     /// Sends the replies that are next in order. Returns whether they should leave now, instead of waiting for more.
     pub fn deliver(&mut self, send: impl FnMut(&Reply, Version)) -> bool {
+        self.borrow_for(self.limits.running);
         self.grouping.drop_ended();
         if self.barriers.is_empty() {
             self.barriers.shrink_to_fit();

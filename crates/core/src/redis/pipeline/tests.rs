@@ -196,6 +196,19 @@ struct Simulated {
     user: &'static str,
     lacks_memory: bool,
     is_full: bool,
+    places: Places,
+    loan: Loan,
+}
+
+impl Simulated {
+    /// Lets other clients borrow until no place is left.
+    fn lend_all_places(&mut self) -> Vec<Loan> {
+        let borrow = |client| {
+            let mut loan = Loan::default();
+            (self.places.resize(&mut loan, client, REQUESTS_AT_ONCE) > 0).then_some(loan)
+        };
+        (1..).map_while(borrow).collect()
+    }
 }
 
 impl Node for Simulated {
@@ -204,6 +217,10 @@ impl Node for Simulated {
 
     fn reserve(&self, _: usize) -> Result<(), String> {
         if self.lacks_memory { Err("no memory".into()) } else { Ok(()) }
+    }
+
+    fn borrow_places(&mut self, wanted: usize) -> usize {
+        self.places.resize(&mut self.loan, 0, wanted)
     }
 
     fn has_room_for_listing(&self) -> bool {
@@ -413,9 +430,11 @@ proptest! {
         all in prop::collection::vec(sent(), 0..40),
         choices in prop::collection::vec((0..24_usize, any::<usize>(), any::<bool>()), 1..50),
         is_full in any::<bool>(),
+        is_crowded in any::<bool>(),
     ) {
         let (mut connection, mut unread) = (Connection::new(), VecDeque::from(all.clone()));
         connection.pipeline.node.is_full = is_full;
+        let _others = is_crowded.then(|| connection.pipeline.node.lend_all_places());
         for &(commands, choice, lacks_memory) in choices.iter().cycle() {
             let may_read = !unread.is_empty() && !connection.pipeline.is_behind();
             match connection.pipeline.is_running() {
@@ -425,7 +444,7 @@ proptest! {
             }
             connection.begin(lacks_memory);
         }
-        assert_eq!((unread.len(), connection.pipeline.bytes()), (0, 0));
+        assert_eq!((unread.len(), connection.pipeline.bytes(), connection.pipeline.limits.borrowed), (0, 0, 0));
         assert_eq!(connection.pipeline.node.store.list(), check_replies(&all, connection.replies));
     }
 }
@@ -448,6 +467,20 @@ fn commands_of_one_read_for_one_key_share_a_request_as_far_as_they_fit() {
     assert_eq!(requests("INCR #", 1, 5), 5);
     assert_eq!(requests("SET a # GET", 1, 4), 2, "three values fit into a message");
     assert_eq!(requests("INCR #", 1, 1000), REQUESTS_AT_ONCE);
+}
+
+#[test]
+fn beside_busy_connections_a_pipeline_begins_few_requests_until_there_are_places() {
+    let mut connection = Connection::new();
+    let others = connection.pipeline.node.lend_all_places();
+    connection.read(commands("INCR #", 1000));
+    connection.begin(false);
+    assert_eq!((connection.requests(), connection.pipeline.is_behind()), (OWN_PLACES, true));
+    for mut loan in others {
+        connection.pipeline.node.places.take_back(&mut loan);
+    }
+    connection.begin(false);
+    assert_eq!(connection.requests(), REQUESTS_AT_ONCE);
 }
 
 #[test]
