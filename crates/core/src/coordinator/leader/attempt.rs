@@ -306,7 +306,7 @@ impl Attempt {
         let is_passing = match &why {
             Failure::NotHeld | Failure::Unsent | Failure::KeyBusy | Failure::Late => true,
             Failure::TooLarge(Excess::Held) => true,
-            // This process has stood still for the whole timeout of a step, which may be far shorter than the client's.
+            // Pauses of this node or of the key's coordinator have used up a step's timeout. The client's may be longer.
             Failure::NoOwnerReached => self.stage != Stage::Lock,
             // The next decision may have other owners.
             Failure::Owners(Outcome::NoSpace, _) => at == self.transaction.keys().len(),

@@ -89,7 +89,10 @@ impl<W: Waiter> Router<W> {
         let has_only_waited = result.as_ref().is_err_and(|why| self.has_only_waited(pending, why));
         if let (true, Limit::Backpressure(timeout)) = (has_only_waited, pending.limit) {
             (pending.since, pending.deadline) = (now.moment, now.moment + timeout);
-            return self.renew(id, local.cx);
+            return match self.delay_after_pause(pending, now.moment) {
+                true => _ = self.rename(id, local.cx),
+                false => self.renew(id, local.cx),
+            };
         }
         let Some(mut result) = self.own_writes.unless_stale(pending, result, now.moment) else {
             return self.renew(id, local.cx);

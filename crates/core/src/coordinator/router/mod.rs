@@ -241,11 +241,18 @@ impl<W: Waiter> Router<W> {
         }
         if !self.clock_allowance.accepts_window(pending, local.cx.can_lock, now) {
             self.end(id, Err(Failure::Declined(Declined::Window)), local, now);
-        } else if !pending.request.reads() && self.pauses.has_just_ended(now.moment) {
-            pending.place = Place::Router(RouterPlace::Paused(now.moment + GONE_BY));
-        } else {
+        } else if !self.delay_after_pause(pending, now.moment) {
             self.route(id, local, now);
         }
+    }
+
+    /// Lets a write wait for [`GONE_BY`] if this process has just been suspended. Returns whether it waits.
+    fn delay_after_pause(&self, pending: &mut Pending<W>, now: Moment) -> bool {
+        let waits = !pending.request.reads() && self.pauses.has_just_ended(now);
+        if waits {
+            pending.place = Place::Router(RouterPlace::Paused(now + GONE_BY));
+        }
+        waits
     }
 
     pub(crate) fn tick(&mut self, cx: &mut Context<W>, now: &Now<'_>) {

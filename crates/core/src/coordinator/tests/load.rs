@@ -113,6 +113,21 @@ fn after_a_suspension_a_write_begins_only_if_its_client_still_waits() {
 }
 
 #[test]
+fn a_write_that_begins_again_after_a_second_pause_waits_for_its_client_to_show_as_gone() {
+    for is_gone in [false, true] {
+        let (mut rig, backpressure) = (Rig::at(A), Limit::Backpressure(Duration::from_millis(TIMEOUT_MS)));
+        rig.step(Input::Tick);
+        rig.ms += 2 * TIMEOUT_MS;
+        rig.submit_as([put("late")], |submitted| submitted.limit = backpressure);
+        rig.ms += 2 * TIMEOUT_MS;
+        rig.step(Input::Tick);
+        rig.are_gone.set(is_gone);
+        rig.pass(100);
+        assert_eq!(rig.results[0].clone().unwrap().err(), is_gone.then_some(Failure::Late));
+    }
+}
+
+#[test]
 fn a_request_whose_client_has_gone_does_not_take_its_turn() {
     let mut rig = Rig::at(A);
     rig.submit([put("x"), get("k"), put("y")]);
