@@ -167,7 +167,7 @@ impl Node for Host {
     }
 
     fn borrow_places(&mut self, wanted: usize) -> usize {
-        let client = self.access.as_ref().map_or(0, |access| access.client().id);
+        let client = self.access().client().id;
         self.client.memory.places.lock().resize(&mut self.loan, client, wanted)
     }
 

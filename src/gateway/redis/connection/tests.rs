@@ -56,7 +56,7 @@ async fn a_client_that_has_sent_its_whole_pipeline_may_read_slowly() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn deep_pipelines_of_many_connections_stay_in_their_sockets_and_return_their_places() {
+async fn deep_pipelines_of_many_connections_share_the_places_of_their_node_and_return_them() {
     // The other owners never answer.
     let client = Client { store: member_of(ring_of(3, 3, 4)).await, ..client(1 << 30).await };
     let mut connections = JoinSet::new();

@@ -322,7 +322,7 @@ impl<N: Node> Pipeline<N> {
 
     /// Begins what the limits allow. `frees_memory` says whether the connection will have more memory soon.
     pub fn begin(&mut self, frees_memory: bool) {
-        self.borrow_for(self.limits.running + self.new_requests());
+        self.borrow_for_next();
         if let Some(&first) = self.blocking.first().filter(|first| self.grouping.groups[**first].is_queued())
         {
             self.begin_request(first);
@@ -336,6 +336,12 @@ impl<N: Node> Pipeline<N> {
                 return;
             }
         }
+    }
+
+    /// Borrows places for the requests before the next barrier. Those after it may be another client's.
+    fn borrow_for_next(&mut self) {
+        let end = self.barriers.front().map_or(self.grouping.groups.end(), |(next, _)| *next);
+        self.borrow_for(self.limits.running + (end - self.begun) as usize);
     }
 
     /// Borrows or returns places to match this number of `requests`. The node may lend fewer.
@@ -352,7 +358,11 @@ impl<N: Node> Pipeline<N> {
             self.limits.running == 0 && (is_login || !frees_memory || self.node.has_room_for_listing())
         };
         match self.barriers.front_mut().is_some_and(may_begin).then(|| self.barriers.pop_front()).flatten() {
-            Some((_, Barrier::Login(user))) => self.node.log_in(user),
+            Some((_, Barrier::Login(user))) => {
+                self.borrow_for(0);
+                self.node.log_in(user);
+                self.borrow_for_next();
+            }
             Some((_, Barrier::List(slot, listing))) => {
                 self.listing = Some(slot);
                 self.node.list(listing, self.replies.slots[slot].version);

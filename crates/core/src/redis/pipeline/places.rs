@@ -2,7 +2,8 @@
 //!
 //! The fair queue orders requests only after the node has parsed and submitted them. If a thousand connections each
 //! submitted hundreds at once, that work alone would delay other clients and gossip for seconds. So a connection has
-//! only a few places of its own, and borrows further ones. Commands without a place stay in their socket.
+//! only a few places of its own, and borrows further ones. While a request lacks one, the connection parses no
+//! further commands.
 //!
 //! As with [memory](crate::accounts), a connection leaves as many places free as it and its client have borrowed. So
 //! busy clients get similar parts, and a client gains few places by opening more connections.

@@ -198,6 +198,7 @@ struct Simulated {
     is_full: bool,
     places: Places,
     loan: Loan,
+    borrowed: usize,
 }
 
 impl Simulated {
@@ -220,7 +221,8 @@ impl Node for Simulated {
     }
 
     fn borrow_places(&mut self, wanted: usize) -> usize {
-        self.places.resize(&mut self.loan, 0, wanted)
+        self.borrowed = self.places.resize(&mut self.loan, 0, wanted);
+        self.borrowed
     }
 
     fn has_room_for_listing(&self) -> bool {
@@ -241,6 +243,7 @@ impl Node for Simulated {
 
     fn log_in(&mut self, user: &'static str) {
         assert!(self.work.is_empty(), "a login waits for all earlier requests");
+        assert_eq!(self.borrowed, 0, "places belong to the user who has borrowed them");
         self.user = user;
     }
 
@@ -481,6 +484,14 @@ fn beside_busy_connections_a_pipeline_begins_few_requests_until_there_are_places
     }
     connection.begin(false);
     assert_eq!(connection.requests(), REQUESTS_AT_ONCE);
+}
+
+#[test]
+fn places_for_the_commands_after_a_login_are_borrowed_after_it() {
+    let mut connection = Connection::new();
+    connection.read([Sent::LogIn("first")].into_iter().chain(commands("INCR #", 100)));
+    connection.begin(false);
+    assert_eq!(connection.requests(), 100);
 }
 
 #[test]
