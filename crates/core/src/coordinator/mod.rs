@@ -39,7 +39,6 @@ mod router;
 mod waits;
 
 pub use crate::request::question::TraceId;
-pub(crate) use context::MOST_REQUESTS;
 pub use context::{LEAST_ALLOWANCE, MemoryLimits};
 pub use messages::{
     Client, Ended, Forwarded, Frame, Input, LeadId, Limit, Need, Now, Outputs, RequestId, RoundId, Submitted,

@@ -8,14 +8,13 @@
 //! As with [memory](crate::accounts), a connection leaves as many places free as it and its client have borrowed. So
 //! busy clients get similar parts, and a client gains few places by opening more connections.
 
-use crate::coordinator::MOST_REQUESTS;
 use crate::quick::QuickMap;
 
 /// A connection may have so many requests in progress without borrowing.
 pub(super) const OWN_PLACES: usize = 16;
 
 /// The places that connections can borrow. One client gets half of them, which is enough to keep the node busy.
-const LENDABLE: usize = MOST_REQUESTS;
+const LENDABLE: usize = 8192;
 
 /// See the module's documentation.
 #[derive(Debug, Default)]
