@@ -21,7 +21,7 @@ pub(super) struct Limits {
     pub(super) running: usize,
     /// The places that the connection has besides its own.
     pub(super) borrowed: usize,
-    /// The values that they may return.
+    /// The values that the requests may return.
     values: usize,
     pub(super) reserved: usize,
     /// The size that the next values are expected to have; `None` until the first ones of a pipeline have arrived.
