@@ -7,7 +7,7 @@
 //! of the library's interface.
 
 use crate::cache::CacheConfig;
-use crate::core::coordinator::{Operation, Request as StoreRequest};
+use crate::core::coordinator::Operation;
 use crate::core::record::clock::Stamp;
 use crate::core::replica::batch::Batch;
 use crate::core::request::question::{Answer, Question};
@@ -30,7 +30,7 @@ use crate::storage::{StorageError, disk};
 use crate::store::Store;
 use crate::store::error::StoreError;
 use crate::store::links::{flat, messages, older};
-use crate::store::messages::request_to;
+use crate::store::messages::{IntoRequest, request_to};
 use crate::store::watches::messages as watches;
 use crate::wire::convert::{self, Malformed};
 use crate::wire::store::{
@@ -300,9 +300,9 @@ fn pipelined(request: pipelined_request::Request) -> Option<forwarded_request::R
 
 /// A valid request is the same after it was forwarded. Local reads never are.
 fn request(request: forwarded_request::Request) -> Result<(), Malformed> {
-    let Ok(request) = StoreRequest::try_from(request) else { return Ok(()) };
+    let Ok(request) = request.into_request() else { return Ok(()) };
     if request.operation != Operation::GetLocal {
-        assert_eq!(StoreRequest::try_from(request_to(&request)), Ok(request));
+        assert_eq!(request_to(&request).into_request(), Ok(request));
     }
     Ok(())
 }

@@ -4,8 +4,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The layers from the lowest to the highest. Each may use itself and those before it.
-const LAYERS: [&str; 11] =
-    ["text", "storage", "wire", "client", "cache", "location", "store", "gateway", "node", "cli", "tools"];
+const LAYERS: [&str; 12] = [
+    "text", "storage", "wire", "client", "cache", "lan", "location", "store", "gateway", "node", "cli",
+    "tools",
+];
 
 fn rank(layer: &str) -> Option<usize> {
     LAYERS.iter().position(|known| *known == layer)

@@ -47,6 +47,9 @@ pub mod fuzzing;
 #[cfg_attr(not(test), deny(clippy::disallowed_methods))]
 pub mod gateway;
 #[cfg(feature = "location")]
+#[doc(hidden)]
+pub mod lan;
+#[cfg(feature = "location")]
 #[cfg_attr(not(test), deny(clippy::disallowed_methods))]
 pub mod location;
 #[cfg(feature = "location")]

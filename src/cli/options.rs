@@ -7,7 +7,7 @@ use crate::core::request::change::Condition;
 use crate::core::request::quorum::Consistency;
 use crate::core::ring::layout::Kind;
 use crate::core::ring::node::Address;
-use crate::location::lan;
+use crate::lan;
 use crate::wire::tls::Tls;
 use clap::{Args, ValueEnum};
 use serde::{Deserialize, Serialize};

@@ -73,7 +73,7 @@ fn flat_buffers(put: sp::PutRequest) -> (Bytes, Bytes) {
     use crate::core::coordinator::{Reply, Request, RequestKind};
     let (mut requests, mut answers) = (Vec::new(), Vec::new());
     let request =
-        Request { trace: None, ..sp::PutRequest { expires_at_ms: None, ..put }.try_into().unwrap() };
+        Request { trace: None, ..sp::PutRequest { expires_at_ms: None, ..put }.into_request().unwrap() };
     let reply = Reply::new(RequestKind::Get, record().version, request.consistency, 5);
     let forward = crate::store::links::Forward {
         request: request.into(),

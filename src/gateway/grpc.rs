@@ -11,7 +11,7 @@ use crate::location::access::Access;
 use crate::store::Store;
 use crate::store::calls::time_limit;
 use crate::store::error::StoreError;
-use crate::store::messages::{Streamed, held, memory_of_items, streamed};
+use crate::store::messages::{IntoRequest, Streamed, held, memory_of_items, streamed};
 use crate::store::owner::{Owner, segments};
 use crate::store::requests::scan::{ScanPart, ScanRequest};
 use crate::store::upkeep::{repair, scrub};
@@ -132,11 +132,12 @@ impl Service {
     /// Carries out a request for one key.
     async fn carry_out<T, R>(&self, request: Request<T>) -> Result<Response<R>, Status>
     where
-        T: TryInto<StoreRequest, Error = StoreError>,
+        T: IntoRequest,
         R: From<Reply>,
     {
         let (timeout, access) = (timeout(&request), Access::of(request.extensions())?);
-        let reply = self.store.requests.carry_out(request.into_inner().try_into()?, timeout, &access).await?;
+        let reply =
+            self.store.requests.carry_out(request.into_inner().into_request()?, timeout, &access).await?;
         Ok(Response::new(reply.into()))
     }
 }
@@ -184,7 +185,7 @@ impl StoreService for Service {
         let (timeout, access) = (timeout(&request), Access::of(request.extensions())?);
         let transact = request.into_inner();
         let work = work_of(&transact);
-        let request = offload::run(work, || transact.try_into()).await?;
+        let request = offload::run(work, || transact.into_request()).await?;
         let reply = self.store.requests.carry_out(request, timeout, &access).await?;
         let response = Response::new(offload::run(work, || pb::TransactResponse::from(reply)).await);
         // The transaction has taken effect, so its response is sent even if the memory is used up.
@@ -195,9 +196,9 @@ impl StoreService for Service {
     async fn batch(&self, request: Request<pb::BatchRequest>) -> Result<Response<pb::BatchResponse>, Status> {
         let (timeout, held, access) = (timeout(&request), held(&request), Access::of(request.extensions())?);
         let items = request.into_inner().items.into_iter().enumerate().map(|(at, item)| match item.item {
-            Some(Item::Put(put)) => Ok(put.try_into()),
-            Some(Item::Get(get)) => Ok(get.try_into()),
-            Some(Item::Delete(delete)) => Ok(delete.try_into()),
+            Some(Item::Put(put)) => Ok(put.into_request()),
+            Some(Item::Get(get)) => Ok(get.into_request()),
+            Some(Item::Delete(delete)) => Ok(delete.into_request()),
             None => Err(StoreError::Invalid(format!("item {at} of the batch is empty; nothing was done"))),
         });
         let items = items.collect::<Result<Vec<_>, _>>()?;

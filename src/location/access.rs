@@ -4,6 +4,8 @@
 //! key in it. Both use [`Access`], which asks the ring's current [users](crate::core::ring::users) each time. So a
 //! change of the users also applies to streams that are open already.
 
+pub use crate::wire::bearer::hash;
+
 use super::Location;
 use crate::core::accounts::{Account, Purpose};
 use crate::core::coordinator::Client;
@@ -11,7 +13,6 @@ use crate::core::record::database::OTHER_DATABASES;
 use crate::core::ring::users::{CERTIFIED, Level, TokenHash};
 use crate::wire::bearer::BearerToken;
 use crate::wire::status;
-use aws_lc_rs::digest::{SHA256, digest};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -35,13 +36,6 @@ struct Limited {
     user: String,
     /// The hash of its token; `None` if it has a certificate instead.
     bearer: Option<TokenHash>,
-}
-
-/// The hash by which the ring knows a token.
-pub fn hash(bearer: &str) -> TokenHash {
-    let mut hash = TokenHash::default();
-    hash.copy_from_slice(digest(&SHA256, bearer.as_bytes()).as_ref());
-    hash
 }
 
 impl Access {

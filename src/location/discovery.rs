@@ -12,17 +12,17 @@
 //! A program that accepts a connection but doesn't answer holds up a seeker in the same way: it may be a member that
 //! hangs or is starting.
 
-use super::lan::{Lan, Listener};
+use super::lan::Lan;
 use super::{Location, LocationConfig, LocationError, Shared, Stage};
 use crate::core::ring::discovery::{self, Decision, Doubt};
 use crate::core::ring::layout::{Kind, Layout};
 use crate::core::ring::node::{Address, RingId, ShortId};
 use crate::core::ring::obstacle::ADVISE_GIVING_UP_AFTER;
+use crate::lan::Listener;
 use crate::wire::channel;
 use crate::wire::convert::{self, id_bytes};
 use crate::wire::location::{self as pb, ProbeRequest, ProbeResponse};
-use crate::wire::status;
-use crate::wire::tls::{self, Tls};
+use crate::wire::probe::{Silent, ask};
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -36,10 +36,6 @@ const LOOK_AGAIN: Duration = Duration::from_millis(200);
 
 /// How often the log says what a seeker waits for. The first time is after one such interval.
 const SAY_EVERY: Duration = Duration::from_secs(5);
-
-/// How long a program may take to answer a probe before it counts as silent. This is shorter than the timeout of the
-/// probe itself, because that one would look like a refused connection.
-const SILENT_AFTER: Duration = Duration::from_millis(900);
 
 /// The result of one round of probes.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -150,15 +146,17 @@ fn awaited(seeker: &Seeker, known: Option<RingId>, unheard: Option<String>, doub
 /// announced on the LAN. Without it they are the nodes on the default ports of this machine, unless there are named
 /// peers.
 pub(super) struct Surroundings<'a> {
-    listener: Option<Listener<'a>>,
+    lan: Option<(&'a Lan, Listener)>,
     this_machine: bool,
 }
 
 impl<'a> Surroundings<'a> {
     pub(super) fn new(config: &LocationConfig, lan: Option<&'a Lan>) -> Result<Self, LocationError> {
-        let listen = |lan| Listener::new(Some(lan), config.kind, Some(&config.ring_name));
+        let listen = |lan: &'a Lan| {
+            Listener::new(lan.name(), config.kind, Some(&config.ring_name)).map(|listener| (lan, listener))
+        };
         Ok(Surroundings {
-            listener: lan.map(listen).transpose()?,
+            lan: lan.map(listen).transpose()?,
             this_machine: lan.is_none() && config.peers.is_empty(),
         })
     }
@@ -166,8 +164,14 @@ impl<'a> Surroundings<'a> {
     /// The addresses to ask now. The text says what this node still has to hear from before it may conclude that there
     /// is no ring; `None` if nothing is missing.
     pub(super) fn nearby(&mut self) -> Result<(Vec<Address>, Option<&'static str>), LocationError> {
-        match &mut self.listener {
-            Some(listener) => Ok(listener.hear()?),
+        match &mut self.lan {
+            Some((lan, listener)) => {
+                let unheard = lan.unheard(listener.since());
+                let (addresses, are_all) = listener.hear()?;
+                let more =
+                    "an answer: more nodes are announced on the LAN than can be asked at once (give --peer)";
+                Ok((addresses, unheard.or((!are_all).then_some(more))))
+            }
             None if self.this_machine => Ok((channel::loopback().collect(), None)),
             None => Ok((Vec::new(), None)),
         }
@@ -384,56 +388,6 @@ async fn ask_peers(
     Ok((answers, missing))
 }
 
-/// An address where a node may listen that did not answer.
-pub(super) struct Silent {
-    pub(super) address: Address,
-    /// The reason, if TLS kept the node from answering.
-    pub(super) why: Option<String>,
-}
-
-/// Probes these addresses.
-pub(super) async fn ask(
-    addresses: &[Address],
-    tls: Option<&Tls>,
-    request: &ProbeRequest,
-) -> (Vec<ProbeResponse>, Vec<Silent>) {
-    let addresses: BTreeSet<&Address> = addresses.iter().collect();
-    let probes = addresses.into_iter().map(|address| async move {
-        let (probe, began) = (channel::probe(address, tls, request.clone()), Instant::now());
-        let why = match tokio::time::timeout(SILENT_AFTER, probe).await {
-            Ok(Ok(answer)) => return Ok(answer),
-            Err(_elapsed) => None,
-            // The node is overloaded.
-            Ok(Err(status)) if status.code() == tonic::Code::ResourceExhausted => None,
-            Ok(Err(status)) => match tls::why_failed(&status) {
-                Some(why) if tls.is_none() || is_node(address, request).await => Some(why),
-                // The TLS handshake succeeded, so this is a node of this ring. It may refuse this node's certificate.
-                _ if tls.is_some() && !status::never_sent(&status) => None,
-                // After a stall of this process, the timeouts of a connection look like refusals.
-                _ if channel::hangs_up(address).await || began.elapsed() >= SILENT_AFTER => None,
-                _ => return Err(None),
-            },
-        };
-        Err(Some(Silent { address: address.clone(), why }))
-    });
-    let (mut answers, mut silent) = (Vec::new(), Vec::new());
-    for answer in futures_util::future::join_all(probes).await {
-        match answer {
-            Ok(answer) => answers.push(answer),
-            Err(unclear) => silent.extend(unclear),
-        }
-    }
-    (answers, silent)
-}
-
-/// Whether a program that this node can't talk to over TLS is a node which may belong to the same ring.
-async fn is_node(address: &Address, request: &ProbeRequest) -> bool {
-    match channel::probe(address, None, request.clone()).await {
-        Ok(answer) => answer.ring_name == request.ring_name,
-        Err(status) => tls::why_failed(&status).is_some(),
-    }
-}
-
 /// Fails if a named peer is in another ring or of another kind. Waiting would not help.
 fn check_peers(config: &LocationConfig, answers: &[ProbeResponse]) -> Result<(), LocationError> {
     for answer in answers.iter().filter(|answer| answer.stage() == pb::Stage::Member) {
@@ -459,28 +413,6 @@ mod tests {
 
     fn at(port: u16) -> Address {
         format!("127.0.0.1:{port}").parse().unwrap()
-    }
-
-    #[tokio::test]
-    async fn a_node_counts_as_silent_if_the_seeker_was_stalled_during_its_probe() {
-        use tokio::io::AsyncWriteExt;
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (node, request) = ([listener.local_addr().unwrap().into()], ProbeRequest::default());
-        let stall_and_serve = async {
-            let mut open = vec![listener.accept().await.unwrap().0];
-            tokio::time::pause();
-            tokio::time::advance(2 * SILENT_AFTER).await;
-            tokio::time::resume();
-            loop {
-                let mut next = listener.accept().await.unwrap().0;
-                next.write_all(&[0]).await.unwrap();
-                open.push(next);
-            }
-        };
-        tokio::select! {
-            (_, silent) = ask(&node, None, &request) => assert_eq!(silent.len(), 1),
-            () = stall_and_serve => unreachable!(),
-        }
     }
 
     fn member(port: u16, ring: u8) -> ProbeResponse {

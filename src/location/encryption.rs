@@ -1,12 +1,12 @@
 //! This node's [`TlsMode`], and what it knows while its ring turns TLS on or off.
 
-use super::discovery::{self, Silent};
 use super::resume::question;
 use super::{Address, Layout, Location};
 use crate::core::ring::tls_mode::TlsMode;
 use crate::text::counted;
 use crate::wire::convert::{self, id_bytes};
 use crate::wire::location::{self as pb, ProbeResponse};
+use crate::wire::probe::{self, Silent};
 use crate::wire::tls::{self, Tls};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -140,7 +140,7 @@ impl Location {
             && let Ok(layout) = self.peers().current_layout(address).await
         {
             let all = Vec::from_iter(layout.members.iter().map(|member| member.address.clone()));
-            let (answers, silent) = discovery::ask(&all, self.tls(), &question(self)).await;
+            let (answers, silent) = probe::ask(&all, self.tls(), &question(self)).await;
             others.extend(modes(answers.iter().filter(is_member), &silent));
         }
         others.iter().find(|(_, theirs)| own.skips_step(*theirs)).map(|other| self.mismatch(other))

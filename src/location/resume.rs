@@ -4,7 +4,7 @@
 //! places where a new node looks for a ring, until it is in contact with a majority of them. The core's
 //! [`resume`](crate::core::ring::resume) decides what their answers mean.
 
-use super::discovery::{self, Silent, Surroundings};
+use super::discovery::{self, Surroundings};
 use super::lan::Lan;
 use super::state::{NodeState, save_addresses};
 use super::{Location, LocationConfig, LocationError, agent::Event};
@@ -17,6 +17,7 @@ use crate::core::ring::resume::{Copied, Restarted, Resumption, follows, resumes,
 use crate::wire::channel;
 use crate::wire::convert::{self, id_bytes};
 use crate::wire::location::{ProbeRequest, ProbeResponse};
+use crate::wire::probe::{self, Silent};
 use futures_util::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -190,13 +191,13 @@ async fn look(
     let (mut addresses, unheard) = surroundings.nearby()?;
     let told = join_all(config.peers.iter().map(channel::resolve)).await;
     addresses.extend(told.into_iter().flatten().flatten().chain(saved));
-    let (mut answers, mut silent) = discovery::ask(&addresses, config.tls.as_ref(), &request).await;
+    let (mut answers, mut silent) = probe::ask(&addresses, config.tls.as_ref(), &request).await;
     // The addresses at which the others know this node. If it runs on a copy of a data directory, the original is
     // there.
     let known: BTreeSet<Address> = answers.iter().filter_map(|answer| answer.known_at.parse().ok()).collect();
     let further: Vec<Address> =
         known.iter().filter(|address| !addresses.contains(address)).cloned().collect();
-    let (more, still_silent) = discovery::ask(&further, config.tls.as_ref(), &request).await;
+    let (more, still_silent) = probe::ask(&further, config.tls.as_ref(), &request).await;
     answers.extend(more);
     silent.extend(still_silent);
     location.hear_clocks(layout, &answers, asked);

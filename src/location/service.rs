@@ -33,12 +33,6 @@ const AGREE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the answer to the operator waits for the members that are slow to learn of it.
 const LEARN_TIMEOUT: Duration = Duration::from_secs(2);
 
-impl From<Malformed> for Status {
-    fn from(error: Malformed) -> Self {
-        Status::invalid_argument(error.to_string())
-    }
-}
-
 /// The service for clients.
 pub fn location_service(location: Location) -> LocationServiceServer<Service> {
     LocationServiceServer::new(Service { location })

@@ -1,4 +1,4 @@
-//! Requests, replies and errors as protobuf messages and gRPC statuses. Clients and other nodes send the same ones.
+//! Requests and errors as protobuf messages and gRPC statuses. Clients and other nodes send the same ones.
 
 mod transactions;
 
@@ -6,16 +6,14 @@ pub(crate) use transactions::memory_of_items;
 
 use super::calls::checked;
 use super::error::StoreError;
-use crate::core::coordinator::{Declined, Operation, Reply, Request, RequestKind};
+use crate::core::coordinator::{Declined, Operation, Request};
 use crate::core::request::change::{Change, Edit};
-use crate::core::request::quorum::Consistency;
 use crate::wire::budget::Held;
 use crate::wire::convert;
 use crate::wire::store::Reason;
 use crate::wire::store::forwarded_request::Request as Forwarded;
 use crate::wire::store::{
-    DeleteRequest, DeleteResponse, Failure, GetRequest, GetResponse, IncrementRequest, IncrementResponse,
-    Options, PutRequest, PutResponse, TouchRequest, TouchResponse, Version,
+    DeleteRequest, Failure, GetRequest, IncrementRequest, Options, PutRequest, TouchRequest,
 };
 use crate::wire::trace::Trace;
 use crate::wire::{status, texts};
@@ -24,6 +22,12 @@ use std::pin::Pin;
 use std::sync::Arc;
 use tokio_stream::{Stream, StreamExt};
 use tonic::{Code, Response, Status};
+
+/// A message that asks for one request.
+pub(crate) trait IntoRequest {
+    /// Checks the message, and returns its request.
+    fn into_request(self) -> Result<Request, StoreError>;
+}
 
 fn request(key: Bytes, operation: Operation, options: Option<Options>) -> Result<Request, StoreError> {
     let consistency = convert::consistency(options.unwrap_or_default().consistency)?;
@@ -41,63 +45,51 @@ fn with_options(request: Request, options: Option<Options>) -> Result<Request, S
     })
 }
 
-impl TryFrom<PutRequest> for Request {
-    type Error = StoreError;
-
-    fn try_from(put: PutRequest) -> Result<Self, StoreError> {
-        let (ttl, condition) = (convert::ttl_of(&put)?, convert::condition(put.condition)?);
-        let edit = Edit::Put { value: put.value, content_type: put.content_type, ttl };
-        request(put.key, Operation::Change(Change { condition, edit }), put.options)
+impl IntoRequest for PutRequest {
+    fn into_request(self) -> Result<Request, StoreError> {
+        let (ttl, condition) = (convert::ttl_of(&self)?, convert::condition(self.condition)?);
+        let edit = Edit::Put { value: self.value, content_type: self.content_type, ttl };
+        request(self.key, Operation::Change(Change { condition, edit }), self.options)
     }
 }
 
-impl TryFrom<GetRequest> for Request {
-    type Error = StoreError;
-
-    fn try_from(get: GetRequest) -> Result<Self, StoreError> {
-        let operation = if get.local { Operation::GetLocal } else { Operation::Get };
-        request(get.key, operation, get.options)
+impl IntoRequest for GetRequest {
+    fn into_request(self) -> Result<Request, StoreError> {
+        let operation = if self.local { Operation::GetLocal } else { Operation::Get };
+        request(self.key, operation, self.options)
     }
 }
 
-impl TryFrom<DeleteRequest> for Request {
-    type Error = StoreError;
-
-    fn try_from(delete: DeleteRequest) -> Result<Self, StoreError> {
-        let change = Change { condition: convert::condition(delete.condition)?, edit: Edit::Delete };
-        request(delete.key, Operation::Change(change), delete.options)
+impl IntoRequest for DeleteRequest {
+    fn into_request(self) -> Result<Request, StoreError> {
+        let change = Change { condition: convert::condition(self.condition)?, edit: Edit::Delete };
+        request(self.key, Operation::Change(change), self.options)
     }
 }
 
-impl TryFrom<IncrementRequest> for Request {
-    type Error = StoreError;
-
-    fn try_from(increment: IncrementRequest) -> Result<Self, StoreError> {
-        let edit = Edit::Increment { by: increment.by, ttl: convert::ttl(increment.ttl_ms)? };
-        request(increment.key, Operation::Change(Change { condition: None, edit }), increment.options)
+impl IntoRequest for IncrementRequest {
+    fn into_request(self) -> Result<Request, StoreError> {
+        let edit = Edit::Increment { by: self.by, ttl: convert::ttl(self.ttl_ms)? };
+        request(self.key, Operation::Change(Change { condition: None, edit }), self.options)
     }
 }
 
-impl TryFrom<TouchRequest> for Request {
-    type Error = StoreError;
-
-    fn try_from(touch: TouchRequest) -> Result<Self, StoreError> {
-        let condition = convert::condition(touch.condition)?;
-        let change = Change { condition, edit: Edit::Touch(convert::ttl(touch.ttl_ms)?) };
-        request(touch.key, Operation::Change(change), touch.options)
+impl IntoRequest for TouchRequest {
+    fn into_request(self) -> Result<Request, StoreError> {
+        let condition = convert::condition(self.condition)?;
+        let change = Change { condition, edit: Edit::Touch(convert::ttl(self.ttl_ms)?) };
+        request(self.key, Operation::Change(change), self.options)
     }
 }
 
-impl TryFrom<Forwarded> for Request {
-    type Error = StoreError;
-
-    fn try_from(request: Forwarded) -> Result<Self, StoreError> {
-        match request {
-            Forwarded::Put(put) => put.try_into(),
-            Forwarded::Get(get) => get.try_into(),
-            Forwarded::Delete(delete) => delete.try_into(),
-            Forwarded::Increment(increment) => increment.try_into(),
-            Forwarded::Touch(touch) => touch.try_into(),
+impl IntoRequest for Forwarded {
+    fn into_request(self) -> Result<Request, StoreError> {
+        match self {
+            Forwarded::Put(put) => put.into_request(),
+            Forwarded::Get(get) => get.into_request(),
+            Forwarded::Delete(delete) => delete.into_request(),
+            Forwarded::Increment(increment) => increment.into_request(),
+            Forwarded::Touch(touch) => touch.into_request(),
         }
     }
 }
@@ -137,85 +129,6 @@ pub(crate) fn request_to(request: &Request) -> Forwarded {
             Forwarded::Touch(TouchRequest { key, ttl_ms, condition, options })
         }
         Edit::Nothing => Forwarded::Get(GetRequest { key, options, local: false }),
-    }
-}
-
-impl From<Reply> for PutResponse {
-    fn from(reply: Reply) -> Self {
-        let (version, consistency) =
-            (Some(convert::version_to(reply.version)), convert::consistency_to(reply.consistency));
-        PutResponse { version, consistency, epoch: reply.epoch }
-    }
-}
-
-impl From<Reply> for DeleteResponse {
-    fn from(reply: Reply) -> Self {
-        let PutResponse { version, consistency, epoch } = reply.into();
-        DeleteResponse { version, consistency, epoch }
-    }
-}
-
-impl From<Reply> for GetResponse {
-    fn from(reply: Reply) -> Self {
-        GetResponse {
-            value: reply.value,
-            version: Some(convert::version_to(reply.version)),
-            content_type: reply.content_type,
-            consistency: convert::consistency_to(reply.consistency),
-            epoch: reply.epoch,
-            expires_at_ms: reply.expires_at_ms,
-        }
-    }
-}
-
-impl From<Reply> for IncrementResponse {
-    fn from(reply: Reply) -> Self {
-        let version = Some(convert::version_to(reply.version));
-        IncrementResponse { value: reply.sum, version, epoch: reply.epoch }
-    }
-}
-
-impl From<Reply> for TouchResponse {
-    fn from(reply: Reply) -> Self {
-        TouchResponse { version: Some(convert::version_to(reply.version)), epoch: reply.epoch }
-    }
-}
-
-/// The reply of another node. A consistency that this version does not know counts as the lowest.
-fn reply(kind: RequestKind, version: Option<Version>, consistency: i32, epoch: u64) -> Reply {
-    let consistency = convert::consistency(consistency).unwrap_or(Consistency::One);
-    Reply::new(kind, convert::version(version), consistency, epoch)
-}
-
-impl From<PutResponse> for Reply {
-    fn from(put: PutResponse) -> Self {
-        reply(RequestKind::Put, put.version, put.consistency, put.epoch)
-    }
-}
-
-impl From<DeleteResponse> for Reply {
-    fn from(delete: DeleteResponse) -> Self {
-        reply(RequestKind::Delete, delete.version, delete.consistency, delete.epoch)
-    }
-}
-
-impl From<GetResponse> for Reply {
-    fn from(get: GetResponse) -> Self {
-        let GetResponse { value, version, content_type, consistency, epoch, expires_at_ms } = get;
-        Reply { value, content_type, expires_at_ms, ..reply(RequestKind::Get, version, consistency, epoch) }
-    }
-}
-
-impl From<IncrementResponse> for Reply {
-    fn from(IncrementResponse { value, version, epoch }: IncrementResponse) -> Self {
-        let version = convert::version(version);
-        Reply { sum: value, ..Reply::new(RequestKind::Increment, version, Consistency::Quorum, epoch) }
-    }
-}
-
-impl From<TouchResponse> for Reply {
-    fn from(TouchResponse { version, epoch }: TouchResponse) -> Self {
-        Reply::new(RequestKind::Touch, convert::version(version), Consistency::Quorum, epoch)
     }
 }
 

@@ -12,7 +12,7 @@ use crate::core::request::deadline::time_left;
 use crate::wire::MAX_MESSAGE_BYTES;
 use crate::wire::budget::Held;
 use crate::wire::pipe::{FRAME_BYTES, FRAME_ITEMS, SMALL};
-use crate::wire::store::{Answer, LinkResponse};
+use crate::wire::store::{Answer, LinkResponse, PipelineResponse, PipelinedResponse};
 use crate::wire::upload::Upload;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -43,6 +43,17 @@ pub trait Frame: Message {
 
     /// A frame of these answers and of [flat ones](Answering::send_flat), on a pipe of this age.
     fn of(answers: Vec<Self::Answer>, flat: Bytes, age_us: u64) -> Self;
+}
+
+impl Frame for PipelineResponse {
+    type Answer = PipelinedResponse;
+
+    // Only refusals are in no budget.
+    const MAX_UNREAD: usize = 1 << 20;
+
+    fn of(responses: Vec<PipelinedResponse>, _only_for_links: Bytes, age_us: u64) -> Self {
+        PipelineResponse { responses, age_us }
+    }
 }
 
 impl Frame for LinkResponse {

@@ -2,6 +2,8 @@
 //!
 //! A token is `RING~USER~SECRET`. Clients send it with each call, in the header `authorization: Bearer TOKEN`.
 
+#[cfg(feature = "location")]
+use crate::core::ring::users::TokenHash;
 use tonic::codegen::http::HeaderMap;
 use tonic::codegen::http::header::AUTHORIZATION;
 
@@ -19,6 +21,15 @@ pub struct BearerToken<'a> {
 /// The header `authorization` has something else than a token.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct NoBearerToken;
+
+/// The hash by which the ring knows a token.
+#[cfg(feature = "location")]
+pub fn hash(bearer: &str) -> TokenHash {
+    use aws_lc_rs::digest::{SHA256, digest};
+    let mut hash = TokenHash::default();
+    hash.copy_from_slice(digest(&SHA256, bearer.as_bytes()).as_ref());
+    hash
+}
 
 impl<'a> BearerToken<'a> {
     /// Reads a token; `None` if it does not have this form.

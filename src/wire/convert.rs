@@ -2,6 +2,8 @@
 
 mod census;
 mod group;
+#[cfg(feature = "store")]
+mod replies;
 mod ring;
 mod scan;
 mod snapshots;
@@ -85,6 +87,12 @@ pub enum Malformed {
     /// Bytes that can't be decoded as protobuf.
     #[error("not a protobuf message of this kind")]
     Protobuf,
+}
+
+impl From<Malformed> for tonic::Status {
+    fn from(error: Malformed) -> Self {
+        tonic::Status::invalid_argument(error.to_string())
+    }
 }
 
 fn sixteen(bytes: &[u8], what: &'static str) -> Result<u128, Malformed> {

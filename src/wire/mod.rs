@@ -35,6 +35,8 @@ pub mod channel;
 pub mod convert;
 mod names;
 pub mod pipe;
+#[cfg(feature = "location")]
+pub mod probe;
 pub mod progress;
 pub(crate) mod race;
 pub mod ring_header;
@@ -66,3 +68,6 @@ pub const PIPELINED_BYTES: usize = 16 << 10;
 
 /// The estimated memory of a request in addition to its message and answer: its stream, headers and task.
 pub const REQUEST_BYTES: usize = 4 << 10;
+
+/// The most slow and failed requests that a node keeps and reports, half of them of each kind.
+pub const MOST_SLOW: usize = 256;

@@ -11,9 +11,9 @@ use crate::location::access::Access;
 use crate::store::Store;
 use crate::store::calls::{DEFAULT_TIMEOUT, Recipient, Stage, deadline_of};
 use crate::store::error::StoreError;
-use crate::store::messages::memory_of_items;
+use crate::store::messages::{IntoRequest, memory_of_items};
 use crate::store::requests::batch::MAX_ITEMS;
-use crate::wire::answers::{Answering, Answers, Frame};
+use crate::wire::answers::{Answering, Answers};
 use crate::wire::budget::Held;
 use crate::wire::pipe::NO_MORE;
 use crate::wire::store::pipelined_request::Request as Pipelined;
@@ -33,17 +33,6 @@ use tokio::task::AbortHandle;
 use tokio::time::Instant;
 use tokio_stream::Stream;
 use tonic::{Status, Streaming};
-
-impl Frame for PipelineResponse {
-    type Answer = PipelinedResponse;
-
-    // Only refusals are in no budget.
-    const MAX_UNREAD: usize = 1 << 20;
-
-    fn of(responses: Vec<PipelinedResponse>, _only_for_links: Bytes, age_us: u64) -> Self {
-        PipelineResponse { responses, age_us }
-    }
-}
 
 /// Takes the results of a pipeline.
 struct Serving {
@@ -219,12 +208,12 @@ async fn timed(
 
 async fn checked(request: Option<Pipelined>) -> Result<Request, StoreError> {
     let mut request: Request = match request {
-        Some(Pipelined::Put(put)) => put.try_into(),
-        Some(Pipelined::Get(get)) => get.try_into(),
-        Some(Pipelined::Delete(delete)) => delete.try_into(),
-        Some(Pipelined::Increment(increment)) => increment.try_into(),
-        Some(Pipelined::Touch(touch)) => touch.try_into(),
-        Some(Pipelined::Transact(it)) => offload::run(super::work_of(&it), || it.try_into()).await,
+        Some(Pipelined::Put(put)) => put.into_request(),
+        Some(Pipelined::Get(get)) => get.into_request(),
+        Some(Pipelined::Delete(delete)) => delete.into_request(),
+        Some(Pipelined::Increment(increment)) => increment.into_request(),
+        Some(Pipelined::Touch(touch)) => touch.into_request(),
+        Some(Pipelined::Transact(it)) => offload::run(super::work_of(&it), || it.into_request()).await,
         None => Err(StoreError::Invalid(format!("{EMPTY}; nothing was done"))),
     }?;
     // The key and the value are parts of the buffer in which a whole message arrived. Without a copy, a small request

@@ -11,7 +11,7 @@ use crate::core::record::database::Database;
 use crate::core::redis::pattern::Pattern;
 use crate::core::redis::reply::Reply;
 use crate::location::access::Access;
-use crate::store::traffic::MOST_SLOW;
+use crate::wire::MOST_SLOW;
 use bytes::Bytes;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::time::Instant;

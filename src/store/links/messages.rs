@@ -10,7 +10,7 @@ use crate::core::request::question::Answer;
 use crate::core::ring::node::NodeId;
 use crate::store::calls::checked;
 use crate::store::error::StoreError;
-use crate::store::messages::request_to;
+use crate::store::messages::{IntoRequest, request_to};
 use crate::wire::convert::{self, Malformed};
 use crate::wire::pipe::Unanswered;
 use crate::wire::store::answer::Answer as Wire;
@@ -124,7 +124,7 @@ pub(super) fn forward_to(
 
 /// A forwarded request, which is checked like that of a client.
 pub(in crate::store) fn forward(forward: pb::ForwardedRequest) -> Result<Forward, StoreError> {
-    let mut request = Request::try_from(forward.request.ok_or(Malformed::Missing("a forwarded request"))?)?;
+    let mut request = forward.request.ok_or(Malformed::Missing("a forwarded request"))?.into_request()?;
     if let Some(program) = forward.program {
         request = checked(request.key, Operation::Run(program), request.consistency)?;
     } else if let Some(step) = forward.step {

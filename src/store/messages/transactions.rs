@@ -1,7 +1,7 @@
-//! Transactions and their replies as protobuf messages.
+//! Transactions as protobuf messages.
 
-use super::with_options;
-use crate::core::coordinator::{Operation, Reply, Request, RequestKind};
+use super::{IntoRequest, with_options};
+use crate::core::coordinator::{Operation, Request};
 use crate::core::group::numbered;
 use crate::core::request::change::{Condition, Edit};
 use crate::core::request::quorum::Consistency;
@@ -11,10 +11,7 @@ use crate::store::error::StoreError;
 use crate::wire::convert::{self, Malformed};
 use crate::wire::store::key_condition::Condition as Required;
 use crate::wire::store::transact_operation::Operation as Asked;
-use crate::wire::store::transact_result::Result as Outcome;
-use crate::wire::store::{
-    KeyCondition, Nothing, TransactOperation, TransactRequest, TransactResponse, TransactResult,
-};
+use crate::wire::store::{KeyCondition, TransactOperation, TransactRequest};
 use crate::wire::{MAX_CONNECTION_BYTES, MAX_MESSAGE_BYTES};
 use bytes::Bytes;
 
@@ -59,11 +56,11 @@ fn misplaced_number() -> StoreError {
 
 fn operation(TransactOperation { operation }: TransactOperation) -> Result<(Bytes, Item), StoreError> {
     let request: Request = match operation.ok_or(Malformed::Missing("the kind of an operation"))? {
-        Asked::Put(put) => put.try_into(),
-        Asked::Get(get) => get.try_into(),
-        Asked::Delete(delete) => delete.try_into(),
-        Asked::Increment(increment) => increment.try_into(),
-        Asked::Touch(touch) => touch.try_into(),
+        Asked::Put(put) => put.into_request(),
+        Asked::Get(get) => get.into_request(),
+        Asked::Delete(delete) => delete.into_request(),
+        Asked::Increment(increment) => increment.into_request(),
+        Asked::Touch(touch) => touch.into_request(),
     }?;
     check_options(&request)?;
     let Operation::Change(mut change) = request.operation else { return Ok((request.key, Item::Get)) };
@@ -83,12 +80,9 @@ fn check_options(request: &Request) -> Result<(), StoreError> {
 }
 
 /// The keys and values are copied. Otherwise a small transaction that waits would keep a whole message in memory.
-impl TryFrom<TransactRequest> for Request {
-    type Error = StoreError;
-
-    fn try_from(
-        TransactRequest { conditions, operations, options }: TransactRequest,
-    ) -> Result<Self, StoreError> {
+impl IntoRequest for TransactRequest {
+    fn into_request(self) -> Result<Request, StoreError> {
+        let TransactRequest { conditions, operations, options } = self;
         let copied =
             |item: Result<(Bytes, Item), _>| item.map(|(key, it)| (Bytes::copy_from_slice(&key), it));
         let operations = operations.into_iter().map(operation);
@@ -106,21 +100,5 @@ impl TryFrom<TransactRequest> for Request {
         let request = with_options(checked_transaction(transaction)?, options)?;
         check_options(&request)?;
         Ok(request)
-    }
-}
-
-impl From<Reply> for TransactResponse {
-    fn from(reply: Reply) -> Self {
-        let outcome = |reply: Reply| match reply.kind {
-            RequestKind::Put => Outcome::Put(reply.into()),
-            RequestKind::Delete => Outcome::Delete(reply.into()),
-            RequestKind::Increment => Outcome::Increment(reply.into()),
-            RequestKind::Touch => Outcome::Touch(reply.into()),
-            RequestKind::Get | RequestKind::Transaction | RequestKind::Step => Outcome::Get(reply.into()),
-        };
-        let result = |reply: Option<Reply>| TransactResult {
-            result: Some(reply.map_or(Outcome::NotFound(Nothing {}), outcome)),
-        };
-        TransactResponse { results: reply.replies.into_iter().map(result).collect(), epoch: reply.epoch }
     }
 }

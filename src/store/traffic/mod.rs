@@ -11,7 +11,6 @@ mod slow;
 pub(crate) mod words;
 
 pub(crate) use report::visible;
-pub(crate) use slow::MOST_SLOW;
 
 use super::error::StoreError;
 use super::ring::Ring;

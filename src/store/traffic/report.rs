@@ -1,11 +1,12 @@
 //! The traffic of the whole ring, as one user may see it.
 
-use super::{MOST_SLOW, Traffic};
+use super::Traffic;
 use crate::core::request::sketch::Rate;
 use crate::core::ring::node::{Address, NodeId};
 use crate::location::access::Access;
 use crate::store::error::StoreError;
 use crate::wire::MAX_MESSAGE_BYTES;
+use crate::wire::MOST_SLOW;
 use crate::wire::channel::within;
 use crate::wire::store as pb;
 use crate::wire::store::store_service_client::StoreServiceClient;

@@ -7,14 +7,12 @@ use crate::core::ring::node::{Moment, NodeId};
 use crate::location::Location;
 use crate::location::access::Access;
 use crate::text::excerpt;
+use crate::wire::MOST_SLOW;
 use crate::wire::store as pb;
 use bytes::Bytes;
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
-
-/// The most requests that a node keeps, half of them of each kind.
-pub(crate) const MOST_SLOW: usize = 256;
 
 /// The most of each kind that it takes in a second. An overloaded node has no time for more.
 const MOST_A_SECOND: u32 = 20;

@@ -5,9 +5,9 @@ use crate::cli::{self, Exit, Failure};
 use crate::core::ring::layout::Kind;
 use crate::gateway::doctor::{Finding, examine, hints, traffic_hints};
 use crate::gateway::json::from_median;
-use crate::store::traffic::MOST_SLOW;
 use crate::text::now_ms;
 use crate::tools::storectl::shared::target::{Target, two_rings};
+use crate::wire::MOST_SLOW;
 use clap::Args;
 use serde_json::json;
 

@@ -101,11 +101,3 @@ fn only_a_limited_number_of_announcements_is_kept() {
     heard.forget();
     assert_eq!(heard.next_round(), (Vec::new(), true));
 }
-
-#[test]
-fn own_address_fails_on_a_machine_with_several_addresses() {
-    let all = |all: &[u8]| the_only(&all.iter().map(|last| Ipv4Addr::new(10, 0, 0, *last)).collect());
-    assert_eq!(all(&[5]), Ok(Ipv4Addr::new(10, 0, 0, 5)));
-    assert!(all(&[5, 6]).unwrap_err().contains("10.0.0.5, 10.0.0.6"));
-    assert!(all(&[]).is_err());
-}
