@@ -5,8 +5,7 @@ include!("proto/checksum.rs");
 
 fn main() -> std::io::Result<()> {
     println!("cargo:rerun-if-changed=proto");
-    println!("cargo:rerun-if-changed=src/wire/generated");
-    if checksum(Path::new("proto"))? != std::fs::read_to_string("src/wire/generated/checksum")? {
+    if checksum(Path::new("proto"))? != std::fs::read_to_string("proto/generated.checksum")? {
         println!("cargo:error=the files in proto have changed: run `cargo run --package generate`");
     }
     Ok(())

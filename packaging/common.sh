@@ -7,6 +7,9 @@ version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
 image=$(sed -n 's/^  repository: //p' deploy/helm/values.yaml)
 # The names under which the file `thrifty` runs.
 mapfile -t programs < <(basename -s .rs src/bin/*.rs | grep -vx thrifty)
+# The arguments that make `cargo package` take all crates of a release.
+mapfile -t packages < <(sed -n 's/^name = "\(thrifty.*\)"/--package=\1/p' crates/*/Cargo.toml)
+packages+=(--package=thrifty)
 # The processors as `uname -m` names them, and as Debian and Docker do.
 declare -A architectures=([x86_64]=amd64 [aarch64]=arm64)
 # The compiler of the static programs.

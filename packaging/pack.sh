@@ -56,7 +56,7 @@ documents() {
   for program in "${programs[@]}"; do "$native" "$program" --generate "$stage/share"; done
   gzip -9n "$stage"/share/man/*/*
   mkdir -p "$stage/share/doc/thrifty"
-  git ls-files -z ':(glob)*.md' 'LICENSE-*' 'clients/*/README.md' deploy docs examples proto/thrifty testdata \
+  git ls-files -z ':(glob)*.md' 'LICENSE-*' 'clients/*/README.md' crates/README.md deploy docs examples proto/thrifty testdata \
     ':!*.gitignore' | xargs -0 cp --parents --target-directory "$stage/share/doc/thrifty"
   python3 packaging/components.py "$out/thrifty-$version.cdx.json" "$licences" "$rust_version"
 }
@@ -139,7 +139,7 @@ container_image() {
 # tests/run.sh compiles them.
 crates() {
   local log=$stage/crates.log
-  cargo package --package thrifty-core --package thrifty --locked --no-verify --allow-dirty --color never \
+  cargo package "${packages[@]}" --locked --no-verify --allow-dirty --color never \
     --target-dir "$stage" 2>"$log" || fail "$(cat "$log")"
   if grep ^warning "$log" | grep -v 'has no documentation, homepage or repository'; then fail "cargo package warns"; fi
   cp "$stage"/package/thrifty-*.crate "$out"

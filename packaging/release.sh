@@ -8,7 +8,7 @@ files=target/release-files unfinished=target/release-files.unfinished
 rm -rf "$files" "$unfinished"
 
 step "each crate builds from its package"
-cargo package --package thrifty-core --package thrifty --locked --quiet
+cargo package "${packages[@]}" --locked --quiet
 
 step "no request takes more instructions than recorded"
 if [ "$(uname -m)" = x86_64 ]; then

@@ -1,13 +1,10 @@
-//! Checks that no layer uses a higher one. The tests read all `crate::` paths in the sources.
+//! Checks that no layer uses a higher one. Cargo does that between crates; these tests read the paths within one.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The layers from the lowest to the highest. Each may use itself and those before it.
-const LAYERS: [&str; 12] = [
-    "text", "storage", "wire", "client", "cache", "lan", "location", "store", "gateway", "node", "cli",
-    "tools",
-];
+const LAYERS: [&str; 6] = ["location", "store", "gateway", "node", "cli", "tools"];
 
 fn rank(layer: &str) -> Option<usize> {
     LAYERS.iter().position(|known| *known == layer)
@@ -108,6 +105,21 @@ fn no_role_of_the_coordinator_calls_back() {
                 "{}",
                 file.display()
             );
+        }
+    }
+}
+
+/// Filters of logs name the paths of `thrifty`. Without a target, an event would have the name of its own crate.
+#[test]
+fn events_of_the_other_crates_have_targets_below_thrifty() {
+    let mut files = Vec::new();
+    sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join("crates"), &mut files);
+    for file in files {
+        let source = fs::read_to_string(&file).unwrap();
+        for level in ["error", "warn", "info", "debug", "trace"] {
+            for arguments in source.split(&format!("{level}!(")).skip(1) {
+                assert!(arguments.trim_start().starts_with("target: \"thrifty::"), "{}", file.display());
+            }
         }
     }
 }

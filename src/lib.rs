@@ -13,9 +13,10 @@
 //! # }
 //! ```
 //!
-//! These are the modules in reading order. Each uses only those above it, and a test checks that.
+//! These are the modules in reading order. Each uses only those above it. Those up to `cache` come from crates of
+//! their own.
 //!
-//! - [`core`]: all decisions, as pure and synchronous code without I/O (a crate of its own)
+//! - [`core`]: all decisions, as pure and synchronous code without I/O
 //! - [`storage`]: the engines that keep records, and the saved state of a node
 //! - `wire`: the gRPC protocol, with checked conversions; for thrifty's own programs (feature `client`)
 //! - `client`: finds a ring, learns its layout, and sends each request to an owner of the key (feature `client`)
@@ -32,14 +33,9 @@ macro_rules! news {
     ($($what:tt)*) => { tracing::info!(target: "thrifty::news", $($what)*) };
 }
 
-#[cfg(feature = "client")]
-#[cfg_attr(not(test), deny(clippy::disallowed_methods))]
-pub mod cache;
 #[cfg(feature = "bin")]
 #[doc(hidden)]
 pub mod cli;
-#[cfg(feature = "client")]
-pub mod client;
 #[cfg(any(feature = "fuzzing", all(test, feature = "store")))]
 #[doc(hidden)]
 pub mod fuzzing;
@@ -47,40 +43,39 @@ pub mod fuzzing;
 #[cfg_attr(not(test), deny(clippy::disallowed_methods))]
 pub mod gateway;
 #[cfg(feature = "location")]
-#[doc(hidden)]
-pub mod lan;
-#[cfg(feature = "location")]
 #[cfg_attr(not(test), deny(clippy::disallowed_methods))]
 pub mod location;
 #[cfg(feature = "location")]
 #[cfg_attr(not(test), deny(clippy::disallowed_methods))]
 pub mod node;
-#[cfg_attr(not(test), deny(clippy::disallowed_methods))]
-pub mod storage;
 #[cfg(feature = "store")]
 #[cfg_attr(not(test), deny(clippy::disallowed_methods))]
 pub mod store;
 #[cfg(feature = "store")]
 pub mod testing;
-#[cfg(feature = "location")]
-#[doc(hidden)]
-pub mod text;
 #[cfg(feature = "bin")]
 #[doc(hidden)]
 pub mod tools;
-#[cfg(feature = "client")]
-#[doc(hidden)]
-#[cfg_attr(not(test), deny(clippy::disallowed_methods))]
-pub mod wire;
 
 #[cfg(feature = "client")]
 pub use client::{Client, ClientConfig, ClientError, KeyCondition, PutOptions, TransactError, Transaction};
 #[cfg(feature = "location")]
 pub use location::{Location, LocationConfig};
+#[cfg(feature = "client")]
+#[doc(inline)]
+pub use thrifty_client::{cache, client};
 pub use thrifty_core as core;
 pub use thrifty_core::replica;
 pub use thrifty_core::request::change::Condition;
 pub use thrifty_core::request::quorum::Consistency;
+#[doc(inline)]
+pub use thrifty_storage as storage;
+#[cfg(feature = "client")]
+#[doc(hidden)]
+pub use thrifty_wire as wire;
+#[cfg(feature = "location")]
+#[doc(hidden)]
+pub use thrifty_wire::text;
 #[cfg(feature = "client")]
 pub use wire::tls::Tls;
 

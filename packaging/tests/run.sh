@@ -37,14 +37,15 @@ documents() {
 chart() { "$tests/chart.sh" "$files/thrifty-$version-chart.tgz"; }
 
 crates() {
-  unpack "$files/thrifty-$version.crate" "$work/crate"
-  unpack "$files/thrifty-core-$version.crate" "$work/core"
-  links_work "$work"/{crate,core}/README.md
-  ls "$work"/{crate,core}/LICENSE-{MIT,APACHE} >/dev/null
-  if find "$work"/{crate,core} -type f ! -name '*.rs' | grep -E '/(test|fuzz)'; then fail "test data is packed"; fi
+  local name packed=(--quiet --manifest-path "$work/crates/thrifty/Cargo.toml")
+  for name in "${packages[@]#--package=}"; do
+    unpack "$files/$name-$version.crate" "$work/crates/$name"
+    links_work "$work/crates/$name/README.md"
+    ls "$work/crates/$name"/LICENSE-{MIT,APACHE} >/dev/null
+    [ "$name" = thrifty ] || packed+=(--config "patch.crates-io.$name.path='$work/crates/$name'")
+  done
+  if find "$work/crates" -type f ! -name '*.rs' | grep -E '/(test|fuzz)'; then fail "test data is packed"; fi
 
-  local packed=(--quiet --manifest-path "$work/crate/Cargo.toml")
-  packed+=(--config "patch.crates-io.thrifty-core.path='$work/core'")
   cargo check "${packed[@]}" --target-dir target
   cargo tree "${packed[@]}" --no-default-features --features client --edges normal --prefix none >"$work/client"
   if grep -E '^(axum|clap|fjall|foca|mlua) ' "$work/client"; then fail "the client compiles parts of the server"; fi
@@ -101,7 +102,7 @@ debian_package() {
 }
 
 # unpack ARCHIVE FOLDER
-unpack() { mkdir "$2" && tar --extract --gzip --file "$1" --strip-components 1 --directory "$2"; }
+unpack() { mkdir -p "$2" && tar --extract --gzip --file "$1" --strip-components 1 --directory "$2"; }
 
 # Checks that the links and pictures of Markdown files lead to files.
 links_work() {

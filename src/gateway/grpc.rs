@@ -3,7 +3,7 @@
 pub(crate) mod groups;
 mod pipeline;
 
-use crate::core::coordinator::{Reply, Request as StoreRequest, RequestKind};
+use crate::core::coordinator::{Reply, RequestKind};
 use crate::core::record::FOLDER_CONTENT_TYPE;
 use crate::core::record::Record;
 use crate::gateway::offload;

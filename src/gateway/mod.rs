@@ -7,16 +7,15 @@
 //!
 //! The web page and `storectl` share [`activity`] and [`doctor`]. Long computations go through `offload`.
 
-pub mod activity;
 mod body;
 pub mod cross_site;
 pub mod dialects;
-pub mod doctor;
 mod failed;
 pub mod gate;
 pub(crate) mod grpc;
-pub mod json;
 pub mod native;
 mod offload;
 mod percent;
 pub(crate) mod redis;
+
+pub use thrifty_report::{activity, doctor, json};

@@ -18,7 +18,6 @@ use crate::core::ring::discovery::{self, Decision, Doubt};
 use crate::core::ring::layout::{Kind, Layout};
 use crate::core::ring::node::{Address, RingId, ShortId};
 use crate::core::ring::obstacle::ADVISE_GIVING_UP_AFTER;
-use crate::lan::Listener;
 use crate::wire::channel;
 use crate::wire::convert::{self, id_bytes};
 use crate::wire::location::{self as pb, ProbeRequest, ProbeResponse};
@@ -26,6 +25,7 @@ use crate::wire::probe::{Silent, ask};
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::time::Duration;
+use thrifty_client::lan::Listener;
 use tokio::time::Instant;
 
 /// The most nodes that a seeker asks because of `--peer`, directly or through other seekers.

@@ -11,10 +11,9 @@
 //! - It could not announce itself.
 //! - There are more announced nodes than it can probe in one round.
 
-pub use crate::lan::find;
+pub use thrifty_client::lan::find;
 
 use super::Location;
-use crate::lan::{ADDRESS, Daemon, KIND, RING, SERVICE, kind_name};
 use mdns_sd::{DaemonEvent, IfKind, Receiver, ServiceInfo};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
@@ -22,6 +21,7 @@ use std::convert::Infallible;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::OnceLock;
 use std::time::Duration;
+use thrifty_client::lan::{ADDRESS, Daemon, KIND, RING, SERVICE, kind_name};
 use tokio::time::Instant;
 
 /// How often a node checks how many records the mDNS library keeps.

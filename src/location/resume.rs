@@ -4,7 +4,7 @@
 //! places where a new node looks for a ring, until it is in contact with a majority of them. The core's
 //! [`resume`](crate::core::ring::resume) decides what their answers mean.
 
-use super::discovery::{self, Surroundings};
+use super::discovery::Surroundings;
 use super::lan::Lan;
 use super::state::{NodeState, save_addresses};
 use super::{Location, LocationConfig, LocationError, agent::Event};

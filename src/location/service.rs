@@ -14,7 +14,7 @@ use super::Location;
 use super::agent::{Event, Input};
 use crate::core::ring::layout::Layout;
 use crate::core::ring::node::{NodeId, RingId};
-use crate::wire::convert::{self, Malformed};
+use crate::wire::convert;
 use crate::wire::location as pb;
 use crate::wire::location::location_peer_service_server::LocationPeerServiceServer;
 use crate::wire::location::location_service_server::LocationServiceServer;

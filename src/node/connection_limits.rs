@@ -550,7 +550,7 @@ mod tests {
         block_on(async {
             let (mut acceptor, address) = acceptor(1, LONG).await;
             acceptor.tls =
-                Some(Encryption { certificate: crate::wire::tls::tests::node(), is_optional: false });
+                Some(Encryption { certificate: crate::wire::tls::testing::node(), is_optional: false });
             let _outside = [TcpStream::connect(address).await, TcpStream::connect(address).await];
             let mut stranger = acceptor.next().await;
             let closes = async {

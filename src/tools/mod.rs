@@ -1,11 +1,6 @@
-//! All programs except the nodes.
-//!
-//! Each file of `src/bin` only calls the `main` function of its program. The programs are a part of the library,
-//! because the compiler would otherwise generate the code of the client again for each of them.
+//! All programs except the nodes. Those that need no server are in the crate `thrifty-tools`.
 
 pub mod multicall;
-pub mod storebench;
-pub mod storectl;
 pub mod storegate;
-pub mod storeget;
-pub mod storeput;
+
+pub use thrifty_tools::{storebench, storectl, storeget, storeput};

@@ -34,7 +34,6 @@
 //! ```
 
 use crate::client::{Client, Found, OperationResult, TransactError, Transaction, TransactionHandle};
-use crate::core::request::quorum::Consistency;
 use bytes::Bytes;
 use moka::sync::Cache as Kept;
 use parking_lot::{Mutex, MutexGuard};
@@ -42,6 +41,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use thrifty_core::request::quorum::Consistency;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -130,10 +130,8 @@ impl Cache {
 
     /// An empty cache whose values expire by this clock, in milliseconds since 1970. While the clock doesn't know the
     /// time, each read of a value with an expiry loads it.
-    pub(crate) fn with_clock(
-        config: CacheConfig,
-        clock: impl Fn() -> Option<u64> + Send + Sync + 'static,
-    ) -> Self {
+    #[doc(hidden)]
+    pub fn with_clock(config: CacheConfig, clock: impl Fn() -> Option<u64> + Send + Sync + 'static) -> Self {
         let weight = |key: &Bytes, value: &Value| {
             let found = &value.found;
             let bytes = key.len() + found.value.len() + found.content_type.len() + OVERHEAD;
@@ -266,7 +264,8 @@ impl Cache {
     }
 
     /// Whether any key was read. Until then the cache is empty, and writes need not take its lock.
-    pub(crate) fn is_in_use(&self) -> bool {
+    #[doc(hidden)]
+    pub fn is_in_use(&self) -> bool {
         self.misses.load(Ordering::Acquire) > 0
     }
 

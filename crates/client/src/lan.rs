@@ -12,15 +12,15 @@
 mod tests;
 
 use crate::client::{ClientError, members_of_one, program};
-use crate::core::ring::layout::Kind;
-use crate::core::ring::node::Address;
-use crate::wire::location::ProbeRequest;
-use crate::wire::tls::Tls;
-use crate::wire::{convert, probe};
 use mdns_sd::{IfKind, Metrics, Receiver, ServiceDaemon, ServiceEvent, TryRecvError};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
+use thrifty_core::ring::layout::Kind;
+use thrifty_core::ring::node::Address;
+use thrifty_wire::location::ProbeRequest;
+use thrifty_wire::tls::Tls;
+use thrifty_wire::{convert, probe};
 use tokio::time::Instant;
 
 /// The service that nodes announce.

@@ -1,8 +1,8 @@
 //! What the nodes of a ring did between two status reports.
 
-use crate::core::request::latency::quantile;
-use crate::wire::location::{NodeStatus, StatusResponse};
 use std::time::Duration;
+use thrifty_core::request::latency::quantile;
+use thrifty_wire::location::{NodeStatus, StatusResponse};
 use tokio::time::Instant;
 
 /// If a node's clock disagrees by more than this about the time between two reports, it was set in between.

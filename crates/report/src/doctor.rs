@@ -12,14 +12,14 @@ pub use traffic::traffic_hints;
 pub use zones::{SURVIVES_ZONE, zone_problems};
 
 use super::json::{disk_hangs, id, redundancy, state};
-use crate::core::ring::census::Census;
-use crate::core::ring::layout::{Kind, Layout};
-use crate::storage::memory_limit;
-use crate::text::{counted, mebibytes, one_line, utc};
-use crate::wire::location::{Disk, Health, NodeStatus, StatusResponse, UnsupportedCommand};
-use crate::wire::tls::{AUTHORITY, expiry};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
+use thrifty_core::ring::census::Census;
+use thrifty_core::ring::layout::{Kind, Layout};
+use thrifty_storage::memory_limit;
+use thrifty_wire::location::{Disk, Health, NodeStatus, StatusResponse, UnsupportedCommand};
+use thrifty_wire::text::{counted, mebibytes, one_line, utc};
+use thrifty_wire::tls::{AUTHORITY, expiry};
 
 /// A clock that is off by more than this makes values expire at a wrong time.
 const MOST_SKEW_MS: u64 = 500;
@@ -288,12 +288,12 @@ fn crowded(nodes: &[NodeStatus], layout: &Layout) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::ring::layout::{Member, Replicas, Standing};
-    use crate::core::ring::node::{NodeId, RingId};
-    use crate::core::ring::protocol::Protocols;
-    use crate::core::ring::token::SegmentCount;
-    use crate::wire::convert::id_bytes;
-    use crate::wire::location::{NodeState, Vitals};
+    use thrifty_core::ring::layout::{Member, Replicas, Standing};
+    use thrifty_core::ring::node::{NodeId, RingId};
+    use thrifty_core::ring::protocol::Protocols;
+    use thrifty_core::ring::token::SegmentCount;
+    use thrifty_wire::convert::id_bytes;
+    use thrifty_wire::location::{NodeState, Vitals};
 
     const NOW_MS: u64 = 1_800_000_000_000;
 
@@ -338,7 +338,7 @@ mod tests {
 
     /// The problems of a ring in these zones, whose first nodes are down.
     fn problems(zones: &[&str], down: usize) -> String {
-        let ((well, _), layout) = (ring(), crate::core::testing::in_zones(zones));
+        let ((well, _), layout) = (ring(), thrifty_core::testing::in_zones(zones));
         let node = |member: &Member| NodeStatus {
             id: id_bytes(member.id.0),
             zone: member.zone.clone(),

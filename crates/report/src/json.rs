@@ -4,18 +4,18 @@
 pub mod groups;
 pub mod structures;
 
-use crate::core::ring::announcement::Announcement;
-use crate::core::ring::census::Redundancy;
-use crate::core::ring::layout::{Layout, Phase, Replicas, Standing, Table};
-use crate::core::ring::node::{Address, NodeId};
-use crate::core::ring::protocol::TRANSACTIONS;
-use crate::core::ring::token::Token;
-use crate::text::bytes::base64;
-use crate::text::counted;
-use crate::wire::convert;
-use crate::wire::location::{NodeState, NodeStatus, StatusResponse};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
+use thrifty_core::ring::announcement::Announcement;
+use thrifty_core::ring::census::Redundancy;
+use thrifty_core::ring::layout::{Layout, Phase, Replicas, Standing, Table};
+use thrifty_core::ring::node::{Address, NodeId};
+use thrifty_core::ring::protocol::TRANSACTIONS;
+use thrifty_core::ring::token::Token;
+use thrifty_wire::convert;
+use thrifty_wire::location::{NodeState, NodeStatus, StatusResponse};
+use thrifty_wire::text::bytes::base64;
+use thrifty_wire::text::counted;
 
 /// The state of a ring and of each of its nodes.
 pub fn status(status: &StatusResponse, layout: &Layout) -> Value {

@@ -1,26 +1,26 @@
 //! Slow requests and loads in words. Each text is one line, whatever the keys and other nodes contain.
 
-use crate::core::record::database::Database;
-use crate::text::{counted, escape, one_line};
-use crate::wire::store::{Cause, SlowRequest, Wait};
+use thrifty_core::record::database::Database;
+use thrifty_wire::store::{Cause, SlowRequest, Wait};
+use thrifty_wire::text::{counted, escape, one_line};
 
 /// So many bytes of a key are shown.
 const KEY_BYTES: usize = 100;
 
 /// A key, with its database unless that is the first.
-pub(crate) fn key(stored: &[u8]) -> String {
+pub fn key(stored: &[u8]) -> String {
     let (database, key) = Database::of(stored);
     let shown = escape(&key[..key.len().min(KEY_BYTES)]) + if key.len() > KEY_BYTES { "…" } else { "" };
     if database == Database::default() { shown } else { format!("{shown} (database {database})") }
 }
 
 /// The command of a request, or its kind if it has none.
-pub(crate) fn name(slow: &SlowRequest) -> String {
+pub fn name(slow: &SlowRequest) -> String {
     one_line(if slow.command.is_empty() { &slow.kind } else { &slow.command })
 }
 
 /// The keys of a request.
-pub(crate) fn keys(slow: &SlowRequest) -> String {
+pub fn keys(slow: &SlowRequest) -> String {
     match slow.keys {
         0 | 1 => key(&slow.key),
         keys => format!("{} and {}", key(&slow.key), counted(keys - 1, "more key")),
@@ -28,12 +28,12 @@ pub(crate) fn keys(slow: &SlowRequest) -> String {
 }
 
 /// A client, with its user if it has one.
-pub(crate) fn client(address: &str, user: &str) -> String {
+pub fn client(address: &str, user: &str) -> String {
     one_line(&if user.is_empty() { address.to_owned() } else { format!("{address}, user {user}") })
 }
 
 /// The client or node that has sent a request.
-pub(crate) fn sender(slow: &SlowRequest) -> String {
+pub fn sender(slow: &SlowRequest) -> String {
     match (slow.forwarded, slow.client.is_empty()) {
         (true, _) => "another node".into(),
         (_, true) => "a client".into(),
@@ -42,12 +42,12 @@ pub(crate) fn sender(slow: &SlowRequest) -> String {
 }
 
 /// A duration.
-pub(crate) fn ms(us: u64) -> String {
+pub fn ms(us: u64) -> String {
     format!("{} ms", us / 1_000)
 }
 
 /// What a request has waited for.
-pub(crate) fn cause(wait: &Wait) -> String {
+pub fn cause(wait: &Wait) -> String {
     let nodes = one_line(&wait.nodes.join(" or "));
     match wait.cause() {
         Cause::Queue => "the queue".into(),
@@ -64,14 +64,14 @@ pub(crate) fn cause(wait: &Wait) -> String {
 }
 
 /// Where the time of a request has gone, and why it has failed.
-pub(crate) fn why(slow: &SlowRequest) -> String {
+pub fn why(slow: &SlowRequest) -> String {
     let waits: Vec<_> = slow.waits.iter().map(|it| format!("{} for {}", ms(it.took_us), cause(it))).collect();
     let error = (!slow.error.is_empty()).then(|| format!("failed: {}", one_line(&slow.error)));
     Vec::from_iter((!waits.is_empty()).then(|| waits.join(", ")).into_iter().chain(error)).join("; ")
 }
 
 /// A request for the log.
-pub(super) fn line(slow: &SlowRequest) -> String {
+pub fn line(slow: &SlowRequest) -> String {
     let keys = if slow.keys == 0 { String::new() } else { format!("; key {}", keys(slow)) };
     format!("{} from {} took {}: {}{keys}", name(slow), sender(slow), ms(slow.took_us), why(slow))
 }

@@ -26,8 +26,8 @@
 
 mod aside;
 
-use crate::storage::StorageError;
-use crate::storage::vault::{self, DirVault, sync_folder};
+use crate::StorageError;
+use crate::vault::{self, DirVault, sync_folder};
 use aside::SET_ASIDE;
 use fs4::{FileExt, TryLockError};
 use std::fs::{self, File, OpenOptions};
@@ -341,7 +341,7 @@ fn take_lock(path: &Path) -> Result<File, DataDirError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::vault::Vault;
+    use crate::vault::Vault;
 
     #[test]
     fn a_new_folder_is_created_with_its_parents_and_opens_again() {

@@ -73,7 +73,6 @@ mod lost;
 mod memtable;
 mod open;
 mod records;
-#[cfg(feature = "bin")]
 mod salvage;
 mod scrub;
 mod snapshot;
@@ -86,28 +85,19 @@ mod upgrade;
 mod values;
 mod workers;
 
-use crate::core::mutants::{Mutant, planted};
-use crate::core::quick::QuickMap;
-use crate::core::record::Record;
-use crate::core::record::clock::Stamp;
-use crate::core::replica::digest::Parts;
-use crate::core::replica::healing::Lost;
-use crate::core::request::question::{Direction, ScanPage, Stretch};
-use crate::core::ring::token::{Segment, Slot, Token};
-use crate::storage::engine::table::{Hashed, WARMED};
-use crate::storage::engine::{
+use crate::engine::table::{Hashed, WARMED};
+use crate::engine::{
     Dead, Engine, Entry, Merged, NewRecord, Sender, SlotStats, Snapshot, check, decide, decide_by_head,
 };
-use crate::storage::engine::{Within, codec};
-use crate::storage::{Batches, StorageError};
+use crate::engine::{Within, codec};
+use crate::{Batches, StorageError};
 use bytes::Bytes;
 use counts::Known;
 use data::{Data, KeyChange};
 use lost::LostSlots;
 use records::Before;
-pub(crate) use records::{split_stored_key, stored_key};
-#[cfg(feature = "bin")]
-pub(crate) use salvage::Salvaged;
+pub use records::{split_stored_key, stored_key};
+pub use salvage::Salvaged;
 use snapshot::DiskSnapshot;
 use std::collections::{HashSet, hash_map};
 use std::ops::Bound;
@@ -115,6 +105,14 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use synced::Synced;
+use thrifty_core::mutants::{Mutant, planted};
+use thrifty_core::quick::QuickMap;
+use thrifty_core::record::Record;
+use thrifty_core::record::clock::Stamp;
+use thrifty_core::replica::digest::Parts;
+use thrifty_core::replica::healing::Lost;
+use thrifty_core::request::question::{Direction, ScanPage, Stretch};
+use thrifty_core::ring::token::{Segment, Slot, Token};
 use workers::Workers;
 
 /// The folder of the tree.
@@ -181,8 +179,7 @@ impl DiskEngine {
     }
 
     /// Whether the engine in a folder has found damage that its next start will look into.
-    #[cfg(feature = "bin")]
-    pub(crate) fn is_suspect(folder: &std::path::Path) -> bool {
+    pub fn is_suspect(folder: &std::path::Path) -> bool {
         folder.join(TREE).join(tree::SUSPECT).exists()
     }
 
@@ -200,7 +197,7 @@ impl DiskEngine {
 
     /// The free space on the disk, with the engine's spare. It leaves out what the engine will need for the writes that
     /// it has accepted, as far as the reserve doesn't cover that.
-    pub(crate) fn free_bytes(&self) -> Result<u64, StorageError> {
+    pub fn free_bytes(&self) -> Result<u64, StorageError> {
         let (free, reserve) = (self.data.free_bytes()?, self.data.reserve.load(Ordering::Relaxed));
         let promised = self.unflushed_bytes() + self.data.compaction_bytes().saturating_sub(reserve / 2);
         Ok(if self.data.has_refused_lately() { 0 } else { free.saturating_sub(promised) })

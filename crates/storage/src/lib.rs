@@ -10,7 +10,7 @@
 //!
 //! - *Only `sync` makes data durable.* `merge` makes a write visible. The caller may acknowledge it only after a `sync`
 //!   has returned `Ok`. So one `fsync` can serve the writes of many requests.
-//! - *[`Record::precedence`](crate::core::record::Record) alone decides which record wins.* So replicas agree, in
+//! - *[`Record::precedence`](thrifty_core::record::Record) alone decides which record wins.* So replicas agree, in
 //!   whatever order their writes arrive.
 //! - *A full disk is no failure.* A write that doesn't fit is undone and refused, and later writes may succeed.
 //! - *Fail-stop.* After another failed write or any failed sync, the content of the disk is unknown: the kernel may have dropped the
@@ -25,15 +25,17 @@
 //! Left out on purpose: transactions across records and snapshots, because the store offers neither; and a write cache,
 //! because the engine's memtable and the kernel's page cache are two already.
 
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+
 #[cfg(feature = "location")]
 pub mod data_dir;
 #[cfg(feature = "store")]
 pub mod disk;
 mod medium;
 #[cfg(feature = "location")]
-pub(crate) mod memory_limit;
+pub mod memory_limit;
 #[cfg(feature = "location")]
-pub(crate) mod open_files;
+pub mod open_files;
 mod spare;
 pub mod vault;
 

@@ -35,13 +35,13 @@ mod system {
 
     /// Whether a read has failed because the data is damaged. A read through the cache reports `EIO`, and a direct one
     /// the cause: a medium error, or a wrong checksum of the device. The last two are damage to the file system.
-    pub(in crate::storage) fn is_bad_sector(error: &io::Error) -> bool {
+    pub(crate) fn is_bad_sector(error: &io::Error) -> bool {
         let damage = [Errno::IO, Errno::NODATA, Errno::ILSEQ, Errno::BADMSG, Errno::UCLEAN];
         Errno::from_io_error(error).is_some_and(|errno| damage.contains(&errno))
     }
 
     /// Reads this many bytes from the disk, or fewer at the end of the file.
-    pub(in crate::storage) fn read_at(path: &Path, at: u64, bytes: usize) -> io::Result<Vec<u8>> {
+    pub(crate) fn read_at(path: &Path, at: u64, bytes: usize) -> io::Result<Vec<u8>> {
         match read_directly(path, at, bytes) {
             // The file system can't read directly.
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
@@ -53,7 +53,7 @@ mod system {
     }
 
     /// Asks the kernel to remove a file from its cache.
-    pub(in crate::storage) fn evict(path: &Path) {
+    pub(crate) fn evict(path: &Path) {
         let _only_a_hint = File::open(path).map(|file| fadvise(&file, 0, None, Advice::DontNeed));
     }
 
@@ -79,17 +79,17 @@ mod system {
 mod system {
     use super::{Path, io, read_cached_at};
 
-    pub(in crate::storage) fn is_bad_sector(error: &io::Error) -> bool {
+    pub(crate) fn is_bad_sector(error: &io::Error) -> bool {
         const EIO: i32 = 5;
         cfg!(unix) && error.raw_os_error() == Some(EIO)
     }
 
-    pub(in crate::storage) fn read_at(path: &Path, at: u64, bytes: usize) -> io::Result<Vec<u8>> {
+    pub(crate) fn read_at(path: &Path, at: u64, bytes: usize) -> io::Result<Vec<u8>> {
         read_cached_at(path, at, bytes)
     }
 
     #[cfg(feature = "store")]
-    pub(in crate::storage) fn evict(_path: &Path) {}
+    pub(crate) fn evict(_path: &Path) {}
 }
 
 #[cfg(test)]

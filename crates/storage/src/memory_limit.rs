@@ -4,17 +4,17 @@
 mod shares;
 
 #[cfg(feature = "store")]
-pub(crate) use shares::{COMMIT_QUEUE_BYTES, shares, too_low};
+pub use shares::{COMMIT_QUEUE_BYTES, shares, too_low};
 
 use std::path::Path;
 use std::sync::LazyLock;
 
 /// The memory for messages of other nodes, in bytes. Links don't count, because the store limits them itself.
-pub(crate) const PEER_BYTES: usize = 64 << 20;
+pub const PEER_BYTES: usize = 64 << 20;
 
 /// The memory for calls that need no certificate, such as health checks, in bytes. With TLS, it is a separate budget,
 /// so that callers without a certificate can't use up that of clients.
-pub(crate) const OPEN_BYTES: usize = 16 << 20;
+pub const OPEN_BYTES: usize = 16 << 20;
 
 /// The files with the limits of a control group, each with the text before the number. Above `memory.high` the kernel
 /// doesn't kill a process, but slows it down until it is of no use.
@@ -25,7 +25,7 @@ const LIMITS_OF_V1: [(&str, &str); 2] =
     [("memory.limit_in_bytes", ""), ("memory.stat", "hierarchical_memory_limit ")];
 
 /// How many bytes of memory this process may use; `None` if the system doesn't say. It is read once.
-pub(crate) fn limit() -> Option<u64> {
+pub fn limit() -> Option<u64> {
     static LIMIT: LazyLock<Option<u64>> =
         LazyLock::new(|| available(&|path| std::fs::read_to_string(path).ok()));
     *LIMIT

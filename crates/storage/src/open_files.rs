@@ -9,7 +9,7 @@
 //! | the rest | connections to other nodes, and files that are being written or compacted |
 
 /// How many files this process may open; `None` if there is no limit.
-pub(crate) fn limit() -> Option<u64> {
+pub fn limit() -> Option<u64> {
     #[cfg(unix)]
     return rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
     #[cfg(not(unix))]
@@ -17,8 +17,8 @@ pub(crate) fn limit() -> Option<u64> {
 }
 
 /// Raises the limit as far as the system allows and a node has use for. If that fails, the shares are smaller.
-#[cfg(feature = "bin")]
-pub(crate) fn raise_limit() {
+#[cfg(feature = "store")]
+pub fn raise_limit() {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     const ENOUGH: u64 = 65_536;
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
@@ -34,13 +34,13 @@ fn share(parts: u64, most: usize) -> usize {
 }
 
 /// The most connections to this process. 10,000 are far more than a ring and its clients need.
-pub(crate) fn for_connections() -> usize {
+pub fn for_connections() -> usize {
     share(24, 10_000)
 }
 
 /// The most files for a gate in the process of a node.
 #[cfg(feature = "store")]
-pub(crate) fn for_gate() -> usize {
+pub fn for_gate() -> usize {
     share(1, 2048)
 }
 

@@ -18,15 +18,15 @@
 //!
 //! Left out on purpose: changing several blobs in one step. Facts that must change together belong into one blob.
 
-use crate::core::mutants::{Mutant, planted};
-use crate::storage::spare::Spare;
-use crate::storage::{StorageError, medium};
+use crate::spare::Spare;
+use crate::{StorageError, medium};
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use thrifty_core::mutants::{Mutant, planted};
 
 /// A store of small named blobs. Names consist of lower-case letters, digits, `-` and `_`.
 pub trait Vault: Send + Sync + 'static {
@@ -99,8 +99,7 @@ impl DirVault {
     }
 
     /// Whether the last save has failed because the disk is full.
-    #[cfg(feature = "bin")]
-    pub(crate) fn lacks_space(&self) -> bool {
+    pub fn lacks_space(&self) -> bool {
         self.lacks_space.load(Ordering::Relaxed)
     }
 
@@ -247,7 +246,8 @@ fn failed(doing: &str, path: &Path, error: std::io::Error) -> StorageError {
     StorageError::io(format!("{doing} {} failed", path.display()), error)
 }
 
-pub(crate) fn header(blob: &[u8]) -> Result<[u8; HEADER_BYTES], StorageError> {
+/// What precedes a blob in its file.
+pub fn header(blob: &[u8]) -> Result<[u8; HEADER_BYTES], StorageError> {
     let limit = u32::MAX as usize;
     let too_large = StorageError::TooLarge { what: "a blob", bytes: blob.len(), limit };
     let length = u32::try_from(blob.len()).ok().ok_or(too_large)?;
@@ -260,7 +260,7 @@ pub(crate) fn header(blob: &[u8]) -> Result<[u8; HEADER_BYTES], StorageError> {
 }
 
 /// Checks the header of a file. Returns the blob, or the reason why the file is invalid.
-pub(crate) fn unwrap(file: &[u8]) -> Result<&[u8], String> {
+pub fn unwrap(file: &[u8]) -> Result<&[u8], String> {
     let Some((header, blob)) = file.split_first_chunk::<HEADER_BYTES>() else {
         return Err(format!("it has only {} bytes", file.len()));
     };

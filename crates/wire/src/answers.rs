@@ -1,19 +1,18 @@
-//! The answering end of a [pipe](crate::wire::pipe).
+//! The answering end of a [pipe](crate::pipe).
 //!
 //! Each frame carries the answers that became ready while the previous one was being written, in any order. Frames of
 //! small and of large answers alternate, so that a small answer waits for at most one frame of large ones.
 //!
-//! While a large question arrives, empty frames show its [progress](crate::wire::progress).
+//! While a large question arrives, empty frames show its [progress](crate::progress).
 //!
 //! If the asking end does not read its answers, this node stops taking its questions. That limits the memory for unread
 //! answers that no memory budget counts.
 
-use crate::core::request::deadline::time_left;
-use crate::wire::MAX_MESSAGE_BYTES;
-use crate::wire::budget::Held;
-use crate::wire::pipe::{FRAME_BYTES, FRAME_ITEMS, SMALL};
-use crate::wire::store::{Answer, LinkResponse, PipelineResponse, PipelinedResponse};
-use crate::wire::upload::Upload;
+use crate::MAX_MESSAGE_BYTES;
+use crate::budget::Held;
+use crate::pipe::{FRAME_BYTES, FRAME_ITEMS, SMALL};
+use crate::store::{Answer, LinkResponse, PipelineResponse, PipelinedResponse};
+use crate::upload::Upload;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message;
@@ -24,6 +23,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
+use thrifty_core::request::deadline::time_left;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_stream::Stream;
@@ -282,7 +282,7 @@ impl<F: Frame> Stream for Answers<F> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::store::{Record, answer};
+    use crate::store::{Record, answer};
     use futures_util::{FutureExt, StreamExt};
 
     fn sized(number: u64, size: usize) -> Answer {

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 /// The time for a request, or for its next [`PART_BYTES`].
-pub(crate) const ARRIVAL: Duration = Duration::from_secs(12);
+pub const ARRIVAL: Duration = Duration::from_secs(12);
 
 /// With [`ARRIVAL`], this is 44 kbit/s.
 const PART_BYTES: usize = 64 << 10;
@@ -14,9 +14,9 @@ const PART_BYTES: usize = 64 << 10;
 /// The cause of the refusal of a request that took longer.
 #[derive(Debug, thiserror::Error)]
 #[error("the request did not arrive in time; nothing was done")]
-pub(crate) struct Late;
+pub struct Late;
 
 /// Whether the timeout begins again when a request grows from one size to another.
-pub(crate) fn renews_timeout(bytes_before: usize, bytes: usize) -> bool {
+pub fn renews_timeout(bytes_before: usize, bytes: usize) -> bool {
     bytes / PART_BYTES > bytes_before / PART_BYTES
 }

@@ -3,7 +3,7 @@
 //! A token is `RING~USER~SECRET`. Clients send it with each call, in the header `authorization: Bearer TOKEN`.
 
 #[cfg(feature = "location")]
-use crate::core::ring::users::TokenHash;
+use thrifty_core::ring::users::TokenHash;
 use tonic::codegen::http::HeaderMap;
 use tonic::codegen::http::header::AUTHORIZATION;
 

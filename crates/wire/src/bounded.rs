@@ -137,8 +137,8 @@ fn fields(mut message: &[u8], path: &[u32]) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::store::pipelined_request::Request;
-    use crate::wire::store::{
+    use crate::store::pipelined_request::Request;
+    use crate::store::{
         DigestsResponse, LinkRequest, PipelinedRequest, Question, SegmentDigest, TransactRequest,
     };
 

@@ -2,14 +2,14 @@
 //!
 //! One request may be ten thousand times as large as another, so a limit on their number is not enough. The bytes are
 //! counted too: while a request arrives, while the node works on it, and while its answer is sent. The core's
-//! [accounts](crate::core::accounts) decide who may have how much.
+//! [accounts](thrifty_core::accounts) decide who may have how much.
 
 use super::status;
-use crate::core::accounts::{Account, Accounts, Payer, Purpose, ShareId, Shortage};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
+use thrifty_core::accounts::{Account, Accounts, Payer, Purpose, ShareId, Shortage};
 use tokio::time::Instant;
 use tonic::Status;
 

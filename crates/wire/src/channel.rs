@@ -6,7 +6,6 @@ use super::progress::Received;
 use super::race::first_good;
 use super::tls::Tls;
 use super::{MAX_MESSAGE_BYTES, MAX_STREAMS, names, ring_header};
-use crate::core::ring::node::{Address, RingId};
 use hyper_util::rt::TokioIo;
 use std::io;
 use std::net::SocketAddr;
@@ -14,6 +13,7 @@ use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
+use thrifty_core::ring::node::{Address, RingId};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpSocket;
 use tonic::body::Body;
@@ -190,13 +190,13 @@ pub fn lazy(address: &Address, tls: Option<&Tls>) -> Channel {
 /// The same from one node to another. It notices that its connection is dead only during a call. Its answers count
 /// in `received`.
 #[cfg(feature = "location")]
-pub(crate) fn lazy_for_nodes(address: &Address, tls: Option<&Tls>, received: Received) -> Channel {
+pub fn lazy_for_nodes(address: &Address, tls: Option<&Tls>, received: Received) -> Channel {
     lazy_to(endpoint_of_node(address), tls, received, NO_OPTIONS)
 }
 
 /// The same with packets of at most 1,280 bytes in both directions, the smallest MTU of IPv6.
 #[cfg(feature = "location")]
-pub(crate) fn lazy_with_small_packets(address: &Address, tls: Option<&Tls>) -> Channel {
+pub fn lazy_with_small_packets(address: &Address, tls: Option<&Tls>) -> Channel {
     lazy_to(endpoint_of_node(address), tls, Received::default(), |socket| {
         let _not_on_all_systems = socket2::SockRef::from(socket).set_tcp_mss(1220);
     })
@@ -210,7 +210,7 @@ fn endpoint_of_node(address: &Address) -> Endpoint {
 
 /// Whether a request says that it comes from a node. That is no proof.
 #[cfg(feature = "location")]
-pub(crate) fn is_of_node<B>(request: &Request<B>) -> bool {
+pub fn is_of_node<B>(request: &Request<B>) -> bool {
     request.headers().get("user-agent").is_some_and(|it| it.as_bytes().starts_with(NODE_AGENT.as_bytes()))
 }
 

@@ -26,24 +26,24 @@ pub use snapshots::{
 pub use users::{users, users_to};
 
 use super::store as sp;
-use crate::core::record::clock::{Stamp, wall_ms};
-use crate::core::record::database::is_internal;
-use crate::core::record::structure::{Kind, Structure};
-use crate::core::record::ttl::Ttl;
-use crate::core::record::{
+use bytes::Bytes;
+use std::sync::Once;
+use thrifty_core::record::clock::{Stamp, wall_ms};
+use thrifty_core::record::database::is_internal;
+use thrifty_core::record::structure::{Kind, Structure};
+use thrifty_core::record::ttl::Ttl;
+use thrifty_core::record::{
     MAX_CONTENT_TYPE_BYTES, MAX_KEY_BYTES, MAX_STORED_BYTES, MAX_VALUE_BYTES, RESERVED_CONTENT_TYPE,
     RESERVED_KEY, Record, Version,
 };
-use crate::core::repeat::Window;
-use crate::core::replica::collection::MAX_LISTED;
-use crate::core::replica::digest::{Digest, PARTS, Parts};
-use crate::core::request::change::Condition;
-use crate::core::request::quorum::Consistency;
-use crate::core::ring::layout::BadLayout;
-use crate::core::ring::node::{NodeId, RingId};
-use crate::core::ring::token::Segment;
-use bytes::Bytes;
-use std::sync::Once;
+use thrifty_core::repeat::Window;
+use thrifty_core::replica::collection::MAX_LISTED;
+use thrifty_core::replica::digest::{Digest, PARTS, Parts};
+use thrifty_core::request::change::Condition;
+use thrifty_core::request::quorum::Consistency;
+use thrifty_core::ring::layout::BadLayout;
+use thrifty_core::ring::node::{NodeId, RingId};
+use thrifty_core::ring::token::Segment;
 
 /// Why a message or saved data is invalid. Nothing was changed. The sender has to correct it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -356,7 +356,7 @@ mod tests {
     #[test]
     fn a_page_may_have_a_key_that_is_only_locked() {
         let records = vec![("locked".into(), Record::tombstone(Version::ABSENT))];
-        let sent = crate::core::request::question::ScanPage { records, last: true };
+        let sent = thrifty_core::request::question::ScanPage { records, last: true };
         assert_eq!(page(page_to(sent.clone()), Stamp::MAX), Ok(sent));
     }
 

@@ -5,6 +5,8 @@
 //!
 //! After a change in `proto`, `cargo run --package generate` writes the files in `generated`.
 
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+
 #[allow(
     missing_docs,
     unreachable_pub,
@@ -27,7 +29,7 @@ mod generated {
 #[cfg(feature = "store")]
 pub mod answers;
 #[cfg(feature = "location")]
-pub(crate) mod arrival;
+pub mod arrival;
 pub mod bearer;
 pub mod bounded;
 pub mod budget;
@@ -38,9 +40,10 @@ pub mod pipe;
 #[cfg(feature = "location")]
 pub mod probe;
 pub mod progress;
-pub(crate) mod race;
+pub mod race;
 pub mod ring_header;
 pub mod status;
+pub mod text;
 pub mod texts;
 pub mod tls;
 pub mod trace;
@@ -60,7 +63,7 @@ pub const MAX_MESSAGE_BYTES: usize = 4 << 20;
 /// the node nothing. This is enough for a busy client, and a client can open more connections.
 pub const MAX_STREAMS: u32 = 256;
 
-pub use crate::core::accounts::MAX_CONNECTION_BYTES;
+pub use thrifty_core::accounts::MAX_CONNECTION_BYTES;
 
 /// The least memory that a request of a pipeline counts for. It is more than such a request needs, so that one
 /// connection can't fill the queue of the whole node.

@@ -18,9 +18,8 @@
 //! limit. It still delivers its answers, and the questions that were queued are sent again through a new one.
 //!
 //! Each frame of answers says how old the pipe is by the other end's clock. Requests name their
-//! [deadlines](crate::core::request::deadline) in that clock.
+//! [deadlines](thrifty_core::request::deadline) in that clock.
 
-use crate::core::request::deadline::PeerClock;
 use parking_lot::{Mutex, MutexGuard};
 use prost::Message;
 use std::collections::{HashMap, VecDeque};
@@ -30,6 +29,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
+use thrifty_core::request::deadline::PeerClock;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tokio_stream::Stream;
@@ -45,7 +45,7 @@ pub const FRAME_ITEMS: usize = 512;
 
 /// Larger questions use a pipe of their own, and larger answers are sent in separate frames. So small ones never wait
 /// behind them.
-pub const SMALL: usize = crate::core::repeat::QUICK_BYTES;
+pub const SMALL: usize = thrifty_core::repeat::QUICK_BYTES;
 
 /// The most questions in the queue of one pipe. The others are not sent.
 const QUEUE: usize = 8192;
@@ -69,7 +69,7 @@ const GRPC_PREFIX_BYTES: usize = 5;
 /// after the last answer.
 pub const NO_MORE: u64 = u64::MAX;
 
-/// A node sends this header when it accepts a pipe, if it heeds the [windows](crate::wire::store::Window) of writes.
+/// A node sends this header when it accepts a pipe, if it heeds the [windows](crate::store::Window) of writes.
 pub const TAKES_WINDOWS: &str = "thrifty-windows";
 
 /// The messages of a pipe.
@@ -526,7 +526,7 @@ async fn run<P: Protocol>(
         Ok::<(), Status>(())
     };
     if let Err(status) = outcome.await {
-        tracing::debug!(%status, "a pipe ended");
+        tracing::debug!(target: "thrifty::wire::pipe", %status, "a pipe ended");
     }
     shared.close();
 }

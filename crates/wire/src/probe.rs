@@ -3,9 +3,9 @@
 use super::location::{ProbeRequest, ProbeResponse};
 use super::tls::{self, Tls};
 use super::{channel, status};
-use crate::core::ring::node::Address;
 use std::collections::BTreeSet;
 use std::time::Duration;
+use thrifty_core::ring::node::Address;
 use tokio::time::Instant;
 
 /// How long a program may take to answer a probe before it counts as silent. This is shorter than the timeout of the

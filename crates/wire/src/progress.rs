@@ -46,13 +46,14 @@ impl Received {
 }
 
 /// A body that tells an observer the size of each part that arrives.
-pub(crate) struct Observed<F> {
+pub struct Observed<F> {
     body: Body,
     observer: F,
 }
 
 impl<F: Fn(usize)> Observed<F> {
-    pub(crate) fn new(body: Body, observer: F) -> Self {
+    /// Begins to observe a body.
+    pub fn new(body: Body, observer: F) -> Self {
         Observed { body, observer }
     }
 }

@@ -1,16 +1,16 @@
 //! Asks several nodes for something that any of them can answer, and takes the first good answer.
 
 use super::channel::resolve;
-use crate::core::ring::node::Address;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use std::time::Duration;
+use thrifty_core::ring::node::Address;
 
 /// If a node takes longer than this, the next one is asked as well.
 const NEXT_AFTER: Duration = Duration::from_millis(200);
 
 /// Returns the first good answer. If there is none, returns the last failure; `None` if there are no nodes.
-pub(crate) async fn first_good<N, T, E, F>(
+pub async fn first_good<N, T, E, F>(
     nodes: impl IntoIterator<Item = N>,
     ask: impl Fn(N) -> F,
 ) -> Option<Result<T, E>>
@@ -33,7 +33,7 @@ where
 
 /// Asks a host name. If that takes long, this also asks each of its addresses: a node that hangs still accepts
 /// connections, so the name would lead to it again and again.
-pub(crate) async fn by_name_or_address<T, E, F>(name: &Address, ask: impl Fn(&Address) -> F) -> Result<T, E>
+pub async fn by_name_or_address<T, E, F>(name: &Address, ask: impl Fn(&Address) -> F) -> Result<T, E>
 where
     F: Future<Output = Result<T, E>>,
 {

@@ -4,8 +4,8 @@
 //! this header, that node would acknowledge writes that the client's ring never gets. Nodes of version 0.1.0 ignore it.
 
 use super::status;
-use crate::core::ring::layout::Layout;
-use crate::core::ring::node::{NodeId, RingId};
+use thrifty_core::ring::layout::Layout;
+use thrifty_core::ring::node::{NodeId, RingId};
 use tonic::Status;
 use tonic::codegen::http::{HeaderName, HeaderValue};
 
@@ -31,7 +31,7 @@ pub fn check(value: &HeaderValue, layout: Option<&Layout>) -> Result<(), Status>
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::testing::ring_of;
+    use thrifty_core::testing::ring_of;
 
     #[test]
     fn a_node_serves_calls_for_its_ring_and_for_its_former_ids() {

@@ -15,13 +15,13 @@ use super::convert;
 use super::pipe::Unanswered;
 use super::store::{Failure, Reason};
 use super::texts::{self, LOST_VALUE, MAYBE};
-use crate::core::record::Version;
-use crate::core::ring::layout::Layout;
-use crate::core::ring::protocol::CONDITIONAL_WRITES;
 use std::collections::HashMap;
 use std::error::Error;
 use std::io;
 use std::time::Duration;
+use thrifty_core::record::Version;
+use thrifty_core::ring::layout::Layout;
+use thrifty_core::ring::protocol::CONDITIONAL_WRITES;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 

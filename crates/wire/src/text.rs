@@ -31,6 +31,7 @@ pub fn utc(ms: u64) -> String {
 }
 
 /// Milliseconds since 1970, by this machine's clock.
+#[expect(clippy::disallowed_methods, reason = "for the tools; a node may not call this")]
 pub fn now_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
 }
@@ -51,7 +52,7 @@ pub fn one_line(text: &str) -> String {
 }
 
 /// An amount of space that is needed, rounded up to whole MiB.
-pub(crate) fn mebibytes(bytes: u64) -> String {
+pub fn mebibytes(bytes: u64) -> String {
     format!("{} MiB", bytes.div_ceil(1 << 20))
 }
 

@@ -2,7 +2,7 @@
 //!
 //! Every program gets a folder with three files. They have the names that Kubernetes and cert-manager use: `ca.crt` is
 //! the certificate of the authority that the ring trusts, `tls.crt` the program's own certificate, and `tls.key` its
-//! key. A [user](crate::core::ring::users) of the ring has a file with its [`token`](super::bearer) instead of the last
+//! key. A [user](thrifty_core::ring::users) of the ring has a file with its [`token`](super::bearer) instead of the last
 //! two.
 //!
 //! A certificate says what its holder is: it lists the host name `node.NAME.ring.internal` for a node of the ring NAME,
@@ -11,9 +11,11 @@
 //!
 //! New connections use renewed files, without a restart. If those are wrong, the old ones stay in use.
 
-pub(crate) mod expiry;
+pub mod expiry;
 mod files;
 mod reasons;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
 
 use super::bearer::BearerToken;
 use arc_swap::ArcSwap;
@@ -353,7 +355,8 @@ impl Tls {
     }
 
     /// The header that sends this program's token, if it has one. Needs an async runtime.
-    pub(crate) fn authorization(&self) -> Option<HeaderValue> {
+    #[doc(hidden)]
+    pub fn authorization(&self) -> Option<HeaderValue> {
         match &self.0.loaded.load().proof {
             Proof::Certificate(_) => None,
             Proof::Token(header) => {
@@ -402,12 +405,12 @@ impl Tls {
             Ok(Some(renewed)) => {
                 self.0.loaded.store(Arc::new(renewed));
                 self.last().refused = None;
-                news!("new connections use the renewed files in {folder}");
+                tracing::info!(target: "thrifty::news", "new connections use the renewed files in {folder}");
             }
             Err(why) => {
                 let before = self.last().refused.replace(why.clone());
                 if before.as_ref() != Some(&why) {
-                    news!("the renewed files are not used: {why}");
+                    tracing::info!(target: "thrifty::news", "the renewed files are not used: {why}");
                 }
             }
         }
@@ -449,7 +452,8 @@ impl Tls {
     }
 
     /// Says which file expires soon and how to renew it, if one does.
-    pub(crate) fn expiry_warning(&self) -> Option<String> {
+    #[doc(hidden)]
+    pub fn expiry_warning(&self) -> Option<String> {
         let (Expiry { at, file }, folder) = (self.0.loaded.load().expiry, &self.0.folder);
         let when = expiry::soon(at, self.0.clock.now())?;
         // The reader of a log is in another directory.
@@ -462,7 +466,7 @@ impl Tls {
         if let Some(warning) = self.expiry_warning()
             && take_turn(&mut self.last().expiry, WARN_EVERY)
         {
-            news!("{warning}");
+            tracing::info!(target: "thrifty::news", "{warning}");
         }
     }
 
@@ -474,7 +478,7 @@ impl Tls {
         if warned.len() < MOST_WARNINGS && !warned.contains_key(&expires) {
             warned.insert(expires, Instant::now());
             let (holder, how) = (holder.name(), expiry::renewal(None));
-            news!("the {holder} certificate of a connection{} {when}: {how}", from(origin));
+            tracing::info!(target: "thrifty::news", "the {holder} certificate of a connection{} {when}: {how}", from(origin));
         }
     }
 
@@ -535,7 +539,7 @@ impl Tls {
 
     fn say_refused(&self, origin: Option<SocketAddr>, why: &str) {
         if take_turn(&mut self.last().refusal, SAY_EVERY) {
-            news!("a TLS connection{} failed: {why}", from(origin));
+            tracing::info!(target: "thrifty::news", "a TLS connection{} failed: {why}", from(origin));
         }
     }
 }
@@ -546,7 +550,7 @@ fn from(origin: Option<SocketAddr>) -> String {
 
 /// Waits for the first bytes of a connection, which stay there for the next read. Also returns whether its client
 /// doesn't use TLS.
-pub(crate) async fn peek<S: AsyncRead + Unpin>(stream: S) -> io::Result<(BufReader<S>, bool)> {
+pub async fn peek<S: AsyncRead + Unpin>(stream: S) -> io::Result<(BufReader<S>, bool)> {
     let mut stream = BufReader::with_capacity(FIRST_BYTES, stream);
     let is_plain = stream.fill_buf().await?.first().is_some_and(|byte| *byte != HANDSHAKE);
     Ok((stream, is_plain))
@@ -560,40 +564,10 @@ async fn hang_up(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
+mod tests {
     use super::reasons::USES_TLS;
+    use super::testing::{DAY, node, open};
     use super::*;
-    use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
-
-    const DAY: Duration = Duration::from_secs(86_400);
-
-    /// Opens a new folder whose certificate lists these host names, and is valid in this time.
-    fn open(hosts: &[&str], from: SystemTime, to: SystemTime) -> Result<Tls, String> {
-        let (folder, mut authority) = (tempfile::tempdir().unwrap(), CertificateParams::default());
-        authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        let key = KeyPair::generate().unwrap();
-        let write = |name, pem: String| std::fs::write(folder.path().join(name), pem).unwrap();
-        write(AUTHORITY, authority.self_signed(&key).unwrap().pem());
-        let issuer = Issuer::new(authority, key);
-        let hosts: Vec<String> = hosts.iter().map(|host| (*host).to_owned()).collect();
-        let (mut own, key) = (CertificateParams::new(hosts).unwrap(), KeyPair::generate().unwrap());
-        (own.not_before, own.not_after) = (from.into(), to.into());
-        write(CERTIFICATE, own.signed_by(&key, &issuer).unwrap().pem());
-        write(KEY, key.serialize_pem());
-        #[cfg(unix)]
-        std::fs::set_permissions(
-            folder.path().join(KEY),
-            std::os::unix::fs::PermissionsExt::from_mode(0o600),
-        )
-        .unwrap();
-        Tls::open(folder.path().to_str().unwrap()).map_err(|error| error.to_string())
-    }
-
-    /// The certificate of a node, from an authority of its own.
-    pub(crate) fn node() -> Tls {
-        let now = SystemTime::now();
-        open(&["node.a.ring.internal"], now - DAY, now + DAY).unwrap()
-    }
 
     #[test]
     fn a_certificate_says_what_its_holder_is() {

@@ -3,10 +3,10 @@
 //! A client sends the header `traceparent` (W3C Trace Context) with the flag *sampled*. Then every node that works on
 //! the request logs what it does, together with the id in this header. Nodes pass the id on in their own messages.
 
-use crate::core::coordinator::TraceId;
 use parking_lot::Mutex;
 use std::fmt;
 use std::time::Duration;
+use thrifty_core::coordinator::TraceId;
 use tokio::time::Instant;
 use tonic::codegen::http::HeaderMap;
 
@@ -92,7 +92,7 @@ impl Trace {
         let fits = *count <= LINES_PER_SECOND;
         drop(lines);
         if fits {
-            news!("trace {self}: {what}");
+            tracing::info!(target: "thrifty::news", "trace {self}: {what}");
         }
     }
 }

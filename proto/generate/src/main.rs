@@ -1,4 +1,4 @@
-//! Generates the Rust code of the protocol in `src/wire/generated`. Run it after each change in `proto`:
+//! Generates the Rust code of the protocol in `crates/wire/src/generated`. Run it after each change in `proto`:
 //! `cargo run --package generate`. With a folder as its argument, it writes there instead.
 //!
 //! The generated code is committed, so that builds of thrifty don't have to compile the generator and its dependencies.
@@ -11,11 +11,12 @@ include!("checksum.rs");
 
 fn main() -> Result<(), Box<dyn Error>> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    let generated = std::env::args_os().nth(1).map_or_else(|| root.join("src/wire/generated"), Into::into);
+    let generated =
+        std::env::args_os().nth(1).map_or_else(|| root.join("crates/wire/src/generated"), Into::into);
     // protox is written in Rust, so that no protoc has to be installed.
     let descriptors = protox::compile(FILES, [root.join("proto")])?;
     std::fs::write(generated.join("thrifty.bin"), descriptors.encode_to_vec())?;
-    std::fs::write(generated.join("checksum"), checksum(&root.join("proto"))?)?;
+    std::fs::write(root.join("proto/generated.checksum"), checksum(&root.join("proto"))?)?;
     tonic_prost_build::configure()
         .out_dir(generated)
         .bytes(".")
@@ -23,7 +24,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .boxed(".thrifty.store.v1.ForwardedRequest.step")
         // It would make all questions of a link larger.
         .boxed(".thrifty.store.v1.Question.ask.forward")
-        .codec_path("crate::wire::bounded::Bounded")
+        .codec_path("crate::bounded::Bounded")
         .server_mod_attribute(".", r#"#[cfg(feature = "location")]"#)
         .compile_fds(descriptors)?;
     Ok(())

@@ -8,9 +8,10 @@ use crate::core::record::database::Database;
 use crate::core::redis::reply::Reply;
 use crate::core::ring::users::Level;
 use crate::location::access::Access;
-use crate::store::traffic::{Traffic, visible, words};
+use crate::store::traffic::{Traffic, visible};
 use crate::wire::store::SlowRequest;
 use bytes::Bytes;
+use thrifty_report::words;
 
 /// How many entries a client gets if it names no number.
 const COUNT: usize = 10;

@@ -3,12 +3,10 @@
 //! The coordinator's task reports each request that has ended. Only samples and slow ones get further than a comparison.
 //! Nothing here has a value, and all of it has a fixed size.
 //!
-//! `slow` keeps and logs single requests. `report` sums up all nodes, and leaves out what a user may not see. `words`
-//! has the texts that the log, the page and `storectl` share.
+//! `slow` keeps and logs single requests. `report` sums up all nodes, and leaves out what a user may not see.
 
 mod report;
 mod slow;
-pub(crate) mod words;
 
 pub(crate) use report::visible;
 

@@ -1,7 +1,7 @@
 //! The last slow requests of this node, and the last failed ones. The two are kept apart, so that neither kind pushes
 //! the other out.
 
-use super::{Finished, words};
+use super::Finished;
 use crate::core::coordinator::Cause;
 use crate::core::ring::node::{Moment, NodeId};
 use crate::location::Location;
@@ -13,6 +13,7 @@ use bytes::Bytes;
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
+use thrifty_report::words;
 
 /// The most of each kind that it takes in a second. An overloaded node has no time for more.
 const MOST_A_SECOND: u32 = 20;

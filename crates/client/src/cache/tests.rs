@@ -1,10 +1,10 @@
 use super::*;
-use crate::core::record::Version;
 use futures_util::future::join_all;
 use futures_util::poll;
 use std::cell::Cell;
 use std::convert::Infallible;
 use std::pin::pin;
+use thrifty_core::record::Version;
 use tokio::sync::oneshot;
 use tokio::time::{advance, sleep};
 

@@ -7,16 +7,16 @@
 use super::Client;
 use super::calls::{is_denied, made_here, unsent};
 use super::routes::Node;
-use crate::core::ring::node::Address;
-use crate::wire::race::first_good;
-use crate::wire::status;
 use parking_lot::Mutex;
 use std::sync::Arc;
+use thrifty_core::ring::node::Address;
+use thrifty_wire::race::first_good;
+use thrifty_wire::status;
 use tokio::time::Instant;
 use tonic::Status;
 
 /// The nodes of a client's ring that answer, one after the other.
-pub(crate) struct Answering<'a> {
+pub struct Answering<'a> {
     client: &'a Client,
     /// The addresses that were not returned yet, and have not failed.
     left: Mutex<Vec<Address>>,
@@ -26,7 +26,7 @@ pub(crate) struct Answering<'a> {
 
 impl Answering<'_> {
     /// The next node that answers. The error says why there is none; nothing was done then.
-    pub(crate) async fn next(&mut self) -> Result<Address, Status> {
+    pub async fn next(&mut self) -> Result<Address, Status> {
         let nodes = self.client.ring.in_turn_of(self.left.get_mut().clone());
         let found = first_good(nodes, |node| self.greet(node)).await;
         found.unwrap_or_else(|| Err(status::unavailable("no node of the ring can be reached")))
@@ -54,13 +54,15 @@ impl Answering<'_> {
 
 impl Client {
     /// The nodes at these addresses that answer. Earlier ones are preferred, unless the client avoids them.
-    pub(crate) fn answering(&self, addresses: Vec<Address>) -> Answering<'_> {
+    #[doc(hidden)]
+    pub fn answering(&self, addresses: Vec<Address>) -> Answering<'_> {
         Answering { client: self, left: Mutex::new(addresses), end: Instant::now() + self.config.timeout }
     }
 
     /// Makes a call at the first node that answers. It goes to another one only if no node of the ring has got it, or
     /// if the node is too old to know it.
-    pub(crate) async fn ask_any<T, F>(&self, mut call: impl FnMut(Address) -> F) -> Result<T, Status>
+    #[doc(hidden)]
+    pub async fn ask_any<T, F>(&self, mut call: impl FnMut(Address) -> F) -> Result<T, Status>
     where
         F: Future<Output = Result<T, Status>>,
     {

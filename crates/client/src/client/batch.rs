@@ -2,19 +2,19 @@
 
 use super::calls::{Op, after_failure};
 use super::{Client, ClientError, Found, PutOptions, Written, found, written};
-use crate::core::request::change::Condition;
-use crate::core::ring::node::Address;
-use crate::wire::convert;
-use crate::wire::status;
-use crate::wire::store::{
-    BatchItem, BatchRequest, BatchResult, DeleteRequest, GetRequest, batch_item, batch_result,
-};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use prost::Message;
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
+use thrifty_core::request::change::Condition;
+use thrifty_core::ring::node::Address;
+use thrifty_wire::convert;
+use thrifty_wire::status;
+use thrifty_wire::store::{
+    BatchItem, BatchRequest, BatchResult, DeleteRequest, GetRequest, batch_item, batch_result,
+};
 use tokio::time::Instant;
 use tonic::{Code, Status};
 

@@ -4,25 +4,25 @@ use super::Client;
 use super::connection::{Attempt, Connection, wrong_answer};
 use super::find::unusable;
 use super::routes::{Node, SLOW_MS};
-use crate::core::record::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
-use crate::core::repeat::after_upload;
-use crate::core::ring::node::Address;
-use crate::core::ring::protocol::CONDITIONAL_WRITES;
-use crate::wire::pipe::{FRAME_BYTES, SMALL};
-use crate::wire::status::never_sent;
-use crate::wire::store::{
-    BatchRequest, BatchResponse, Consistency, DeleteRequest, DeleteResponse, GetRequest, GetResponse,
-    IncrementRequest, IncrementResponse, Options, PipelinedResponse, PutRequest, PutResponse, TouchRequest,
-    TouchResponse, TransactRequest, Window, batch_item, pipelined_request, pipelined_response,
-};
-use crate::wire::{
-    MAX_CONNECTION_BYTES, MAX_MESSAGE_BYTES, MAX_STREAMS, PIPELINED_BYTES, REQUEST_BYTES, status,
-};
 use prost::Message;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 use std::time::Duration;
+use thrifty_core::record::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
+use thrifty_core::repeat::after_upload;
+use thrifty_core::ring::node::Address;
+use thrifty_core::ring::protocol::CONDITIONAL_WRITES;
+use thrifty_wire::pipe::{FRAME_BYTES, SMALL};
+use thrifty_wire::status::never_sent;
+use thrifty_wire::store::{
+    BatchRequest, BatchResponse, Consistency, DeleteRequest, DeleteResponse, GetRequest, GetResponse,
+    IncrementRequest, IncrementResponse, Options, PipelinedResponse, PutRequest, PutResponse, TouchRequest,
+    TouchResponse, TransactRequest, Window, batch_item, pipelined_request, pipelined_response,
+};
+use thrifty_wire::{
+    MAX_CONNECTION_BYTES, MAX_MESSAGE_BYTES, MAX_STREAMS, PIPELINED_BYTES, REQUEST_BYTES, status,
+};
 use tokio::sync::SemaphorePermit;
 use tokio::time::Instant;
 use tonic::{Code, Status};
@@ -165,7 +165,7 @@ pub(super) struct Ready<'a> {
 pub(super) trait Routed: Message + Clone {
     type Answer: Message;
 
-    /// Whether it carries a [deadline](crate::core::request::deadline), so that it never begins after its timeout.
+    /// Whether it carries a [deadline](thrifty_core::request::deadline), so that it never begins after its timeout.
     const HAS_DEADLINE: bool = true;
 
     /// Asks the receiver to coordinate the request itself if it is an owner, because the node that should do so doesn't
@@ -661,8 +661,8 @@ mod tests {
     use super::*;
     use crate::client::routes::Ring;
     use crate::client::{ClientConfig, ClientError};
-    use crate::core::testing::ring_of;
     use std::io;
+    use thrifty_core::testing::ring_of;
 
     #[tokio::test]
     async fn an_unreachable_node_is_not_mistaken_for_an_overloaded_one() {
@@ -741,9 +741,9 @@ mod tests {
     #[test]
     fn a_write_is_retried_only_if_nothing_was_done() {
         let broken = Status::from_error(io::Error::from(io::ErrorKind::ConnectionReset).into());
-        let refusal = crate::wire::store::Failure {
+        let refusal = thrifty_wire::store::Failure {
             code: Code::Unavailable.into(),
-            reason: crate::wire::store::Reason::WindowRefused.into(),
+            reason: thrifty_wire::store::Reason::WindowRefused.into(),
             ..Default::default()
         };
         let cases = [

@@ -2,12 +2,12 @@
 
 use super::calls::Op;
 use super::{Client, ClientError, Found, PutOptions, Written, written};
-use crate::core::record::ttl::Ttl;
-use crate::core::request::change::Condition;
-use crate::core::request::quorum::Consistency;
-use crate::wire::convert;
-use crate::wire::store::{DeleteRequest, IncrementRequest, TouchRequest};
 use bytes::Bytes;
+use thrifty_core::record::ttl::Ttl;
+use thrifty_core::request::change::Condition;
+use thrifty_core::request::quorum::Consistency;
+use thrifty_wire::convert;
+use thrifty_wire::store::{DeleteRequest, IncrementRequest, TouchRequest};
 use tokio::time::Instant;
 
 impl Client {

@@ -5,21 +5,21 @@
 
 use super::calls::is_denied;
 use super::store;
-use crate::core::ring::node::{Address, RingId};
-use crate::wire::channel::Channel;
-use crate::wire::pipe::{PendingAnswer, Pipe, PipePair, Protocol, TAKES_WINDOWS, Unanswered};
-use crate::wire::store::pipelined_request::Request;
-use crate::wire::store::pipelined_response::Response;
-use crate::wire::store::{
-    BatchRequest, BatchResponse, PipelineRequest, PipelineResponse, PipelinedRequest, PipelinedResponse,
-    Window,
-};
-use crate::wire::tls::Tls;
-use crate::wire::{channel, status};
 use parking_lot::{Mutex, MutexGuard};
 use prost::Message;
 use std::sync::Arc;
 use std::time::Duration;
+use thrifty_core::ring::node::{Address, RingId};
+use thrifty_wire::channel::Channel;
+use thrifty_wire::pipe::{PendingAnswer, Pipe, PipePair, Protocol, TAKES_WINDOWS, Unanswered};
+use thrifty_wire::store::pipelined_request::Request;
+use thrifty_wire::store::pipelined_response::Response;
+use thrifty_wire::store::{
+    BatchRequest, BatchResponse, PipelineRequest, PipelineResponse, PipelinedRequest, PipelinedResponse,
+    Window,
+};
+use thrifty_wire::tls::Tls;
+use thrifty_wire::{channel, status};
 use tokio::time::Instant;
 use tonic::codegen::http::HeaderValue;
 use tonic::metadata::MetadataMap;

@@ -3,17 +3,17 @@
 use super::calls::is_denied;
 use super::routes::fetch_view;
 use super::{ClientError, members_of_one, program};
-use crate::core::ring::layout::Kind;
-use crate::core::ring::node::Address;
-use crate::wire::channel::{self, LOOPBACK_PORTS};
-use crate::wire::convert;
-use crate::wire::location::{ProbeRequest, ProbeResponse, Stage};
-use crate::wire::status::is_other_ring;
-use crate::wire::tls::{self, Tls};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use std::collections::BTreeSet;
 use std::time::Duration;
+use thrifty_core::ring::layout::Kind;
+use thrifty_core::ring::node::Address;
+use thrifty_wire::channel::{self, LOOPBACK_PORTS};
+use thrifty_wire::convert;
+use thrifty_wire::location::{ProbeRequest, ProbeResponse, Stage};
+use thrifty_wire::status::is_other_ring;
+use thrifty_wire::tls::{self, Tls};
 use tonic::Status;
 
 /// After this time without a new answer, the scan checks which open ports still matter. An answer takes a millisecond

@@ -11,14 +11,14 @@
 
 use super::calls::Op;
 use super::{Client, ClientError, Event, KeyCondition, PutOptions, TransactError, Transaction, Written};
-use crate::core::record::Version;
-use crate::core::record::ttl::Ttl;
-use crate::core::request::change::Condition;
-use crate::wire::convert;
-use crate::wire::store::TouchRequest;
 use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
+use thrifty_core::record::Version;
+use thrifty_core::record::ttl::Ttl;
+use thrifty_core::request::change::Condition;
+use thrifty_wire::convert;
+use thrifty_wire::store::TouchRequest;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
@@ -234,8 +234,8 @@ impl Lock {
     }
 
     /// The value of the lock's key.
-    #[cfg(feature = "bin")]
-    pub(crate) fn value(&self) -> &Bytes {
+    #[doc(hidden)]
+    pub fn value(&self) -> &Bytes {
         &self.value
     }
 
@@ -255,8 +255,8 @@ impl Lock {
     }
 
     /// How much longer it is held without a renewal.
-    #[cfg(feature = "bin")]
-    pub(crate) fn time_left(&self) -> Duration {
+    #[doc(hidden)]
+    pub fn time_left(&self) -> Duration {
         let left = self.until.borrow().saturating_duration_since(Instant::now());
         if self.is_held() { left } else { Duration::ZERO }
     }

@@ -51,39 +51,23 @@ mod transact;
 mod transaction;
 mod watch;
 
-pub use crate::core::request::ordered::Order;
-pub use crate::core::watch::hint::Scope;
 pub use batch::{Done, Item};
 pub use find::find_on_loopback;
 pub use follow::Followed;
-#[cfg(feature = "bin")]
-pub(crate) use group::lease_clock;
+#[doc(hidden)]
+pub use group::lease_clock;
 pub use group::{
     CleanupError, Group, GroupOptions, GroupSummary, GroupTable, Hold, NotMine, Owner, Router, Shard,
     WorkError, Worker, WorkerState,
 };
 pub use lock::{Lock, LockHolder};
 pub use scan::{Scan, ScanOptions, Scanned};
+pub use thrifty_core::request::ordered::Order;
+pub use thrifty_core::watch::hint::Scope;
 pub use transact::{TransactionHandle, pause_after_conflict};
 pub use transaction::{KeyCondition, OperationResult, TransactError, Transaction};
 pub use watch::{Event, Watch, WatchOptions};
 
-use crate::core::record::Version;
-use crate::core::record::ttl::Ttl;
-use crate::core::request::change::Condition;
-use crate::core::request::quorum::Consistency;
-use crate::core::ring::layout::{Kind, Layout};
-use crate::core::ring::node::{Address, NodeId};
-use crate::wire::channel;
-use crate::wire::channel::Channel;
-use crate::wire::location::location_service_client::LocationServiceClient;
-use crate::wire::location::{self as pb, ProbeRequest};
-use crate::wire::race::{by_name_or_address, first_good};
-use crate::wire::store::store_service_client::StoreServiceClient;
-use crate::wire::store::{DeleteRequest, GetRequest, GetResponse, Options, PutRequest};
-use crate::wire::texts::LOST_VALUE;
-use crate::wire::tls::Tls;
-use crate::wire::{MAX_MESSAGE_BYTES, convert, status};
 use bytes::Bytes;
 use calls::{Op, explained, retryable};
 use find::unusable;
@@ -93,6 +77,22 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
+use thrifty_core::record::Version;
+use thrifty_core::record::ttl::Ttl;
+use thrifty_core::request::change::Condition;
+use thrifty_core::request::quorum::Consistency;
+use thrifty_core::ring::layout::{Kind, Layout};
+use thrifty_core::ring::node::{Address, NodeId};
+use thrifty_wire::channel;
+use thrifty_wire::channel::Channel;
+use thrifty_wire::location::location_service_client::LocationServiceClient;
+use thrifty_wire::location::{self as pb, ProbeRequest};
+use thrifty_wire::race::{by_name_or_address, first_good};
+use thrifty_wire::store::store_service_client::StoreServiceClient;
+use thrifty_wire::store::{DeleteRequest, GetRequest, GetResponse, Options, PutRequest};
+use thrifty_wire::texts::LOST_VALUE;
+use thrifty_wire::tls::Tls;
+use thrifty_wire::{MAX_MESSAGE_BYTES, convert, status};
 use tokio::time::Instant;
 use tonic::{Code, Request, Status};
 
@@ -169,12 +169,14 @@ impl ClientError {
     }
 
     /// Whether the request was refused because of [overload](ClientError::Exhausted), and not for lack of space.
-    pub(crate) fn is_overload(&self) -> bool {
-        matches!(self, ClientError::Exhausted(message) if message == crate::wire::texts::OVERLOADED)
+    #[doc(hidden)]
+    pub fn is_overload(&self) -> bool {
+        matches!(self, ClientError::Exhausted(message) if message == thrifty_wire::texts::OVERLOADED)
     }
 
     /// The error of a read. A read changes nothing, so its outcome is never unknown.
-    pub(crate) fn of_read(status: Status) -> Self {
+    #[doc(hidden)]
+    pub fn of_read(status: Status) -> Self {
         match status.into() {
             ClientError::OutcomeUnknown(message) => ClientError::Unavailable(message),
             other => other,
@@ -348,8 +350,8 @@ impl Client {
 
     /// Keeps the client from moving to a new ring that has replaced its own. A task of several steps would otherwise
     /// end in another ring than it began in, and report success.
-    #[cfg(feature = "bin")]
-    pub(crate) fn stay_with_ring(&self) {
+    #[doc(hidden)]
+    pub fn stay_with_ring(&self) {
         self.ring.stays.store(true, std::sync::atomic::Ordering::Relaxed);
     }
 
@@ -359,8 +361,8 @@ impl Client {
     }
 
     /// The layout after a node was asked for a newer one; `None` if no node answers.
-    #[cfg(feature = "bin")]
-    pub(crate) async fn current_layout(&self) -> Option<Arc<Layout>> {
+    #[doc(hidden)]
+    pub async fn current_layout(&self) -> Option<Arc<Layout>> {
         let epoch = self.ring.epoch();
         self.ring.fetch(epoch, epoch).await.then(|| self.layout())
     }
@@ -540,7 +542,7 @@ fn no_node() -> ClientError {
     ClientError::NoNode("no node of the ring can be reached".into())
 }
 
-fn written(version: Option<crate::wire::store::Version>, consistency: i32) -> Written {
+fn written(version: Option<thrifty_wire::store::Version>, consistency: i32) -> Written {
     Written { version: convert::version(version), consistency: achieved(consistency) }
 }
 

@@ -4,11 +4,11 @@
 //! ring accepts connections, because other clients may still use that ring. A member behind a partition looks gone.
 
 use super::routes::fetch_view;
-use crate::core::ring::layout::Layout;
-use crate::core::ring::node::Address;
-use crate::wire::channel;
-use crate::wire::tls::Tls;
 use futures_util::future::try_join_all;
+use thrifty_core::ring::layout::Layout;
+use thrifty_core::ring::node::Address;
+use thrifty_wire::channel;
+use thrifty_wire::tls::Tls;
 
 /// The old ring has a node at an address, or may have one that hangs.
 struct MayRun;

@@ -7,15 +7,6 @@ use super::repeat::Windows;
 use super::repeat::rules::silence_ms;
 use super::shun::Shun;
 use super::{ClientConfig, location, replacement};
-use crate::core::record::MAX_VALUE_BYTES;
-use crate::core::ring::layout::{Layout, Phase};
-use crate::core::ring::node::{Address, NodeId, RingId};
-use crate::core::round_trips::RoundTrips;
-use crate::wire::channel::Channel;
-use crate::wire::location::GetLayoutRequest;
-use crate::wire::race::first_good;
-use crate::wire::tls::Tls;
-use crate::wire::{MAX_CONNECTION_BYTES, MAX_STREAMS, PIPELINED_BYTES, channel, convert, status};
 use arc_swap::ArcSwap;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared};
@@ -24,6 +15,15 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
+use thrifty_core::record::MAX_VALUE_BYTES;
+use thrifty_core::ring::layout::{Layout, Phase};
+use thrifty_core::ring::node::{Address, NodeId, RingId};
+use thrifty_core::round_trips::RoundTrips;
+use thrifty_wire::channel::Channel;
+use thrifty_wire::location::GetLayoutRequest;
+use thrifty_wire::race::first_good;
+use thrifty_wire::tls::Tls;
+use thrifty_wire::{MAX_CONNECTION_BYTES, MAX_STREAMS, PIPELINED_BYTES, channel, convert, status};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 use tonic::{Request, Status};
@@ -560,7 +560,7 @@ impl Ring {
             && !self.stays.load(Ordering::Relaxed)
             && let Some(new) = replacement::find(&self.layout(), &self.seeds, self.tls.as_ref()).await
         {
-            tracing::warn!(ring = %new.name, "the client's ring is gone, so it uses a new one of the same name");
+            tracing::warn!(target: "thrifty::client::routes", ring = %new.name, "the client's ring is gone, so it uses a new one of the same name");
             self.routes.store(Routes::new(Arc::new(new), &[]));
             self.windows.forget();
         }
@@ -613,14 +613,14 @@ pub(super) async fn fetch_view(channel: &Channel, have_epoch: u64) -> Result<Vie
 mod tests {
     use super::*;
     use crate::client::calls::Routed;
-    use crate::core::testing::{member, ring_of};
-    use crate::wire::MAX_STREAMS;
-    use crate::wire::store::BatchRequest;
     use futures_util::poll;
     use std::collections::BTreeSet;
     use std::net::TcpListener;
     use std::pin::pin;
     use std::task::Poll;
+    use thrifty_core::testing::{member, ring_of};
+    use thrifty_wire::MAX_STREAMS;
+    use thrifty_wire::store::BatchRequest;
     use tokio::task::unconstrained;
 
     #[tokio::test]

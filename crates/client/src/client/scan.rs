@@ -3,19 +3,19 @@
 use super::calls::{explained, made_here, unsent};
 use super::routes::Node;
 use super::{Client, ClientError, Order, achieved, store};
-use crate::core::record::{FOLDER_CONTENT_TYPE, LOST_CONTENT_TYPE, Version};
-use crate::core::request::quorum::Consistency;
-use crate::core::ring::node::Address;
-use crate::wire::channel::{self, within};
-use crate::wire::convert::{self, Cursor};
-use crate::wire::progress::Received;
-use crate::wire::store::{ScanItem, ScanRequest, ScanResponse};
-use crate::wire::texts::NOT_ORDERED;
 use bytes::Bytes;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
+use thrifty_core::record::{FOLDER_CONTENT_TYPE, LOST_CONTENT_TYPE, Version};
+use thrifty_core::request::quorum::Consistency;
+use thrifty_core::ring::node::Address;
+use thrifty_wire::channel::{self, within};
+use thrifty_wire::convert::{self, Cursor};
+use thrifty_wire::progress::Received;
+use thrifty_wire::store::{ScanItem, ScanRequest, ScanResponse};
+use thrifty_wire::texts::NOT_ORDERED;
 use tokio::time::Instant;
 use tonic::{Status, Streaming};
 
@@ -219,7 +219,7 @@ impl Scan<'_> {
         let node = open.node.clone();
         let response = match self.message(&mut open, deadline).await {
             Ok(Some(response)) => response,
-            Ok(None) => return Err(crate::wire::status::unavailable("the node ended the scan early")),
+            Ok(None) => return Err(thrifty_wire::status::unavailable("the node ended the scan early")),
             Err(status) => {
                 self.client.ring.failed(&node, &status);
                 if !made_here(&status) {
@@ -260,7 +260,7 @@ impl Scan<'_> {
                 _ if left > QUIET => self.client.ring.must_answer(node, left).await?,
                 _ => {
                     let text = format!("{} did not continue the scan in time", node.address);
-                    return Err(crate::wire::status::unavailable(text));
+                    return Err(thrifty_wire::status::unavailable(text));
                 }
             }
         }

@@ -9,16 +9,16 @@
 //! and the caller never gets its result or its error: the client checks the reads even if there is nothing to write.
 
 use super::{Client, ClientError, Found, KeyCondition, PutOptions, TransactError, Transaction};
-use crate::core::record::ttl::Ttl;
-use crate::core::record::wall::Time;
-use crate::core::record::{Record, Version};
-use crate::core::request::change::{Change, Edit, Unmet};
-use crate::core::request::quorum::Consistency;
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
+use thrifty_core::record::ttl::Ttl;
+use thrifty_core::record::wall::Time;
+use thrifty_core::record::{Record, Version};
+use thrifty_core::request::change::{Change, Edit, Unmet};
+use thrifty_core::request::quorum::Consistency;
 use tokio::time::Instant;
 
 /// The function runs at least this often before the client gives up, so that a slow one gets its retries, too.

@@ -6,17 +6,17 @@
 use super::calls::Op;
 use super::connection::wrong_answer;
 use super::{Client, ClientError, Found, PutOptions, Written, found, written};
-use crate::core::record::Version;
-use crate::core::record::ttl::Ttl;
-use crate::core::request::change::{Change, Edit};
-use crate::core::ring::protocol::TRANSACTIONS;
-use crate::core::transaction::Number;
-use crate::wire::store::key_condition::Condition as Expected;
-use crate::wire::store::pipelined_response::Response;
-use crate::wire::store::transact_operation::Operation;
-use crate::wire::store::{self as pb, transact_result};
-use crate::wire::{convert, status};
 use bytes::Bytes;
+use thrifty_core::record::Version;
+use thrifty_core::record::ttl::Ttl;
+use thrifty_core::request::change::{Change, Edit};
+use thrifty_core::ring::protocol::TRANSACTIONS;
+use thrifty_core::transaction::Number;
+use thrifty_wire::store::key_condition::Condition as Expected;
+use thrifty_wire::store::pipelined_response::Response;
+use thrifty_wire::store::transact_operation::Operation;
+use thrifty_wire::store::{self as pb, transact_result};
+use thrifty_wire::{convert, status};
 use tokio::time::Instant;
 
 /// Conditions and operations for [`Client::commit`]. The conditions must hold before the first operation. The

@@ -3,10 +3,6 @@
 mod call;
 
 use super::{Client, ClientError, Found, Scope};
-use crate::core::record::Version;
-use crate::core::request::quorum::Consistency;
-use crate::wire::convert;
-use crate::wire::store::{KeyChange, WatchRequest, WatchResponse, watch_request};
 use bytes::Bytes;
 use call::{Call, Received};
 use futures_util::future::BoxFuture;
@@ -15,6 +11,10 @@ use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
+use thrifty_core::record::Version;
+use thrifty_core::request::quorum::Consistency;
+use thrifty_wire::convert;
+use thrifty_wire::store::{KeyChange, WatchRequest, WatchResponse, watch_request};
 
 /// Options of a watch. By default it begins with the current values.
 #[derive(Clone, Debug, Default)]

@@ -1,16 +1,16 @@
 //! Says in words which copies are missing, and what the ring and its operator do about it.
 
 use super::links::broken_ends;
-use crate::core::ring::census::{Census, Redundancy};
-use crate::core::ring::layout::{Kind, Layout, Phase};
-use crate::core::ring::node::NodeId;
-use crate::core::ring::obstacle::ADVISE_GIVING_UP_AFTER;
-use crate::core::ring::transition::Wishes;
-use crate::gateway::json::{disk_hangs, id, is_healing, redundancy};
-use crate::text::counted;
-use crate::wire::convert;
-use crate::wire::location::{NodeState, NodeStatus, StatusResponse};
+use crate::json::{disk_hangs, id, is_healing, redundancy};
 use std::collections::BTreeMap;
+use thrifty_core::ring::census::{Census, Redundancy};
+use thrifty_core::ring::layout::{Kind, Layout, Phase};
+use thrifty_core::ring::node::NodeId;
+use thrifty_core::ring::obstacle::ADVISE_GIVING_UP_AFTER;
+use thrifty_core::ring::transition::Wishes;
+use thrifty_wire::convert;
+use thrifty_wire::location::{NodeState, NodeStatus, StatusResponse};
+use thrifty_wire::text::counted;
 
 /// The reason and the remedy if a member [can't be removed](can_remove).
 pub const CANNOT_TAKE_OVER: &str =

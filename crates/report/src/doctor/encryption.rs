@@ -1,9 +1,9 @@
 //! Says whether certificates and users protect the ring.
 
-use crate::core::ring::tls_mode::TlsMode;
-use crate::text::counted;
-use crate::wire::convert;
-use crate::wire::location::{NodeStatus, StatusResponse};
+use thrifty_core::ring::tls_mode::TlsMode;
+use thrifty_wire::convert;
+use thrifty_wire::location::{NodeStatus, StatusResponse};
+use thrifty_wire::text::counted;
 
 /// `None` if the node has not answered, or an older program was involved.
 pub fn tls_mode(node: &NodeStatus) -> Option<TlsMode> {

@@ -1,14 +1,14 @@
 //! Names the links that are slow or broken, by the node that is at fault.
 
 use super::name;
-use crate::core::ring::census::{Census, Topology};
-use crate::core::ring::layout::Layout;
-use crate::core::ring::node::NodeId;
-use crate::gateway::json::id;
-use crate::text::counted;
-use crate::wire::convert;
-use crate::wire::location::{NodeStatus, StatusResponse};
+use crate::json::id;
 use std::collections::{BTreeMap, BTreeSet};
+use thrifty_core::ring::census::{Census, Topology};
+use thrifty_core::ring::layout::Layout;
+use thrifty_core::ring::node::NodeId;
+use thrifty_wire::convert;
+use thrifty_wire::location::{NodeStatus, StatusResponse};
+use thrifty_wire::text::counted;
 
 /// One problem for each node whose links are broken. Those of a partial partition have their own.
 pub(super) fn broken(status: &StatusResponse) -> Vec<String> {

@@ -1,9 +1,9 @@
 //! What stands out in the traffic of a ring. It may be on purpose, so these are hints.
 
-use crate::store::traffic::words;
-use crate::text::counted;
-use crate::wire::store::{Cause, Load, TrafficResponse};
+use crate::words;
 use std::collections::{BTreeMap, BTreeSet};
+use thrifty_wire::store::{Cause, Load, TrafficResponse};
+use thrifty_wire::text::counted;
 
 /// A key is hot if it has this share of all requests, and at least [`HOT_REQUESTS`] a second.
 const HOT_SHARE: f64 = 0.25;
@@ -73,7 +73,7 @@ fn slow(traffic: &TrafficResponse) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::store::{SlowRequest, Wait};
+    use thrifty_wire::store::{SlowRequest, Wait};
 
     #[test]
     fn a_hot_key_huge_values_and_recent_slow_requests_are_named() {

@@ -1,11 +1,11 @@
 //! Says whether the ring would survive the loss of a zone, and what to change if not.
 
-use crate::core::ring::census::Census;
-use crate::core::ring::layout::{Layout, Phase};
-use crate::text::{counted, one_line};
-use crate::wire::convert;
-use crate::wire::location::StatusResponse;
 use std::collections::BTreeSet;
+use thrifty_core::ring::census::Census;
+use thrifty_core::ring::layout::{Layout, Phase};
+use thrifty_wire::convert;
+use thrifty_wire::location::StatusResponse;
+use thrifty_wire::text::{counted, one_line};
 
 /// What `status` and `doctor` say if there is no [problem](zone_problems).
 pub const SURVIVES_ZONE: &str = "any one zone may fail without any effect on requests";

@@ -1,12 +1,12 @@
 //! Groups as JSON.
 
-use crate::client::{GroupSummary, GroupTable, Owner, Worker};
 use serde_json::{Value, json};
+use thrifty_client::client::{GroupSummary, GroupTable, Owner, Worker};
 
 /// The size of each group.
 pub fn list(groups: &[GroupSummary]) -> Value {
     let group = |it: &GroupSummary| {
-        let GroupSummary { name, workers, shards, without_holder, failing, is_lost } = it;
+        let GroupSummary { name, workers, shards, without_holder, failing, is_lost, .. } = it;
         json!({
             "name": name, "workers": workers, "shards": shards, "without_holder": without_holder, "failing": failing,
             "lost": is_lost,

@@ -1,14 +1,14 @@
 //! The hashes, sets and sorted sets of Redis as JSON, for HTTP and the tools.
 
-use crate::core::record::structure::{Entry, Kind, Structure};
-use crate::text::bytes::{base64, from_base64};
-use crate::text::excerpt;
 use bytes::Bytes;
 use serde::de::{Error, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use serde_json::{Value, json};
 use std::collections::HashSet;
 use std::fmt;
+use thrifty_core::record::structure::{Entry, Kind, Structure};
+use thrifty_wire::text::bytes::{base64, from_base64};
+use thrifty_wire::text::excerpt;
 
 /// A value as people see it: a structure becomes JSON, and any other value stays as it is.
 pub fn readable(value: &Bytes, content_type: &str) -> Bytes {
@@ -33,7 +33,7 @@ pub fn readable(value: &Bytes, content_type: &str) -> Bytes {
 }
 
 /// The value of a hash that is given as [`readable`] shows it. Its fields keep the order of the JSON.
-pub(crate) fn hash(json: &[u8]) -> Result<Bytes, String> {
+pub fn hash(json: &[u8]) -> Result<Bytes, String> {
     #[derive(Deserialize)]
     #[serde(deny_unknown_fields, expecting = r#"an object like {"hash": {"field": "value"}}"#)]
     struct Given {

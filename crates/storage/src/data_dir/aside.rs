@@ -12,9 +12,9 @@
 //! might make a second one.
 
 use super::{DataDir, ENGINE, MARKER, VAULT, cause};
-use crate::storage::StorageError;
-use crate::storage::spare::Spare;
-use crate::storage::vault::{DirVault, sync_folder};
+use crate::StorageError;
+use crate::spare::Spare;
+use crate::vault::{DirVault, sync_folder};
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -139,7 +139,7 @@ fn if_present(done: io::Result<()>) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::vault::Vault;
+    use crate::vault::Vault;
 
     #[test]
     fn data_that_is_set_aside_is_kept_and_is_no_candidate() {

@@ -8,14 +8,14 @@
 //! which hides them until then. A read that overlaps a flush may have the older record, so it leaves no copy.
 
 use super::memtable::Memtable;
-use crate::core::mutants::{Mutant, planted};
-use crate::core::ring::token::Slot;
-use crate::storage::StorageError;
-use crate::storage::engine::table::Hashed;
-use crate::storage::memory_limit::shares;
+use crate::StorageError;
+use crate::engine::table::Hashed;
+use crate::memory_limit::shares;
 use lsm_tree::Slice;
 use parking_lot::RwLock;
 use std::collections::VecDeque;
+use thrifty_core::mutants::{Mutant, planted};
+use thrifty_core::ring::token::Slot;
 
 /// See the module's documentation.
 #[derive(Default)]
@@ -92,7 +92,7 @@ impl RecordCache {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::ring::token::Segment;
+    use thrifty_core::ring::token::Segment;
 
     fn slot(segment: u16) -> Slot {
         Slot { segment: Segment(segment), acquired: 1 }

@@ -11,16 +11,16 @@
 use super::counts::Counts;
 use super::journal::{Position, Usage};
 use super::tree::{damaged, unreadable};
-use crate::core::quick::QuickMap;
-use crate::core::record::clock::Stamp;
-use crate::core::replica::digest::{Digest, PARTS};
-use crate::core::ring::token::{Segment, Slot};
-use crate::storage::engine::SlotStats;
-use crate::storage::{StorageError, medium, vault};
+use crate::engine::SlotStats;
+use crate::{StorageError, medium, vault};
 use bytes::{Buf, BufMut, TryGetError};
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
+use thrifty_core::quick::QuickMap;
+use thrifty_core::record::clock::Stamp;
+use thrifty_core::replica::digest::{Digest, PARTS};
+use thrifty_core::ring::token::{Segment, Slot};
 
 /// The key of the checkpoint in the tree. It comes before all slots.
 pub(super) const KEY: [u8; 1] = [0];
@@ -135,8 +135,8 @@ fn try_parse(mut from: &[u8]) -> Result<Checkpoint, TryGetError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::ring::token::Token;
-    use crate::storage::engine::conformance::{entry, slot};
+    use crate::engine::conformance::{entry, slot};
+    use thrifty_core::ring::token::Token;
 
     #[test]
     fn checkpoints_are_the_same_after_encoding_and_cut_ones_are_refused() {

@@ -8,12 +8,12 @@ use super::counts::Known;
 use super::data::{Data, KeyChange};
 use super::journal::{Position, Usage};
 use super::records::{Before, split_stored_key};
-use crate::core::record::Record;
-use crate::core::ring::token::Token;
-use crate::storage::StorageError;
-use crate::storage::engine::table::Hashed;
-use crate::storage::engine::{NewRecord, codec};
+use crate::StorageError;
+use crate::engine::table::Hashed;
+use crate::engine::{NewRecord, codec};
 use std::sync::atomic::Ordering;
+use thrifty_core::record::Record;
+use thrifty_core::ring::token::Token;
 
 /// The cleaner begins when a third of all bytes is garbage.
 const GARBAGE: u64 = 3;
@@ -67,7 +67,7 @@ pub(super) fn clean(data: &Data) -> Result<bool, StorageError> {
     if left > 0 {
         let folder = data.folder.display();
         tracing::error!(
-            "the journal in {folder} is damaged: {left} bytes of values can't be moved from file {file}"
+            target: "thrifty::storage::disk::cleaner", "the journal in {folder} is damaged: {left} bytes of values can't be moved from file {file}"
         );
         writer.damaged.insert(file);
     }

@@ -1,13 +1,13 @@
 //! What the engine counts of its records, so that it never has to read them all.
 
 use super::journal::{Usage, ValuePointer};
-use crate::core::quick::QuickMap;
-use crate::core::ring::token::{Slot, Token};
-use crate::storage::StorageError;
-use crate::storage::engine::SlotStats;
-use crate::storage::engine::codec::{self, Head};
+use crate::StorageError;
+use crate::engine::SlotStats;
+use crate::engine::codec::{self, Head};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use thrifty_core::quick::QuickMap;
+use thrifty_core::ring::token::{Slot, Token};
 
 /// What is known of a record without its value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

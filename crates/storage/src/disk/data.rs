@@ -7,11 +7,9 @@ use super::journal::{self, Frame, Journal, Position};
 use super::records::{Before, Records, Writer};
 use super::snapshot::DiskSnapshot;
 use super::values::MOST_DAMAGED;
-use crate::core::mutants::{Mutant, planted};
-use crate::core::ring::token::{Slot, Token};
-use crate::storage::StorageError;
-use crate::storage::engine::NewRecord;
-use crate::storage::engine::table::{Hashed, WARMED};
+use crate::StorageError;
+use crate::engine::NewRecord;
+use crate::engine::table::{Hashed, WARMED};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use std::collections::BTreeSet;
 use std::io;
@@ -21,6 +19,8 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{OnceLock, Weak};
 use std::thread::{panicking, sleep};
 use std::time::Duration;
+use thrifty_core::mutants::{Mutant, planted};
+use thrifty_core::ring::token::{Slot, Token};
 
 /// A memtable is at least this many times as large as the checkpoint that is added to it.
 const CHECKPOINTS_PER_MEMTABLE: u64 = 8;

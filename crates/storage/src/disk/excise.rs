@@ -14,9 +14,8 @@ use super::synced::{self, Synced};
 use super::tree::list::List;
 use super::tree::{self, TABLES, Tree, segment_of};
 use super::{JOURNAL, TREE};
-use crate::core::ring::token::Segment;
-use crate::storage::StorageError;
-use crate::storage::vault::sync_folder;
+use crate::StorageError;
+use crate::vault::sync_folder;
 use lsm_tree::{InternalValue, Slice, ValueType};
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -24,6 +23,7 @@ use std::io;
 use std::iter::once;
 use std::ops::{Bound, RangeInclusive};
 use std::path::Path;
+use thrifty_core::ring::token::Segment;
 
 /// Makes an engine in `new` that has all records of the one in `folder`, except those of the segments that it returns.
 /// It mends only tables, so the new engine doesn't open if the recent journal is damaged.

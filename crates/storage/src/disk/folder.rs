@@ -2,7 +2,7 @@
 
 use super::lost::{DAMAGED, HEALED, LOST, SALVAGED};
 use super::{JOURNAL, LOCK, TREE, synced, upgrade};
-use crate::storage::StorageError;
+use crate::StorageError;
 use std::fs::{self, File, TryLockError};
 use std::io::ErrorKind;
 use std::path::Path;

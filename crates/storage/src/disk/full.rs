@@ -11,8 +11,8 @@
 
 use super::data::Data;
 use super::journal;
-use crate::storage::StorageError;
-use crate::storage::spare::Spare;
+use crate::StorageError;
+use crate::spare::Spare;
 use parking_lot::{Mutex, RwLock};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -20,11 +20,7 @@
 pub(super) mod search;
 
 use super::records::{SLOT_BYTES, prefix};
-use crate::core::mutants::{Mutant, planted};
-use crate::core::record::Record;
-use crate::core::replica::engine::codec::{self, Apart};
-use crate::core::ring::token::Slot;
-use crate::storage::{StorageError, medium, open_files};
+use crate::{StorageError, medium, open_files};
 use bytes::BufMut;
 use crc32fast::Hasher;
 use fs4::FileExt as _;
@@ -36,6 +32,10 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use thrifty_core::mutants::{Mutant, planted};
+use thrifty_core::record::Record;
+use thrifty_core::replica::engine::codec::{self, Apart};
+use thrifty_core::ring::token::Slot;
 
 /// So much space is reserved at a time. Each step costs one slower sync.
 const STEP_BYTES: u32 = 2 << 20;

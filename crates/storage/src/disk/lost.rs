@@ -10,11 +10,9 @@ use super::excise::excise;
 use super::folder::unreadable;
 use super::synced::Synced;
 use super::{DiskEngine, TREE, open};
-use crate::core::replica::healing::Lost;
-use crate::core::ring::token::{Segment, Slot};
-use crate::storage::StorageError;
-use crate::storage::spare::Spare;
-use crate::storage::vault::{DirVault, Vault, sync_folder};
+use crate::StorageError;
+use crate::spare::Spare;
+use crate::vault::{DirVault, Vault, sync_folder};
 use bytes::{Buf, BufMut};
 use parking_lot::Mutex;
 use rustix::io::Errno;
@@ -23,6 +21,8 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 use std::time::{SystemTime, UNIX_EPOCH};
+use thrifty_core::replica::healing::Lost;
+use thrifty_core::ring::token::{Segment, Slot};
 
 /// The folder of the list.
 pub(super) const LOST: &str = "lost";
@@ -227,7 +227,7 @@ impl DiskEngine {
     ///
     /// A node that can't get its slots back passes `None`. If it would lose a record, it gets `None`, and its engine
     /// stays as it is.
-    pub(crate) fn give_up(folder: &Path, all: Option<&Lost>) -> Result<Option<Self>, StorageError> {
+    pub fn give_up(folder: &Path, all: Option<&Lost>) -> Result<Option<Self>, StorageError> {
         match keep_the_rest(folder, all) {
             Ok(()) => swap(folder, DAMAGED)?,
             Err(why) if lacks_resources(&why) => return Err(why),
@@ -237,7 +237,7 @@ impl DiskEngine {
                 return delete(&beside(folder)).and(Err(why));
             }
             Err(why) => {
-                tracing::debug!(%why, "no part of the damaged engine is kept");
+                tracing::debug!(target: "thrifty::storage::disk::lost", %why, "no part of the damaged engine is kept");
                 let Some(all) = all else { return delete(&beside(folder)).map(|_| None) };
                 replace(folder, DAMAGED, |new| save(&new.data.folder, all))?;
             }

@@ -1,12 +1,12 @@
 //! A memtable: the records that were written between two checkpoints, in a [`Table`] for each slot.
 
 use super::records::stored_key;
-use crate::core::quick::QuickMap;
-use crate::core::request::question::Direction;
-use crate::core::ring::token::Slot;
-use crate::storage::engine::table::{Hashed, Table};
+use crate::engine::table::{Hashed, Table};
 use lsm_tree::{InternalValue, SeqNo, ValueType};
 use std::ops::Bound;
+use thrifty_core::quick::QuickMap;
+use thrifty_core::request::question::Direction;
+use thrifty_core::ring::token::Slot;
 
 /// A memtable is also full when it has received this many times its size. Records that replace each other take no more
 /// memory, but a start has to repeat all of them.

@@ -8,13 +8,13 @@ use super::records::{Before, Records, Writer, split_stored_key};
 use super::synced::Synced;
 use super::tree::{CURRENT, unreadable};
 use super::{JOURNAL, TREE, folder, upgrade};
-use crate::core::mutants::{Mutant, planted};
-use crate::core::ring::token::Token;
-use crate::storage::StorageError;
-use crate::storage::engine::table::Hashed;
-use crate::storage::vault::sync_folder;
+use crate::StorageError;
+use crate::engine::table::Hashed;
+use crate::vault::sync_folder;
 use std::fs;
 use std::path::Path;
+use thrifty_core::mutants::{Mutant, planted};
+use thrifty_core::ring::token::Token;
 
 /// An engine that was opened.
 pub(super) struct Opened {

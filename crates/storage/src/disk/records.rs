@@ -24,13 +24,9 @@ use super::journal::{Found, Position, ValuePointer};
 use super::memtable::Memtable;
 use super::snapshot::Flushed;
 use super::tree::Tree;
-use crate::core::mutants::{Mutant, planted};
-use crate::core::record::clock::Stamp;
-use crate::core::request::question::Direction;
-use crate::core::ring::token::{Segment, Slot, Token};
-use crate::storage::StorageError;
-use crate::storage::engine::table::{Hashed, Table};
-use crate::storage::engine::{SlotStats, codec};
+use crate::StorageError;
+use crate::engine::table::{Hashed, Table};
+use crate::engine::{SlotStats, codec};
 use bytes::Bytes;
 use lsm_tree::{InternalValue, Slice, ValueType};
 use parking_lot::{MappedRwLockReadGuard, MappedRwLockWriteGuard, Mutex};
@@ -40,6 +36,10 @@ use std::iter::once;
 use std::ops::Bound;
 use std::path::Path;
 use std::sync::{Arc, OnceLock, Weak};
+use thrifty_core::mutants::{Mutant, planted};
+use thrifty_core::record::clock::Stamp;
+use thrifty_core::request::question::Direction;
+use thrifty_core::ring::token::{Segment, Slot, Token};
 
 /// Values of at least this size stay in the journal. Smaller ones are cheaper to read and to move in the tree.
 const LARGE: usize = 1024;
@@ -69,11 +69,12 @@ pub(super) fn end_of(slot: Slot) -> Bound<Vec<u8>> {
 }
 
 /// The key of a record in the tree.
-pub(crate) fn stored_key(slot: Slot, key: &[u8]) -> Vec<u8> {
+pub fn stored_key(slot: Slot, key: &[u8]) -> Vec<u8> {
     [&prefix(slot), key].concat()
 }
 
-pub(crate) fn split_stored_key(stored: &[u8]) -> Result<(Slot, &[u8]), StorageError> {
+/// Reverses [`stored_key`].
+pub fn split_stored_key(stored: &[u8]) -> Result<(Slot, &[u8]), StorageError> {
     let short = || StorageError::corrupt("a stored key is too short to name its slot");
     let (segment, rest) = stored.split_first_chunk::<2>().ok_or_else(short)?;
     let (acquired, key) = rest.split_first_chunk::<8>().ok_or_else(short)?;

@@ -16,10 +16,8 @@ use super::synced::Synced;
 use super::tree::TABLES;
 use super::values::decode;
 use super::{DiskEngine, JOURNAL, TREE, upgrade};
-use crate::core::record::Record;
-use crate::core::ring::token::{Slot, Token};
-use crate::storage::StorageError;
-use crate::storage::engine::{Dead, Engine, Entry, Sender};
+use crate::StorageError;
+use crate::engine::{Dead, Engine, Entry, Sender};
 use blocks::Blocks;
 use bytes::Bytes;
 use lsm_tree::merge::Merger;
@@ -27,31 +25,33 @@ use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::path::{Path, PathBuf};
+use thrifty_core::record::Record;
+use thrifty_core::ring::token::{Slot, Token};
 
 /// Records are written in batches of about this size.
 const BATCH_BYTES: usize = 1 << 20;
 
 /// What could not be salvaged.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Salvaged {
+pub struct Salvaged {
     /// The keys that the new engine has.
-    pub(crate) keys: u64,
+    pub keys: u64,
     /// Keys whose last write is known to be lost.
-    pub(crate) lost_keys: BTreeSet<Bytes>,
+    pub lost_keys: BTreeSet<Bytes>,
     /// Batches of recent writes that are lost. The keys of some may be in `lost_keys`.
-    pub(crate) lost_batches: u64,
+    pub lost_batches: u64,
     /// Parts of tables that could not be read.
-    pub(crate) gaps: u64,
+    pub gaps: u64,
     /// So many records are missing from the tables, by the engine's own count.
-    pub(crate) lost_records: u64,
+    pub lost_records: u64,
     /// Where the damaged files are now.
-    pub(crate) aside: PathBuf,
+    pub aside: PathBuf,
 }
 
 impl DiskEngine {
     /// Replaces the engine in `folder` with one that has all that can still be read. If that engine was healing, the
     /// slots that it lacks are read from the engine before it.
-    pub(crate) fn salvage(folder: &Path) -> Result<Salvaged, StorageError> {
+    pub fn salvage(folder: &Path) -> Result<Salvaged, StorageError> {
         if upgrade::is_needed(folder)? {
             let what = format!("{} has data of thrifty 0.1.0, which can't be salvaged", folder.display());
             return Err(StorageError::Corrupt { what });

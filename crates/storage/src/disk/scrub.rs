@@ -1,16 +1,16 @@
-//! Checks what a start after a reboot would find. So it reads [the disk itself](crate::storage::medium).
+//! Checks what a start after a reboot would find. So it reads [the disk itself](crate::medium).
 
 use super::DiskEngine;
 use super::checkpoint::Checkpoint;
 use super::journal;
 use super::records::{Keyed, stored_key};
 use super::values::{decode, size};
-use crate::core::ring::token::{Segment, Slot};
-use crate::storage::StorageError;
-use crate::storage::engine::codec;
+use crate::StorageError;
+use crate::engine::codec;
 use bytes::Bytes;
 use std::ops::Bound;
 use std::{panic, thread};
+use thrifty_core::ring::token::{Segment, Slot};
 
 /// A scrub reads the records of a slot in pages of about this size, with their values.
 const PAGE_BYTES: usize = 1 << 20;
@@ -42,7 +42,7 @@ impl DiskEngine {
         for mend in mends {
             match mend() {
                 Err(error @ StorageError::NoSpace { .. }) => {
-                    tracing::error!(%error, "a damaged file can't be written again: free space, and scrub again");
+                    tracing::error!(target: "thrifty::storage::disk::scrub", %error, "a damaged file can't be written again: free space, and scrub again");
                 }
                 done => mended += u64::from(done?),
             }

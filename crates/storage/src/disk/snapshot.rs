@@ -11,18 +11,18 @@ use super::data::Data;
 use super::records::{end_of, prefix, split_stored_key, stored_key};
 use super::tree::Tables;
 use super::values::{decode, size};
-use crate::core::quick::QuickMap;
-use crate::core::record::Record;
-use crate::core::replica::digest::Digest;
-use crate::core::request::question::ScanPage;
-use crate::core::ring::token::Slot;
-use crate::storage::StorageError;
-use crate::storage::engine::Snapshot;
+use crate::StorageError;
+use crate::engine::Snapshot;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
+use thrifty_core::quick::QuickMap;
+use thrifty_core::record::Record;
+use thrifty_core::replica::digest::Digest;
+use thrifty_core::request::question::ScanPage;
+use thrifty_core::ring::token::Slot;
 
 /// How long a read waits for the flush. That may wait for room on the disk.
 const FLUSH_WITHIN: Duration = Duration::from_secs(30);

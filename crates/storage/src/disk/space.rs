@@ -10,8 +10,8 @@
 use super::data::Data;
 use super::journal::Position;
 use super::{counts::Counts, tree::Shape};
-use crate::storage::StorageError;
-use crate::storage::memory_limit::shares;
+use crate::StorageError;
+use crate::memory_limit::shares;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 

@@ -9,7 +9,7 @@
 //! missing file is no proof of damage.
 
 use super::journal::is_damage;
-use crate::storage::{StorageError, medium};
+use crate::{StorageError, medium};
 use parking_lot::Mutex;
 use std::fs::{self, File, OpenOptions};
 use std::io::{ErrorKind, Seek, Write};

@@ -9,9 +9,8 @@ mod snapshots;
 mod space;
 
 use super::*;
-use crate::core::record::Version;
-use crate::storage::engine::conformance::{self, all, counted, entry, slot};
-use crate::storage::engine::memory::MemoryEngine;
+use crate::engine::conformance::{self, all, counted, entry, slot};
+use crate::engine::memory::MemoryEngine;
 use fjall::{Database, KeyspaceCreateOptions};
 use proptest::prelude::*;
 use proptest::test_runner::{Config, TestRunner};
@@ -23,6 +22,7 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 use tempfile::TempDir;
+use thrifty_core::record::Version;
 
 /// Opens an engine as on the smallest disk. So files are small, and much happens with little data.
 fn open(folder: &Path) -> Result<DiskEngine, StorageError> {

@@ -11,9 +11,8 @@ pub(super) mod list;
 mod orphans;
 
 use super::records::split_stored_key;
-use crate::core::ring::token::Segment;
-use crate::storage::memory_limit::shares;
-use crate::storage::{StorageError, medium, open_files};
+use crate::memory_limit::shares;
+use crate::{StorageError, medium, open_files};
 use list::List;
 use lsm_tree::checksum::ChecksummedWriter;
 use lsm_tree::compaction::Leveled;
@@ -32,6 +31,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
+use thrifty_core::ring::token::Segment;
 
 /// The engine needs no old versions, so reads and compactions always use the newest.
 const NEWEST: SeqNo = SeqNo::MAX;

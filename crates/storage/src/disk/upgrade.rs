@@ -6,8 +6,8 @@
 use super::folder::{names, unreadable};
 use super::journal::Journal;
 use super::{JOURNAL, TREE, checkpoint, synced, tree};
-use crate::storage::StorageError;
-use crate::storage::vault::sync_folder;
+use crate::StorageError;
+use crate::vault::sync_folder;
 use fjall::{Database, KeyspaceCreateOptions};
 use lsm_tree::AbstractTree;
 use std::fs;
@@ -48,7 +48,7 @@ pub(super) fn convert(folder: &Path) -> Result<(), StorageError> {
         if !old.iter().any(|name| name == VERSION) || !old.iter().any(|name| is_journal(name)) {
             return Err(StorageError::corrupt(format!("{} has lost files", folder.display())));
         }
-        crate::news!("converting the data in {} to a new format", folder.display());
+        tracing::info!(target: "thrifty::news", "converting the data in {} to a new format", folder.display());
         let tree = flush(folder)?;
         let journal = folder.join(JOURNAL);
         Journal::create(&journal).map_err(|error| unreadable(&journal, error))?;

@@ -3,12 +3,12 @@
 use super::journal::ValuePointer;
 use super::records::{Keyed, stored_key};
 use super::{DiskEngine, Known};
-use crate::core::record::Record;
-use crate::core::ring::token::Slot;
-use crate::storage::StorageError;
-use crate::storage::engine::table::Hashed;
-use crate::storage::engine::{Within, codec};
+use crate::StorageError;
+use crate::engine::table::Hashed;
+use crate::engine::{Within, codec};
 use bytes::Bytes;
+use thrifty_core::record::Record;
+use thrifty_core::ring::token::Slot;
 
 /// The most damaged values that are listed. The others are found again later.
 pub(super) const MOST_DAMAGED: usize = 100_000;

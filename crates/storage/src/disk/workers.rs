@@ -3,7 +3,7 @@
 use super::cleaner::clean;
 use super::data::Data;
 use super::space::shrink;
-use crate::storage::StorageError;
+use crate::StorageError;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -1,19 +1,19 @@
 //! How a store divides its memory.
 //!
 //! The caches have fixed shares. Requests, watches and transactions borrow from one total, see
-//! [`accounts`](crate::core::accounts). Each has its full size with [`AMPLE`] memory, and shrinks in proportion to a
+//! [`accounts`](thrifty_core::accounts). Each has its full size with [`AMPLE`] memory, and shrinks in proportion to a
 //! lower limit. With the queues of a fixed size, they fit into any limit from [`ENOUGH`] on.
 //!
 //! What one request, connection or transaction may use doesn't shrink, because clients rely on it. So a node needs
 //! [`ENOUGH`] memory however small its caches are.
 
 use super::limit;
-use crate::core::accounts::MAX_CONNECTION_BYTES;
-use crate::core::coordinator::MemoryLimits;
-use crate::core::record::MAX_VALUE_BYTES;
-use crate::core::redis::contents::MAX_GROWTH_BYTES;
-use crate::core::transaction::MAX_USED_BYTES;
 use std::sync::LazyLock;
+use thrifty_core::accounts::MAX_CONNECTION_BYTES;
+use thrifty_core::coordinator::MemoryLimits;
+use thrifty_core::record::MAX_VALUE_BYTES;
+use thrifty_core::redis::contents::MAX_GROWTH_BYTES;
+use thrifty_core::transaction::MAX_USED_BYTES;
 
 /// From this limit on, all shares in bytes have their full size.
 const AMPLE: u64 = 2 << 30;
@@ -26,7 +26,7 @@ const ENOUGH: u64 = 950 << 20;
 const SMALLEST: u64 = 256 << 20;
 
 /// The most bytes of keys and values in the queue of the disk.
-pub(crate) const COMMIT_QUEUE_BYTES: usize = 64 << 20;
+pub const COMMIT_QUEUE_BYTES: usize = 64 << 20;
 
 /// The smallest total. One connection can use all of its own in it.
 const LEAST_TOTAL: usize = 10 * MAX_CONNECTION_BYTES;
@@ -42,9 +42,9 @@ const PER_READ: u64 = 4 * MAX_VALUE_BYTES as u64;
 
 /// The most bytes for each use.
 #[derive(PartialEq, Eq, Debug)]
-pub(crate) struct Shares {
+pub struct Shares {
     /// All requests, watches and transactions.
-    pub(crate) total: usize,
+    pub total: usize,
     /// One memtable. An engine has up to four.
     pub(crate) memtable: u64,
     /// The engine's copies of records: in full, about 150,000 of 100 bytes.
@@ -52,21 +52,21 @@ pub(crate) struct Shares {
     /// The blocks of tables that are read most often. The kernel's page cache holds more.
     pub(crate) block_cache: u64,
     /// The cache for reads at ONE, unless its size is given.
-    pub(crate) read_cache: u64,
+    pub read_cache: u64,
     /// The change log: in full, 400,000 changes of short keys.
-    pub(crate) change_log: usize,
+    pub change_log: usize,
     /// What transactions may take of the total, if nothing else uses that.
-    pub(crate) coordinator: MemoryLimits,
+    pub coordinator: MemoryLimits,
 }
 
 /// The shares of this process.
-pub(crate) fn shares() -> &'static Shares {
+pub fn shares() -> &'static Shares {
     static SHARES: LazyLock<Shares> = LazyLock::new(|| Shares::of(limit().unwrap_or(u64::MAX)));
     &SHARES
 }
 
 /// The problem and its remedy, if a node can exceed this limit under load.
-pub(crate) fn too_low(limit: u64) -> Option<String> {
+pub fn too_low(limit: u64) -> Option<String> {
     (limit < ENOUGH).then(|| {
         format!(
             "it may use only {} MiB of memory, so the system may kill or throttle it under load: give it at least \

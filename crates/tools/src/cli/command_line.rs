@@ -4,7 +4,6 @@
 //! under `/usr/share` or `~/.local/share`. They come from the same definitions as `--help`.
 
 use super::help::{self, Headings};
-use crate::core::record::ttl::duration_ms;
 use clap::builder::StyledStr;
 use clap::error::{ContextKind, ContextValue, Error, ErrorKind};
 use clap::{Arg, ArgMatches, Command};
@@ -15,13 +14,14 @@ use std::ffi::OsString;
 use std::fs;
 use std::io::{self, Write};
 use std::path::Path;
+use thrifty_core::record::ttl::duration_ms;
 
 /// The exit code if the files can't be written.
 const UNAVAILABLE: i32 = 3;
 
 /// Reads the program's arguments, or ends the program with a message. `section` is the section of its manual pages.
 /// `file` names the file that gives an option a value, if any does.
-pub(super) fn matches(
+pub fn matches(
     command: Command,
     section: &str,
     headings: &Headings,
@@ -47,7 +47,7 @@ pub(super) fn matches(
 }
 
 /// Prepares a command and its subcommands for what people type.
-pub(super) fn as_typed(command: Command) -> Command {
+pub fn as_typed(command: Command) -> Command {
     // A negative number is a wrong value, and no unknown option.
     let option = |option: Arg| match option.get_long().is_some() && option.get_action().takes_values() {
         true => unset_if_empty(option).allow_negative_numbers(true),

@@ -1,9 +1,9 @@
 //! Durations on a command line.
 
-use crate::core::record::ttl::duration_ms;
 use std::time::Duration;
+use thrifty_core::record::ttl::duration_ms;
 
-/// Seconds, or numbers with units as in a [`Ttl`](crate::core::record::ttl::Ttl), between these bounds.
+/// Seconds, or numbers with units as in a [`Ttl`](thrifty_core::record::ttl::Ttl), between these bounds.
 pub fn between(text: &str, least: Duration, most: Duration) -> Result<Duration, String> {
     let decimals = || text.parse().ok().and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
     duration_ms(text).map(Duration::from_millis).or_else(decimals).filter(|duration| (least..=most).contains(duration)).ok_or_else(|| {

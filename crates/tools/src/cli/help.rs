@@ -98,9 +98,8 @@ fn grouped(command: Command, headings: &Headings) -> Command {
     command.help_template(template)
 }
 
-/// The options or subcommands that are shown, but stand under no heading.
-#[cfg(test)]
-pub(crate) fn without_heading(command: &Command, headings: &Headings) -> Vec<String> {
+/// The options or subcommands that are shown, but stand under no heading. The tests of each program ask for them.
+pub fn without_heading(command: &Command, headings: &Headings) -> Vec<String> {
     let options = command.get_arguments().filter(|it| !it.is_positional()).map(|it| it.get_id().as_str());
     let names: Vec<&str> = match command.has_subcommands() {
         true => command.get_subcommands().map(Command::get_name).collect(),

@@ -1,10 +1,10 @@
 //! Host names in options: nodes to ask, and the names that HTTP requests may use for a server.
 
 use super::setting::{List, list};
-use crate::core::ring::node::{Address, BadAddress};
-use crate::wire::channel::LOOPBACK_PORTS;
 use clap::Args;
 use std::net::Ipv6Addr;
+use thrifty_core::ring::node::{Address, BadAddress};
+use thrifty_wire::channel::LOOPBACK_PORTS;
 
 /// Reads `HOST[:PORT]`, or several with commas between them.
 pub fn peers(text: &str) -> Result<List<Address>, String> {
@@ -37,6 +37,7 @@ pub struct AllowHosts {
 }
 
 impl AllowHosts {
+    /// The names of all uses of the option.
     pub fn names(&self) -> Vec<String> {
         self.names.iter().flat_map(|names| names.0.clone()).collect()
     }

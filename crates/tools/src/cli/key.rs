@@ -1,10 +1,10 @@
 //! A key on a command line.
 
 use super::{Exit, Failure};
-use crate::text;
-use crate::wire::convert;
 use bytes::Bytes;
 use clap::Args;
+use thrifty_wire::convert;
+use thrifty_wire::text;
 
 /// A key argument.
 #[derive(Args, Clone, Debug)]

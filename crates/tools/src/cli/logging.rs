@@ -1,9 +1,9 @@
 //! What the servers log on stderr.
 
-use crate::text::one_line;
 use clap::{Args, ValueEnum};
 use std::fmt;
 use std::io::IsTerminal;
+use thrifty_wire::text::one_line;
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::filter::Targets;

@@ -1,29 +1,24 @@
-//! Code that thrifty's programs share: options, the search for a ring, output and exit codes. [`server`] is the program
-//! that `storeserver` and `location` have in common; the others are in [`tools`](crate::tools).
+//! Code that thrifty's programs share: options, the search for a ring, output and exit codes.
 //!
 //! Values and tables go to stdout, everything else to stderr. An error is one line that says what went wrong and what
 //! to do about it. The exit codes are part of the interface, see [`Exit`].
 
-pub mod caching;
-mod command_line;
+pub mod command_line;
 pub mod duration;
 pub mod help;
 pub mod hosts;
 pub mod key;
-pub mod listen;
 pub mod logging;
 pub mod options;
-pub mod server;
 pub mod setting;
-pub(crate) mod socket;
 pub mod value;
 
-use crate::client::ClientError;
 use clap::Parser;
 use futures_util::FutureExt;
 use std::fmt::Display;
 use std::io::{BufWriter, ErrorKind, Stdout, Write};
 use std::process::ExitCode;
+use thrifty_client::client::ClientError;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::runtime::{self, Runtime};
@@ -63,7 +58,7 @@ impl Failure {
 
     /// The key has no value.
     pub fn no_value(key: &[u8]) -> Self {
-        Failure::new(Exit::NotFound, format!("no value under \"{}\"", crate::text::escape(key)))
+        Failure::new(Exit::NotFound, format!("no value under \"{}\"", thrifty_wire::text::escape(key)))
     }
 }
 
@@ -135,7 +130,7 @@ pub fn run(tool: &str, threads: usize, work: impl Future<Output = Result<(), Fai
 
 /// Prints one line on stderr. If stderr is closed, the line is lost, which is no reason to fail.
 pub fn notice(tool: &str, message: &str) {
-    let line = crate::text::one_line(&message.split_whitespace().collect::<Vec<_>>().join(" "));
+    let line = thrifty_wire::text::one_line(&message.split_whitespace().collect::<Vec<_>>().join(" "));
     let _ = writeln!(std::io::stderr(), "{tool}: {line}");
 }
 

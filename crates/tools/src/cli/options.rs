@@ -2,17 +2,17 @@
 
 use super::setting::{List, name, path, yes};
 use super::{Exit, Failure, duration, hosts, logging, notice};
-use crate::client::{Client, ClientConfig, ClientError, find_on_loopback};
-use crate::core::request::change::Condition;
-use crate::core::request::quorum::Consistency;
-use crate::core::ring::layout::Kind;
-use crate::core::ring::node::Address;
-use crate::lan;
-use crate::wire::tls::Tls;
 use clap::{Args, ValueEnum};
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use thrifty_client::client::{Client, ClientConfig, ClientError, find_on_loopback};
+use thrifty_client::lan;
+use thrifty_core::request::change::Condition;
+use thrifty_core::request::quorum::Consistency;
+use thrifty_core::ring::layout::Kind;
+use thrifty_core::ring::node::Address;
+use thrifty_wire::tls::Tls;
 
 /// Which ring to connect to, and the timeout of requests.
 #[derive(Args, Clone, Debug)]

@@ -1,9 +1,9 @@
 //! Settings as people write them, on a command line, in the environment or in a file.
 
-use crate::core::ring::layout::Replicas;
 use clap::builder::{PathBufValueParser, TypedValueParser};
 use std::convert::Infallible;
 use std::path::{Component, Path, PathBuf};
+use thrifty_core::ring::layout::Replicas;
 
 /// Reads `yes` or `no`, in the usual spellings.
 pub fn yes(text: &str) -> Result<bool, String> {

@@ -3,17 +3,17 @@
 use super::key::Key;
 use super::options::{Care, Connect};
 use super::{Exit, Failure, Lines, write_out};
-use crate::client::{Client, Found, Order, PutOptions, ScanOptions, Scanned};
-use crate::core::record::ttl::Ttl;
-use crate::core::record::{MAX_VALUE_BYTES, Version};
-use crate::core::request::change::Condition;
-use crate::gateway::json::structures::readable;
-use crate::text;
-use crate::wire::convert;
 use bytes::Bytes;
 use clap::Args;
 use serde_json::{Value, json};
 use std::io::{IsTerminal, Read};
+use thrifty_client::client::{Client, Found, Order, PutOptions, ScanOptions, Scanned};
+use thrifty_core::record::ttl::Ttl;
+use thrifty_core::record::{MAX_VALUE_BYTES, Version};
+use thrifty_core::request::change::Condition;
+use thrifty_report::json::structures::readable;
+use thrifty_wire::convert;
+use thrifty_wire::text;
 
 /// Which value to get, and how.
 #[derive(Args, Clone, Debug)]
@@ -21,6 +21,7 @@ pub struct Get {
     #[command(flatten)]
     key: Key,
 
+    /// The consistency that it asks for.
     #[command(flatten)]
     pub care: Care,
 
@@ -157,6 +158,7 @@ pub struct Put {
     #[command(flatten)]
     only: IfThere,
 
+    /// The consistency that it asks for.
     #[command(flatten)]
     pub care: Care,
 

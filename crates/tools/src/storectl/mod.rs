@@ -12,7 +12,7 @@ mod keys;
 mod ring;
 mod shared;
 
-pub(super) use shared::guard::run_if_guard;
+pub use shared::guard::run_if_guard;
 
 use crate::cli::{self, Failure};
 use access::tls::Tls;

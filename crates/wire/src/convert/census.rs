@@ -1,15 +1,15 @@
 //! What nodes say about their copies, and the census in a status.
 
 use super::{id_bytes, node_id};
-use crate::core::ring::census::{Census, Vitals};
-use crate::core::ring::leave::Sent;
-use crate::core::ring::probes::{LinkReport, MOST_SLOW, PROBE_TIMEOUT};
-use crate::core::ring::reachability::MOST_UNREACHABLE;
-use crate::core::ring::room::Limit;
-use crate::core::ring::token::Segment;
-use crate::wire::location as pb;
+use crate::location as pb;
 use std::sync::Arc;
 use std::time::Duration;
+use thrifty_core::ring::census::{Census, Vitals};
+use thrifty_core::ring::leave::Sent;
+use thrifty_core::ring::probes::{LinkReport, MOST_SLOW, PROBE_TIMEOUT};
+use thrifty_core::ring::reachability::MOST_UNREACHABLE;
+use thrifty_core::ring::room::Limit;
+use thrifty_core::ring::token::Segment;
 
 /// What a node says about its copies. Whether it is full has a field beside these, which older programs send, too.
 /// Bits beyond the last possible segment are ignored.
@@ -139,7 +139,7 @@ mod tests {
 
     #[test]
     fn a_full_node_of_any_version_is_no_good_copy() {
-        let ring = crate::core::testing::ring_of(1, 1, 8);
+        let ring = thrifty_core::testing::ring_of(1, 1, 8);
         for vitals in [None, Some(pb::Vitals::default())] {
             let (id, clock_ms) = (id_bytes(1), Some(1));
             let node = pb::NodeStatus { id, clock_ms, vitals, full: true, ..pb::NodeStatus::default() };

@@ -1,9 +1,9 @@
 //! What a worker of a group says about itself. Clients check it as nodes do, because their timers depend on it.
 
-use crate::core::group::{DEFAULT_HANDOVER, GroupName, Invalid, Profile, WorkerId};
-use crate::core::ring::token::SegmentCount;
-use crate::wire::group::Join;
+use crate::group::Join;
 use std::time::Duration;
+use thrifty_core::group::{DEFAULT_HANDOVER, GroupName, Invalid, Profile, WorkerId};
+use thrifty_core::ring::token::SegmentCount;
 
 /// A worker that has been checked.
 #[derive(Debug)]

@@ -1,13 +1,13 @@
 //! The replies to requests. Clients and other nodes get the same messages.
 
-use crate::core::coordinator::{Reply, RequestKind};
-use crate::core::request::quorum::Consistency;
-use crate::wire::convert;
-use crate::wire::store::transact_result::Result as Outcome;
-use crate::wire::store::{
+use crate::convert;
+use crate::store::transact_result::Result as Outcome;
+use crate::store::{
     DeleteResponse, GetResponse, IncrementResponse, Nothing, PutResponse, TouchResponse, TransactResponse,
     TransactResult, Version,
 };
+use thrifty_core::coordinator::{Reply, RequestKind};
+use thrifty_core::request::quorum::Consistency;
 
 impl From<Reply> for PutResponse {
     fn from(reply: Reply) -> Self {

@@ -1,23 +1,23 @@
 //! Layouts, votes and reports.
 
 use super::{Malformed, id_bytes, node_id, ring_id, sixteen, users, users_to};
-use crate::core::replica::collection::Found;
-use crate::core::ring::announcement::Announcement;
-use crate::core::ring::ballot::{Ballot, Vote};
-use crate::core::ring::discovery::{Probed, Stage};
-use crate::core::ring::layout::{
-    Cell, Kind, Layout, MAX_NAME_BYTES, MAX_WEIGHT, Member, Phase, Replicas, Standing, Table,
-};
-use crate::core::ring::node::{Address, NodeId};
-use crate::core::ring::protocol::Protocols;
-use crate::core::ring::tls_mode::TlsMode;
-use crate::core::ring::token::SegmentCount;
-use crate::core::ring::transition::{KEEPS_NO_DATA, MAX_REMOVALS, Report};
-use crate::core::ring::users::Users;
-use crate::wire::location as pb;
+use crate::location as pb;
 use prost::Message;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use thrifty_core::replica::collection::Found;
+use thrifty_core::ring::announcement::Announcement;
+use thrifty_core::ring::ballot::{Ballot, Vote};
+use thrifty_core::ring::discovery::{Probed, Stage};
+use thrifty_core::ring::layout::{
+    Cell, Kind, Layout, MAX_NAME_BYTES, MAX_WEIGHT, Member, Phase, Replicas, Standing, Table,
+};
+use thrifty_core::ring::node::{Address, NodeId};
+use thrifty_core::ring::protocol::Protocols;
+use thrifty_core::ring::tls_mode::TlsMode;
+use thrifty_core::ring::token::SegmentCount;
+use thrifty_core::ring::transition::{KEEPS_NO_DATA, MAX_REMOVALS, Report};
+use thrifty_core::ring::users::Users;
 
 /// A ring's kind.
 pub fn kind(number: i32) -> Result<Kind, Malformed> {
@@ -401,10 +401,10 @@ pub fn tls_mode_to(mode: TlsMode) -> i32 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::ring::node::{NodeId, RingId};
-    use crate::core::ring::users::{Level, Right, User};
-    use crate::core::testing::{member as some_member, ring_of};
     use std::collections::BTreeSet;
+    use thrifty_core::ring::node::{NodeId, RingId};
+    use thrifty_core::ring::users::{Level, Right, User};
+    use thrifty_core::testing::{member as some_member, ring_of};
 
     fn every_phase() -> Vec<Layout> {
         let ring = ring_of(5, 3, 64);

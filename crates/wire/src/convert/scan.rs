@@ -1,13 +1,13 @@
 //! Pages of segments, and the page tokens of scans.
 
 use super::{Malformed, key, record, record_to, segment};
-use crate::core::record::clock::Stamp;
-use crate::core::record::{MAX_KEY_BYTES, MAX_VALUE_BYTES, Record, Version};
-use crate::core::request::ordered::Order;
-use crate::core::request::question::{Direction, ScanPage, Stretch};
-use crate::core::ring::token::{Epoch, Segment, SegmentCount, Token};
-use crate::wire::store as sp;
+use crate::store as sp;
 use bytes::Bytes;
+use thrifty_core::record::clock::Stamp;
+use thrifty_core::record::{MAX_KEY_BYTES, MAX_VALUE_BYTES, Record, Version};
+use thrifty_core::request::ordered::Order;
+use thrifty_core::request::question::{Direction, ScanPage, Stretch};
+use thrifty_core::ring::token::{Epoch, Segment, SegmentCount, Token};
 
 /// The first byte of a page token: the version of its format.
 const FORMAT: u8 = 1;

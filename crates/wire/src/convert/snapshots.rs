@@ -4,16 +4,16 @@ use super::{
     Malformed, digest, id_bytes, layout_bytes, layout_from_bytes, node_id, page, page_to, ring_id, segment,
 };
 use super::{stretch, stretch_to};
-use crate::core::backup::{Refused, Snapshots};
-use crate::core::record::clock::Stamp;
-use crate::core::replica::digest::Digest;
-use crate::core::replica::snapshots::{SnapshotAnswer, SnapshotAsk, SnapshotId};
-use crate::core::ring::node::NodeId;
-use crate::core::ring::token::Segment;
-use crate::wire::store as sp;
-use crate::wire::store::ask_snapshot_request::Ask;
-use crate::wire::store::ask_snapshot_response::Answer;
+use crate::store as sp;
+use crate::store::ask_snapshot_request::Ask;
+use crate::store::ask_snapshot_response::Answer;
 use std::sync::Arc;
+use thrifty_core::backup::{Refused, Snapshots};
+use thrifty_core::record::clock::Stamp;
+use thrifty_core::replica::digest::Digest;
+use thrifty_core::replica::snapshots::{SnapshotAnswer, SnapshotAsk, SnapshotId};
+use thrifty_core::ring::node::NodeId;
+use thrifty_core::ring::token::Segment;
 use tonic::{Code, Status};
 
 /// What a request asks. The caller checks for which node it is.

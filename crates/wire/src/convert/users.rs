@@ -1,9 +1,9 @@
 //! The table of users.
 
 use super::Malformed;
-use crate::core::ring::users::{Level, Right, User, Users};
-use crate::wire::location as pb;
+use crate::location as pb;
 use bytes::Bytes;
+use thrifty_core::ring::users::{Level, Right, User, Users};
 
 fn level(number: i32) -> Result<Level, Malformed> {
     match pb::Level::try_from(number) {

@@ -433,7 +433,7 @@ pub mod group_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::wire::bounded::Bounded::default();
+            let codec = crate::bounded::Bounded::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/thrifty.group.v1.GroupService/Work",
             );
@@ -458,7 +458,7 @@ pub mod group_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::wire::bounded::Bounded::default();
+            let codec = crate::bounded::Bounded::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/thrifty.group.v1.GroupService/GetGroup",
             );
@@ -484,7 +484,7 @@ pub mod group_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::wire::bounded::Bounded::default();
+            let codec = crate::bounded::Bounded::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/thrifty.group.v1.GroupService/WatchGroup",
             );
@@ -509,7 +509,7 @@ pub mod group_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::wire::bounded::Bounded::default();
+            let codec = crate::bounded::Bounded::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/thrifty.group.v1.GroupService/ListGroups",
             );
@@ -535,7 +535,7 @@ pub mod group_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::wire::bounded::Bounded::default();
+            let codec = crate::bounded::Bounded::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/thrifty.group.v1.GroupService/DrainWorker",
             );
@@ -562,7 +562,7 @@ pub mod group_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::wire::bounded::Bounded::default();
+            let codec = crate::bounded::Bounded::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/thrifty.group.v1.GroupService/RemoveGroup",
             );
@@ -770,7 +770,7 @@ pub mod group_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = WorkSvc(inner);
-                        let codec = crate::wire::bounded::Bounded::default();
+                        let codec = crate::bounded::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -815,7 +815,7 @@ pub mod group_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = GetGroupSvc(inner);
-                        let codec = crate::wire::bounded::Bounded::default();
+                        let codec = crate::bounded::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -861,7 +861,7 @@ pub mod group_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = WatchGroupSvc(inner);
-                        let codec = crate::wire::bounded::Bounded::default();
+                        let codec = crate::bounded::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -906,7 +906,7 @@ pub mod group_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListGroupsSvc(inner);
-                        let codec = crate::wire::bounded::Bounded::default();
+                        let codec = crate::bounded::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -951,7 +951,7 @@ pub mod group_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = DrainWorkerSvc(inner);
-                        let codec = crate::wire::bounded::Bounded::default();
+                        let codec = crate::bounded::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -996,7 +996,7 @@ pub mod group_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RemoveGroupSvc(inner);
-                        let codec = crate::wire::bounded::Bounded::default();
+                        let codec = crate::bounded::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,

@@ -1421,7 +1421,7 @@ pub mod location_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::wire::bounded::Bounded::default();
+            let codec = crate::bounded::Bounded::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/thrifty.location.v1.LocationService/GetLayout",
             );
@@ -1445,7 +1445,7 @@ pub mod location_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::wire::bounded::Bounded::default();
+            let codec = crate::bounded::Bounded::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/thrifty.location.v1.LocationService/Locate",
             );
@@ -1469,7 +1469,7 @@ pub mod location_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::wire::bounded::Bounded::default();
+            let codec = crate::bounded::Bounded::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/thrifty.location.v1.LocationService/Status",
             );
@@ -1497,7 +1497,7 @@ pub mod location_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::wire::bounded::Bounded::default();
+            let codec = crate::bounded::Bounded::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/thrifty.location.v1.LocationService/Watch",
             );
@@ -1519,7 +1519,7 @@ pub mod location_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::wire::bounded::Bounded::default();
+            let codec = crate::bounded::Bounded::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/thrifty.location.v1.LocationService/Leave",
             );
@@ -1541,7 +1541,7 @@ pub mod location_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::wire::bounded::Bounded::default();
+            let codec = crate::bounded::Bounded::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/thrifty.location.v1.LocationService/Remove",
             );
@@ -1568,7 +1568,7 @@ pub mod location_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::wire::bounded::Bounded::default();
+            let codec = crate::bounded::Bounded::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/thrifty.location.v1.LocationService/Shutdown",
             );
@@ -1595,7 +1595,7 @@ pub mod location_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::wire::bounded::Bounded::default();
+            let codec = crate::bounded::Bounded::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/thrifty.location.v1.LocationService/GetUsers",
             );
@@ -1622,7 +1622,7 @@ pub mod location_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::wire::bounded::Bounded::default();
+            let codec = crate::bounded::Bounded::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/thrifty.location.v1.LocationService/SetUsers",
             );
@@ -1651,7 +1651,7 @@ pub mod location_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::wire::bounded::Bounded::default();
+            let codec = crate::bounded::Bounded::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/thrifty.location.v1.LocationService/SetReplicas",
             );
@@ -1680,7 +1680,7 @@ pub mod location_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::wire::bounded::Bounded::default();
+            let codec = crate::bounded::Bounded::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/thrifty.location.v1.LocationService/FinishUpgrade",
             );
@@ -1902,7 +1902,7 @@ pub mod location_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = GetLayoutSvc(inner);
-                        let codec = crate::wire::bounded::Bounded::default();
+                        let codec = crate::bounded::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -1947,7 +1947,7 @@ pub mod location_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = LocateSvc(inner);
-                        let codec = crate::wire::bounded::Bounded::default();
+                        let codec = crate::bounded::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -1992,7 +1992,7 @@ pub mod location_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = StatusSvc(inner);
-                        let codec = crate::wire::bounded::Bounded::default();
+                        let codec = crate::bounded::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -2038,7 +2038,7 @@ pub mod location_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = WatchSvc(inner);
-                        let codec = crate::wire::bounded::Bounded::default();
+                        let codec = crate::bounded::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -2082,7 +2082,7 @@ pub mod location_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = LeaveSvc(inner);
-                        let codec = crate::wire::bounded::Bounded::default();
+                        let codec = crate::bounded::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -2127,7 +2127,7 @@ pub mod location_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RemoveSvc(inner);
-                        let codec = crate::wire::bounded::Bounded::default();
+                        let codec = crate::bounded::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -2172,7 +2172,7 @@ pub mod location_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ShutdownSvc(inner);
-                        let codec = crate::wire::bounded::Bounded::default();
+                        let codec = crate::bounded::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -2217,7 +2217,7 @@ pub mod location_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = GetUsersSvc(inner);
-                        let codec = crate::wire::bounded::Bounded::default();
+                        let codec = crate::bounded::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -2262,7 +2262,7 @@ pub mod location_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = SetUsersSvc(inner);
-                        let codec = crate::wire::bounded::Bounded::default();
+                        let codec = crate::bounded::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -2307,7 +2307,7 @@ pub mod location_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = SetReplicasSvc(inner);
-                        let codec = crate::wire::bounded::Bounded::default();
+                        let codec = crate::bounded::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -2353,7 +2353,7 @@ pub mod location_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = FinishUpgradeSvc(inner);
-                        let codec = crate::wire::bounded::Bounded::default();
+                        let codec = crate::bounded::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -2514,7 +2514,7 @@ pub mod location_peer_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::wire::bounded::Bounded::default();
+            let codec = crate::bounded::Bounded::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/thrifty.location.v1.LocationPeerService/Probe",
             );
@@ -2538,7 +2538,7 @@ pub mod location_peer_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::wire::bounded::Bounded::default();
+            let codec = crate::bounded::Bounded::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/thrifty.location.v1.LocationPeerService/Join",
             );
@@ -2562,7 +2562,7 @@ pub mod location_peer_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::wire::bounded::Bounded::default();
+            let codec = crate::bounded::Bounded::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/thrifty.location.v1.LocationPeerService/Gossip",
             );
@@ -2589,7 +2589,7 @@ pub mod location_peer_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::wire::bounded::Bounded::default();
+            let codec = crate::bounded::Bounded::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/thrifty.location.v1.LocationPeerService/PullLayout",
             );
@@ -2619,7 +2619,7 @@ pub mod location_peer_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::wire::bounded::Bounded::default();
+            let codec = crate::bounded::Bounded::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/thrifty.location.v1.LocationPeerService/Prepare",
             );
@@ -2643,7 +2643,7 @@ pub mod location_peer_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::wire::bounded::Bounded::default();
+            let codec = crate::bounded::Bounded::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/thrifty.location.v1.LocationPeerService/Accept",
             );
@@ -2670,7 +2670,7 @@ pub mod location_peer_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::wire::bounded::Bounded::default();
+            let codec = crate::bounded::Bounded::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/thrifty.location.v1.LocationPeerService/Install",
             );
@@ -2843,7 +2843,7 @@ pub mod location_peer_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ProbeSvc(inner);
-                        let codec = crate::wire::bounded::Bounded::default();
+                        let codec = crate::bounded::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -2887,7 +2887,7 @@ pub mod location_peer_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = JoinSvc(inner);
-                        let codec = crate::wire::bounded::Bounded::default();
+                        let codec = crate::bounded::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -2932,7 +2932,7 @@ pub mod location_peer_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = GossipSvc(inner);
-                        let codec = crate::wire::bounded::Bounded::default();
+                        let codec = crate::bounded::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -2978,7 +2978,7 @@ pub mod location_peer_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = PullLayoutSvc(inner);
-                        let codec = crate::wire::bounded::Bounded::default();
+                        let codec = crate::bounded::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -3023,7 +3023,7 @@ pub mod location_peer_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = PrepareSvc(inner);
-                        let codec = crate::wire::bounded::Bounded::default();
+                        let codec = crate::bounded::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -3068,7 +3068,7 @@ pub mod location_peer_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = AcceptSvc(inner);
-                        let codec = crate::wire::bounded::Bounded::default();
+                        let codec = crate::bounded::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -3113,7 +3113,7 @@ pub mod location_peer_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = InstallSvc(inner);
-                        let codec = crate::wire::bounded::Bounded::default();
+                        let codec = crate::bounded::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,

@@ -2117,7 +2117,7 @@ pub mod store_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::wire::bounded::Bounded::default();
+            let codec = crate::bounded::Bounded::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/thrifty.store.v1.StoreService/Put",
             );
@@ -2139,7 +2139,7 @@ pub mod store_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::wire::bounded::Bounded::default();
+            let codec = crate::bounded::Bounded::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/thrifty.store.v1.StoreService/Get",
             );
@@ -2161,7 +2161,7 @@ pub mod store_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::wire::bounded::Bounded::default();
+            let codec = crate::bounded::Bounded::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/thrifty.store.v1.StoreService/Delete",
             );
@@ -2186,7 +2186,7 @@ pub mod store_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::wire::bounded::Bounded::default();
+            let codec = crate::bounded::Bounded::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/thrifty.store.v1.StoreService/Increment",
             );
@@ -2208,7 +2208,7 @@ pub mod store_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::wire::bounded::Bounded::default();
+            let codec = crate::bounded::Bounded::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/thrifty.store.v1.StoreService/Touch",
             );
@@ -2231,7 +2231,7 @@ pub mod store_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::wire::bounded::Bounded::default();
+            let codec = crate::bounded::Bounded::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/thrifty.store.v1.StoreService/Batch",
             );
@@ -2257,7 +2257,7 @@ pub mod store_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::wire::bounded::Bounded::default();
+            let codec = crate::bounded::Bounded::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/thrifty.store.v1.StoreService/Transact",
             );
@@ -2287,7 +2287,7 @@ pub mod store_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::wire::bounded::Bounded::default();
+            let codec = crate::bounded::Bounded::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/thrifty.store.v1.StoreService/Pipeline",
             );
@@ -2316,7 +2316,7 @@ pub mod store_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::wire::bounded::Bounded::default();
+            let codec = crate::bounded::Bounded::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/thrifty.store.v1.StoreService/Scan",
             );
@@ -2345,7 +2345,7 @@ pub mod store_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::wire::bounded::Bounded::default();
+            let codec = crate::bounded::Bounded::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/thrifty.store.v1.StoreService/Watch",
             );
@@ -2371,7 +2371,7 @@ pub mod store_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::wire::bounded::Bounded::default();
+            let codec = crate::bounded::Bounded::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/thrifty.store.v1.StoreService/Traffic",
             );
@@ -2397,7 +2397,7 @@ pub mod store_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::wire::bounded::Bounded::default();
+            let codec = crate::bounded::Bounded::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/thrifty.store.v1.StoreService/Digests",
             );
@@ -2423,7 +2423,7 @@ pub mod store_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::wire::bounded::Bounded::default();
+            let codec = crate::bounded::Bounded::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/thrifty.store.v1.StoreService/Repair",
             );
@@ -2449,7 +2449,7 @@ pub mod store_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::wire::bounded::Bounded::default();
+            let codec = crate::bounded::Bounded::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/thrifty.store.v1.StoreService/Scrub",
             );
@@ -2475,7 +2475,7 @@ pub mod store_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::wire::bounded::Bounded::default();
+            let codec = crate::bounded::Bounded::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/thrifty.store.v1.StoreService/TakeSnapshots",
             );
@@ -2503,7 +2503,7 @@ pub mod store_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::wire::bounded::Bounded::default();
+            let codec = crate::bounded::Bounded::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/thrifty.store.v1.StoreService/AskSnapshot",
             );
@@ -2528,7 +2528,7 @@ pub mod store_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::wire::bounded::Bounded::default();
+            let codec = crate::bounded::Bounded::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/thrifty.store.v1.StoreService/NoteBackup",
             );
@@ -2810,7 +2810,7 @@ pub mod store_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = PutSvc(inner);
-                        let codec = crate::wire::bounded::Bounded::default();
+                        let codec = crate::bounded::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -2853,7 +2853,7 @@ pub mod store_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = GetSvc(inner);
-                        let codec = crate::wire::bounded::Bounded::default();
+                        let codec = crate::bounded::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -2898,7 +2898,7 @@ pub mod store_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = DeleteSvc(inner);
-                        let codec = crate::wire::bounded::Bounded::default();
+                        let codec = crate::bounded::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -2943,7 +2943,7 @@ pub mod store_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = IncrementSvc(inner);
-                        let codec = crate::wire::bounded::Bounded::default();
+                        let codec = crate::bounded::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -2987,7 +2987,7 @@ pub mod store_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = TouchSvc(inner);
-                        let codec = crate::wire::bounded::Bounded::default();
+                        let codec = crate::bounded::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -3031,7 +3031,7 @@ pub mod store_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = BatchSvc(inner);
-                        let codec = crate::wire::bounded::Bounded::default();
+                        let codec = crate::bounded::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -3076,7 +3076,7 @@ pub mod store_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = TransactSvc(inner);
-                        let codec = crate::wire::bounded::Bounded::default();
+                        let codec = crate::bounded::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -3124,7 +3124,7 @@ pub mod store_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = PipelineSvc(inner);
-                        let codec = crate::wire::bounded::Bounded::default();
+                        let codec = crate::bounded::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -3170,7 +3170,7 @@ pub mod store_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ScanSvc(inner);
-                        let codec = crate::wire::bounded::Bounded::default();
+                        let codec = crate::bounded::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -3216,7 +3216,7 @@ pub mod store_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = WatchSvc(inner);
-                        let codec = crate::wire::bounded::Bounded::default();
+                        let codec = crate::bounded::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -3261,7 +3261,7 @@ pub mod store_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = TrafficSvc(inner);
-                        let codec = crate::wire::bounded::Bounded::default();
+                        let codec = crate::bounded::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -3306,7 +3306,7 @@ pub mod store_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = DigestsSvc(inner);
-                        let codec = crate::wire::bounded::Bounded::default();
+                        let codec = crate::bounded::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -3352,7 +3352,7 @@ pub mod store_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RepairSvc(inner);
-                        let codec = crate::wire::bounded::Bounded::default();
+                        let codec = crate::bounded::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -3398,7 +3398,7 @@ pub mod store_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ScrubSvc(inner);
-                        let codec = crate::wire::bounded::Bounded::default();
+                        let codec = crate::bounded::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -3443,7 +3443,7 @@ pub mod store_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = TakeSnapshotsSvc(inner);
-                        let codec = crate::wire::bounded::Bounded::default();
+                        let codec = crate::bounded::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -3488,7 +3488,7 @@ pub mod store_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = AskSnapshotSvc(inner);
-                        let codec = crate::wire::bounded::Bounded::default();
+                        let codec = crate::bounded::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -3533,7 +3533,7 @@ pub mod store_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = NoteBackupSvc(inner);
-                        let codec = crate::wire::bounded::Bounded::default();
+                        let codec = crate::bounded::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -3696,7 +3696,7 @@ pub mod store_peer_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::wire::bounded::Bounded::default();
+            let codec = crate::bounded::Bounded::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/thrifty.store.v1.StorePeerService/Link",
             );
@@ -3721,7 +3721,7 @@ pub mod store_peer_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::wire::bounded::Bounded::default();
+            let codec = crate::bounded::Bounded::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/thrifty.store.v1.StorePeerService/PullSegment",
             );
@@ -3748,7 +3748,7 @@ pub mod store_peer_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::wire::bounded::Bounded::default();
+            let codec = crate::bounded::Bounded::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/thrifty.store.v1.StorePeerService/ReadPages",
             );
@@ -3775,7 +3775,7 @@ pub mod store_peer_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::wire::bounded::Bounded::default();
+            let codec = crate::bounded::Bounded::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/thrifty.store.v1.StorePeerService/FindEmptySegments",
             );
@@ -3805,7 +3805,7 @@ pub mod store_peer_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::wire::bounded::Bounded::default();
+            let codec = crate::bounded::Bounded::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/thrifty.store.v1.StorePeerService/CountKeys",
             );
@@ -3832,7 +3832,7 @@ pub mod store_peer_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::wire::bounded::Bounded::default();
+            let codec = crate::bounded::Bounded::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/thrifty.store.v1.StorePeerService/CompareDigests",
             );
@@ -3862,7 +3862,7 @@ pub mod store_peer_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::wire::bounded::Bounded::default();
+            let codec = crate::bounded::Bounded::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/thrifty.store.v1.StorePeerService/ConfirmGarbage",
             );
@@ -3893,7 +3893,7 @@ pub mod store_peer_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = crate::wire::bounded::Bounded::default();
+            let codec = crate::bounded::Bounded::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/thrifty.store.v1.StorePeerService/ForgetGarbage",
             );
@@ -4103,7 +4103,7 @@ pub mod store_peer_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = LinkSvc(inner);
-                        let codec = crate::wire::bounded::Bounded::default();
+                        let codec = crate::bounded::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4149,7 +4149,7 @@ pub mod store_peer_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = PullSegmentSvc(inner);
-                        let codec = crate::wire::bounded::Bounded::default();
+                        let codec = crate::bounded::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4194,7 +4194,7 @@ pub mod store_peer_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ReadPagesSvc(inner);
-                        let codec = crate::wire::bounded::Bounded::default();
+                        let codec = crate::bounded::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4243,7 +4243,7 @@ pub mod store_peer_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = FindEmptySegmentsSvc(inner);
-                        let codec = crate::wire::bounded::Bounded::default();
+                        let codec = crate::bounded::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4288,7 +4288,7 @@ pub mod store_peer_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = CountKeysSvc(inner);
-                        let codec = crate::wire::bounded::Bounded::default();
+                        let codec = crate::bounded::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4334,7 +4334,7 @@ pub mod store_peer_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = CompareDigestsSvc(inner);
-                        let codec = crate::wire::bounded::Bounded::default();
+                        let codec = crate::bounded::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4380,7 +4380,7 @@ pub mod store_peer_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ConfirmGarbageSvc(inner);
-                        let codec = crate::wire::bounded::Bounded::default();
+                        let codec = crate::bounded::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -4426,7 +4426,7 @@ pub mod store_peer_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ForgetGarbageSvc(inner);
-                        let codec = crate::wire::bounded::Bounded::default();
+                        let codec = crate::bounded::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,

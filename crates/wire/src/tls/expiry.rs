@@ -13,7 +13,7 @@ use webpki::{EndEntityCert, KeyUsage, anchor_from_trusted_cert};
 const DAY_SECONDS: u64 = 86_400;
 
 /// Warnings begin so long before a certificate expires.
-pub(crate) const EXPIRES_SOON: Duration = Duration::from_secs(30 * DAY_SECONDS);
+pub const EXPIRES_SOON: Duration = Duration::from_secs(30 * DAY_SECONDS);
 
 /// When a program's files stop working.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -54,7 +54,7 @@ impl Expiry {
 }
 
 /// When a certificate expires, since 1970; the highest value if the library can't read it.
-pub(crate) fn not_after(certificate: &CertificateDer<'_>) -> Duration {
+pub fn not_after(certificate: &CertificateDer<'_>) -> Duration {
     // The library tells the date only in its error. It checks the dates before anything else.
     let late = UnixTime::since_unix_epoch(Duration::MAX);
     let checked = EndEntityCert::try_from(certificate).and_then(|it| {
@@ -67,7 +67,7 @@ pub(crate) fn not_after(certificate: &CertificateDer<'_>) -> Duration {
 }
 
 /// Says when a certificate expires, as in "expires in 9 days", if that is soon. Both times are since 1970.
-pub(crate) fn soon(expires: Duration, now: Duration) -> Option<String> {
+pub fn soon(expires: Duration, now: Duration) -> Option<String> {
     let Some(left) = expires.checked_sub(now) else { return Some("has expired".into()) };
     (left < EXPIRES_SOON).then(|| match left.as_secs() / DAY_SECONDS {
         0 => "expires within a day".into(),
@@ -77,7 +77,7 @@ pub(crate) fn soon(expires: Duration, now: Duration) -> Option<String> {
 }
 
 /// How to renew the files of a program. It names the directory with the authority's key, if that is known.
-pub(crate) fn renewal(home: Option<&Path>) -> String {
+pub fn renewal(home: Option<&Path>) -> String {
     match home {
         Some(home) => format!(
             "run `storectl tls init {}`, and copy the new files to all who use them",
@@ -91,7 +91,7 @@ pub(crate) fn renewal(home: Option<&Path>) -> String {
 }
 
 /// A path as one word of a command that a message advises.
-pub(crate) fn shell_word(path: &Path) -> String {
+pub fn shell_word(path: &Path) -> String {
     let path = path.to_string_lossy();
     match path.chars().all(|it| it.is_alphanumeric() || "/._-".contains(it)) {
         true => path.into_owned(),

@@ -1,9 +1,9 @@
 //! Why a TLS connection failed: the answers to clients without TLS, and the messages for users.
 
 use super::files::{AUTHORITY, CERTIFICATE};
-use crate::core::ring::tls_mode::TlsMode;
 use std::error::Error;
 use std::io;
+use thrifty_core::ring::tls_mode::TlsMode;
 use tokio_rustls::rustls::{self, CertificateError};
 use tonic::Status;
 

@@ -1,10 +1,10 @@
 //! The busiest keys and clients, and the last slow requests, as HTML.
 
 use super::draw::{ago, bytes, rate};
-use crate::store::traffic::words;
 use crate::wire::store::{Load, TrafficResponse};
 use maud::{Markup, html};
 use std::time::Duration;
+use thrifty_report::words;
 
 /// The most rows of each table.
 const ROWS: usize = 5;

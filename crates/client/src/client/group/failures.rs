@@ -1,7 +1,7 @@
 //! Keeps the log short when the work on many shards fails, as it does while a database is down.
 
-use crate::core::ring::node::Moment;
 use std::time::Duration;
+use thrifty_core::ring::node::Moment;
 
 /// For this long after a failure, further ones with the same text are only counted.
 const PERIOD: Duration = Duration::from_secs(30);

@@ -21,7 +21,7 @@
 //! # }
 //! ```
 //!
-//! The nodes decide who holds what, and [`Worker`](crate::core::group::Worker) has the rules of a client.
+//! The nodes decide who holds what, and [`Worker`](thrifty_core::group::Worker) has the rules of a client.
 //!
 //! - `nodes`: which node to call
 //! - `table`, `router`: a group as others see it, once or all the time
@@ -37,22 +37,22 @@ mod table;
 mod working;
 mod writes;
 
-pub use crate::core::group::State as WorkerState;
 pub use router::Router;
 pub use shard::{Hold, Shard};
 pub use table::{GroupSummary, GroupTable, Owner, WorkError, Worker};
-#[cfg(feature = "bin")]
-pub(crate) use working::now as lease_clock;
+pub use thrifty_core::group::State as WorkerState;
+#[doc(hidden)]
+pub use working::now as lease_clock;
 
 use super::{Client, ClientError};
-use crate::core::group::{DEFAULT_LEASE, Invalid};
-use crate::wire::convert::Joining;
-use crate::wire::group::Join;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, TryFutureExt};
 use std::fmt::{self, Debug, Display};
 use std::sync::Arc;
 use std::time::Duration;
+use thrifty_core::group::{DEFAULT_LEASE, Invalid};
+use thrifty_wire::convert::Joining;
+use thrifty_wire::group::Join;
 use tokio::sync::{OnceCell, oneshot};
 use tokio::task::JoinHandle;
 use working::Shared;
@@ -301,7 +301,8 @@ impl Group {
     }
 
     /// From now on, the time for the handover counts.
-    pub(crate) fn begin_to_leave(&mut self) {
+    #[doc(hidden)]
+    pub fn begin_to_leave(&mut self) {
         self.leave = None;
     }
 }

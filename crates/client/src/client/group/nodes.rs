@@ -3,15 +3,15 @@
 use crate::client::calls::{explained, made_here};
 use crate::client::routes::{Node, Ring};
 use crate::client::{Client, ClientError};
-use crate::core::group::GroupName;
-use crate::core::ring::node::Address;
-use crate::wire::MAX_MESSAGE_BYTES;
-use crate::wire::channel::Channel;
-use crate::wire::group::group_service_client::GroupServiceClient;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
 use std::sync::Arc;
 use std::time::Duration;
+use thrifty_core::group::GroupName;
+use thrifty_core::ring::node::Address;
+use thrifty_wire::MAX_MESSAGE_BYTES;
+use thrifty_wire::channel::Channel;
+use thrifty_wire::group::group_service_client::GroupServiceClient;
 use tokio::time::sleep;
 use tonic::{Code, Response, Status, Streaming};
 

@@ -4,14 +4,14 @@ use super::nodes::Nodes;
 use super::{GroupTable, Owner, Worker, WorkerState};
 use crate::client::routes::Ring;
 use crate::client::{Client, ClientError};
-use crate::core::group::GroupName;
-use crate::wire::channel::within;
-use crate::wire::group::{WatchGroupRequest, WatchGroupResponse};
-use crate::wire::status;
 use futures_util::TryStreamExt;
 use futures_util::stream::BoxStream;
 use std::sync::Arc;
 use std::time::Duration;
+use thrifty_core::group::GroupName;
+use thrifty_wire::channel::within;
+use thrifty_wire::group::{WatchGroupRequest, WatchGroupResponse};
+use thrifty_wire::status;
 use tokio::sync::watch;
 use tonic::Status;
 
@@ -126,7 +126,9 @@ impl Calls {
             match self.open().await {
                 Ok(opened) => return opened,
                 Err(_) if has_warned => {}
-                Err(error) => tracing::warn!(group = %self.group, %error, "a router keeps its last table"),
+                Err(error) => {
+                    tracing::warn!(target: "thrifty::client::group::router", group = %self.group, %error, "a router keeps its last table")
+                }
             }
             has_warned = true;
         }

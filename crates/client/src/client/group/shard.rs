@@ -156,13 +156,14 @@ impl Shard {
     }
 
     /// What the key of its claim begins with. Its number follows.
-    pub(crate) fn claims(&self) -> &str {
+    #[doc(hidden)]
+    pub fn claims(&self) -> &str {
         &self.0.claims
     }
 
     /// How much longer this worker may work on it without a renewal.
-    #[cfg(feature = "bin")]
-    pub(crate) fn time_left(&self) -> Duration {
+    #[doc(hidden)]
+    pub fn time_left(&self) -> Duration {
         let left = self.0.worker.lease_left();
         if self.is_held() { left } else { Duration::ZERO }
     }
@@ -215,7 +216,7 @@ impl Shard {
             if let Err(error) = ran {
                 let Granted { worker, number, usage, .. } = &*self.0;
                 if worker.failures.lock().add(&error, now()) {
-                    tracing::warn!(group = %worker.group, shard = number, error, "the work on a shard has failed");
+                    tracing::warn!(target: "thrifty::client::group::shard", group = %worker.group, shard = number, error, "the work on a shard has failed");
                 }
                 if self.reach(Stage::Revoked) {
                     tokio::time::sleep(RESTART_AFTER).await;

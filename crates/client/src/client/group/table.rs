@@ -4,11 +4,11 @@ use super::WorkerState;
 use super::nodes::{Service, error, is_final, service};
 use crate::client::calls::{Op, explained, made_here};
 use crate::client::{Client, ClientError, no_node};
-use crate::core::group::{GroupName, MAX_SHARDS};
-use crate::core::ring::token::{SegmentCount, Token};
-use crate::wire::channel::within;
-use crate::wire::group as pb;
 use std::collections::BTreeMap;
+use thrifty_core::group::{GroupName, MAX_SHARDS};
+use thrifty_core::ring::token::{SegmentCount, Token};
+use thrifty_wire::channel::within;
+use thrifty_wire::group as pb;
 use tonic::{Code, Request, Response, Status};
 
 /// A worker of a group.

@@ -8,11 +8,6 @@ use super::{CleanupError, Run, Shard};
 use crate::client::connection::wrong_answer;
 use crate::client::routes::Ring;
 use crate::client::{Client, ClientError};
-use crate::core::group::{Assignment, Grant, GroupName, Order, Renewal, WorkError, Worker};
-use crate::core::ring::node::Moment;
-use crate::core::ring::token::{Segment, SegmentCount, Token};
-use crate::wire::group::{self as pb, Join, WorkRequest, WorkResponse};
-use crate::wire::{convert, status};
 use futures_util::stream::{self, BoxStream};
 use futures_util::{FutureExt, StreamExt};
 use parking_lot::{Mutex, RwLock};
@@ -21,6 +16,11 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
+use thrifty_core::group::{Assignment, Grant, GroupName, Order, Renewal, WorkError, Worker};
+use thrifty_core::ring::node::Moment;
+use thrifty_core::ring::token::{Segment, SegmentCount, Token};
+use thrifty_wire::group::{self as pb, Join, WorkRequest, WorkResponse};
+use thrifty_wire::{convert, status};
 use tokio::sync::{Semaphore, oneshot, watch};
 use tokio::task::{JoinHandle, JoinSet};
 use tonic::Status;
@@ -29,7 +29,7 @@ use tonic::Status;
 const LONGEST_SLEEP: Duration = Duration::from_secs(1);
 
 /// A steady clock that goes on while the machine is suspended, in whole milliseconds as in the protocol.
-pub(crate) fn now() -> Moment {
+pub fn now() -> Moment {
     #[cfg(target_os = "linux")]
     let time = clock_gettime(ClockId::Boottime);
     #[cfg(not(target_os = "linux"))]
@@ -187,7 +187,7 @@ impl Working {
     fn log_omitted_failures(&self, now: Moment) {
         let count = self.shared.failures.lock().take_omitted(now);
         if count > 0 {
-            tracing::warn!(group = %self.shared.group, "the work on shards has failed {count} more times");
+            tracing::warn!(target: "thrifty::client::group::working", group = %self.shared.group, "the work on shards has failed {count} more times");
         }
     }
 
@@ -249,7 +249,7 @@ impl Working {
                 _ = joined.send(Err(error))
             }
             (Some(error), None) if !std::mem::replace(&mut self.has_warned, true) => {
-                tracing::warn!(group = %self.shared.group, %error, "no node renews this worker's lease");
+                tracing::warn!(target: "thrifty::client::group::working", group = %self.shared.group, %error, "no node renews this worker's lease");
             }
             (_, joined) => self.joined = joined,
         }

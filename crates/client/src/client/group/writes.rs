@@ -7,12 +7,12 @@ use super::Shard;
 use super::working::now;
 use crate::client::connection::wrong_answer;
 use crate::client::{ClientError, KeyCondition, OperationResult, TransactError, Transaction, Written};
-use crate::core::group::{Attempted, Then, Writer};
-use crate::core::ring::node::Moment;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::time::Duration;
+use thrifty_core::group::{Attempted, Then, Writer};
+use thrifty_core::ring::node::Moment;
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
@@ -153,7 +153,7 @@ fn answer(writes: impl IntoIterator<Item = Write>, result: &Result<Vec<Operation
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::texts::OVERLOADED;
+    use thrifty_wire::texts::OVERLOADED;
 
     #[test]
     fn overload_is_repeated_like_an_outage_and_not_like_a_full_ring() {

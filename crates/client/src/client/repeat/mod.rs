@@ -11,14 +11,14 @@ pub(super) mod rules;
 use super::Client;
 use super::calls::{Backoff, Call, Failure, LEAST_TIME, Next, Op, Routed};
 use super::routes::Node;
-use crate::wire::status;
-use crate::wire::store::Window;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use rules::{Attempts, FIRST, NO_WINDOWS_MS, Outcome, Reading, Step};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
+use thrifty_wire::status;
+use thrifty_wire::store::Window;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 use tonic::{Code, Status};
@@ -179,8 +179,8 @@ mod tests {
     use super::*;
     use crate::client::ClientError;
     use crate::client::routes::Ring;
-    use crate::core::testing::ring_of;
-    use crate::wire::store::PutRequest;
+    use thrifty_core::testing::ring_of;
+    use thrifty_wire::store::PutRequest;
 
     #[test]
     fn writes_have_no_window_without_a_reading_or_just_after_a_refusal() {

@@ -180,7 +180,7 @@ mod tests {
 
     #[test]
     fn the_cases_of_all_clients_hold() {
-        let lines = include_str!("../../../testdata/repeat_cases.txt").lines();
+        let lines = include_str!("../../../../../testdata/repeat_cases.txt").lines();
         for case in lines.filter(|line| !line.is_empty() && !line.starts_with('#')) {
             let (events, expected) = case.split_once(" => ").expect(case);
             replay(&Attempts::default(), &events.split(", ").collect::<Vec<_>>(), expected, case);

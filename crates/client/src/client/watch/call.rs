@@ -4,13 +4,13 @@ use crate::client::calls::{explained, unsent};
 use crate::client::refresher::Refresher;
 use crate::client::routes::{Node, Ring};
 use crate::client::{Client, ClientConfig, ClientError, store};
-use crate::core::ring::node::Address;
-use crate::wire::channel::{Channel, within};
-use crate::wire::status;
-use crate::wire::store::watch_request::Scope;
-use crate::wire::store::{WatchRequest, WatchResponse};
 use std::sync::Arc;
 use std::time::Duration;
+use thrifty_core::ring::node::Address;
+use thrifty_wire::channel::{Channel, within};
+use thrifty_wire::status;
+use thrifty_wire::store::watch_request::Scope;
+use thrifty_wire::store::{WatchRequest, WatchResponse};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status, Streaming};
 

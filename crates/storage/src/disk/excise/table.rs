@@ -3,8 +3,8 @@
 //! The index has the place and the last key of each block. If the index is damaged itself, the header of each block
 //! says where the next one begins. Unlike a salvage, this never searches for blocks: a value may look like one.
 
-use crate::storage::disk::checkpoint;
-use crate::storage::disk::records::SLOT_BYTES;
+use crate::disk::checkpoint;
+use crate::disk::records::SLOT_BYTES;
 use lsm_tree::coding::Decode;
 use lsm_tree::table::block::decoder::ParsedItem;
 use lsm_tree::table::block::{BlockType, Header};

@@ -6,13 +6,13 @@ use std::path::Path;
 use std::{fs, io};
 
 /// Bytes that begin like a frame.
-pub(in crate::storage::disk) struct Candidate<'a> {
-    pub(in crate::storage::disk) bytes: &'a [u8],
+pub(in crate::disk) struct Candidate<'a> {
+    pub(in crate::disk) bytes: &'a [u8],
 }
 
 /// The frame with which these bytes of a damaged file may begin. Its batch has to come soon after `last`, if that is
 /// known, so that few other bytes need a checksum.
-pub(in crate::storage::disk) fn frame_at(bytes: &[u8], last: Option<u64>) -> Option<Candidate<'_>> {
+pub(in crate::disk) fn frame_at(bytes: &[u8], last: Option<u64>) -> Option<Candidate<'_>> {
     const SOON: u64 = 1 << 32;
     const LONGEST: usize = 256 << 20;
     let mut header = bytes.get(..FRAME_HEADER)?;
@@ -23,11 +23,7 @@ pub(in crate::storage::disk) fn frame_at(bytes: &[u8], last: Option<u64>) -> Opt
 }
 
 /// Whether a file has a whole frame of a later batch than `last` anywhere after this position.
-pub(in crate::storage::disk) fn has_frame_after(
-    folder: &Path,
-    from: Position,
-    last: u64,
-) -> io::Result<bool> {
+pub(in crate::disk) fn has_frame_after(folder: &Path, from: Position, last: u64) -> io::Result<bool> {
     let bytes = fs::read(super::path(folder, from.file))?;
     let used = bytes.iter().rposition(|byte| *byte != 0).unwrap_or(0);
     let mut frames = (from.at as usize..used).filter_map(|at| frame_at(&bytes[at..], Some(last)));
@@ -35,19 +31,17 @@ pub(in crate::storage::disk) fn has_frame_after(
 }
 
 impl Candidate<'_> {
-    pub(in crate::storage::disk) fn is_whole(&self) -> bool {
+    pub(in crate::disk) fn is_whole(&self) -> bool {
         self.bytes[4..8] == crc32fast::hash(&self.bytes[8..]).to_be_bytes()
     }
 
     /// The number of its batch.
-    #[cfg(feature = "bin")]
-    pub(in crate::storage::disk) fn number(&self) -> u64 {
+    pub(in crate::disk) fn number(&self) -> u64 {
         (&self.bytes[8..]).get_u64()
     }
 
     /// Its changes, without their true positions.
-    #[cfg(feature = "bin")]
-    pub(in crate::storage::disk) fn changes(&self) -> super::Changes<'_> {
+    pub(in crate::disk) fn changes(&self) -> super::Changes<'_> {
         super::Changes { bytes: &self.bytes[FRAME_HEADER..], position: Position::START }
     }
 }

@@ -1,8 +1,8 @@
 //! Records on their way from the memtables into the tree, and the reads that are deferred meanwhile.
 
 use super::*;
-use crate::core::mutants::plant;
 use lsm_tree::{InternalValue, ValueType};
+use thrifty_core::mutants::plant;
 
 /// A random write or lock. Most have a stamp near `now`, so that some win and some lose.
 fn some_entry(rng: &mut StdRng, now: u64) -> Entry {

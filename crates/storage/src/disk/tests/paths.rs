@@ -1,7 +1,7 @@
 //! Folders outside the data that are deleted, such as that of an earlier release.
 
 use super::*;
-use crate::storage::data_dir::{DataDir, DataDirError};
+use crate::data_dir::{DataDir, DataDirError};
 use std::env;
 use std::process::Command;
 

@@ -1,8 +1,8 @@
 //! Snapshots, while the engine replaces their files.
 
 use super::*;
-use crate::storage::disk::cleaner::clean;
-use crate::storage::engine::Snapshot;
+use crate::disk::cleaner::clean;
+use crate::engine::Snapshot;
 
 fn records(snapshot: &dyn Snapshot) -> Vec<(Bytes, Record)> {
     snapshot.scan(slot(1), Bound::Unbounded, usize::MAX).unwrap().records

@@ -1,8 +1,8 @@
 //! How much of the disk the engine takes.
 
 use super::*;
-use crate::storage::disk::journal::Position;
-use crate::storage::disk::space::{Lull, Sizes, shrink_now};
+use crate::disk::journal::Position;
+use crate::disk::space::{Lull, Sizes, shrink_now};
 
 /// An engine as on a large disk.
 fn on_large_disk(folder: &Path) -> DiskEngine {

@@ -3,7 +3,7 @@
 //! The crate neither checks this file, nor can it replace a table that it can't read. So this module does both.
 
 use super::{CURRENT, damaged, unreadable};
-use crate::storage::StorageError;
+use crate::StorageError;
 use bytes::{Buf, TryGetError};
 use lsm_tree::TableId;
 use lsm_tree::checksum::ChecksummedWriter;
@@ -12,23 +12,23 @@ use std::io::{self, Write};
 use std::path::Path;
 
 /// A list with a right checksum.
-pub(in crate::storage::disk) struct List {
+pub(in crate::disk) struct List {
     pub(super) number: u64,
     bytes: Vec<u8>,
 }
 
 /// A table in a [`List`].
-pub(in crate::storage::disk) struct Listed {
-    pub(in crate::storage::disk) id: TableId,
+pub(in crate::disk) struct Listed {
+    pub(in crate::disk) id: TableId,
     /// That of its whole file.
-    pub(in crate::storage::disk) checksum: u128,
+    pub(in crate::disk) checksum: u128,
     /// Where the checksum is in the list.
     at: usize,
 }
 
 impl List {
     /// Reads the list of the tree in a folder, and checks it.
-    pub(in crate::storage::disk) fn read(
+    pub(in crate::disk) fn read(
         folder: &Path,
         read: fn(&Path) -> io::Result<Vec<u8>>,
     ) -> Result<Self, StorageError> {
@@ -43,7 +43,7 @@ impl List {
         if list.checksum() == checksum { Ok(list) } else { Err(damaged(&path, "its checksum is wrong")) }
     }
 
-    pub(in crate::storage::disk) fn tables(&self) -> Result<Vec<Listed>, StorageError> {
+    pub(in crate::disk) fn tables(&self) -> Result<Vec<Listed>, StorageError> {
         // The format and the crate's version, as text, come before the kind of the tree, which is 0.
         let mut rest = &self.bytes[self.bytes.iter().take_while(|byte| **byte != 0).count()..];
         let mut parse = || {
@@ -65,12 +65,12 @@ impl List {
     }
 
     /// Notes that the file of a table was replaced.
-    pub(in crate::storage::disk) fn set_checksum(&mut self, table: &Listed, checksum: u128) {
+    pub(in crate::disk) fn set_checksum(&mut self, table: &Listed, checksum: u128) {
         self.bytes[table.at..][..size_of::<u128>()].copy_from_slice(&checksum.to_le_bytes());
     }
 
     /// Writes it into the folder of a new tree. The caller syncs that folder.
-    pub(in crate::storage::disk) fn write(&self, folder: &Path) -> io::Result<()> {
+    pub(in crate::disk) fn write(&self, folder: &Path) -> io::Result<()> {
         let current = [&self.number.to_le_bytes()[..], &self.checksum().to_le_bytes(), &[0]].concat();
         for (name, bytes) in [(&*format!("v{}", self.number), &self.bytes), (CURRENT, &current)] {
             let mut file = File::create_new(folder.join(name))?;

@@ -4,19 +4,19 @@ use super::options::Load;
 use super::random::Random;
 use super::schedule::Schedule;
 use super::workload::{Call, CallKind, Workload};
-use crate::client::{Client, ClientError, Found, Item, PutOptions, ScanOptions, Transaction};
-use crate::core::request::change::Condition;
-use crate::core::ring::layout::Layout;
-use crate::tools::storebench::report::tally::{Ended, Tally};
-use crate::wire::channel::Channel;
-use crate::wire::convert::{self, Cursor};
-use crate::wire::store::store_service_client::StoreServiceClient;
-use crate::wire::store::{GetRequest, Options, PutRequest};
+use crate::storebench::report::tally::{Ended, Tally};
 use bytes::Bytes;
 use futures_util::future::try_join;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use thrifty_client::client::{Client, ClientError, Found, Item, PutOptions, ScanOptions, Transaction};
+use thrifty_core::request::change::Condition;
+use thrifty_core::ring::layout::Layout;
+use thrifty_wire::channel::Channel;
+use thrifty_wire::convert::{self, Cursor};
+use thrifty_wire::store::store_service_client::StoreServiceClient;
+use thrifty_wire::store::{GetRequest, Options, PutRequest};
 use tonic::{Code, Request, Status};
 
 /// Sends requests when the schedule allows it, until the phase ends. All callers share one tally, because its

@@ -9,16 +9,16 @@ pub(crate) mod workload;
 
 use crate::cli::options::must_store;
 use crate::cli::{Exit, Failure};
-use crate::client::{Client, ClientConfig};
-use crate::tools::storebench::report::nodes::{self, History};
-use crate::tools::storebench::report::tally::Tally;
-use crate::tools::storebench::report::{self, Outcome};
+use crate::storebench::report::nodes::{self, History};
+use crate::storebench::report::tally::Tally;
+use crate::storebench::report::{self, Outcome};
 use caller::{Caller, call};
 use options::Load;
 use parking_lot::Mutex;
 use schedule::{Extent, Schedule};
 use std::sync::Arc;
 use std::time::Instant;
+use thrifty_client::client::{Client, ClientConfig};
 use tokio::task::{JoinHandle, JoinSet};
 use workload::{Mode, Workload};
 

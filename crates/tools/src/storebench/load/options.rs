@@ -2,10 +2,10 @@
 
 use crate::cli::options::{Connect, Level, seconds};
 use crate::cli::setting::path;
-use crate::core::record::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use clap::Args;
 use std::path::PathBuf;
 use std::time::Duration;
+use thrifty_core::record::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 
 /// The options of a load.
 #[derive(Args, Clone, Debug)]

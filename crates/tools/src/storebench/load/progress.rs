@@ -2,7 +2,7 @@
 
 use super::schedule::Schedule;
 use crate::cli::notice;
-use crate::tools::storebench::TOOL;
+use crate::storebench::TOOL;
 use indicatif::{HumanCount, ProgressBar, ProgressStyle};
 use std::io::IsTerminal;
 use std::sync::Arc;

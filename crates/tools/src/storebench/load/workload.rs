@@ -308,7 +308,7 @@ mod tests {
     use std::collections::HashSet;
 
     fn asks(mode: Mode, args: &[&str]) -> Vec<Call> {
-        let load = crate::tools::storebench::args::load_of(args);
+        let load = crate::storebench::args::load_of(args);
         let (workload, mut random) = (Workload::new(&load, mode).unwrap(), Random::new(1));
         (0..1000).map(|number| workload.ask(number, &mut random)).collect()
     }
@@ -359,7 +359,7 @@ mod tests {
     #[test]
     fn keys_must_be_long_enough_to_differ() {
         let check = |keys, bytes, mode, good| {
-            let load = crate::tools::storebench::args::load_of(&["--keys", keys, "--key-bytes", bytes]);
+            let load = crate::storebench::args::load_of(&["--keys", keys, "--key-bytes", bytes]);
             assert_eq!(Workload::new(&load, mode).is_ok(), good, "{keys} of {bytes}");
         };
         check("1", "1", Mode::Put, true);

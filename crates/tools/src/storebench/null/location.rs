@@ -1,16 +1,16 @@
 //! The part of the location service that a client needs to find the null server: a ring with one node.
 
 use super::EPOCH;
-use crate::core::ring::layout::{Kind, Layout, Member, Replicas, Standing};
-use crate::core::ring::node::{NodeId, RingId};
-use crate::core::ring::protocol::Protocols;
-use crate::core::ring::token::SegmentCount;
-use crate::wire::convert;
-use crate::wire::location as pb;
-use crate::wire::location::location_peer_service_server::LocationPeerService;
-use crate::wire::location::location_service_server::LocationService;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use thrifty_core::ring::layout::{Kind, Layout, Member, Replicas, Standing};
+use thrifty_core::ring::node::{NodeId, RingId};
+use thrifty_core::ring::protocol::Protocols;
+use thrifty_core::ring::token::SegmentCount;
+use thrifty_wire::convert;
+use thrifty_wire::location as pb;
+use thrifty_wire::location::location_peer_service_server::LocationPeerService;
+use thrifty_wire::location::location_service_server::LocationService;
 use tonic::{Request, Response, Status};
 
 /// Serves one layout that never changes.

@@ -6,14 +6,18 @@
 mod location;
 
 use crate::cli::{Exit, Failure, notice};
-use crate::core::record::MAX_VALUE_BYTES;
-use crate::tools::storebench::TOOL;
-use crate::tools::storebench::load::options::{at_most, threads};
-use crate::wire::MAX_MESSAGE_BYTES;
-use crate::wire::location::location_peer_service_server::LocationPeerServiceServer;
-use crate::wire::location::location_service_server::LocationServiceServer;
-use crate::wire::store::store_service_server::{StoreService, StoreServiceServer};
-use crate::wire::store::{
+use crate::storebench::TOOL;
+use crate::storebench::load::options::{at_most, threads};
+use bytes::Bytes;
+use clap::Args;
+use location::NullLocation;
+use std::net::SocketAddr;
+use thrifty_core::record::MAX_VALUE_BYTES;
+use thrifty_wire::MAX_MESSAGE_BYTES;
+use thrifty_wire::location::location_peer_service_server::LocationPeerServiceServer;
+use thrifty_wire::location::location_service_server::LocationServiceServer;
+use thrifty_wire::store::store_service_server::{StoreService, StoreServiceServer};
+use thrifty_wire::store::{
     AskSnapshotRequest, AskSnapshotResponse, BatchRequest, BatchResponse, Consistency, DeleteRequest,
     DeleteResponse, DigestsRequest, DigestsResponse, GetRequest, GetResponse, IncrementRequest,
     IncrementResponse, NoteBackupRequest, NoteBackupResponse, PipelineRequest, PipelineResponse,
@@ -22,10 +26,6 @@ use crate::wire::store::{
     TouchResponse, TrafficRequest, TrafficResponse, TransactRequest, TransactResponse, Version, WatchRequest,
     WatchResponse, pipelined_request, pipelined_response,
 };
-use bytes::Bytes;
-use clap::Args;
-use location::NullLocation;
-use std::net::SocketAddr;
 use tokio::sync::mpsc;
 use tonic::transport::Server;
 use tonic::{Request, Response, Status, Streaming};

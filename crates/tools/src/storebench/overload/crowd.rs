@@ -7,20 +7,20 @@
 
 use super::frames::{self, End};
 use crate::cli::{Exit, Failure};
-use crate::core::ring::layout::Layout;
-use crate::core::ring::node::Address;
-use crate::tools::storebench::load::options::Load;
-use crate::tools::storebench::load::random::Random;
-use crate::tools::storebench::load::workload::{Call, CallKind, Workload};
-use crate::wire::MAX_STREAMS;
-use crate::wire::convert::consistency_to;
-use crate::wire::store::{GetRequest, Options, PutRequest};
+use crate::storebench::load::options::Load;
+use crate::storebench::load::random::Random;
+use crate::storebench::load::workload::{Call, CallKind, Workload};
 use parking_lot::Mutex;
 use prost::Message;
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use thrifty_core::ring::layout::Layout;
+use thrifty_core::ring::node::Address;
+use thrifty_wire::MAX_STREAMS;
+use thrifty_wire::convert::consistency_to;
+use thrifty_wire::store::{GetRequest, Options, PutRequest};
 use tokio::io::Interest;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;

@@ -2,7 +2,7 @@
 //!
 //! It uses no library, because a ring on the same machine loses all the processor time that the crowd takes.
 
-use crate::core::ring::node::Address;
+use thrifty_core::ring::node::Address;
 
 pub(crate) const DATA: u8 = 0;
 pub(crate) const HEADERS: u8 = 1;

@@ -11,10 +11,10 @@ mod crowd;
 mod frames;
 
 use crate::cli::{self, Exit, Failure, notice};
-use crate::tools::storebench::TOOL;
-use crate::tools::storebench::load::options::{Load, ratio};
-use crate::tools::storebench::load::prepare;
-use crate::tools::storebench::load::workload::Mode;
+use crate::storebench::TOOL;
+use crate::storebench::load::options::{Load, ratio};
+use crate::storebench::load::prepare;
+use crate::storebench::load::workload::Mode;
 use clap::Args;
 use crowd::Counts;
 use indicatif::HumanCount;

@@ -6,9 +6,8 @@ pub(crate) mod tally;
 mod timeline;
 
 use crate::cli::{self, Exit, Failure};
-use crate::core::request::quorum::Consistency;
-use crate::tools::storebench::load::options::Load;
-use crate::tools::storebench::load::workload::Mode;
+use crate::storebench::load::options::Load;
+use crate::storebench::load::workload::Mode;
 use hdrhistogram::Histogram;
 use indicatif::HumanCount;
 use nodes::History;
@@ -17,6 +16,7 @@ use std::fs::{self, OpenOptions};
 use std::path::Path;
 use std::time::Duration;
 use tally::{ERRORS, Tally};
+use thrifty_core::request::quorum::Consistency;
 
 /// The result of a phase.
 pub(crate) struct Outcome {

@@ -1,11 +1,11 @@
 //! Samples the nodes during a measurement: how many requests each coordinates, and when one joins, leaves or dies.
 
-use crate::client::Client;
-use crate::wire::location::{NodeState, StatusResponse};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use thrifty_client::client::Client;
+use thrifty_wire::location::{NodeState, StatusResponse};
 
 /// How often the nodes are asked.
 const EVERY: Duration = Duration::from_millis(500);
@@ -60,7 +60,7 @@ impl History {
 }
 
 fn nodes(status: StatusResponse) -> BTreeMap<String, Node> {
-    let node = |node: crate::wire::location::NodeStatus| {
+    let node = |node: thrifty_wire::location::NodeStatus| {
         let requests = node.requests.as_ref().map(|requests| requests.took.iter().sum());
         (node.address.clone(), Node { state: node.state(), requests })
     };

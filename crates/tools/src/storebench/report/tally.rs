@@ -1,9 +1,9 @@
 //! Counts the outcomes and latencies of requests.
 
 use super::timeline::{Timeline, Window};
-use crate::client::ClientError;
 use hdrhistogram::Histogram;
 use std::time::{Duration, Instant};
+use thrifty_client::client::ClientError;
 
 /// The kinds of errors, in the order of their counters.
 pub(crate) const ERRORS: [&str; 6] =

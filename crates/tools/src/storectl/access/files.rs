@@ -1,13 +1,13 @@
 //! Writes the files with certificates, keys and tokens.
 
 use crate::cli::notice;
-use crate::tools::storectl::TOOL;
-use crate::wire::tls::expiry::shell_word;
+use crate::storectl::TOOL;
 use anyhow::Context;
 use std::fs::{self, File, Metadata, OpenOptions, Permissions};
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::Path;
+use thrifty_wire::tls::expiry::shell_word;
 
 /// Writes a file under another name and renames it, so that other programs never read a part of it.
 ///

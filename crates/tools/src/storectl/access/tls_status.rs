@@ -2,16 +2,16 @@
 
 use super::user;
 use crate::cli::{self, Exit, Failure};
-use crate::core::ring::tls_mode::TlsMode;
-use crate::gateway::doctor::tls_mode;
-use crate::gateway::json::id;
-use crate::text::one_line;
-use crate::tools::storectl::ring::status::fresh_table;
-use crate::tools::storectl::shared::target::Target;
-use crate::wire::location::{NodeStatus, ProbeRequest, StatusResponse};
-use crate::wire::{channel, tls};
+use crate::storectl::ring::status::fresh_table;
+use crate::storectl::shared::target::Target;
 use clap::Args;
 use std::collections::BTreeMap;
+use thrifty_core::ring::tls_mode::TlsMode;
+use thrifty_report::doctor::tls_mode;
+use thrifty_report::json::id;
+use thrifty_wire::location::{NodeStatus, ProbeRequest, StatusResponse};
+use thrifty_wire::text::one_line;
+use thrifty_wire::{channel, tls};
 
 #[derive(Args)]
 #[command(after_help = "\

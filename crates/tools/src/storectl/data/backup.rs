@@ -14,20 +14,20 @@ use super::{lost, restores};
 use crate::cli::options::{Care, Level};
 use crate::cli::setting::path;
 use crate::cli::{self, Exit, Failure, notice};
-use crate::client::Client;
-use crate::core::backup::{self, Failed, Fallback, Refused};
-use crate::text::{self, counted, of_step};
-use crate::tools::storectl::TOOL;
-use crate::tools::storectl::access::user;
-use crate::tools::storectl::shared::target::{Target, two_rings};
-use crate::wire::store::NoteBackupRequest;
-use crate::wire::{channel, convert};
+use crate::storectl::TOOL;
+use crate::storectl::access::user;
+use crate::storectl::shared::target::{Target, two_rings};
 use clap::Args;
 use folder::{Folder, Saved};
 use prost::Message;
 use snapshots::Snapshotting;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
+use thrifty_client::client::Client;
+use thrifty_core::backup::{self, Failed, Fallback, Refused};
+use thrifty_wire::store::NoteBackupRequest;
+use thrifty_wire::text::{self, counted, of_step};
+use thrifty_wire::{channel, convert};
 
 /// How long a scan waits for the next keys while too few of their owners are up.
 const RETRY_FOR: Duration = Duration::from_secs(30);

@@ -1,8 +1,8 @@
 //! Batches of requests that are safe to repeat, with retries.
 
-use crate::client::{Client, ClientError, Done, Item};
 use std::cell::RefCell;
 use std::time::Duration;
+use thrifty_client::client::{Client, ClientError, Done, Item};
 
 /// The most tries in a row without any success. Then a failure ends the command, unless it is overload.
 const TRIES: u32 = 7;

@@ -4,11 +4,11 @@
 //! fast clock would leave out values that still last.
 
 use crate::cli::{Failure, notice};
-use crate::client::Client;
-use crate::text::{now_ms, of_step};
-use crate::tools::storectl::TOOL;
-use crate::wire::location::NodeStatus;
+use crate::storectl::TOOL;
 use std::time::Instant;
+use thrifty_client::client::Client;
+use thrifty_wire::location::NodeStatus;
+use thrifty_wire::text::{now_ms, of_step};
 
 /// The ring's time. It follows the steady clock, so it doesn't matter if someone sets this machine's clock later.
 #[derive(Clone, Copy, Debug)]

@@ -3,15 +3,15 @@
 //! Whatever a ring stores is read as it was written. [`read`] also accepts what other programs make of these fields,
 //! such as pandas: null for a missing field, a point in a whole number, and a number in place of a text.
 
-use crate::client::{Found, Scanned};
-use crate::core::record::database::Database;
-use crate::core::record::{MAX_KEY_BYTES, Version};
-use crate::text::bytes::{given, told};
-use crate::wire::convert::{self, Malformed};
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Number;
 use serde_json::value::RawValue;
+use thrifty_client::client::{Found, Scanned};
+use thrifty_core::record::database::Database;
+use thrifty_core::record::{MAX_KEY_BYTES, Version};
+use thrifty_wire::convert::{self, Malformed};
+use thrifty_wire::text::bytes::{given, told};
 
 /// The fields of a line. Each line has either `key` or `key_base64`, and either `value` or `value_base64`.
 #[derive(Serialize)]
@@ -77,7 +77,7 @@ pub(crate) fn named(database: u64, key: &[u8]) -> String {
     let (shown, rest) = key.split_at(key.len().min(SHOWN_BYTES));
     let rest = if rest.is_empty() { "" } else { "..." };
     let place = if database == 0 { String::new() } else { format!(" of database {database}") };
-    format!("the key \"{}{rest}\"{place}", crate::text::escape(shown))
+    format!("the key \"{}{rest}\"{place}", thrifty_wire::text::escape(shown))
 }
 
 impl Line {
@@ -164,7 +164,7 @@ pub(crate) fn read(line: &[u8]) -> Result<Line, String> {
 
 /// The message of an error without its line, which is always the first.
 fn without_position(error: &serde_json::Error) -> String {
-    let said = crate::text::excerpt(error);
+    let said = thrifty_wire::text::excerpt(error);
     said.rsplit_once(" at line ").map_or(said.as_str(), |(said, _where)| said).into()
 }
 
@@ -206,7 +206,7 @@ fn version(text: &str) -> Result<Version, String> {
     let hex = |text| u64::from_str_radix(text, 16).ok();
     let parsed =
         text.split_once('-').and_then(|(hlc, node)| Some(Version { hlc: hex(hlc)?, node: hex(node)? }));
-    parsed.ok_or_else(|| format!("{} is not a version", crate::text::excerpt(format!("{text:?}"))))
+    parsed.ok_or_else(|| format!("{} is not a version", thrifty_wire::text::excerpt(format!("{text:?}"))))
 }
 
 #[cfg(test)]
@@ -292,7 +292,7 @@ mod tests {
     fn errors_say_why_a_line_is_invalid() {
         let long = format!(r#"{{"key":"{}","value":""}}"#, "k".repeat(4097));
         let long_there = format!(r#"{{"database":1,"key":"{}","value":""}}"#, "k".repeat(4058));
-        let reserved = format!(r#"{{"key":"{}a","value":""}}"#, crate::core::record::RESERVED_KEY);
+        let reserved = format!(r#"{{"key":"{}a","value":""}}"#, thrifty_core::record::RESERVED_KEY);
         for (line, words) in [
             (&br#"{"key":"a"}"#[..], "neither value"),
             (br#"{"value":"a"}"#, "neither key"),

@@ -1,8 +1,8 @@
 //! The keys that an export or a backup could not read, because their values are lost.
 
 use crate::cli::{Exit, Failure, notice};
-use crate::text::{counted, escape};
-use crate::tools::storectl::TOOL;
+use crate::storectl::TOOL;
+use thrifty_wire::text::{counted, escape};
 
 /// Names a key whose value is lost. `instead` says what was saved for it.
 pub(super) fn report(key: &[u8], instead: &str) {

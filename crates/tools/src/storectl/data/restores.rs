@@ -2,12 +2,12 @@
 
 use super::batch::{self, Ended, Trouble};
 use crate::cli::{Exit, Failure, notice};
-use crate::client::{Client, ClientError, Done, Item, PutOptions};
-use crate::core::backup::restore::Restores;
-use crate::text::of_step;
-use crate::tools::storectl::TOOL;
+use crate::storectl::TOOL;
 use bytes::Bytes;
 use serde_json::json;
+use thrifty_client::client::{Client, ClientError, Done, Item, PutOptions};
+use thrifty_core::backup::restore::Restores;
+use thrifty_wire::text::of_step;
 
 /// The key of the list. It begins like the keys of Redis's databases, so clients may write it, and `FLUSHALL` deletes
 /// it with all values. But it is in no database, so no listing shows it.
@@ -75,7 +75,7 @@ async fn carry_out(client: &Client, item: Item) -> Result<Option<Bytes>, Failure
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::record::database::{Database, OTHER_DATABASES};
+    use thrifty_core::record::database::{Database, OTHER_DATABASES};
 
     #[test]
     fn the_key_is_in_no_database() {

@@ -7,12 +7,12 @@ use super::shared::target::Target;
 use crate::cli::key::Key;
 use crate::cli::options::must_store;
 use crate::cli::{self, Exit, Failure, notice};
-use crate::client::{Client, GroupSummary, GroupTable, WorkerState};
-use crate::gateway::json::groups as told;
-use crate::text::counted;
 use clap::Subcommand;
 use comfy_table::{Table, presets};
 use std::sync::Arc;
+use thrifty_client::client::{Client, GroupSummary, GroupTable, WorkerState};
+use thrifty_report::json::groups as told;
+use thrifty_wire::text::counted;
 
 /// The most failing shards that `show` names.
 const LISTED_SHARDS: usize = 16;
@@ -120,7 +120,7 @@ fn columns<const N: usize>(header: [&str; N], rows: impl Iterator<Item = [String
     table
         .load_style(presets::NOTHING)
         .set_header(header)
-        .add_rows(rows.map(|row| row.map(|cell| crate::text::one_line(&cell))));
+        .add_rows(rows.map(|row| row.map(|cell| thrifty_wire::text::one_line(&cell))));
     table.trim_fmt()
 }
 
@@ -152,7 +152,7 @@ fn failures(table: &GroupTable) -> String {
         lines += &format!("\n{count} failed repeatedly in the last 5 minutes: {}{more}", listed.join(" "));
     }
     if let Some(error) = table.last_error() {
-        lines += &format!("\nlast error, of {}", crate::text::one_line(&error.to_string()));
+        lines += &format!("\nlast error, of {}", thrifty_wire::text::one_line(&error.to_string()));
     }
     lines
 }

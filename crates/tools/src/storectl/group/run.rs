@@ -1,11 +1,8 @@
 //! `storectl group run`: runs a command for the shards of a worker, and restarts it when they change.
 
 use crate::cli::{Exit, Failure, duration, notice};
-use crate::client::{Client, Group, GroupOptions, GroupTable, Hold, WorkerState};
-use crate::core::group::{LEAST_LEASE, LONGEST_TIME};
-use crate::text::counted;
-use crate::tools::storectl::TOOL;
-use crate::tools::storectl::shared::child::{Child, Ended, Signals, check, exit_as};
+use crate::storectl::TOOL;
+use crate::storectl::shared::child::{Child, Ended, Signals, check, exit_as};
 use clap::Args;
 use futures_util::future::{select, select_all};
 use rustix::process::Signal;
@@ -14,6 +11,9 @@ use std::ffi::OsString;
 use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
+use thrifty_client::client::{Client, Group, GroupOptions, GroupTable, Hold, WorkerState};
+use thrifty_core::group::{LEAST_LEASE, LONGEST_TIME};
+use thrifty_wire::text::counted;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 

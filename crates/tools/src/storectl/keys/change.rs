@@ -5,15 +5,15 @@ use crate::cli::key::Key;
 use crate::cli::options::{Care, must_store};
 use crate::cli::value::IfThere;
 use crate::cli::{self, Failure};
-use crate::client::ClientError;
-use crate::core::record::ttl::{BadTtl, Ttl};
-use crate::text::counted;
-use crate::text::of_step;
-use crate::tools::storectl::TOOL;
-use crate::tools::storectl::shared::target::Target;
+use crate::storectl::TOOL;
+use crate::storectl::shared::target::Target;
 use clap::Args;
 use serde_json::json;
 use std::str::FromStr;
+use thrifty_client::client::ClientError;
+use thrifty_core::record::ttl::{BadTtl, Ttl};
+use thrifty_wire::text::counted;
+use thrifty_wire::text::of_step;
 
 /// The NATO alphabet: each word under its first letter.
 const WORDS: [&str; 26] = [

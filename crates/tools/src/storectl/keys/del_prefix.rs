@@ -1,17 +1,17 @@
 //! `storectl del --prefix`: counts the keys with a prefix, asks, and deletes them.
 
 use crate::cli::{Exit, Failure, notice};
-use crate::client::{Client, ClientError, ScanOptions};
-use crate::text::of_step;
-use crate::text::{counted, escape};
-use crate::tools::storectl::TOOL;
-use crate::tools::storectl::ring::remove::confirm;
-use crate::tools::storectl::shared::progress::Progress;
+use crate::storectl::TOOL;
+use crate::storectl::ring::remove::confirm;
+use crate::storectl::shared::progress::Progress;
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use std::cell::OnceCell;
 use std::future::ready;
 use std::io::{IsTerminal, stdin};
+use thrifty_client::client::{Client, ClientError, ScanOptions};
+use thrifty_wire::text::of_step;
+use thrifty_wire::text::{counted, escape};
 
 /// The deletes that are in progress at the same time.
 const AT_ONCE: usize = 64;

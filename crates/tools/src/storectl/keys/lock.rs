@@ -1,19 +1,19 @@
 //! `storectl lock`: runs a command while holding a lock.
 
 use super::transact::words::quoted;
-use crate::Client;
 use crate::cli::key::Key;
 use crate::cli::options::must_store;
 use crate::cli::{Exit, Failure, notice};
-use crate::core::record::ttl::Ttl;
-use crate::text;
-use crate::tools::storectl::TOOL;
-use crate::tools::storectl::shared::child::{Child, Ended, Signals, exit_as};
-use crate::tools::storectl::shared::target::Target;
+use crate::storectl::TOOL;
+use crate::storectl::shared::child::{Child, Ended, Signals, exit_as};
+use crate::storectl::shared::target::Target;
 use bytes::Bytes;
 use clap::Args;
 use std::ffi::OsString;
 use std::sync::Arc;
+use thrifty_client::client::Client;
+use thrifty_core::record::ttl::Ttl;
+use thrifty_wire::text;
 
 #[derive(Args)]
 #[command(after_help = "\
@@ -55,7 +55,7 @@ pub(crate) struct Lock {
 
 impl Lock {
     /// Takes the lock, and says so if it has to wait.
-    async fn take(&self, client: &Arc<Client>, key: Bytes) -> Result<crate::client::Lock, Failure> {
+    async fn take(&self, client: &Arc<Client>, key: Bytes) -> Result<thrifty_client::client::Lock, Failure> {
         let (name, own_text) = (text::escape(&key), self.text.as_deref().unwrap_or_default());
         if let Some(lock) = client.try_lock_with_text(key.clone(), self.ttl, own_text).await? {
             return Ok(lock);
@@ -94,7 +94,7 @@ impl Lock {
 
     async fn supervise(
         &self,
-        lock: &crate::client::Lock,
+        lock: &thrifty_client::client::Lock,
         variables: &[(&str, String)],
         signals: &mut Signals,
     ) -> Result<i32, Failure> {

@@ -3,18 +3,18 @@
 use crate::cli::key::typed;
 use crate::cli::options::Care;
 use crate::cli::{Exit, Failure, Lines, notice};
-use crate::client::{Order, Scan, ScanOptions, Scanned};
-use crate::core::record::database::Database;
-use crate::core::request::quorum::Consistency;
-use crate::text;
-use crate::tools::storectl::TOOL;
-use crate::tools::storectl::shared::database;
-use crate::tools::storectl::shared::target::Target;
-use crate::wire::texts::NOT_ORDERED;
+use crate::storectl::TOOL;
+use crate::storectl::shared::database;
+use crate::storectl::shared::target::Target;
 use bytes::Bytes;
 use clap::Args;
 use serde_json::{Value, json};
 use std::cell::Cell;
+use thrifty_client::client::{Order, Scan, ScanOptions, Scanned};
+use thrifty_core::record::database::Database;
+use thrifty_core::request::quorum::Consistency;
+use thrifty_wire::text;
+use thrifty_wire::texts::NOT_ORDERED;
 
 /// The width of a time from [`text::utc`].
 const TIME_WIDTH: usize = 24;

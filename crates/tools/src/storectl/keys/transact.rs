@@ -5,17 +5,17 @@ pub(super) mod words;
 
 use crate::cli::options::must_store;
 use crate::cli::{Exit, Failure, Lines};
-use crate::client::{OperationResult, TransactError};
-use crate::gateway::json::structures::readable;
-use crate::text;
-use crate::tools::storectl::shared::target::Target;
-use crate::wire::{MAX_MESSAGE_BYTES, status};
+use crate::storectl::shared::target::Target;
 use clap::Args;
 use script::Script;
 use serde_json::{Value, json};
 use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
+use thrifty_client::client::{ClientError, OperationResult, TransactError};
+use thrifty_report::json::structures::readable;
+use thrifty_wire::text;
+use thrifty_wire::{MAX_MESSAGE_BYTES, status};
 use words::quoted;
 
 /// More input can't be one transaction, even if each byte is written as `\xff`.
@@ -66,7 +66,7 @@ impl Transact {
                     (lines[position], text::escape(&key), status::current_value(current.as_ref()));
                 Failure::new(Exit::Conflict, format!("line {line} does not hold for \"{key}\": {has}"))
             }
-            TransactError::Client(error) => error.into(),
+            error => ClientError::from(error).into(),
         })?;
         let mut out = Lines::default();
         for (key, result) in keys.iter().zip(results) {
@@ -98,7 +98,7 @@ fn as_text(key: &[u8], result: OperationResult) -> Option<String> {
         }
         OperationResult::Got(None) => Some(quoted(key)),
         OperationResult::Incremented(sum, _) => Some(format!("{} {sum}", quoted(key))),
-        OperationResult::Written(_) => None,
+        _ => None,
     }
 }
 
@@ -110,6 +110,7 @@ fn as_json(key: &[u8], result: OperationResult) -> Value {
             json!({ "value": sum.to_string(), "version": written.version.to_string() })
         }
         OperationResult::Written(written) => json!({ "version": written.version.to_string() }),
+        _ => json!({}),
     };
     text::bytes::insert(&mut object, "key", key);
     object

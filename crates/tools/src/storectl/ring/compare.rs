@@ -2,16 +2,8 @@
 
 use crate::cli::options::{must_store, seconds};
 use crate::cli::{self, Exit, Failure};
-use crate::client::{Client, ClientError};
-use crate::core::ring::layout::Layout;
-use crate::core::ring::node::{Address, NodeId};
-use crate::core::ring::token::Segment;
-use crate::text::counted;
-use crate::tools::storectl::shared::agreement::{ask_any, timed};
-use crate::tools::storectl::shared::target::Target;
-use crate::wire::convert;
-use crate::wire::location::{GetLayoutRequest, NodeStatus};
-use crate::wire::store::{DigestsRequest, DigestsResponse, RepairRequest, RepairResponse};
+use crate::storectl::shared::agreement::{ask_any, timed};
+use crate::storectl::shared::target::Target;
 use clap::Args;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
@@ -19,6 +11,14 @@ use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::time::Duration;
+use thrifty_client::client::{Client, ClientError};
+use thrifty_core::ring::layout::Layout;
+use thrifty_core::ring::node::{Address, NodeId};
+use thrifty_core::ring::token::Segment;
+use thrifty_wire::convert;
+use thrifty_wire::location::{GetLayoutRequest, NodeStatus};
+use thrifty_wire::store::{DigestsRequest, DigestsResponse, RepairRequest, RepairResponse};
+use thrifty_wire::text::counted;
 use tokio::time::Instant;
 use tonic::{Code, Request, Status};
 

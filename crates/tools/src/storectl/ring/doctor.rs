@@ -2,14 +2,14 @@
 
 use super::traffic;
 use crate::cli::{self, Exit, Failure};
-use crate::core::ring::layout::Kind;
-use crate::gateway::doctor::{Finding, examine, hints, traffic_hints};
-use crate::gateway::json::from_median;
-use crate::text::now_ms;
-use crate::tools::storectl::shared::target::{Target, two_rings};
-use crate::wire::MOST_SLOW;
+use crate::storectl::shared::target::{Target, two_rings};
 use clap::Args;
 use serde_json::json;
+use thrifty_core::ring::layout::Kind;
+use thrifty_report::doctor::{Finding, examine, hints, traffic_hints};
+use thrifty_report::json::from_median;
+use thrifty_wire::MOST_SLOW;
+use thrifty_wire::text::now_ms;
 
 #[derive(Args)]
 #[command(after_help = "\

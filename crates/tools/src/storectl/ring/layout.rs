@@ -4,16 +4,16 @@
 use super::status::fresh_table;
 use crate::cli::key::Key;
 use crate::cli::{self, Failure};
-use crate::client::{Client, ClientError};
-use crate::core::ring::announcement::Announcement;
-use crate::core::ring::node::NodeId;
-use crate::core::ring::token::Token;
-use crate::gateway::json::{self as told, primaries, standing};
-use crate::text;
-use crate::tools::storectl::shared::target::Target;
-use crate::wire::convert;
+use crate::storectl::shared::target::Target;
 use clap::Args;
 use std::collections::BTreeMap;
+use thrifty_client::client::{Client, ClientError};
+use thrifty_core::ring::announcement::Announcement;
+use thrifty_core::ring::node::NodeId;
+use thrifty_core::ring::token::Token;
+use thrifty_report::json::{self as told, primaries, standing};
+use thrifty_wire::convert;
+use thrifty_wire::text;
 
 #[derive(Args)]
 #[command(after_help = "Examples:\n  storectl ring\n  storectl ring --json | jq '.rows[0]'")]

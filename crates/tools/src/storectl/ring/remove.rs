@@ -1,17 +1,17 @@
 //! `storectl remove`: removes a member that is down.
 
 use crate::cli::{self, Exit, Failure};
-use crate::core::ring::layout::Layout;
-use crate::core::ring::node::NodeId;
-use crate::gateway::doctor::{CANNOT_TAKE_OVER, can_remove};
-use crate::tools::storectl::TOOL;
-use crate::tools::storectl::shared::node_name::{self, NodeName};
-use crate::tools::storectl::shared::target::Target;
-use crate::wire::location::{NodeState, StatusResponse};
+use crate::storectl::TOOL;
+use crate::storectl::shared::node_name::{self, NodeName};
+use crate::storectl::shared::target::Target;
 use clap::Args;
 use serde_json::json;
 use std::collections::BTreeSet;
 use std::io::{BufRead, IsTerminal, Write};
+use thrifty_core::ring::layout::Layout;
+use thrifty_core::ring::node::NodeId;
+use thrifty_report::doctor::{CANNOT_TAKE_OVER, can_remove};
+use thrifty_wire::location::{NodeState, StatusResponse};
 
 #[derive(Args)]
 #[command(after_help = "\

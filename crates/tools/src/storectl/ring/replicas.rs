@@ -3,21 +3,21 @@
 use super::remove::confirm;
 use super::status::{bytes, headline};
 use crate::cli::{self, Exit, Failure, setting};
-use crate::client::{Client, ClientError};
-use crate::core::ring::layout::{Layout, Phase, Replicas};
-use crate::core::ring::room::size_of;
-use crate::core::ring::token::Epoch;
-use crate::gateway::doctor::lacking_room;
-use crate::gateway::json::{disk_hangs, id, is_healing};
-use crate::text::counted;
-use crate::tools::storectl::TOOL;
-use crate::tools::storectl::shared::agreement::{ask_any, timed};
-use crate::tools::storectl::shared::target::Target;
-use crate::wire::convert;
-use crate::wire::location::{NodeStatus, SetReplicasRequest, StatusResponse};
+use crate::storectl::TOOL;
+use crate::storectl::shared::agreement::{ask_any, timed};
+use crate::storectl::shared::target::Target;
 use clap::Args;
 use std::io::{IsTerminal, stdin};
 use std::time::Duration;
+use thrifty_client::client::{Client, ClientError};
+use thrifty_core::ring::layout::{Layout, Phase, Replicas};
+use thrifty_core::ring::room::size_of;
+use thrifty_core::ring::token::Epoch;
+use thrifty_report::doctor::lacking_room;
+use thrifty_report::json::{disk_hangs, id, is_healing};
+use thrifty_wire::convert;
+use thrifty_wire::location::{NodeStatus, SetReplicasRequest, StatusResponse};
+use thrifty_wire::text::counted;
 use tokio::time::Instant;
 use tonic::Code;
 
@@ -207,8 +207,8 @@ fn progress(status: &StatusResponse, layout: &Layout) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::testing::ring_of;
-    use crate::wire::location::{Health, Vitals};
+    use thrifty_core::testing::ring_of;
+    use thrifty_wire::location::{Health, Vitals};
 
     #[test]
     fn more_replicas_need_room_beyond_the_reserve_of_each_node() {

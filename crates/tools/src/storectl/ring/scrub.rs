@@ -4,16 +4,16 @@ use super::compare::{members, not_done};
 use super::status::bytes;
 use crate::cli::options::must_store;
 use crate::cli::{self, Exit, Failure};
-use crate::client::Client;
-use crate::core::ring::node::Address;
-use crate::text::counted;
-use crate::tools::storectl::TOOL;
-use crate::tools::storectl::shared::target::Target;
-use crate::wire::store::{ScrubRequest, ScrubResponse};
+use crate::storectl::TOOL;
+use crate::storectl::shared::target::Target;
 use clap::Args;
 use futures_util::StreamExt;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
+use thrifty_client::client::Client;
+use thrifty_core::ring::node::Address;
+use thrifty_wire::store::{ScrubRequest, ScrubResponse};
+use thrifty_wire::text::counted;
 use tonic::{Code, Status};
 
 #[derive(Args)]

@@ -2,21 +2,21 @@
 
 use crate::cli::options::Care;
 use crate::cli::{self, Exit, Failure, notice};
-use crate::client::{ScanOptions, Scanned};
-use crate::core::ring::layout::{Layout, Phase};
-use crate::gateway::doctor::{SURVIVES_ZONE, UNFINISHED, optional_tls, shortage, zone_problems};
-use crate::gateway::json::{self as told, from_median, id, phase, redundancy, state};
-use crate::text;
-use crate::text::counted;
-use crate::tools::storectl::TOOL;
-use crate::tools::storectl::keys::ls;
-use crate::tools::storectl::shared::target::Target;
-use crate::wire::convert;
-use crate::wire::location::{NodeStatus, StatusResponse};
+use crate::storectl::TOOL;
+use crate::storectl::keys::ls;
+use crate::storectl::shared::target::Target;
 use clap::Args;
 use comfy_table::{Cell, CellAlignment, Color, Table, presets};
 use std::io::IsTerminal;
 use std::net::SocketAddr;
+use thrifty_client::client::{ScanOptions, Scanned};
+use thrifty_core::ring::layout::{Layout, Phase};
+use thrifty_report::doctor::{SURVIVES_ZONE, UNFINISHED, optional_tls, shortage, zone_problems};
+use thrifty_report::json::{self as told, from_median, id, phase, redundancy, state};
+use thrifty_wire::convert;
+use thrifty_wire::location::{NodeStatus, StatusResponse};
+use thrifty_wire::text;
+use thrifty_wire::text::counted;
 
 #[derive(Args)]
 #[command(after_help = "\
@@ -136,7 +136,7 @@ pub(crate) fn headline(status: &StatusResponse, layout: &Layout) -> String {
     let replicas = told::replicas_in_words(layout);
     let mut line = format!(
         "ring {}: {nodes}, {replicas}, may lose {}",
-        crate::text::one_line(&status.ring),
+        thrifty_wire::text::one_line(&status.ring),
         status.may_lose
     );
     let have = |n| if n == 1 { "has" } else { "have" };

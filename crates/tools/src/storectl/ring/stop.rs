@@ -2,21 +2,21 @@
 
 use super::remove::confirm;
 use crate::cli::{self, Exit, Failure};
-use crate::client::{Client, ClientError};
-use crate::core::ring::layout::Kind;
-use crate::core::ring::node::Address;
-use crate::tools::storectl::TOOL;
-use crate::tools::storectl::shared::node_name::{self, NodeName};
-use crate::tools::storectl::shared::target::Target;
-use crate::wire::channel::probe;
-use crate::wire::convert;
-use crate::wire::location::{LeaveRequest, ProbeRequest, ShutdownRequest, StatusRequest};
+use crate::storectl::TOOL;
+use crate::storectl::shared::node_name::{self, NodeName};
+use crate::storectl::shared::target::Target;
 use bytes::Bytes;
 use clap::Args;
 use rustix::process::getpid;
 use rustix::termios::tcgetpgrp;
 use serde_json::json;
 use std::io::{IsTerminal, stdin};
+use thrifty_client::client::{Client, ClientError};
+use thrifty_core::ring::layout::Kind;
+use thrifty_core::ring::node::Address;
+use thrifty_wire::channel::probe;
+use thrifty_wire::convert;
+use thrifty_wire::location::{LeaveRequest, ProbeRequest, ShutdownRequest, StatusRequest};
 use tonic::Request;
 
 #[derive(Args)]
@@ -159,10 +159,10 @@ fn timed<T>(target: &Target, message: T) -> Request<T> {
 }
 
 fn unanswered(address: &Address, status: tonic::Status) -> Failure {
-    if let Some(why) = crate::wire::tls::why_failed(&status) {
+    if let Some(why) = thrifty_wire::tls::why_failed(&status) {
         return Failure::new(Exit::Unavailable, format!("the node at {address} can't be used: {why}"));
     }
-    if crate::wire::status::never_sent(&status) {
+    if thrifty_wire::status::never_sent(&status) {
         return Failure::new(
             Exit::Unavailable,
             format!("no node listens at {address}, so there is nothing to stop"),

@@ -3,19 +3,19 @@
 use super::status::{bytes, fresh_table, right};
 use crate::cli::options::must_store;
 use crate::cli::{self, Exit, Failure};
-use crate::client::{Client, ClientError};
-use crate::store::traffic::words;
-use crate::text::{self, one_line};
-use crate::tools::storectl::TOOL;
-use crate::tools::storectl::shared::target::Target;
-use crate::wire::MOST_SLOW;
-use crate::wire::channel::within;
-use crate::wire::store::{Load, SlowRequest, TrafficRequest, TrafficResponse, Wait};
+use crate::storectl::TOOL;
+use crate::storectl::shared::target::Target;
 use clap::Args;
 use comfy_table::{Cell, ContentArrangement, Table};
 use indicatif::HumanCount;
 use serde_json::{Value, json};
 use std::time::Duration;
+use thrifty_client::client::{Client, ClientError};
+use thrifty_report::words;
+use thrifty_wire::MOST_SLOW;
+use thrifty_wire::channel::within;
+use thrifty_wire::store::{Load, SlowRequest, TrafficRequest, TrafficResponse, Wait};
+use thrifty_wire::text::{self, one_line};
 use tonic::{Code, Response};
 
 /// Longer than a node waits for the others.

@@ -2,15 +2,15 @@
 
 use super::remove::confirm;
 use crate::cli::{self, Exit, Failure};
-use crate::client::{Client, ClientError};
-use crate::core::ring::layout::Kind;
-use crate::core::ring::node::Address;
-use crate::tools::storectl::TOOL;
-use crate::tools::storectl::shared::agreement::timed;
-use crate::tools::storectl::shared::target::Target;
-use crate::wire::location::FinishUpgradeRequest;
+use crate::storectl::TOOL;
+use crate::storectl::shared::agreement::timed;
+use crate::storectl::shared::target::Target;
 use clap::Args;
 use std::io::IsTerminal;
+use thrifty_client::client::{Client, ClientError};
+use thrifty_core::ring::layout::Kind;
+use thrifty_core::ring::node::Address;
+use thrifty_wire::location::FinishUpgradeRequest;
 use tonic::Code;
 
 const NO_WAY_BACK: &str = "this ends the way back: version 0.2.0 and older can never run in this ring again";
@@ -36,7 +36,7 @@ impl FinishUpgrade {
     pub(crate) async fn run(&self, target: &Target) -> Result<(), Failure> {
         let client = target.client().await?;
         let layout = client.layout();
-        let ring = crate::text::one_line(&layout.name);
+        let ring = thrifty_wire::text::one_line(&layout.name);
         if layout.kind == Kind::Location {
             return cli::print(format!("ring {ring} stores no keys, so there is nothing to finish"));
         }

@@ -1,22 +1,22 @@
 //! `storectl watch`: prints each new layout of a ring when it is installed, and members that stop answering.
-//! With a key, it [watches that](crate::tools::storectl::keys::watch) instead.
+//! With a key, it [watches that](crate::storectl::keys::watch) instead.
 
 use crate::cli::{Exit, Failure, Lines, reader_left};
-use crate::client::Client;
-use crate::core::ring::layout::{Layout, Member, Standing};
-use crate::core::ring::node::{Address, NodeId};
-use crate::text;
-use crate::tools::storectl::keys::watch::WatchKeys;
-use crate::tools::storectl::shared::keyboard::interrupted;
-use crate::tools::storectl::shared::node_name;
-use crate::tools::storectl::shared::target::Target;
-use crate::wire::channel::within;
-use crate::wire::convert;
-use crate::wire::location::{NodeState, StatusRequest, WatchRequest, WatchResponse};
+use crate::storectl::keys::watch::WatchKeys;
+use crate::storectl::shared::keyboard::interrupted;
+use crate::storectl::shared::node_name;
+use crate::storectl::shared::target::Target;
 use clap::Args;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::time::Duration;
+use thrifty_client::client::Client;
+use thrifty_core::ring::layout::{Layout, Member, Standing};
+use thrifty_core::ring::node::{Address, NodeId};
+use thrifty_wire::channel::within;
+use thrifty_wire::convert;
+use thrifty_wire::location::{NodeState, StatusRequest, WatchRequest, WatchResponse};
+use thrifty_wire::text;
 use tokio::time::Instant;
 use tonic::{Status, Streaming};
 

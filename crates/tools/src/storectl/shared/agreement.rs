@@ -1,9 +1,9 @@
 //! Calls that any node can answer, some of them only after the members have agreed.
 
-use crate::client::Client;
-use crate::wire::channel::Channel;
-use crate::wire::location::location_service_client::LocationServiceClient;
 use std::time::Duration;
+use thrifty_client::client::Client;
+use thrifty_wire::channel::Channel;
+use thrifty_wire::location::location_service_client::LocationServiceClient;
 use tonic::{Request, Status};
 
 /// Longer than a node waits for the members to agree, so that its answer arrives.

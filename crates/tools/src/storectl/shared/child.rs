@@ -4,8 +4,7 @@ use super::family::{Family, Members};
 use super::guard::Guard;
 use super::terminal::Terminal;
 use crate::cli::{Exit, Failure, notice};
-use crate::client::lease_clock;
-use crate::tools::storectl::TOOL;
+use crate::storectl::TOOL;
 use rustix::fs::{Access, access};
 use rustix::process::{
     Pid, Signal, WaitId, WaitIdOptions, WaitOptions, getpid, kill_process, waitid, waitpgid,
@@ -18,6 +17,7 @@ use std::path::Path;
 use std::process::Stdio;
 use std::task::Poll;
 use std::time::Duration;
+use thrifty_client::client::lease_clock;
 use tokio::process::Command;
 use tokio::signal::unix::{SignalKind, signal};
 

@@ -6,13 +6,13 @@
 
 use super::family::Family;
 use crate::cli::logging;
-use crate::client::lease_clock;
 use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::{ExitCode, Stdio};
 use std::time::Duration;
+use thrifty_client::client::lease_clock;
 use tokio::process::{Child, Command};
 
 const NAME: &str = "thrifty-guard";
@@ -56,7 +56,7 @@ impl Guard {
 }
 
 /// Does the work of a guard, if this process was started as one.
-pub(crate) fn run_if_guard() -> Option<ExitCode> {
+pub fn run_if_guard() -> Option<ExitCode> {
     (logging::program() == NAME).then(|| guard().map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS))
 }
 

@@ -10,7 +10,7 @@ pub(crate) mod progress;
 pub(crate) mod target;
 mod terminal;
 
-use crate::core::record::database::Database;
+use thrifty_core::record::database::Database;
 
 /// Reads the number of a database of Redis.
 pub(crate) fn database(text: &str) -> Result<Database, &'static str> {

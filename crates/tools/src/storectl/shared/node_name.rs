@@ -1,10 +1,10 @@
 //! The names of nodes on the command line: an id, its first digits, or an address.
 
 use crate::cli::{Exit, Failure};
-use crate::core::ring::node::Address;
-pub(crate) use crate::gateway::json::id;
-use crate::wire::location::{NodeStatus, StatusResponse};
 use std::str::FromStr;
+use thrifty_core::ring::node::Address;
+pub(crate) use thrifty_report::json::id;
+use thrifty_wire::location::{NodeStatus, StatusResponse};
 
 /// The fewest digits of an id: fewer are most likely a mistake.
 const MIN_DIGITS: usize = 4;
@@ -28,7 +28,7 @@ impl FromStr for NodeName {
                 .replace("localhost:", "127.0.0.1:")
                 .parse()
                 .map(NodeName::At)
-                .map_err(|e: crate::core::ring::node::BadAddress| e.to_string());
+                .map_err(|e: thrifty_core::ring::node::BadAddress| e.to_string());
         }
         let hex = text.bytes().all(|b| b.is_ascii_hexdigit());
         if hex && (MIN_DIGITS..=32).contains(&text.len()) {
@@ -79,7 +79,7 @@ pub(crate) fn resolve<'a>(status: &'a StatusResponse, name: &NodeName) -> Result
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::convert;
+    use thrifty_wire::convert;
 
     fn status() -> StatusResponse {
         let node = |id: u128, address: &str| NodeStatus {

@@ -1,7 +1,7 @@
 //! Shows the progress of a long command on stderr: as a bar on a terminal, otherwise as a line every two seconds.
 
 use crate::cli::notice;
-use crate::tools::storectl::TOOL;
+use crate::storectl::TOOL;
 use indicatif::{HumanCount, HumanDuration, ProgressBar, ProgressStyle};
 use std::io::IsTerminal;
 use std::time::{Duration, Instant};
@@ -72,7 +72,7 @@ impl Drop for Progress {
 fn summary(keys: u64, part: Option<f64>, began_at: f64, elapsed: Duration) -> String {
     let rate = keys as f64 / elapsed.as_secs_f64().max(0.001);
     let mut text =
-        format!("{}, {}/s", crate::text::counted(HumanCount(keys), "key"), HumanCount(rate as u64));
+        format!("{}, {}/s", thrifty_wire::text::counted(HumanCount(keys), "key"), HumanCount(rate as u64));
     let Some(part) = part else { return text };
     text += &format!(", {:.0} %", part * 100.0);
     if let Some(left) = time_left(part - began_at, 1.0 - part, elapsed) {

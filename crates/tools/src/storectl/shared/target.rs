@@ -2,12 +2,12 @@
 
 use crate::cli::options::{Care, Connect, must_store};
 use crate::cli::{Exit, Failure};
-use crate::client::{Client, ClientConfig, ClientError};
-use crate::core::ring::layout::{Kind, Layout};
-use crate::core::ring::node::{Address, RingId};
 use clap::{Args, ValueEnum};
 use futures_util::future::join_all;
 use std::time::Duration;
+use thrifty_client::client::{Client, ClientConfig, ClientError};
+use thrifty_core::ring::layout::{Kind, Layout};
+use thrifty_core::ring::node::{Address, RingId};
 
 /// How long each peer may take to name its ring.
 const PEER_TIMEOUT: Duration = Duration::from_secs(1);

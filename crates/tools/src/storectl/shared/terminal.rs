@@ -5,7 +5,7 @@
 //! the script or the pipeline that has started this program.
 
 use crate::cli::notice;
-use crate::tools::storectl::TOOL;
+use crate::storectl::TOOL;
 use nix::sys::signal::{SigSet, SigmaskHow, Signal::SIGTTOU};
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process_group, test_kill_process_group};

@@ -6,20 +6,20 @@
 use super::NOT_SAVED;
 use super::index::{INDEX, Index, Part, SUFFIX, lock, rescue};
 use crate::cli::{Exit, Failure};
-use crate::client::Scanned;
-use crate::core::backup::Summary;
-use crate::core::backup::restore::Restores;
-use crate::core::ring::layout::Layout;
-use crate::text;
-use crate::tools::storectl::data::export::unwritable;
-use crate::tools::storectl::data::{line, lost, note, private};
-use crate::tools::storectl::shared::progress::Progress;
+use crate::storectl::data::export::unwritable;
+use crate::storectl::data::{line, lost, note, private};
+use crate::storectl::shared::progress::Progress;
 use bytes::Bytes;
 use std::collections::{BTreeSet, HashMap};
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, BufWriter, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 use std::time::Instant;
+use thrifty_client::client::Scanned;
+use thrifty_core::backup::Summary;
+use thrifty_core::backup::restore::Restores;
+use thrifty_core::ring::layout::Layout;
+use thrifty_wire::text;
 
 /// The file that lists the parts of a backup that is not complete yet.
 const NEXT: &str = "backup.json.next";
@@ -139,7 +139,7 @@ impl Folder {
         self.read.values_mut().for_each(|lost| *lost = 0);
     }
 
-    /// See [`Tool::reuse`](crate::core::backup::Tool::reuse).
+    /// See [`Tool::reuse`](thrifty_core::backup::Tool::reuse).
     pub(super) fn reuse(&mut self, number: usize, is_current: impl Fn(&Summary) -> bool) -> bool {
         let last = self.last.parts[number].as_ref().filter(|_| self.last.of_one_moment);
         let is_same = |part: &&Part| {

@@ -4,19 +4,19 @@
 //! `storectl export`. The file `backup.json` names the files of all parts, with their checksums.
 
 use crate::cli::{Exit, Failure};
-use crate::core::backup::restore::Restores;
-use crate::core::backup::{self, Summary};
-use crate::core::ring::layout::Layout;
-use crate::core::ring::node::{NodeId, RingId};
-use crate::core::ring::token::Segment;
-use crate::text;
-use crate::tools::storectl::data::note;
-use crate::wire::convert;
+use crate::storectl::data::note;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::fs::{File, TryLockError};
 use std::io::{self, Write};
 use std::path::Path;
+use thrifty_core::backup::restore::Restores;
+use thrifty_core::backup::{self, Summary};
+use thrifty_core::ring::layout::Layout;
+use thrifty_core::ring::node::{NodeId, RingId};
+use thrifty_core::ring::token::Segment;
+use thrifty_wire::convert;
+use thrifty_wire::text;
 
 /// The file that lists the parts.
 pub(super) const INDEX: &str = "backup.json";

@@ -1,8 +1,8 @@
 //! Collects the entries of an input into chunks, for the task that sends them.
 
 use crate::cli::{Exit, Failure, notice};
-use crate::tools::storectl::TOOL;
-use crate::tools::storectl::data::line::Line;
+use crate::storectl::TOOL;
+use crate::storectl::data::line::Line;
 use serde::{Deserialize, Serialize};
 use std::panic::{self, AssertUnwindSafe};
 use tokio::sync::mpsc::Sender;

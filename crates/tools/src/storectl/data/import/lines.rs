@@ -3,9 +3,9 @@
 use super::advice;
 use super::chunks::{CHUNK_BYTES, Chunks};
 use crate::cli::{Exit, Failure};
-use crate::core::record::MAX_VALUE_BYTES;
-use crate::tools::storectl::data::line::{self, Line};
+use crate::storectl::data::line::{self, Line};
 use std::io::{self, BufRead, BufReader, Read};
+use thrifty_core::record::MAX_VALUE_BYTES;
 
 /// The longest line, in bytes: enough for a value of 1 MiB in which every byte is escaped, and a key.
 pub(super) const MAX_LINE_BYTES: u64 = 8 << 20;
@@ -74,8 +74,8 @@ fn parsed(text: &[u8], bytes: u64, versions: bool) -> Result<Option<Line>, Strin
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tools::storectl::data::import::chunks::tests::collect;
-    use crate::tools::storectl::data::import::chunks::{Chunk, LinePosition};
+    use crate::storectl::data::import::chunks::tests::collect;
+    use crate::storectl::data::import::chunks::{Chunk, LinePosition};
 
     /// The chunks of this text.
     fn chunks(text: &[u8], from: LinePosition, keep_going: bool) -> Vec<Chunk> {

@@ -2,23 +2,23 @@
 
 use super::chunks::{Chunk, LinePosition, Unit};
 use crate::cli::Failure;
-use crate::client::{Client, ClientError, Done, Item, PutOptions, ScanOptions};
-use crate::core::backup::restore::Replaces;
-use crate::core::record::database::Database;
-use crate::core::record::ttl::Ttl;
-use crate::core::request::change::Condition;
-use crate::core::request::quorum::Consistency;
-use crate::text::counted;
-pub(super) use crate::tools::storectl::data::batch::Trouble;
-use crate::tools::storectl::data::batch::{self, Ended};
-use crate::tools::storectl::data::clock::RingClock;
-use crate::tools::storectl::data::line::{Line, named};
-use crate::tools::storectl::data::lost;
-use crate::wire::convert::{self, Cursor};
+pub(super) use crate::storectl::data::batch::Trouble;
+use crate::storectl::data::batch::{self, Ended};
+use crate::storectl::data::clock::RingClock;
+use crate::storectl::data::line::{Line, named};
+use crate::storectl::data::lost;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
 use std::fmt;
+use thrifty_client::client::{Client, ClientError, Done, Item, PutOptions, ScanOptions};
+use thrifty_core::backup::restore::Replaces;
+use thrifty_core::record::database::Database;
+use thrifty_core::record::ttl::Ttl;
+use thrifty_core::request::change::Condition;
+use thrifty_core::request::quorum::Consistency;
+use thrifty_wire::convert::{self, Cursor};
+use thrifty_wire::text::counted;
 
 /// The numbers of lines by outcome.
 #[derive(Serialize, Deserialize, Clone, Copy, Default, PartialEq, Eq, Debug)]
@@ -246,7 +246,7 @@ async fn carried_out(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::record::Version;
+    use thrifty_core::record::Version;
 
     const NOW_MS: u64 = 1_800_000_000_000;
 

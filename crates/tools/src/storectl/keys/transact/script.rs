@@ -1,13 +1,13 @@
 //! Reads a transaction from lines of text: one condition or operation in each.
 
 use super::words;
-use crate::client::{KeyCondition, PutOptions, Transaction};
-use crate::text;
-use crate::tools::storectl::keys::change::{Expiry, whole_number};
-use crate::wire::convert;
+use crate::storectl::keys::change::{Expiry, whole_number};
 use bytes::Bytes;
 use std::fmt::Display;
 use std::str::FromStr;
+use thrifty_client::client::{KeyCondition, PutOptions, Transaction};
+use thrifty_wire::convert;
+use thrifty_wire::text;
 
 /// The most conditions and operations, which is the limit of a node. Each takes far more memory than its line.
 const MAX_ITEMS: usize = 50_000;

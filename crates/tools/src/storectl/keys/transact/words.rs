@@ -1,7 +1,7 @@
 //! The words of a line, and their quoting. The escapes are those of `storectl ls`, and `\"`.
 
-use crate::text;
 use bytes::Bytes;
+use thrifty_wire::text;
 
 /// No condition or operation has nearly as many words, and each word takes memory.
 const MAX_WORDS: usize = 1000;

@@ -2,13 +2,13 @@
 //! changes that wait for a key, only the last one is left.
 
 use crate::cli::{Exit, Failure, notice};
-use crate::client::{Event, Found, Watch};
-use crate::core::record::Version;
-use crate::gateway::json::structures::readable;
-use crate::tools::storectl::TOOL;
+use crate::storectl::TOOL;
 use bytes::Bytes;
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::pin::pin;
+use thrifty_client::client::{Event, Found, Watch};
+use thrifty_core::record::Version;
+use thrifty_report::json::structures::readable;
 
 /// While the changes that wait have this size, no more events are read.
 const WAITING_BYTES: usize = 256 << 20;

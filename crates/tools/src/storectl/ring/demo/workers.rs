@@ -2,14 +2,14 @@
 
 use super::{SCENE, Stage, signal_to};
 use crate::cli::{Exit, Failure};
-use crate::client::{Client, GroupTable, Router};
-use crate::core::ring::node::Address;
 use rustix::process::Signal;
 use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Instant;
+use thrifty_client::client::{Client, GroupTable, Router};
+use thrifty_core::ring::node::Address;
 use tokio::process::{Child, Command};
 use tokio::time::{sleep, timeout};
 

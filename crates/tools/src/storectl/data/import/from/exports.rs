@@ -2,11 +2,10 @@
 
 use super::{add, wrong};
 use crate::cli::{Exit, Failure, notice};
-use crate::text::{bytes::from_base64, counted};
-use crate::tools::storectl::TOOL;
-use crate::tools::storectl::data::import::chunks::Chunks;
-use crate::tools::storectl::data::import::lines::{BYTE_ORDER_MARK, MAX_LINE_BYTES, escaped_length};
-use crate::tools::storectl::data::line::Line;
+use crate::storectl::TOOL;
+use crate::storectl::data::import::chunks::Chunks;
+use crate::storectl::data::import::lines::{BYTE_ORDER_MARK, MAX_LINE_BYTES, escaped_length};
+use crate::storectl::data::line::Line;
 use bytes::Bytes;
 use serde::Deserialize;
 use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
@@ -14,6 +13,7 @@ use serde_json::de::IoRead;
 use std::cell::Cell;
 use std::fmt;
 use std::io::{self, BufRead, BufReader, Read};
+use thrifty_wire::text::{bytes::from_base64, counted};
 
 /// A key in either export. Values are in base64, and so are the keys of etcd.
 #[derive(Deserialize)]
@@ -175,7 +175,7 @@ impl<'de> Visitor<'de> for Answer<'_, '_> {
 #[cfg(test)]
 mod tests {
     use super::super::Origin;
-    use crate::tools::storectl::data::import::chunks::tests::read;
+    use crate::storectl::data::import::chunks::tests::read;
 
     #[test]
     fn exports_keep_empty_values_and_are_refused_if_they_are_incomplete() {

@@ -8,7 +8,7 @@ pub(super) use redis::Certificates;
 
 use super::chunks::{Chunks, Unit};
 use crate::cli::{Exit, Failure};
-use crate::tools::storectl::data::line::{Line, named};
+use crate::storectl::data::line::{Line, named};
 use std::io::Read;
 
 /// Where the keys come from, if not from lines of JSON.

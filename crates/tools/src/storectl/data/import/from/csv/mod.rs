@@ -5,14 +5,14 @@ mod rows;
 
 use super::wrong;
 use crate::cli::{Failure, notice};
-use crate::core::record::MAX_VALUE_BYTES;
-use crate::tools::storectl::TOOL;
-use crate::tools::storectl::data::import::chunks::Chunks;
-use crate::tools::storectl::data::import::lines::BYTE_ORDER_MARK;
-use crate::tools::storectl::data::line::{self, Line};
+use crate::storectl::TOOL;
+use crate::storectl::data::import::chunks::Chunks;
+use crate::storectl::data::import::lines::BYTE_ORDER_MARK;
+use crate::storectl::data::line::{self, Line};
 use rows::{Row, Rows};
 use serde_json::{Map, Value};
 use std::io::Read;
+use thrifty_core::record::MAX_VALUE_BYTES;
 
 /// The columns with texts, and those with numbers.
 const TEXTS: [&str; 6] = ["key", "key_base64", "value", "value_base64", "content_type", "version"];
@@ -86,12 +86,12 @@ impl Columns {
                 true => ". If the keys are the index of pandas, write it with index_label=\"key\"",
                 false => "",
             };
-            let names = crate::text::excerpt(names.join(", "));
+            let names = thrifty_wire::text::excerpt(names.join(", "));
             return Err(format!("it has to name one column `key`, and one `value`, but has {names}{hint}"));
         }
         for (at, name) in names.iter().enumerate().filter(|(_, name)| !name.is_empty()) {
             if !TEXTS.contains(&name.as_str()) && !NUMBERS.contains(&name.as_str()) {
-                let name = crate::text::excerpt(name);
+                let name = thrifty_wire::text::excerpt(name);
                 return Err(format!(
                     "the column \"{name}\" would be lost: delete it, or merge it into `value`"
                 ));
@@ -153,8 +153,8 @@ fn whole_number(cell: &str) -> Option<u64> {
 mod tests {
     use super::super::Origin;
     use super::*;
-    use crate::tools::storectl::data::import::chunks::LinePosition;
-    use crate::tools::storectl::data::import::chunks::tests::{collect, read};
+    use crate::storectl::data::import::chunks::LinePosition;
+    use crate::storectl::data::import::chunks::tests::{collect, read};
 
     #[test]
     fn tables_are_read_as_spreadsheets_save_them() {

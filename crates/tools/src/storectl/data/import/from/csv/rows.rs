@@ -3,7 +3,7 @@
 //! Common parsers guess what a stray quote means, and so they change a value or join several rows. This one refuses it.
 //! A quote in the middle of a cell that isn't quoted, as in `5" disk`, has only one meaning, and stays.
 
-use crate::tools::storectl::data::import::lines::MAX_LINE_BYTES;
+use crate::storectl::data::import::lines::MAX_LINE_BYTES;
 use std::io::{self, BufReader, Bytes, Read};
 use std::iter::Peekable;
 

@@ -5,13 +5,13 @@ use super::connection::{Command, Connection};
 use super::reply::{Reply, foreign};
 use super::scan::{Cursor, KEYS, PAUSE};
 use crate::cli::Failure;
-use crate::core::record::structure::{Entry, Kind, Structure};
-use crate::core::record::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
-use crate::text::{excerpt, now_ms};
-use crate::tools::storectl::data::import::chunks::Chunks;
-use crate::tools::storectl::data::line::Line;
+use crate::storectl::data::import::chunks::Chunks;
+use crate::storectl::data::line::Line;
 use bytes::Bytes;
 use std::collections::HashSet;
+use thrifty_core::record::structure::{Entry, Kind, Structure};
+use thrifty_core::record::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
+use thrifty_wire::text::{excerpt, now_ms};
 
 /// The entries of a structure that are read at once.
 const ENTRIES: usize = 1000;

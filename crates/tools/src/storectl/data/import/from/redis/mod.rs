@@ -21,7 +21,7 @@ pub(in super::super) use tls::Certificates;
 
 use super::wrong;
 use crate::cli::{Exit, Failure};
-use crate::tools::storectl::data::import::chunks::Chunks;
+use crate::storectl::data::import::chunks::Chunks;
 use connection::{Command, Connection};
 use reply::{Refusal, Reply};
 use source::Source;

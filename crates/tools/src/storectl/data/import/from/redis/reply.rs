@@ -5,9 +5,9 @@
 
 use super::unreadable;
 use crate::cli::{Exit, Failure};
-use crate::core::record::MAX_VALUE_BYTES;
 use std::fmt;
 use std::io::{self, BufRead, ErrorKind, Read};
+use thrifty_core::record::MAX_VALUE_BYTES;
 
 /// The longest beginning of a text that is kept. It is enough to see that the ring can't store the text.
 const MAX_TEXT_BYTES: u64 = MAX_VALUE_BYTES as u64 + 1;
@@ -126,7 +126,7 @@ impl Refusal {
 
 impl fmt::Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "\"{}\"", crate::text::excerpt(self.0.trim_end()))
+        write!(f, "\"{}\"", thrifty_wire::text::excerpt(self.0.trim_end()))
     }
 }
 

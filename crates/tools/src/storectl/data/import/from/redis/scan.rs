@@ -9,8 +9,8 @@ use super::reply::Reply;
 use super::source::Source;
 use super::unreadable;
 use crate::cli::{Exit, Failure};
-use crate::text::counted;
 use std::time::Duration;
+use thrifty_wire::text::counted;
 
 /// The keys that a page should have, and that are read in one round trip.
 pub(super) const KEYS: usize = 128;

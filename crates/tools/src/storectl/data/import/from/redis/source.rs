@@ -4,8 +4,8 @@ use super::connection::{Command, Connection};
 use super::reply::Reply;
 use super::unreadable;
 use crate::cli::{Exit, Failure};
-use crate::text::excerpt;
 use std::collections::HashMap;
+use thrifty_wire::text::excerpt;
 
 const CLUSTER: &str =
     "this server is a part of a cluster, and has only some of its keys: import from each other master, too";

@@ -1,8 +1,8 @@
 //! Imports from servers that refuse commands, change meanwhile, or only resemble Redis.
 
 use super::*;
-use crate::tools::storectl::data::import::chunks::LinePosition;
-use crate::tools::storectl::data::import::chunks::tests::collect;
+use crate::storectl::data::import::chunks::LinePosition;
+use crate::storectl::data::import::chunks::tests::collect;
 use redis::{Parser, from_redis_value};
 use std::collections::VecDeque;
 use std::io::{self, Read, Write};

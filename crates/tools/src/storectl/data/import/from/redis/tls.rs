@@ -3,7 +3,7 @@
 use super::{unreadable, wrong};
 use crate::cli::setting::path;
 use crate::cli::{Exit, Failure};
-use crate::tools::storectl::data::import::lines::BYTE_ORDER_MARK;
+use crate::storectl::data::import::lines::BYTE_ORDER_MARK;
 use clap::Args;
 use std::fmt::Display;
 use std::fs::File;
