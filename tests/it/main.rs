@@ -32,6 +32,7 @@ mod new_address;
 mod pauses;
 mod pipeline;
 mod redis;
+mod released;
 mod replicas;
 mod restore;
 mod room;

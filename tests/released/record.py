@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Records what the programs of a released version accept, answer and store: `record.py PROGRAMS 0.5.0`.
 
-PROGRAMS is a folder with the programs of that version. `tests/thorough/released.rs` runs the same with the present ones, and
+PROGRAMS is a folder with the programs of that version. `tests/it/released.rs` runs the same with the present ones, and
 `tests/it/earlier.rs` opens the data.
 """
 

@@ -35,7 +35,7 @@ use thrifty::wire::location::location_service_client::LocationServiceClient;
 use thrifty::wire::location::{GetLayoutRequest, NodeState, Phase, StatusRequest, StatusResponse};
 use tokio::runtime::Runtime;
 use tools::command;
-pub(crate) use tools::{Ran, program};
+pub(crate) use tools::{Ran, example, program};
 pub(crate) use wait::{LONGEST, resumed, until};
 
 /// The number of segments of a ring, unless a test sets another one. With the usual 1024, each change of the ring costs

@@ -1,6 +1,6 @@
 //! Starts the programs, and runs tools to their end.
 
-use super::Rig;
+use super::{Rig, not_tested};
 use std::fmt::Debug;
 use std::io::Write;
 use std::path::Path;
@@ -25,6 +25,16 @@ pub(crate) fn program(name: &str) -> &str {
         path if path.contains('/') => path,
         _ => panic!("no program is called {name}"),
     }
+}
+
+/// The path of an example, if it was built.
+pub(crate) fn example(name: &str) -> Option<String> {
+    let path = Path::new(env!("CARGO_BIN_EXE_location")).with_file_name("examples").join(name);
+    if !path.exists() {
+        not_tested(&format!("the example {name}: `cargo build --examples` makes it"));
+        return None;
+    }
+    Some(path.to_str().unwrap().to_owned())
 }
 
 /// A program that will run in a folder, and in a network namespace if one is given. Settings for thrifty in the

@@ -1,23 +1,12 @@
-//! The programs in `examples`, and those of version 0.1.0.
+//! The programs in `examples`.
 
 use crate::rig::http::connect;
-use crate::rig::{LONGEST, Node, Rig, Signal, not_tested, until};
+use crate::rig::{LONGEST, Node, Rig, Signal, example, until};
 use rustix::process::{Pid, kill_process};
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Read, Write};
-use std::path::Path;
 use std::process::Child;
 use std::sync::mpsc;
-
-/// The path of an example, if it was built.
-fn example(name: &str) -> Option<String> {
-    let path = Path::new(env!("CARGO_BIN_EXE_location")).with_file_name("examples").join(name);
-    if !path.exists() {
-        not_tested(&format!("the example {name}: `cargo build --examples` makes it"));
-        return None;
-    }
-    Some(path.to_str().unwrap().to_owned())
-}
 
 /// A process of the example `shard_work`, with the jobs that its output adds up to.
 struct ShardWork {
@@ -127,36 +116,4 @@ fn example_shared_words_keeps_its_data_while_all_processes_are_replaced() {
     assert!(status.nodes.iter().all(|node| node.keys == Some(200)), "{status:?}");
     assert!((0..200).all(|word| tell(&nodes[word % 2], &format!("has {word}")) == "true"));
     assert_eq!(tell(&nodes[0], "has 200"), "false");
-}
-
-#[test]
-fn examples_of_version_0_1_0_still_run() {
-    let path = |name: &str| example(&format!("{name}-0-1-0"));
-    let (Some(client), Some(recipes)) = (path("client"), path("recipes")) else { return };
-    let rig = Rig::without_flags();
-    let node = rig.plain("storeserver", &["--memory"]);
-    rig.settled(std::slice::from_ref(&node));
-    assert!(rig.tool(&client, &[]).ok().contains("fruit/a is apple\n"));
-
-    let peer = node.address();
-    let recipe = |arguments: &[&str]| rig.tool(&recipes, &[&[&*peer], arguments].concat()).ok();
-    assert!(recipe(&["job", "backup", "0"]).starts_with("runs with token "));
-    recipe(&["allow", "10.0.0.7", "3"]);
-    let session = recipe(&["login", "ann"]);
-    assert_eq!(recipe(&["visit", session.trim()]), "ann\n");
-
-    for (name, arguments, typed, printed) in [
-        ("embedded_store", &["0"][..], "colour blue\ncolour\n", "stored\nblue\n"),
-        ("shard_work", &[], "", "12 of 12 jobs here, nodes: 1\n"),
-    ] {
-        let mut child = rig.tool_begun(&path(name).unwrap(), arguments);
-        child.stdin.take().unwrap().write_all(typed.as_bytes()).unwrap();
-        let (mut output, mut text) = (BufReader::new(child.stdout.take().unwrap()), String::new());
-        while !text.ends_with(printed) {
-            assert!(output.read_line(&mut text).unwrap() > 0, "{name} ended after it had printed {text:?}");
-        }
-        kill_process(Pid::from_child(&child), Signal::INT).unwrap();
-        output.read_to_string(&mut text).unwrap();
-        assert!(child.wait().unwrap().success(), "{name}: {text}");
-    }
 }

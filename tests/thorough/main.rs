@@ -34,7 +34,6 @@ mod overload;
 mod partial_partition;
 mod partition;
 mod redis;
-mod released;
 mod removal;
 mod slow_links;
 mod stories_crash;

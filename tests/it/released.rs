@@ -12,11 +12,12 @@ mod library_0_4_0;
 #[path = "../released/0.5.0/library.rs"]
 mod library_0_5_0;
 
-use crate::rig::Rig;
 use crate::rig::http::{ask, connect};
+use crate::rig::{Rig, Signal, example};
+use rustix::process::{Pid, kill_process};
 use std::collections::BTreeSet;
 use std::fs;
-use std::io::{Read, Write};
+use std::io::{BufRead, BufReader, Read, Write};
 use std::path::PathBuf;
 
 /// The released versions.
@@ -28,6 +29,7 @@ fn recorded(version: &str, name: &str) -> String {
 }
 
 #[test]
+#[ignore = "gate"]
 fn programs_accept_all_options_of_released_versions() {
     let rig = Rig::new();
     let all = VERSIONS.map(|version| recorded(version, "options")).concat();
@@ -44,6 +46,7 @@ fn programs_accept_all_options_of_released_versions() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn commands_of_released_versions_end_as_before() {
     for version in VERSIONS {
         let rig = Rig::new();
@@ -88,21 +91,58 @@ fn answer(rig: &Rig, peer: &str, typed: &str) -> (Option<i32>, String, String) {
 }
 
 #[test]
+#[ignore = "gate"]
+fn examples_of_version_0_1_0_still_run() {
+    let path = |name: &str| example(&format!("{name}-0-1-0"));
+    let (Some(client), Some(recipes)) = (path("client"), path("recipes")) else { return };
+    let rig = Rig::without_flags();
+    let node = rig.plain("storeserver", &["--memory"]);
+    rig.settled(std::slice::from_ref(&node));
+    assert!(rig.tool(&client, &[]).ok().contains("fruit/a is apple\n"));
+
+    let peer = node.address();
+    let recipe = |arguments: &[&str]| rig.tool(&recipes, &[&[&*peer], arguments].concat()).ok();
+    assert!(recipe(&["job", "backup", "0"]).starts_with("runs with token "));
+    recipe(&["allow", "10.0.0.7", "3"]);
+    let session = recipe(&["login", "ann"]);
+    assert_eq!(recipe(&["visit", session.trim()]), "ann\n");
+
+    for (name, arguments, typed, printed) in [
+        ("embedded_store", &["0"][..], "colour blue\ncolour\n", "stored\nblue\n"),
+        ("shard_work", &[], "", "12 of 12 jobs here, nodes: 1\n"),
+    ] {
+        let mut child = rig.tool_begun(&path(name).unwrap(), arguments);
+        child.stdin.take().unwrap().write_all(typed.as_bytes()).unwrap();
+        let (mut output, mut text) = (BufReader::new(child.stdout.take().unwrap()), String::new());
+        while !text.ends_with(printed) {
+            assert!(output.read_line(&mut text).unwrap() > 0, "{name} ended after it had printed {text:?}");
+        }
+        kill_process(Pid::from_child(&child), Signal::INT).unwrap();
+        output.read_to_string(&mut text).unwrap();
+        assert!(child.wait().unwrap().success(), "{name}: {text}");
+    }
+}
+
+#[test]
+#[ignore = "gate"]
 fn program_for_the_library_of_version_0_2_0_still_runs() {
     Rig::new().wait(library_0_2_0::run()).unwrap();
 }
 
 #[test]
+#[ignore = "gate"]
 fn program_for_the_library_of_version_0_3_0_still_runs() {
     Rig::new().wait(library_0_3_0::run()).unwrap();
 }
 
 #[test]
+#[ignore = "gate"]
 fn program_for_the_library_of_version_0_4_0_still_runs() {
     Rig::new().wait(library_0_4_0::run()).unwrap();
 }
 
 #[test]
+#[ignore = "gate"]
 fn program_for_the_library_of_version_0_5_0_still_runs() {
     Rig::new().wait(library_0_5_0::run()).unwrap();
 }
