@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Records what the programs of a released version accept, answer and store: `record.py PROGRAMS 0.5.0`.
+"""Records what the programs of a released version accept, answer and store: `record.py PROGRAMS 0.6.0`.
 
 PROGRAMS is a folder with the programs of that version. `tests/it/released.rs` runs the same with the present ones, and
 `tests/it/earlier.rs` opens the data.
@@ -139,6 +139,9 @@ redis EVAL return(redis.call('get','a')) 0
 * storectl tls status
 * storectl tls status --back
 * storectl tls init certs
+redis EVAL return(server.call('get','a')) 0
+redis EVAL return(pcall(function()return(misspelt)end)or'refused') 0
+redis EVAL return(type(cmsgpack)) 0
 storectl put one
 storectl nonsense
 storectl remove 127.0.0.1:1 --yes
@@ -218,11 +221,12 @@ def session(folder: Path, work: str) -> list[str]:
 
 def ring(folder: Path, work: str, archive: Path) -> None:
     """Packs the directories of three nodes that were killed, with a backup and an export of their keys."""
-    first, peer = start(folder, "--ring earlier --data-dir earlier-ring/1 --bootstrap --segments 64", work)
+    place = "--ring earlier --data-dir earlier-ring/{0} --name node-{0}"
+    first, peer = start(folder, f"{place.format(1)} --bootstrap --segments 64", work)
     servers = [first]
     try:
         for number in [2, 3]:
-            servers.append(start(folder, f"--ring earlier --data-dir earlier-ring/{number} --peer {peer}", work)[0])
+            servers.append(start(folder, f"{place.format(number)} --peer {peer}", work)[0])
         while "3 nodes, 3 replicas, may lose 1" not in answer(folder, peer, ["storectl", "status"], work)[1]:
             time.sleep(0.1)
         puts = [f"put k{number} {number}" for number in range(40)]
