@@ -1,9 +1,8 @@
-//! Commands of Redis for several keys. The rings have five nodes, so that none owns all keys.
+//! Commands of Redis for several keys. The ring has five nodes, so that none owns all keys.
 
+use crate::rig::Rig;
 use crate::rig::redis::{Connection, connect};
-use crate::rig::{Rig, addresses, until};
-use redis::{Commands, Value, pipe};
-use thrifty::client::Event;
+use redis::{Value, pipe};
 use thrifty::core::record::{MAX_VALUE_BYTES, RESERVED_KEY};
 
 /// Sends all commands at once, and returns their replies as text. Each word is an argument.
@@ -55,28 +54,4 @@ fn commands_for_several_keys_reply_as_in_redis() {
     ] {
         assert_eq!(replies(&mut redis, commands), expected, "{commands:.200}");
     }
-}
-
-#[test]
-fn scans_and_watches_show_only_what_large_transactions_have_committed() {
-    const KEYS: usize = 3000;
-    let rig = Rig::new();
-    let nodes = rig.ring_of(5);
-    let client = rig.client(&addresses(&nodes));
-    let _entered = rig.runtime().enter();
-    let mut watch = client.watch_prefix("");
-    while !matches!(rig.wait(watch.next()).unwrap(), Event::Synced) {}
-    let mut redis = connect(&nodes[0]);
-    let mut all = pipe();
-    (0..KEYS).fold(all.atomic(), |all, key| all.set(key, "v").ignore()).exec(&mut redis).unwrap();
-    // The intents are still being replaced.
-    assert_eq!(redis::cmd("DBSIZE").query(&mut connect(&nodes[1])), Ok(KEYS));
-    assert_eq!(connect(&nodes[2]).keys::<_, Vec<usize>>("*").unwrap().len(), KEYS);
-    for _ in 0..KEYS {
-        let event = rig.wait(watch.next()).unwrap();
-        assert!(matches!(&event, Event::Put(_, found) if found.value == "v"), "{event:?}");
-    }
-    let stored =
-        || rig.status(&nodes[0].address()).map(|it| it.nodes.iter().filter_map(|it| it.keys).sum::<u64>());
-    until("the decision is deleted", || (stored() == Some(3 * KEYS as u64)).then_some(()));
 }

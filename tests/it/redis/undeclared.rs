@@ -2,7 +2,7 @@
 
 use super::transactions::replies;
 use crate::rig::Rig;
-use crate::rig::redis::{at_once, connect};
+use crate::rig::redis::connect;
 use redis::Commands;
 use thrifty::core::record::RESERVED_KEY;
 
@@ -65,17 +65,6 @@ fn no_command_overtakes_a_script_that_used_to_declare_its_keys() {
     let of_tag = "EVAL return(redis.call('del',KEYS[1],unpack(redis.call('SMEMBERS',KEYS[1])))) 1 tag";
     assert_eq!(replies(&mut redis, of_tag), "0");
     assert_eq!(replies(&mut redis, &format!("SADD tag b; {of_tag}; GET b")), "1; 2; nil");
-}
-
-#[test]
-fn scripts_at_several_nodes_count_each_once() {
-    let rig = Rig::new();
-    let nodes = rig.ring_of(3);
-    let script = "redis.call('set', 'n', (redis.call('get', 'n') or 0) + 1)";
-    at_once(&nodes, 6, |_| {
-        (0..20).fold(&mut redis::pipe(), |all, _| all.cmd("EVAL").arg(script).arg(0)).clone()
-    });
-    assert_eq!(connect(&nodes[0]).get("n"), Ok(120));
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Many clients use the same keys, and no request times out.
 
-use crate::redis::{Reply, command, connect, exchange};
+use crate::redis::{Reply, ask, command, connect, exchange};
 use crate::rig::story;
 use futures_util::future::{join, join_all};
 use std::cell::Cell;
@@ -26,6 +26,22 @@ fn a_rate_limiter_on_one_key_counts_each_of_many_clients() {
         let mut counts = join_all((0..400).map(count)).await;
         counts.sort_unstable();
         assert_eq!(counts, Vec::from_iter(1..=400));
+    });
+}
+
+/// The script doesn't declare its key.
+#[test]
+fn scripts_at_several_nodes_count_each_once() {
+    const SCRIPT: &str = "redis.call('set', 'n', (redis.call('get', 'n') or 0) + 1)";
+    story(async |rig| {
+        rig.ring_of(3).await;
+        let count = async |client: usize| {
+            let pipeline = vec![vec![command(&[&"EVAL", &SCRIPT, &"0"])]; 20];
+            let replies = exchange(&mut connect(client % 3).await, &pipeline).await.unwrap();
+            assert_eq!(replies, vec![Reply::Text(None); 20]);
+        };
+        join_all((0..6).map(count)).await;
+        assert_eq!(ask(&mut connect(0).await, &["GET", "n"]).await, Reply::Text(Some("120".into())));
     });
 }
 

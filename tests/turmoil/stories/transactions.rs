@@ -1,13 +1,14 @@
-//! Transactions through the Rust client. With five nodes, none of them owns all keys.
+//! Transactions through the Rust client, and a large one of Redis. With five nodes, none of them owns all keys.
 
-use crate::rig::story;
+use crate::redis::{Reply, ask, command, connect, exchange};
+use crate::rig::{story, until};
 use bytes::Bytes;
 use futures_util::future::{join, join_all};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 use thrifty::cache::{Cache, CacheConfig};
-use thrifty::client::{Found, OperationResult};
+use thrifty::client::{Event, Found, OperationResult};
 use thrifty::core::record::MAX_VALUE_BYTES;
 use thrifty::core::record::ttl::Ttl;
 use thrifty::{Client, ClientConfig, ClientError, KeyCondition, TransactError, Transaction};
@@ -256,5 +257,35 @@ fn a_function_gives_up_if_its_key_always_changes() {
         let error = function.await.unwrap_err();
         assert!(matches!(&error, ClientError::Unavailable(why) if why.contains("last \"busy\"")), "{error}");
         assert_eq!(values(&client, &["copy"]).await, "-");
+    });
+}
+
+#[test]
+fn scans_and_watches_show_only_what_large_transactions_have_committed() {
+    const KEYS: usize = 3000;
+    story(async |rig| {
+        let client = rig.client(&rig.ring_of(5).await).await;
+        let mut watch = client.watch_prefix("");
+        while !matches!(watch.next().await.unwrap(), Event::Synced) {}
+        let (mut writer, mut counter, mut lister) = (connect(0).await, connect(1).await, connect(2).await);
+        let sets = Vec::from_iter((0..KEYS).map(|key| command(&[&"SET", &key.to_string(), &"v"])));
+        let replies = exchange(&mut writer, &[sets]).await.unwrap();
+        assert_eq!(replies, [Reply::List(vec![Reply::Status("OK".into()); KEYS])]);
+        // The intents are still being replaced.
+        let (count, listed) = join(ask(&mut counter, &["DBSIZE"]), ask(&mut lister, &["KEYS", "*"])).await;
+        assert_eq!(count, Reply::Integer(KEYS as i64));
+        let Reply::List(listed) = listed else { panic!("{listed:?}") };
+        assert_eq!(listed.len(), KEYS);
+        let is_number = |key: &[u8]| str::from_utf8(key).is_ok_and(|key| key.parse::<usize>().is_ok());
+        assert!(listed.iter().all(|key| matches!(key, Reply::Text(Some(key)) if is_number(key))));
+        for _ in 0..KEYS {
+            let event = watch.next().await.unwrap();
+            assert!(matches!(&event, Event::Put(_, found) if found.value == "v"), "{event:?}");
+        }
+        until("the decision is deleted", async || {
+            let stored: u64 = client.status().await.unwrap().nodes.iter().filter_map(|it| it.keys).sum();
+            (stored == 3 * KEYS as u64).then_some(()).ok_or(stored)
+        })
+        .await;
     });
 }
