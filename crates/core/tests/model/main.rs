@@ -83,7 +83,6 @@ fn bounds(scenario: &Scenario) -> Bounds {
 }
 
 #[test]
-#[ignore = "takes a minute: `just model`"]
 fn no_schedule_loses_a_write() {
     let only = std::env::var("THRIFTY_MODEL_ONLY").unwrap_or_default();
     for scenario in scenarios(depth()) {
@@ -133,7 +132,6 @@ macro_rules! mutants {
     ($($test:ident: $finds:ident $mutant:ident in $scenario:literal,)*) => {
         mod mutants {
             $(#[test]
-            #[ignore = "all of them take a minute: `just model`"]
             fn $test() {
                 super::$finds(super::Mutant::$mutant, $scenario);
             })*

@@ -148,7 +148,6 @@ fn story(nodes: &mut Nodes, steps: &[Step]) -> String {
 }
 
 #[test]
-#[ignore = "takes half a minute: `just model`"]
 fn a_request_takes_effect_wholly_and_once_or_not_at_all() {
     for scenario in SCENARIOS {
         let (begun, departures) = (Instant::now(), scenario.departures.max(crate::depth()));
@@ -163,7 +162,6 @@ fn a_request_takes_effect_wholly_and_once_or_not_at_all() {
 }
 
 #[test]
-#[ignore = "takes seconds: `just model`"]
 fn mistakes_in_transactions_and_repeats_are_found() {
     for (mutant, scenario) in [
         (Mutant::DecisionUnlocked, MOVE),
