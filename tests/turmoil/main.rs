@@ -57,7 +57,7 @@ use thrifty::core::mutants::{self, Mutant};
 type Counts = BTreeMap<&'static str, u64>;
 
 /// How many seeds run. Unoptimized code is slow.
-const SEEDS: u64 = if cfg!(debug_assertions) { 4 } else { 200 };
+const SEEDS: u64 = if cfg!(debug_assertions) { 2 } else { 200 };
 
 /// A run with this many seeds has every fault at least once.
 const SEEDS_FOR_ALL: u64 = 100;

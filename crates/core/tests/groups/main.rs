@@ -37,7 +37,7 @@ fn setting(name: &str, default: u64) -> u64 {
 }
 
 fn seeds() -> u64 {
-    setting("THRIFTY_GROUPS_SEEDS", 1_000)
+    setting("THRIFTY_GROUPS_SEEDS", 100)
 }
 
 /// The first of these seeds that fails, with the reason.

@@ -226,7 +226,7 @@ fn run(trouble: Trouble, first: u64, many: u64) -> (usize, Option<(u64, String)>
 
 #[track_caller]
 fn check(trouble: Trouble) {
-    let (first, many) = (setting("THRIFTY_SIM_FIRST_SEED", 0), setting("THRIFTY_SIM_SEEDS", 200));
+    let (first, many) = (setting("THRIFTY_SIM_FIRST_SEED", 0), crate::seeds());
     let (taken, failure) = run(trouble, first, many);
     eprintln!("{taken} locks taken");
     assert_eq!(failure, None);

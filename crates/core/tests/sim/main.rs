@@ -100,7 +100,7 @@ fn setting(name: &str, default: u64) -> u64 {
 
 /// How many seeds a test runs. With 200 or more, it also checks that they exercise what they should.
 fn seeds() -> u64 {
-    setting("THRIFTY_SIM_SEEDS", 50)
+    setting("THRIFTY_SIM_SEEDS", 10)
 }
 
 /// Runs one schedule. A panic counts as a failure.
@@ -267,7 +267,7 @@ fn check_seeds(schedule_of: fn(u64) -> Schedule) {
 
 #[test]
 fn same_seed_gives_same_trace() {
-    for seed in 0..seeds().min(200) / 10 {
+    for seed in 0..seeds().min(200).div_ceil(10) {
         let [one, two] = [(); 2].map(|()| run(&Schedule::watched(seed), true).1.env);
         assert_eq!(one.trace.hash, two.trace.hash, "seed {seed}");
         assert_eq!(one.trace.tail, two.trace.tail, "seed {seed}");

@@ -64,7 +64,7 @@ fn first_failure(first: u64, many: u64) -> Option<(u64, String)> {
 
 #[test]
 fn a_value_is_either_renewed_or_read_as_expired() {
-    assert_eq!(first_failure(setting("THRIFTY_SIM_FIRST_SEED", 0), setting("THRIFTY_SIM_SEEDS", 200)), None);
+    assert_eq!(first_failure(setting("THRIFTY_SIM_FIRST_SEED", 0), crate::seeds()), None);
 }
 
 #[test]

@@ -128,7 +128,7 @@ fn nodes_leave_and_join_while_a_member_is_in_trouble() {
 #[test]
 fn one_of_four_nodes_leaves_while_another_is_down_and_a_third_is_full() {
     let mut runs = 0;
-    for seed in 0..25 * crate::seeds().min(200) {
+    for seed in 0..25 * crate::seeds().clamp(50, 200) {
         let schedule = Schedule { calm: CALMED.to_vec(), strikes: Some(Vec::new()), ..Schedule::of(seed) };
         let mut cluster = Cluster::new(&schedule, false);
         let plan = &cluster.env.plan;
