@@ -164,6 +164,7 @@ fn has_only(rig: &Rig, letter: &str) {
 }
 
 #[test]
+#[ignore = "gate"]
 fn backup_has_nothing_that_is_written_while_it_runs() {
     let (on_disk, in_memory) = (Rig::new(), Rig::new());
     for (rig, nodes) in [(&on_disk, on_disk.ring_of(3)), (&in_memory, in_memory.ring_in_memory(&[]).into())] {
@@ -180,6 +181,7 @@ fn backup_has_nothing_that_is_written_while_it_runs() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn interrupted_backup_leaves_the_last_one_whole_and_lost_snapshots_are_taken_again() {
     let rig = Rig::new();
     let nodes = rig.ring_of(3);
@@ -202,6 +204,7 @@ fn interrupted_backup_leaves_the_last_one_whole_and_lost_snapshots_are_taken_aga
 }
 
 #[test]
+#[ignore = "gate"]
 fn snapshot_is_dropped_before_it_makes_a_node_refuse_values() {
     let rig = Rig::new();
     let nodes = rig.ring_in_memory(&["--max-memory", "16MiB"]);
@@ -215,6 +218,7 @@ fn snapshot_is_dropped_before_it_makes_a_node_refuse_values() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn digests_of_a_backup_by_an_earlier_version_are_not_trusted() {
     let rig = Rig::new();
     let nodes = rig.ring_of(1);
@@ -229,6 +233,7 @@ fn digests_of_a_backup_by_an_earlier_version_are_not_trusted() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn tools_get_nothing_from_another_ring_at_the_address_of_a_member() {
     let rig = Rig::new();
     let mut nodes = rig.ring_in_memory(&[]);
@@ -256,6 +261,7 @@ fn tools_get_nothing_from_another_ring_at_the_address_of_a_member() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn backup_from_before_a_forced_removal_stays_and_brings_the_lost_keys_back() {
     let rig = Rig::new();
     let mut nodes =
@@ -281,6 +287,7 @@ fn backup_from_before_a_forced_removal_stays_and_brings_the_lost_keys_back() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn tools_use_another_peer_while_the_first_hangs_or_starts() {
     let rig = Rig::new();
     let nodes = rig.ring_in_memory(&[]);
@@ -296,6 +303,7 @@ fn tools_use_another_peer_while_the_first_hangs_or_starts() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn all_nodes_show_the_age_of_the_last_backup_also_after_a_restart() {
     let rig = Rig::new();
     let mut nodes = rig.ring_of(3);
@@ -312,6 +320,7 @@ fn all_nodes_show_the_age_of_the_last_backup_also_after_a_restart() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn backup_without_the_right_warns_and_keeps_the_users() {
     let rig = Rig::new();
     let nodes = tls::ring(&rig);
@@ -352,6 +361,7 @@ fn backup_without_the_right_warns_and_keeps_the_users() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn restore_exactly_undoes_the_writes_that_have_filled_a_ring() {
     let rig = Rig::new();
     let node = rig.node("1", &rig.any_port(), &["--bootstrap", "--memory", "--max-memory", "4MiB"]);

@@ -102,6 +102,7 @@ pub(crate) fn without_progress(mut ran: Ran) -> Ran {
 }
 
 #[test]
+#[ignore = "gate"]
 fn tools_refuse_input_past_a_limit_without_holding_it() {
     let rig = Rig::new();
     let nodes = rig.ring_of(1);
@@ -185,6 +186,7 @@ fn server_refuses_oversized_messages_and_unknown_consistencies() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn server_survives_garbage_on_its_port() {
     let rig = Rig::new();
     let nodes = rig.ring_of(1);
@@ -254,6 +256,7 @@ fn greeting(id: NodeId, generation: Generation, to: NodeId) -> Bytes {
 }
 
 #[test]
+#[ignore = "gate"]
 fn forged_gossip_does_not_hide_a_dead_member() {
     let rig = Rig::new();
     let mut nodes = rig.ring_of(3);
@@ -452,6 +455,7 @@ fn spoilt(sample: &Bytes, rng: &mut StdRng) -> Bytes {
 }
 
 #[test]
+#[ignore = "gate"]
 fn no_message_makes_a_server_panic() {
     let rig = Rig::new();
     let start = |round: usize| {

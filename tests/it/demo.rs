@@ -42,6 +42,7 @@ fn end(mut demo: Demo, signal: Signal) -> (Option<i32>, String) {
 }
 
 #[test]
+#[ignore = "gate"]
 fn demo_shows_writes_that_are_lost_and_stops_its_nodes() {
     let rig = Rig::new();
     // The demo kills nodes, so a list may be incomplete.

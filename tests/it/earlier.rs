@@ -48,6 +48,7 @@ fn node_uses_data_of_format_2() {
 
 /// The data directory of a node that was built before there were conditional writes.
 #[test]
+#[ignore = "gate"]
 fn node_uses_the_data_of_an_earlier_version() {
     let rig = Rig::new();
     unpack(&rig, "earlier.tgz");
@@ -93,6 +94,7 @@ fn node_uses_the_data_of_an_earlier_version() {
 
 /// These nodes were built before there were users.
 #[test]
+#[ignore = "gate"]
 fn ring_of_an_earlier_version_comes_back() {
     let layout = comes_back("earlier-ring.tgz");
     // Programs of that version can still take over from this one.
@@ -100,11 +102,13 @@ fn ring_of_an_earlier_version_comes_back() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn ring_of_version_0_2_0_comes_back() {
     assert!(comes_back("../released/0.2.0/ring.tgz").understands(UP_TO_0_2_0));
 }
 
 #[test]
+#[ignore = "gate"]
 fn ring_of_version_0_3_0_comes_back() {
     let rig = Rig::new();
     let (ports, nodes) = recorded_ring(&rig, "../released/0.3.0/ring.tgz");
@@ -114,11 +118,13 @@ fn ring_of_version_0_3_0_comes_back() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn ring_of_version_0_4_0_comes_back_and_takes_its_backup() {
     comes_back_and_takes_its_backup("../released/0.4.0/ring.tgz");
 }
 
 #[test]
+#[ignore = "gate"]
 fn ring_of_version_0_5_0_comes_back_and_takes_its_backup() {
     comes_back_and_takes_its_backup("../released/0.5.0/ring.tgz");
 }
@@ -160,6 +166,7 @@ fn has_recorded_structures(node: &Node<'_>) {
 }
 
 #[test]
+#[ignore = "gate"]
 fn ring_of_version_0_2_0_gets_transactions_when_the_operator_finishes_the_upgrade() {
     let rig = Rig::new();
     let (ports, mut nodes) = recorded_ring(&rig, "../released/0.2.0/ring.tgz");
@@ -212,6 +219,7 @@ fn ring_of_version_0_2_0_gets_transactions_when_the_operator_finishes_the_upgrad
 }
 
 #[test]
+#[ignore = "gate"]
 fn new_store_has_transactions_and_refuses_older_programs() {
     let rig = Rig::new();
     let nodes = rig.ring_of(2);

@@ -37,6 +37,7 @@ impl Machine {
 }
 
 #[test]
+#[ignore = "gate"]
 fn three_nodes_started_in_a_chain_form_one_ring() {
     let Some(machine) = Machine::new() else { return };
     let mut nodes = vec![machine.start("storeserver", &["--port", "1234", "--bootstrap"])];
@@ -74,6 +75,7 @@ fn three_nodes_started_in_a_chain_form_one_ring() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn two_nodes_without_flags_store_locate_and_hand_over_keys() {
     let Some(machine) = Machine::new() else { return };
     let mut first = machine.start("storeserver", &[]);

@@ -103,6 +103,7 @@ impl Drop for SmallDisk {
 }
 
 #[test]
+#[ignore = "gate"]
 fn node_on_a_full_disk_refuses_values_and_accepts_deletes() {
     let rig = Rig::new();
     let Some(disk) = SmallDisk::mount(&rig.data("disk")) else { return };
@@ -157,6 +158,7 @@ fn node_on_a_full_disk_refuses_values_and_accepts_deletes() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn node_on_a_disk_without_a_free_block_collects_and_deletes_until_it_has_room() {
     let rig = Rig::new();
     let Some(disk) = SmallDisk::mount(&rig.data("disk")) else { return };
@@ -183,6 +185,7 @@ fn node_on_a_disk_without_a_free_block_collects_and_deletes_until_it_has_room() 
 }
 
 #[test]
+#[ignore = "gate"]
 fn member_on_a_disk_without_inodes_restarts_and_serves_reads() {
     let rig = Rig::new();
     let Some(disk) = SmallDisk::mount(&rig.data("disk")) else { return };
@@ -204,6 +207,7 @@ fn member_on_a_disk_without_inodes_restarts_and_serves_reads() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn member_whose_spares_are_used_up_waits_for_space_and_goes_on() {
     let rig = Rig::new();
     let Some(disk) = SmallDisk::mount(&rig.data("disk")) else { return };
@@ -225,6 +229,7 @@ fn member_whose_spares_are_used_up_waits_for_space_and_goes_on() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn flush_waits_for_room_and_a_table_that_does_not_fit_is_deleted() {
     let rig = Rig::new();
     let Some(disk) = SmallDisk::mount(&rig.data("disk")) else { return };
@@ -254,6 +259,7 @@ fn flush_waits_for_room_and_a_table_that_does_not_fit_is_deleted() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn smallest_reserve_is_enough_on_a_large_ext4() {
     let rig = Rig::new();
     let Some(disk) = SmallDisk::ext4(&rig.data("disk"), 130) else { return };
@@ -276,6 +282,7 @@ fn smallest_reserve_is_enough_on_a_large_ext4() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn reads_succeed_when_full_owners_lack_a_newer_value() {
     let rig = Rig::new();
     let disks: Option<Vec<_>> =
@@ -306,6 +313,7 @@ fn reads_succeed_when_full_owners_lack_a_newer_value() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn node_whose_join_was_aborted_keeps_what_it_has_but_no_deleted_key() {
     let rig = Rig::new();
     let Some(disk) = SmallDisk::mount(&rig.data("disk")) else { return };
@@ -340,6 +348,7 @@ fn node_whose_join_was_aborted_keeps_what_it_has_but_no_deleted_key() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn node_reports_a_full_disk_when_it_cannot_create_its_directory() {
     let rig = Rig::new();
     let Some(disk) = SmallDisk::mount(&rig.data("disk")) else { return };
@@ -351,6 +360,7 @@ fn node_reports_a_full_disk_when_it_cannot_create_its_directory() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn backup_that_does_not_fit_keeps_the_last_one_and_frees_the_disk() {
     let rig = Rig::new();
     let Some(disk) = SmallDisk::mount(&rig.data("disk")) else { return };
@@ -394,6 +404,7 @@ fn memory_node_refuses_values_beyond_its_limit() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn full_ring_does_not_report_a_free_lock_as_held() {
     let rig = Rig::new();
     let nodes = rig.ring_in_memory(&["--max-memory", "4MiB"]);

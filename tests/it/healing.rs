@@ -21,6 +21,7 @@ fn write(rig: &Rig, nodes: &[Node<'_>], name: &str, count: usize) {
 }
 
 #[test]
+#[ignore = "gate"]
 fn restarted_node_catches_up_by_itself() {
     let rig = Rig::new();
     let mut nodes = rig.ring_of(3);

@@ -1,4 +1,8 @@
-//! Stories: each feature once with the real programs, started, used, stopped and killed like a user would.
+//! Stories with the real programs, started, used, stopped and killed like a user would.
+//!
+//! `cargo test` runs each feature once. These tests must pass on a busy machine, and need neither root nor other
+//! programs such as Redis. All others have `#[ignore = "gate"]`, and `.ci/run` runs them. To run all tests of one file:
+//! `cargo test --test it backup:: -- --include-ignored`.
 //!
 //! Every test has its own folder and loopback address, so tests run in parallel. Tests that start programs without
 //! flags share the ports from 9900 on and run one after the other (see [`rig::Rig::without_flags`]). Tests never sleep

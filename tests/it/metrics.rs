@@ -67,6 +67,7 @@ fn named(text: &str) -> BTreeSet<&str> {
 }
 
 #[test]
+#[ignore = "gate"]
 fn alerts_and_dashboard_use_metrics_that_exist() {
     let rig = Rig::new();
     let nodes = rig.ring_of(2);

@@ -3,6 +3,7 @@
 use crate::rig::{Network, Rig};
 
 #[test]
+#[ignore = "gate"]
 fn tools_on_the_machine_keep_working_and_the_log_advises_a_restart() {
     let (Some(network), rig) = (Network::make(1), Rig::new()) else { return };
     let machine = network.namespace(0);

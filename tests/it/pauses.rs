@@ -60,6 +60,7 @@ fn put_grpc(rig: &Rig, nodes: &[&Node<'_>], keys: &[String], patience: Duration,
 }
 
 #[test]
+#[ignore = "gate"]
 fn reads_of_a_paused_nodes_keys_succeed_at_once_through_the_others() {
     let rig = Rig::new();
     let nodes = rig.ring_of(3);
@@ -117,6 +118,7 @@ fn newer_write_stays(
 }
 
 #[test]
+#[ignore = "gate"]
 fn write_delayed_by_a_paused_node_does_not_replace_a_newer_one() {
     let rig = Rig::new();
     let nodes = rig.ring_of(3);
@@ -130,6 +132,7 @@ fn write_delayed_by_a_paused_node_does_not_replace_a_newer_one() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn conditional_writes_succeed_beside_a_paused_node_and_it_cannot_undo_them() {
     let rig = Rig::new();
     let nodes = rig.ring_of(3);
@@ -169,6 +172,7 @@ fn conditional_writes_succeed_beside_a_paused_node_and_it_cannot_undo_them() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn a_write_is_repeated_right_after_a_rolling_restart() {
     let rig = Rig::new();
     let mut nodes = rig.ring_of(3);
@@ -189,6 +193,7 @@ fn a_write_is_repeated_right_after_a_rolling_restart() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn tools_work_around_a_hanging_node() {
     let rig = Rig::new();
     let nodes = rig.ring_of(3);

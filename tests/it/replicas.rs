@@ -4,6 +4,7 @@ use crate::rig::load::Load;
 use crate::rig::{Rig, addresses, until};
 
 #[test]
+#[ignore = "gate"]
 fn ring_gets_five_replicas_and_three_again_under_load() {
     let rig = Rig::new();
     let mut nodes = rig.ring_of(5);

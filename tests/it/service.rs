@@ -63,6 +63,7 @@ impl Manager {
 }
 
 #[test]
+#[ignore = "gate"]
 fn node_notifies_its_service_manager() {
     let rig = Rig::new();
     let manager = Manager::new(&rig);
@@ -125,6 +126,7 @@ fn on_term_stop_keeps_the_node_a_member() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn second_signal_stops_a_node_at_once() {
     let rig = Rig::new();
     let mut nodes = rig.ring_of(2);

@@ -121,6 +121,7 @@ fn two_rings(rig: &Rig) -> [Node<'_>; 2] {
 }
 
 #[test]
+#[ignore = "gate"]
 fn exported_keys_can_be_imported_into_another_ring() {
     let rig = Rig::new();
     let rings = two_rings(&rig);
@@ -206,6 +207,7 @@ fn import_stops_at_a_broken_line_and_skips_expired_values() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn killed_import_and_export_can_be_resumed() {
     const COUNT: usize = 20_000;
     let rig = Rig::new();
@@ -254,6 +256,7 @@ fn killed_import_and_export_can_be_resumed() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn import_and_export_wait_for_a_restarting_node() {
     const COUNT: usize = 20_000;
     let rig = Rig::new();
@@ -288,6 +291,7 @@ fn import_and_export_wait_for_a_restarting_node() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn watch_shows_nodes_that_join_leave_and_hang() {
     let rig = Rig::new();
     let mut nodes = rig.ring_of(2);
@@ -340,6 +344,7 @@ fn watch_shows_nodes_that_join_leave_and_hang() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn top_shows_requests_and_a_joining_node() {
     let rig = Rig::new();
     let mut nodes = rig.ring_of(1);
@@ -382,6 +387,7 @@ fn top_shows_requests_and_a_joining_node() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn status_counts_unresponsive_nodes_as_lost() {
     let rig = Rig::new();
     let mut nodes = rig.ring_of(3);
@@ -399,6 +405,7 @@ fn status_counts_unresponsive_nodes_as_lost() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn ctrl_c_ends_top_and_watch_without_an_error() {
     let rig = Rig::new();
     let nodes = rig.ring_of(1);

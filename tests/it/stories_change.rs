@@ -19,6 +19,7 @@ fn claimant(nodes: &[Node<'_>]) -> usize {
 }
 
 #[test]
+#[ignore = "gate"]
 fn ctrl_c_hands_over_all_segments_from_any_node() {
     let rig = Rig::new();
     let mut nodes = rig.ring_of(4);

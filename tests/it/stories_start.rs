@@ -35,6 +35,7 @@ fn single_node_keeps_its_data_over_a_restart() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn node_in_memory_warns_if_it_joins_a_ring_on_disk_without_a_peer() {
     let rig = Rig::without_flags();
     let mut first = rig.plain("storeserver", &[]);
@@ -74,6 +75,7 @@ fn reads_the_alphabet(rig: &Rig, node: &str) {
 }
 
 #[test]
+#[ignore = "gate"]
 fn three_nodes_without_flags_form_a_ring_and_a_fourth_joins_under_load() {
     let rig = Rig::without_flags();
     let mut nodes: Vec<Node<'_>> = Vec::new();
@@ -140,6 +142,7 @@ fn through_one_node_only(rig: &Rig, node: &str) {
 }
 
 #[test]
+#[ignore = "gate"]
 fn location_nodes_started_like_the_predecessor_form_one_ring() {
     let rig = Rig::without_flags();
     let mut nodes = vec![rig.plain("location", &[])];
@@ -166,6 +169,7 @@ fn location_nodes_started_like_the_predecessor_form_one_ring() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn a_node_whose_working_directory_was_deleted_opens_its_data() {
     let rig = Rig::new();
     let script = r#"mkdir gone && cd gone && rmdir ../gone && exec "$@""#;

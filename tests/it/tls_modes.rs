@@ -68,6 +68,7 @@ fn roll<'a>(rig: &'a Rig, nodes: &mut [Node<'a>], mode: &str, tls: &[&str]) {
 }
 
 #[test]
+#[ignore = "gate"]
 fn a_ring_under_load_turns_tls_on_and_off_again() {
     let rig = Rig::new();
     let mut nodes = ring(&rig, "off");
@@ -113,6 +114,7 @@ fn a_ring_under_load_turns_tls_on_and_off_again() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn a_node_that_skips_a_step_does_not_serve_and_names_the_step() {
     for (others, own, between) in
         [("off", "prefer", "accept"), ("accept", "require", "prefer"), ("prefer", "off", "accept")]
@@ -133,6 +135,7 @@ fn a_node_that_skips_a_step_does_not_serve_and_names_the_step() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn a_new_node_is_refused_for_a_member_that_it_was_not_given() {
     let rig = Rig::new();
     let mut nodes = ring(&rig, "off");
@@ -143,6 +146,7 @@ fn a_new_node_is_refused_for_a_member_that_it_was_not_given() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn a_second_ring_gives_way_also_if_it_skips_a_step() {
     let rig = Rig::new();
     let mut nodes = ring(&rig, "off");

@@ -61,6 +61,7 @@ fn the_tools_run_transactions() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn a_request_with_the_idempotency_key_of_the_manual_takes_effect_once() {
     let (_, recipe) =
         include_str!("../../docs/use/transactions.md").split_once("## An idempotency key").unwrap();

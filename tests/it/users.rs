@@ -9,6 +9,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 #[test]
+#[ignore = "gate"]
 fn user_may_use_only_its_keys_until_it_is_removed() {
     let rig = Rig::new();
     let mut nodes = ring(&rig);
@@ -70,6 +71,7 @@ fn user_may_use_only_its_keys_until_it_is_removed() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn adding_a_user_again_prints_no_token_and_fails_only_if_none_is_saved() {
     let rig = Rig::new();
     certify(&rig, "certs");

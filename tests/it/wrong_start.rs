@@ -85,6 +85,7 @@ fn server_refuses_an_address_of_another_machine() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn node_refuses_to_choose_between_two_rings_of_one_name() {
     let rig = Rig::new();
     let one = rig.first();
@@ -207,6 +208,7 @@ fn node_refuses_a_ring_with_another_name_kind_or_settings() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn node_waits_for_a_silent_peer_until_ctrl_c() {
     let rig = Rig::new();
     let silent = TcpListener::bind(rig.any_port()).unwrap();

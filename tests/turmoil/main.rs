@@ -131,6 +131,7 @@ fn rings_recover_from_faults_on_a_simulated_network() {
 
 /// Requests that wait for a connection to the same silent host queue up, and must still end in time.
 #[test]
+#[ignore = "gate"]
 fn requests_to_silent_hosts_end_in_time() {
     if let Err(why) = strikes::all_silent() {
         panic!("{why}");
@@ -146,6 +147,7 @@ fn watch_notices_a_dead_connection() {
 
 /// The client and the other nodes must not keep sending requests to a node that has ended instead of its successor.
 #[test]
+#[ignore = "gate"]
 fn restarted_node_receives_requests_again() {
     if let Err(why) = strikes::all_stopped_in_turn() {
         panic!("{why}");

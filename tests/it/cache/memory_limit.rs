@@ -5,6 +5,7 @@ use crate::rig::http::metrics;
 use crate::rig::redis::connect;
 
 #[test]
+#[ignore = "gate"]
 fn node_with_little_memory_warns_shrinks_its_budgets_and_takes_the_largest_transaction() {
     let rig = Rig::new();
     let Some(mut node) = rig.ring_with_memory(1, 128).and_then(|mut nodes| nodes.pop()) else { return };

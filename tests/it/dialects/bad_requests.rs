@@ -153,6 +153,7 @@ fn gates_refuse_invalid_queries_forms_and_methods() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn gates_refuse_bodies_that_are_too_large_or_too_slow() {
     story(|[velour, _, diststore]| {
         for gate in [velour, diststore] {
@@ -205,6 +206,7 @@ fn gates_refuse_bodies_that_are_not_the_value_itself() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn gates_refuse_requests_of_foreign_web_pages_and_endless_headers() {
     story(|gates| {
         for (gate, request) in gates.iter().zip(["POST /a", "GET /set?a=b", "POST /local/a"]) {

@@ -7,6 +7,7 @@ use crate::rig::http::ask;
 use crate::rig::{Rig, addresses, until};
 
 #[test]
+#[ignore = "gate"]
 fn simplestore_nodes_that_name_each_other_in_a_circle_form_one_ring() {
     let rig = Rig::new();
     let at = |port| rig.at(port);

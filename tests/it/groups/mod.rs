@@ -212,6 +212,7 @@ async fn the_keys_of_groups_stay_hidden(client: &Arc<Client>) {
 }
 
 #[test]
+#[ignore = "gate"]
 fn workers_keep_their_shards_when_a_node_dies_and_stop_without_a_quorum() {
     let rig = Rig::new();
     let mut nodes = rig.ring_of(3);
@@ -241,6 +242,7 @@ fn workers_keep_their_shards_when_a_node_dies_and_stop_without_a_quorum() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn a_worker_that_does_not_hand_over_in_time_loses_its_lease() {
     let rig = Rig::new();
     let node = rig.ring_of(1).remove(0);
@@ -261,6 +263,7 @@ fn a_worker_that_does_not_hand_over_in_time_loses_its_lease() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn a_hold_that_outlasts_failed_work_has_the_limit_of_a_handover() {
     let rig = Rig::new();
     let node = rig.ring_of(1).remove(0);
@@ -280,6 +283,7 @@ fn a_hold_that_outlasts_failed_work_has_the_limit_of_a_handover() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn each_shard_saves_its_state_while_a_node_hangs() {
     let rig = Rig::new();
     let nodes = rig.ring_of(3);
@@ -305,6 +309,7 @@ fn each_shard_saves_its_state_while_a_node_hangs() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn a_shard_deletes_a_large_value_on_a_full_node() {
     let rig = Rig::new();
     let node = rig.node("1", &rig.any_port(), &["--bootstrap", "--memory", "--max-memory", "4MiB"]);
@@ -328,6 +333,7 @@ fn a_shard_deletes_a_large_value_on_a_full_node() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn a_worker_whose_name_was_taken_learns_that() {
     let rig = Rig::new();
     let nodes = rig.ring_of(1);

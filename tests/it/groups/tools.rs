@@ -30,6 +30,7 @@ fn runs_with(rig: &Rig, name: &str, shards: usize) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "gate"]
 fn any_program_can_be_a_worker() {
     let rig = Rig::new();
     let node = rig.ring_of(1).remove(0);
@@ -127,6 +128,7 @@ fn exists(rig: &Rig, file: &str) {
 }
 
 #[test]
+#[ignore = "gate"]
 fn a_shard_moves_only_when_the_children_of_its_command_have_ended() {
     let rig = Rig::new();
     let nodes = rig.ring_of(1);
@@ -143,6 +145,7 @@ fn a_shard_moves_only_when_the_children_of_its_command_have_ended() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn a_command_that_ignores_the_signal_is_killed_after_the_handover() {
     let rig = Rig::new();
     let nodes = rig.ring_of(1);
@@ -166,6 +169,7 @@ fn wrappers(rig: &Rig) -> [&'static str; 3] {
 }
 
 #[test]
+#[ignore = "gate"]
 fn a_command_and_its_children_end_before_the_next_holder_begins_if_storectl_is_killed_or_paused() {
     let rig = Rig::new();
     let nodes = rig.ring_of(1);
@@ -192,6 +196,7 @@ fn a_command_and_its_children_end_before_the_next_holder_begins_if_storectl_is_k
 }
 
 #[test]
+#[ignore = "gate"]
 fn a_lock_is_held_until_the_children_of_its_command_have_ended() {
     let rig = Rig::new();
     let nodes = rig.ring_of(1);
@@ -203,6 +208,7 @@ fn a_lock_is_held_until_the_children_of_its_command_have_ended() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn a_lock_is_held_for_a_child_that_has_no_variables_and_whose_parent_has_ended() {
     let rig = Rig::new();
     let nodes = rig.ring_of(1);
@@ -214,6 +220,7 @@ fn a_lock_is_held_for_a_child_that_has_no_variables_and_whose_parent_has_ended()
 }
 
 #[test]
+#[ignore = "gate"]
 fn a_signal_ends_the_children_of_su_before_the_lock_is_free_and_spares_a_daemon() {
     let rig = Rig::new();
     let nodes = rig.ring_of(1);
@@ -236,6 +243,7 @@ fn a_signal_ends_the_children_of_su_before_the_lock_is_free_and_spares_a_daemon(
 }
 
 #[test]
+#[ignore = "gate"]
 fn a_command_can_ask_on_the_terminal_and_gives_it_back() {
     let rig = Rig::new();
     let nodes = rig.ring_of(1);
@@ -266,6 +274,7 @@ fn a_command_can_ask_on_the_terminal_and_gives_it_back() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn work_that_keeps_failing_moves_and_is_shown() {
     let rig = Rig::new();
     let nodes = rig.ring_of(1);
@@ -283,6 +292,7 @@ fn work_that_keeps_failing_moves_and_is_shown() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn a_user_has_the_rights_for_a_group_that_it_has_for_its_keys() {
     let rig = Rig::new();
     let nodes = crate::tls::ring(&rig);

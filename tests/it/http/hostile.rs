@@ -187,6 +187,7 @@ fn oversized_bodies_and_invalid_batches_change_nothing() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn client_that_sends_its_whole_body_first_still_gets_the_refusal() {
     let rig = Rig::new();
     let node = &rig.ring_of(1)[0];
@@ -209,6 +210,7 @@ fn client_that_sends_its_whole_body_first_still_gets_the_refusal() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn malformed_http_is_refused() {
     let rig = Rig::new();
     let node = &rig.ring_of(1)[0];

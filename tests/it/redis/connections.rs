@@ -16,6 +16,7 @@ fn answer(address: &str, sent: &str) -> String {
 }
 
 #[test]
+#[ignore = "gate"]
 fn a_full_node_refuses_only_the_commands_of_a_pipeline_that_need_space() {
     let rig = Rig::new();
     let node = rig.node("1", &rig.any_port(), &["--bootstrap", "--memory", "--max-memory", "4MiB"]);
@@ -51,6 +52,7 @@ fn inline_commands_work_at_the_port_and_the_gate_but_not_from_web_pages() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn a_large_reply_leaves_memory_for_the_next_transaction() {
     let rig = Rig::new();
     let nodes = rig.ring_of(1);

@@ -7,6 +7,7 @@ use redis::Commands;
 use thrifty::core::record::RESERVED_KEY;
 
 #[test]
+#[ignore = "gate"]
 fn scripts_use_any_key_as_in_redis() {
     let rig = Rig::new();
     let nodes = rig.ring_of(3);

@@ -47,11 +47,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
-/// The seeds of `.ci/run`.
+/// The seeds of `.ci/long`.
 const FIXED: [u64; 3] = [272, 1422, 1639];
 
+/// Its clients keep two processors busy, so `.ci/long` runs it alone.
 #[test]
-#[ignore = "its clients keep two processors busy, so `.ci/run` runs it alone"]
+#[ignore = "long"]
 fn fixed_seeds_find_nothing() {
     torture(FIXED);
 }

@@ -159,6 +159,7 @@ fn increments_count_once_when_their_node_is_killed() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn increments_count_once_when_their_node_hangs_and_wakes_up() {
     story(async |rig| {
         rig.ring_of(3).await;
@@ -320,6 +321,7 @@ fn client_moves_to_a_new_ring_only_when_its_own_is_gone() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn scan_waits_for_a_slow_reader() {
     story(async |rig| {
         let client = rig.client(&rig.ring_of(3).await).await;

@@ -31,6 +31,7 @@ fn a_rate_limiter_on_one_key_counts_each_of_many_clients() {
 
 /// The script doesn't declare its key.
 #[test]
+#[ignore = "gate"]
 fn scripts_at_several_nodes_count_each_once() {
     const SCRIPT: &str = "redis.call('set', 'n', (redis.call('get', 'n') or 0) + 1)";
     story(async |rig| {
@@ -46,6 +47,7 @@ fn scripts_at_several_nodes_count_each_once() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn readers_see_the_same_sum_while_increments_go_both_ways() {
     story(async |rig| {
         let client = rig.client(&rig.ring_of(3).await).await;

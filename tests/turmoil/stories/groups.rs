@@ -60,6 +60,7 @@ fn removal_whose_reply_is_lost_is_not_repeated() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn removal_may_take_as_long_as_its_client_waits() {
     story(async |rig| {
         let config = ClientConfig { timeout: Duration::from_secs(60), ..ClientConfig::default() };

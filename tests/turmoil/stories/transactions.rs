@@ -261,6 +261,7 @@ fn a_function_gives_up_if_its_key_always_changes() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn scans_and_watches_show_only_what_large_transactions_have_committed() {
     const KEYS: usize = 3000;
     story(async |rig| {

@@ -58,6 +58,7 @@ fn node_that_was_cut_off_catches_up_as_soon_as_it_reaches_the_others() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn no_request_fails_while_the_ring_collects() {
     story(async |rig| {
         let client = rig.client(&collecting_ring(rig, 3).await).await;
@@ -76,6 +77,7 @@ fn no_request_fails_while_the_ring_collects() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn nothing_is_collected_while_a_member_is_down() {
     story(async |rig| {
         let hosts = collecting_ring(rig, 4).await;

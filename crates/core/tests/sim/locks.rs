@@ -244,6 +244,7 @@ fn a_lock_has_one_holder_after_a_suspension_of_the_ring() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn every_mutant_of_clocks_is_caught() {
     use thrifty_core::mutants::{Mutant, plant};
     // Here a late message is soon followed by newer ones, so only the model finds the bugs with those.

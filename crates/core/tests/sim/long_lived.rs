@@ -92,6 +92,7 @@ impl Cluster {
 }
 
 #[test]
+#[ignore = "gate"]
 fn a_rolling_upgrade_copies_no_keys() {
     let calm = |seed| Schedule { calm: CALMED.to_vec(), strikes: Some(Vec::new()), ..Schedule::of(seed) };
     let clusters = (0..).map(|seed| (seed, Cluster::new(&calm(seed), false)));

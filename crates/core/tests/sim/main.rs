@@ -277,6 +277,7 @@ fn same_seed_gives_same_trace() {
 
 /// What a run did can be written as a schedule, and that schedule gives the same run.
 #[test]
+#[ignore = "gate"]
 fn run_repeats_from_its_schedule() {
     for seed in 0..10 {
         let whole = run(&Schedule::of(seed), false).1;
@@ -317,6 +318,7 @@ fn schedules_that_failed_once_pass() {
 }
 
 #[test]
+#[ignore = "long"]
 fn shrunk_schedule_fails_only_with_the_planted_bug() {
     use thrifty_core::mutants::{Mutant, plant};
     plant(Some(Mutant::DualWritesOldSetOnly));
@@ -417,7 +419,7 @@ fn first_seed_of(mutant: thrifty_core::mutants::Mutant) -> u64 {
 /// Plants each deliberate bug and tries seeds until a check fails. If the simulator missed one, it would also miss
 /// a similar bug made by accident.
 #[test]
-#[ignore = "takes a minute: `just mutants`"]
+#[ignore = "long"]
 fn every_mutant_is_caught() {
     use thrifty_core::mutants::{Mutant, plant};
     let many = setting("THRIFTY_SIM_MUTANT_SEEDS", 3_000);

@@ -637,6 +637,7 @@ impl Scene {
 }
 
 #[test]
+#[ignore = "long"]
 fn work_gets_done_and_modest_clients_are_served() {
     let first = setting("THRIFTY_SIM_FIRST_SEED", 0);
     let seeds = first..first + setting("THRIFTY_SIM_OVERLOAD_SEEDS", 2);
@@ -646,6 +647,7 @@ fn work_gets_done_and_modest_clients_are_served() {
 }
 
 #[test]
+#[ignore = "long"]
 fn each_rule_of_the_queue_is_needed_by_a_scene() {
     let missed = Vec::from_iter(Mutant::OVERLOAD.into_iter().filter(|mutant| {
         plant(Some(*mutant));

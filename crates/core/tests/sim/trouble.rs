@@ -126,6 +126,7 @@ fn nodes_leave_and_join_while_a_member_is_in_trouble() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn one_of_four_nodes_leaves_while_another_is_down_and_a_third_is_full() {
     let mut runs = 0;
     for seed in 0..25 * crate::seeds().clamp(50, 200) {
