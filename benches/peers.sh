@@ -9,6 +9,9 @@
 # Without names of rows, it measures all. For PROGRAMS, see servers.sh. Servers run only from the first row that needs
 # them to the last, because dozens of idle ones would take a part of the processor.
 #
+# The page's section on prefixes has the rows prefix-*, *-in-gets-huge and bitmaps. Its times of one request at a time
+# are the rows alone-*, which need a second build, such as EARLIER=target/release/storeserver.
+#
 # The rings that are compared with Redis and etcd first serve for AGE seconds, 120 by default, and are then scrubbed.
 #
 # In each round of a row, both sides are measured once, so that they see the same state of the machine. The table has
