@@ -278,7 +278,10 @@ pub(super) async fn find_members(location: &Location, lan: Option<&Lan>) -> Infa
                     advised = Some(advice.clone());
                     let refused =
                         |it: &Silent| Some(format!("the node at {}: {}", it.address, it.why.as_ref()?));
-                    let why = heard.silent.iter().find_map(refused).unwrap_or(advice);
+                    let why = location
+                        .skipped_step(&layout, &heard.answers, &heard.silent)
+                        .or_else(|| heard.silent.iter().find_map(refused))
+                        .unwrap_or(advice);
                     let count = layout.members.len();
                     tracing::warn!(
                         target: "thrifty::news",

@@ -136,6 +136,20 @@ fn a_node_that_skips_a_step_does_not_serve_and_names_the_step() {
 
 #[test]
 #[ignore = "gate"]
+fn a_node_that_skips_a_step_while_the_others_hang_names_the_step_later() {
+    let rig = Rig::new();
+    let [first, second, mut third] = ring(&rig, "accept");
+    first.signal(Signal::STOP);
+    second.signal(Signal::STOP);
+    restart(&rig, &mut third, "require");
+    third.says("resuming as a member");
+    first.signal(Signal::CONT);
+    second.signal(Signal::CONT);
+    third.says("--tls-mode prefer");
+}
+
+#[test]
+#[ignore = "gate"]
 fn a_new_node_is_refused_for_a_member_that_it_was_not_given() {
     let rig = Rig::new();
     let mut nodes = ring(&rig, "off");
