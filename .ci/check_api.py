@@ -2,7 +2,7 @@
 """Checks that `.ci/api.txt` lists the Rust API that later versions have to keep: `python3 .ci/check_api.py [--write]`.
 
 So each addition and each removal shows in a diff. The API is the crate's root, its promised modules, and the types of
-`core` that these show. The names come from the workspace's documentation, which this script builds. A struct or an enum
+our other crates that these show. The names come from the workspace's documentation, which this script builds. A struct or an enum
 is marked `closed` if programs can name all its parts, so that it can't get another one.
 """
 
@@ -65,7 +65,7 @@ def listing(docs: Path) -> Iterator[str]:
             links = LINK.findall("".join([declaration[1], *HEADER.findall(text)]))
             shown = {(page.parent / link).resolve() for link in links} - seen
             seen |= shown
-            pages += (other for other in shown if other.is_relative_to(docs / "thrifty_core"))
+            pages += (other for other in shown if other.relative_to(docs).parts[0].startswith("thrifty_"))
 
 
 if __name__ == "__main__":
