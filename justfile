@@ -1,5 +1,7 @@
 # Common tasks. `just` lists them.
 
+released := "987de49 c5df7a2 cf34405 a1455200 db21fbdf 8febdae2"
+
 default:
     @just --list
 
@@ -7,13 +9,9 @@ default:
 ci:
     bash .ci/run
 
-# Run the unit tests.
-test:
-    cargo test --workspace --lib
-
-# Run the integration tests with real processes.
-stories:
-    cargo test --test it --test thorough
+# Run the slow checks, or some of their steps: `just long stories model`.
+long *steps:
+    bash .ci/long {{steps}}
 
 # Torture real rings with new seeds for so many seconds. Words choose among the seeds: `just torture 600 full backup`.
 torture seconds="600" *words:
@@ -55,49 +53,29 @@ sizing *flags:
     THRIFTY_LARGE_RING=1000 cargo test --quiet --package thrifty --lib large_ring -- --nocapture
 
 # Replace the nodes of a ring under load, from each released version or from other commits: `just upgrade HEAD~10`.
-upgrade +commits="987de49 c5df7a2 cf34405 a1455200 db21fbdf":
-    #!/usr/bin/env bash
-    set -euxo pipefail
-    for commit in {{commits}}; do
-        rm -rf target/earlier
-        git worktree prune
-        git worktree add --detach target/earlier "$commit"
-        (cd target/earlier && CARGO_TARGET_DIR=../../target cargo build --bin storeserver)
-        cp target/debug/storeserver target/storeserver-earlier
-        git worktree remove --force target/earlier
-        THRIFTY_EARLIER=$PWD/target/storeserver-earlier \
-            cargo test --test thorough upgrade:: -- --ignored --nocapture
-    done
+upgrade +commits=released:
+    THRIFTY_EARLIER_COMMITS="{{commits}}" bash .ci/long upgrade
 
 # Compare the Rust API with that of each released version. Changes in `store` and `gateway` are allowed.
-api +commits="987de49 c5df7a2 cf34405 a1455200 db21fbdf":
-    #!/usr/bin/env bash
-    set -euo pipefail
+api +commits=released:
     command -v cargo-semver-checks >/dev/null || cargo install cargo-semver-checks --locked
-    for commit in {{commits}}; do
-        cargo semver-checks --package thrifty --default-features --baseline-rev "$commit" --release-type minor \
-            >target/api.log 2>&1 || true
-        grep Summary target/api.log || { cat target/api.log; exit 1; }
-        # The tool doesn't follow exports from `thrifty-core`, such as `Progress`. tests/released covers these.
-        if sed -n '/^Failed in:/,/^$/p' target/api.log | grep '^  ' | grep -vE 'src/(store|gateway)/|::Progress,'; then
-            exit 1
-        fi
-    done
+    python3 .ci/compare_api.py {{commits}}
 
 # Run the deterministic simulator with many seeds: `just simulate 20000 0`.
 simulate seeds="20000" first="0":
     THRIFTY_SIM_SEEDS={{seeds}} THRIFTY_SIM_FIRST_SEED={{first}} \
-        cargo test --release --package thrifty-core --test sim -- --nocapture --skip mutant
+        cargo test --release --package thrifty-core --test sim -- --nocapture --include-ignored --skip mutant
 
 # The same for groups: `just simulate-groups 100000 0`.
 simulate-groups seeds="100000" first="0":
     THRIFTY_GROUPS_SEEDS={{seeds}} THRIFTY_GROUPS_FIRST_SEED={{first}} \
-        cargo test --release --package thrifty-core --test groups -- --nocapture
+        cargo test --release --package thrifty-core --test groups -- --nocapture --include-ignored
 
 # Run complete servers on a simulated network: `just turmoil 5000 0`.
 turmoil seeds="5000" first="0":
     THRIFTY_TURMOIL_SEEDS={{seeds}} THRIFTY_TURMOIL_FIRST_SEED={{first}} \
-        cargo test --release --package thrifty --no-default-features --features store --test turmoil -- --nocapture
+        cargo test --release --package thrifty --no-default-features --features store --test turmoil -- \
+        --nocapture --include-ignored
 
 # Find each planted bug with the simulator, within so many seeds.
 mutants seeds="3000":
@@ -107,7 +85,7 @@ mutants seeds="3000":
 # Check every schedule of small transitions. `just model 2` checks more and takes minutes.
 model depth="1":
     THRIFTY_MODEL_DEPTH={{depth}} \
-        cargo test --release --package thrifty-core --test model -- --nocapture --include-ignored --test-threads=1
+        cargo test --release --package thrifty-core --test model -- --nocapture --test-threads=1
 
 # Fuzz a decoder of external input: `just fuzz layout 10000000`. New inputs are kept in fuzz/target.
 fuzz target runs="1000000":

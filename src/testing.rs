@@ -175,6 +175,7 @@ mod tests {
     use std::sync::atomic::{AtomicBool, Ordering};
 
     #[tokio::test]
+    #[ignore = "gate"]
     async fn a_ring_serves_while_nodes_join_and_leave() {
         let mut ring = ring(3).await.unwrap();
         let client = ring.client().await.unwrap();
@@ -241,6 +242,7 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "gate"]
     async fn with_a_replica_on_every_node_each_holds_every_key_after_nodes_join_and_leave() {
         let config = LocationConfig { replicas: Some(Replicas::All), ..LocationConfig::default() };
         let mut ring = ring_with(2, config).await.unwrap();

@@ -290,6 +290,7 @@ mod tests {
         /// Each step gives some names a number, which is their score and sets their value, or removes them. Some
         /// steps encode the structure.
         #[test]
+        #[ignore = "gate"]
         fn splices_make_what_encoding_all_entries_makes(
             kind in 0..3_usize,
             steps in vec(
