@@ -43,6 +43,7 @@ mod store;
 use crate::core::ring::node::Address;
 use crate::location::service::{location_service, peer_service};
 use crate::location::state::NodeState;
+use crate::location::tasks;
 use crate::location::{Boxed, Departure, Location, LocationConfig, LocationError, agent};
 use crate::storage::open_files;
 use crate::wire::location::location_service_server;
@@ -225,14 +226,14 @@ async fn serve(
             _ = certificate_check.tick() => {
                 if let Some(tls) = location.certificate().cloned() {
                     // Not awaited here, because it reads files.
-                    tokio::spawn(async move { tls.look_again().await });
+                    tasks::spawn(async move { tls.look_again().await });
                 }
             }
             // When the channel is closed, this pattern doesn't match and the branch is disabled.
             Some(command) = commands.recv() => {
                 let location = location.clone();
                 // Not awaited here: the command may have to wait for the agent, which only this loop drives.
-                tokio::spawn(async move {
+                tasks::spawn(async move {
                     match command {
                         Command::Leave => location.leave().await,
                         Command::Stop => location.stop().await,

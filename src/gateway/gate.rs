@@ -11,6 +11,7 @@ use crate::core::record::MAX_VALUE_BYTES;
 use crate::core::request::quorum::Consistency;
 use crate::core::ring::layout::Kind;
 use crate::core::ring::node::Address;
+use crate::location::tasks;
 use crate::wire::location::ProbeRequest;
 use crate::wire::tls::Tls;
 use crate::wire::{channel, convert};
@@ -198,7 +199,7 @@ impl Gate {
     pub(super) fn list_local(self: &Arc<Self>) -> mpsc::Receiver<Result<Vec<Bytes>, Failed>> {
         let (sender, receiver) = mpsc::channel(1);
         let gate = self.clone();
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             let ended = gate.scan_local(&sender).await;
             if let Err(failed) = ended {
                 let _nobody_listens = sender.send(Err(failed)).await;

@@ -63,6 +63,7 @@ mod search;
 pub mod service;
 mod sources;
 pub mod state;
+pub(crate) mod tasks;
 
 pub use crate::core::ring::announcement::{Announcement, BadAnnouncement};
 pub use crate::core::ring::layout::{Layout, Replicas};

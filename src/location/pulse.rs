@@ -6,6 +6,7 @@ use super::{Location, Shared, Stage};
 use crate::core::ring::layout::Standing;
 use crate::core::ring::node::Liveness;
 use crate::core::ring::readiness::{NotReady, Unfinished, readiness};
+use crate::location::tasks;
 use crate::storage::StorageError;
 use std::convert::Infallible;
 use std::sync::atomic::Ordering;
@@ -92,7 +93,7 @@ impl Location {
             return tell.await;
         }
         news!("not ready from now on, and still serving for {drain_for:.1?}, so that load balancers notice");
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             tokio::time::sleep(drain_for).await;
             tell.await;
         });
@@ -122,7 +123,7 @@ impl Location {
         work: impl FnOnce() -> Result<T, StorageError> + Send + 'static,
     ) -> Result<T, StorageError> {
         self.shared.at_disk.store(true, Ordering::Relaxed);
-        let done = tokio::task::spawn_blocking(work).await;
+        let done = tasks::blocking(work).await;
         self.shared.at_disk.store(false, Ordering::Relaxed);
         match done {
             Ok(result) => result,

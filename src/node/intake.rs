@@ -12,6 +12,7 @@
 //! too late, and a connection also waits after [some bytes](BYTES_PER_TURN). That ends if those had only a few calls, as
 //! with large values, streams and other protocols.
 
+use crate::location::tasks;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -40,7 +41,7 @@ impl Turns {
     /// Starts the task that gives the turns. It ends with the last clone of the result.
     pub(super) fn start() -> Self {
         let (turns, mut queue) = mpsc::unbounded_channel::<oneshot::Sender<()>>();
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             while let Some(turn) = queue.recv().await {
                 let _has_closed = turn.send(());
                 for _ in 0..YIELDS {

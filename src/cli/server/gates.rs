@@ -9,6 +9,7 @@ use crate::client::ClientConfig;
 use crate::gateway::cross_site::Hosts;
 use crate::gateway::dialects::{BadDialect, Dialect};
 use crate::gateway::gate::{Gate, Wanted};
+use crate::location::tasks;
 use crate::node::gate::{Serving, serve};
 use crate::wire::tls::Tls;
 use futures_util::future::join_all;
@@ -96,7 +97,7 @@ impl Gates {
         for (dialect, listener) in self.http {
             news!("{dialect} gate listens on {}", listener.local_addr()?);
             let (routes, (tell, told)) = (dialect.routes(gate.clone(), hosts.clone()), oneshot::channel());
-            serving.push(tokio::spawn(async move {
+            serving.push(tasks::spawn(async move {
                 let served = Serving { grace: timeout, beside_a_node: true };
                 if let Err(error) = serve(listener, routes, served, async { drop(told.await) }).await {
                     news!("the {dialect} gate failed: {error}");
@@ -104,7 +105,7 @@ impl Gates {
             }));
             end.push(tell);
         }
-        Ok(Some(Open { keeping: tokio::spawn(async move { gate.keep().await }), end, serving }))
+        Ok(Some(Open { keeping: tasks::spawn(async move { gate.keep().await }), end, serving }))
     }
 }
 

@@ -8,6 +8,7 @@ use crate::core::quick::QuickMap;
 use crate::core::request::change::{Change, Edit};
 use crate::gateway::offload;
 use crate::location::access::Access;
+use crate::location::tasks;
 use crate::store::Store;
 use crate::store::calls::{DEFAULT_TIMEOUT, Recipient, Stage, deadline_of};
 use crate::store::error::StoreError;
@@ -123,7 +124,7 @@ pub(super) fn serve(
 ) -> Responses {
     let (answering, answers) = Answers::channel(request.extensions().get().cloned().unwrap_or_default());
     let serving = Arc::new(Serving { answering, running: Mutex::default() });
-    let reading = tokio::spawn(async move {
+    let reading = tasks::spawn(async move {
         // The node waits until this is dropped.
         let (mut stage, answering) = (store.stage.subscribe(), &serving.answering);
         let stopped = async {

@@ -6,6 +6,7 @@
 use crate::core::record::database::{Database, OTHER_DATABASES};
 use crate::core::ring::token::Segment;
 use crate::location::access::Access;
+use crate::location::tasks;
 use crate::store::Store;
 use futures_util::StreamExt;
 use std::collections::BTreeMap;
@@ -66,7 +67,7 @@ impl KeyCounter {
             is_due && !std::mem::replace(&mut counted.is_running, true)
         });
         if begins {
-            tokio::spawn(self.clone().refresh(store.clone()));
+            tasks::spawn(self.clone().refresh(store.clone()));
         }
         let mut counted = self.0.subscribe();
         let is_ready = counted.wait_for(|it| !it.is_running || (!waits && it.is_recent_and_slow()));

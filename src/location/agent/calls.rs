@@ -6,6 +6,7 @@ use crate::core::ring::node::NodeId;
 use crate::location::LocationError;
 use crate::location::gossip::Packet;
 use crate::location::peers::{Reply, Sender};
+use crate::location::tasks;
 use std::sync::Arc;
 
 impl Agent {
@@ -24,7 +25,7 @@ impl Agent {
     pub(super) fn send(&self, to: NodeId, message: Message) {
         let Some(address) = self.location.address_of(to) else { return };
         let (location, sender) = (self.location.clone(), self.sender());
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             let event = match location.shared.peers.send(to, &address, sender, message).await {
                 Ok(Reply { message: Some(message), .. }) => Event::Message(to, message, None),
                 Ok(Reply { message: None, epoch }) => Event::Met(to, epoch),
@@ -47,7 +48,7 @@ impl Agent {
         }
         let Some(address) = self.location.address_of(from) else { return };
         let (location, ring) = (self.location.clone(), self.membership.layout().ring);
-        let pull = tokio::spawn(async move {
+        let pull = tasks::spawn(async move {
             match location.shared.peers.pull_layout(&address, ring).await {
                 Ok(layout) => _ = location.shared.events.send(Event::Layout(Arc::new(layout)).into()).await,
                 Err(status) => tracing::debug!(%address, %status, "a layout could not be fetched"),
@@ -66,7 +67,7 @@ impl Agent {
         }
         for (after, timer) in errands.timers {
             let (events, pause) = (self.location.shared.events.clone(), self.location.pause(after));
-            tokio::spawn(async move {
+            tasks::spawn(async move {
                 pause.await;
                 let _agent_gone = events.send(Event::Timer(timer).into()).await;
             });
@@ -79,7 +80,7 @@ impl Agent {
         let sender = self.sender();
         for packet in packets {
             let (location, to, address) = (self.location.clone(), packet.to, packet.address.clone());
-            tokio::spawn(async move {
+            tasks::spawn(async move {
                 let answer =
                     location.shared.peers.send_packet(sender, packet, location.time_bound_ms()).await;
                 let input = match answer.map_err(|status| status.code()) {

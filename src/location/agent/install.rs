@@ -4,6 +4,7 @@ use super::{Agent, Event};
 use crate::core::ring::layout::{Layout, Phase, Standing};
 use crate::core::ring::membership::Output;
 use crate::core::ring::node::{Liveness, NodeId};
+use crate::location::tasks;
 use crate::location::{Departure, LocationError, Progress, resume, state};
 use crate::text::counted;
 use std::collections::BTreeSet;
@@ -87,7 +88,7 @@ impl Agent {
             self.location.shared.progress.store(Some(progress.clone()));
             let gathering = self.host.gather(self.location.clone(), layout.clone(), progress);
             let (events, epoch) = (self.location.shared.events.clone(), layout.epoch);
-            let task = tokio::spawn(async move {
+            let task = tasks::spawn(async move {
                 let complete = gathering.await;
                 let _agent_gone = events.send(Event::Gathered(epoch, complete).into()).await;
             });

@@ -8,6 +8,7 @@ use crate::core::ring::second_ring::{Founder, OtherRing, Reaction, Witness};
 use crate::location::peers::Peers;
 use crate::location::state::NodeState;
 use crate::location::state::founder::{self, GaveWay};
+use crate::location::tasks;
 use crate::location::{Location, LocationError};
 use crate::wire::location::ProbeRequest;
 use crate::wire::{channel, convert};
@@ -61,7 +62,7 @@ impl Agent {
             return;
         }
         let (location, probes) = (self.location.clone(), self.witness().may_give_way());
-        let survey = tokio::spawn(async move {
+        let survey = tasks::spawn(async move {
             let (Stranger::Calls(address) | Stranger::Answers(address)) = &stranger;
             let other = ring_at(&location, address, probes).await.map(Box::new);
             let _agent_gone = location.shared.events.send(Input::Surveyed(stranger, other)).await;

@@ -5,6 +5,7 @@ use crate::core::coordinator::Reply;
 use crate::core::group::{Action, Assignment, Ending, GroupName, Manager, Outcome, StreamId, Table};
 use crate::core::ring::node::Moment;
 use crate::core::transaction::Item;
+use crate::location::tasks;
 use crate::store::calls::Stage;
 use crate::store::error::StoreError;
 use bytes::Bytes;
@@ -81,7 +82,7 @@ impl Managed {
             wake: Notify::new(),
             tables: watch::Sender::new(None),
         });
-        tokio::spawn(managed.clone().run(groups, group));
+        tasks::spawn(managed.clone().run(groups, group));
         managed
     }
 

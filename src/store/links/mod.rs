@@ -31,6 +31,7 @@ use crate::core::ring::node::{Address, Liveness, NodeId, RingId};
 use crate::core::ring::probes::Prober;
 use crate::core::ring::segment_set::SegmentSet;
 use crate::core::ring::token::{Epoch, Segment};
+use crate::location::tasks;
 use crate::wire::MAX_MESSAGE_BYTES;
 use crate::wire::channel::{self, Channel};
 use crate::wire::convert::{self, Malformed, id_bytes};
@@ -351,7 +352,7 @@ impl Links {
         deadline: Instant,
     ) {
         let links = self.clone();
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             let result = links.run_here(node, &program, deadline).await.map(Box::new);
             links.inbox.send(Input::Results(node, vec![(id, result)]));
         });

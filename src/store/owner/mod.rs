@@ -24,6 +24,7 @@ use super::ring::{Ring, no_member};
 use crate::core::record::clock::Clock;
 use crate::core::ring::layout::Layout;
 use crate::location::state::NodeState;
+use crate::location::tasks;
 use crate::replica::{Refusal, Replica};
 use crate::storage::StorageError;
 use crate::storage::vault::Vault;
@@ -124,7 +125,7 @@ impl Owner {
         committer.replica().install(layout.clone());
         if !committer.replica().unneeded(&layout).is_empty() {
             // This may take long, and no request has to wait for it.
-            tokio::spawn(tidy(self.ring.clone(), committer.clone(), layout));
+            tasks::spawn(tidy(self.ring.clone(), committer.clone(), layout));
         }
         Ok(())
     }
@@ -168,7 +169,7 @@ impl Owner {
         work: impl FnOnce(&Owner) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, StoreError> {
         let owner = self.clone();
-        let done = tokio::task::spawn_blocking(move || work(&owner)).await;
+        let done = tasks::blocking(move || work(&owner)).await;
         done.map_err(|error| StoreError::Internal(format!("an internal error on this node: {error}")))?
     }
 

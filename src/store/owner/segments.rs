@@ -6,6 +6,7 @@ use crate::core::replica::digest::{Digest, PartSet};
 use crate::core::replica::handoff::Wanted;
 use crate::core::replica::repair::MAX_COMPARED;
 use crate::core::ring::token::{Epoch, Segment};
+use crate::location::tasks;
 use crate::store::error::StoreError;
 use crate::wire::budget::Held;
 use crate::wire::convert::{self, id_bytes};
@@ -131,7 +132,7 @@ pub(in crate::store) fn serve(
     })?;
     let (sender, receiver) = mpsc::channel(PAGES_AHEAD);
     let epoch = request.epoch;
-    tokio::spawn(async move {
+    tasks::spawn(async move {
         for wanted in wanted {
             match serve_segment(&owner, epoch, wanted, &sender).await {
                 Ok(true) => {}

@@ -4,6 +4,7 @@ use super::Peers;
 use crate::core::replica::count::Count;
 use crate::core::request::question::ScanPage;
 use crate::core::ring::token::Segment;
+use crate::location::tasks;
 use crate::store::error::StoreError;
 use crate::store::links::older::Features;
 use crate::store::messages::{Streamed, held, streamed};
@@ -36,7 +37,7 @@ impl StorePeerService for Peers {
         let (sender, answers) = Answers::channel(request.extensions().get().cloned().unwrap_or_default());
         let (peers, frames) = (self.clone(), request.into_inner());
         let stranger = self.inbound_links.take(None);
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             if let Err(error) = peers.serve_link(stranger, frames, &sender).await {
                 tracing::debug!(%error, "a link to this node ended");
             }

@@ -26,6 +26,7 @@ use crate::core::ring::node::NodeId;
 use crate::core::ring::protocol::TRANSACTIONS;
 use crate::core::ring::token::{Epoch, Segment};
 use crate::location::access::Access;
+use crate::location::tasks;
 use crate::store::error::StoreError;
 use crate::wire::convert::{self, Cursor};
 use crate::wire::status;
@@ -416,7 +417,7 @@ impl Requests {
         let (requests, access, segments) = (self.clone(), access.clone(), self.ring.layout()?.segments);
         let memory = Arc::new(ScanMemory::new(self.memory_of(&access))?);
         let ((sender, receiver), of_results) = (mpsc::channel(1), memory.clone());
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             let mut message = Message::new(sender, access, wanted.prefix.clone(), limit);
             let ended = match from {
                 Start::BySegment(from) => {

@@ -2,6 +2,7 @@
 
 use super::Upkeep;
 use crate::core::replica::repair::RepairProgress;
+use crate::location::tasks;
 use crate::store::error::StoreError;
 use crate::wire::store::RepairResponse;
 use std::sync::Arc;
@@ -14,7 +15,7 @@ pub(crate) fn on_demand(
     upkeep: Arc<Upkeep>,
 ) -> impl Stream<Item = Result<RepairResponse, StoreError>> + Send + 'static {
     let (sender, receiver) = watch::channel(None);
-    tokio::spawn(async move {
+    tasks::spawn(async move {
         let mut report = |progress| _ = sender.send_replace(Some(Ok(response(progress, false))));
         let round = async {
             upkeep.ring.layout()?;

@@ -9,6 +9,7 @@ use crate::core::ring::node::NodeId;
 use crate::core::watch::hint::Hints;
 use crate::core::watch::{SubscriberId, Watch, WatchAction};
 use crate::location::access::Access;
+use crate::location::tasks;
 use crate::store::error::StoreError;
 use crate::wire::budget::Held;
 use bytes::Bytes;
@@ -77,7 +78,7 @@ pub(super) fn start(watches: Arc<Watches>, state: State, topic: Topic, access: &
         polls: BTreeMap::new(),
         turn: None,
     };
-    tokio::spawn(async move {
+    tasks::spawn(async move {
         let why = driver.run().await.err();
         driver.news.send_replace(why);
     });

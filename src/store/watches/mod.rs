@@ -24,6 +24,7 @@ use crate::core::ring::token::Epoch;
 use crate::core::watch::hint::Scope;
 use crate::core::watch::{Event, Marker};
 use crate::location::access::Access;
+use crate::location::tasks;
 use crate::store::error::StoreError;
 use crate::wire::budget::{Budget, Held};
 use base64::Engine;
@@ -166,7 +167,7 @@ impl Watches {
         let topic = Topic { scope, keys_only: request.keys_only };
         let mut serving = Serving::new(self.clone(), topic, marker, access, values)?;
         let (sender, mut receiver) = mpsc::channel(1);
-        let task = tokio::spawn(async move {
+        let task = tasks::spawn(async move {
             let (Err(why), _counted) = (serving.run(&sender).await, counted);
             why
         });

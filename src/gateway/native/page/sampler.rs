@@ -9,6 +9,7 @@ use crate::gateway::json::{from_median, id, state};
 use crate::location::Location;
 use crate::location::access::Access;
 use crate::location::service::Service;
+use crate::location::tasks;
 use crate::store::Store;
 use crate::store::groups::{Groups, messages};
 use crate::store::traffic::Traffic;
@@ -148,7 +149,7 @@ impl Sampler {
         let (samples, (opened, pages)) = (Samples::default(), mpsc::channel(1));
         let parts = |store: &Store| (Arc::downgrade(&store.groups), Arc::downgrade(&store.requests.traffic));
         let (groups, traffic) = store.map(parts).unwrap_or_default();
-        tokio::spawn(
+        tasks::spawn(
             Task { location: location.clone(), groups, traffic, samples: samples.clone() }.run(pages),
         );
         Sampler { location, samples, opened }
