@@ -2,8 +2,8 @@
 """Checks that `.ci/api.txt` lists the Rust API that later versions have to keep: `python3 .ci/check_api.py [--write]`.
 
 So each addition and each removal shows in a diff. The API is the crate's root, its promised modules, and the types of
-our other crates that these show. The names come from the workspace's documentation, which this script builds. A struct or an enum
-is marked `closed` if programs can name all its parts, so that it can't get another one.
+our other crates that these show. The names come from the workspace's documentation, which this script builds.
+A struct or an enum is marked `closed` if programs can name all its parts, so that it can't get another one.
 """
 
 import difflib

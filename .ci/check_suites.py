@@ -25,7 +25,9 @@ NO_TEST = "no test, but "
 def main() -> int:
     os.chdir(Path(__file__).resolve().parents[1])
     workspace = json.loads(subprocess.check_output(["cargo", "metadata", "--no-deps", "--format-version=1"]))
-    files = subprocess.check_output(["git", "ls-files", "--cached", "--others", "--exclude-standard", "*.rs"], text=True)
+    files = subprocess.check_output(
+        ["git", "ls-files", "--cached", "--others", "--exclude-standard", "*.rs"], text=True
+    )
     sources = {file: file.read_text() for file in map(Path, files.splitlines()) if file.exists()}
     tests = {file: text for file, text in sources.items() if TEST.search(text)}
     problems = [*unknown_reasons(sources), *not_compiled(workspace, tests), *not_run(workspace, tests)]
@@ -66,7 +68,7 @@ def not_run(workspace: Any, tests: dict[Path, str]) -> Iterator[str]:
                 yield f"{main_file}: no suite runs these tests: add a step to a script in .ci"
             for suite in {reason for file in own for reason in IGNORE.findall(tests[file])} & set(SCRIPTS):
                 if not has(commands[suite], rf"ignored_as {suite} |--include-ignored"):
-                    yield f'{main_file}: {SCRIPTS[suite]} leaves out its tests that are ignored as "{suite}": add a step'
+                    yield f'{main_file}: {SCRIPTS[suite]} leaves out its tests ignored as "{suite}": add a step'
 
 
 def has(commands: list[str], pattern: str) -> bool:

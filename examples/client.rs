@@ -1,7 +1,7 @@
 //! Reads and writes the keys of a running ring. Start `storeserver` first, and then this:
 //!
 //! ```text
-//! cargo run --example client
+//! cargo run -p examples --example client
 //! ```
 
 #![allow(clippy::print_stdout, reason = "its output is for the user")]

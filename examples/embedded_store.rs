@@ -2,9 +2,9 @@
 //! terminals. `colour blue` stores a value, `colour` reads it, and Ctrl-C hands the keys over and leaves.
 //!
 //! ```text
-//! cargo run --example embedded_store -- 9910
-//! cargo run --example embedded_store -- 9911
-//! cargo run --example embedded_store -- 9912
+//! cargo run -p examples --example embedded_store -- 9910
+//! cargo run -p examples --example embedded_store -- 9911
+//! cargo run -p examples --example embedded_store -- 9912
 //! ```
 
 #![allow(clippy::print_stdout, reason = "its output is for the user")]

@@ -1,12 +1,12 @@
 //! Four common uses of shared state: a job lock, a rate limiter, sessions, and a leader election. Start `storeserver`
-//! first, and then:
+//! first. `cargo run -p examples --example recipes -- ARGUMENTS` then runs one of these:
 //!
 //! ```text
-//! cargo run --example recipes -- job backup 5       runs a job for 5 seconds, unless another process runs it
-//! cargo run --example recipes -- allow 10.0.0.7 3   allows 3 requests of a client in a minute
-//! cargo run --example recipes -- login ann          starts a session, and prints its id
-//! cargo run --example recipes -- visit ID           finds the user of a session, and makes it last longer
-//! cargo run --example recipes -- lead cluster       waits until it is the leader, and leads until it is stopped
+//! recipes job backup 5       runs a job for 5 seconds, unless another process runs it
+//! recipes allow 10.0.0.7 3   allows 3 requests of a client in a minute
+//! recipes login ann          starts a session, and prints its id
+//! recipes visit ID           finds the user of a session, and makes it last longer
+//! recipes lead cluster       waits until it is the leader, and leads until it is stopped
 //! ```
 //!
 //! `examples/clients` has the same in Python and for Node. All of them work together.

@@ -1,5 +1,5 @@
-//! Divides jobs among processes, without a store. Run `cargo run --example shard_work` in several terminals, and end
-//! some of them with Ctrl-C or `kill -9`. The ring goes on as long as a majority of its members is up.
+//! Divides jobs among processes, without a store. Run `cargo run -p examples --example shard_work` in several
+//! terminals, and end some of them with Ctrl-C or `kill -9`. The ring goes on as long as a majority of its members is up.
 
 #![allow(clippy::print_stdout, reason = "its output is for the user")]
 

@@ -1,8 +1,8 @@
 //! A service with data of its own, which moves when the ring changes: a set of words in memory, three copies of each.
 //!
 //! ```text
-//! cargo run --example shared_words -- 127.0.0.1:9910                    # makes a ring
-//! cargo run --example shared_words -- 127.0.0.1:9911 127.0.0.1:9910     # joins it
+//! cargo run -p examples --example shared_words -- 127.0.0.1:9910                    # makes a ring
+//! cargo run -p examples --example shared_words -- 127.0.0.1:9911 127.0.0.1:9910     # joins it
 //! ```
 //!
 //! Each process prints the address of its service, which answers one line per connection: `add WORD` or `has WORD`.

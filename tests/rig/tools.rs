@@ -31,7 +31,7 @@ pub(crate) fn program(name: &str) -> &str {
 pub(crate) fn example(name: &str) -> Option<String> {
     let path = Path::new(env!("CARGO_BIN_EXE_location")).with_file_name("examples").join(name);
     if !path.exists() {
-        not_tested(&format!("the example {name}: `cargo build --examples` makes it"));
+        not_tested(&format!("the example {name}: `cargo examples` makes it"));
         return None;
     }
     Some(path.to_str().unwrap().to_owned())
