@@ -30,11 +30,13 @@ FOREIGN = re.compile(
 
 def main() -> int:
     os.chdir(Path(__file__).resolve().parents[1])
-    # rustdoc links only to a crate whose pages exist already, and `--no-deps` documents crates in any order.
-    for packages in (["--package", "thrifty-core"], ["--workspace", "--exclude", "thrifty-core"]):
-        if subprocess.run(["cargo", "doc", "--no-deps", "--quiet", *packages], check=False).returncode:
-            return 1
     docs = Path(os.environ.get("CARGO_TARGET_DIR", "target"), "doc").resolve()
+    # rustdoc links only to a crate whose pages exist already, and `--no-deps` documents crates in any order. So the
+    # second round documents `thrifty` again. Other packages in the first round would compile with other features.
+    for _ in range(2):
+        (docs / "thrifty/index.html").unlink(missing_ok=True)
+        if subprocess.run(["cargo", "doc", "--no-deps", "--quiet", "--workspace"], check=False).returncode:
+            return 1
     lines = sorted(set(listing(docs)))
     if sys.argv[1:] == ["--write"]:
         LISTING.write_text("".join(lines))

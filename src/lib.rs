@@ -58,6 +58,7 @@ pub mod testing;
 pub mod tools;
 
 #[cfg(feature = "client")]
+#[doc(no_inline)]
 pub use client::{Client, ClientConfig, ClientError, KeyCondition, PutOptions, TransactError, Transaction};
 #[cfg(feature = "location")]
 pub use location::{Location, LocationConfig};

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-/// The time for a request, or for its next [`PART_BYTES`].
+/// The time for a request, or for its next 64 KiB.
 pub const ARRIVAL: Duration = Duration::from_secs(12);
 
 /// With [`ARRIVAL`], this is 44 kbit/s.

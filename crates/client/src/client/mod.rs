@@ -54,7 +54,6 @@ mod watch;
 pub use batch::{Done, Item};
 pub use find::find_on_loopback;
 pub use follow::Followed;
-#[doc(hidden)]
 pub use group::lease_clock;
 pub use group::{
     CleanupError, Group, GroupOptions, GroupSummary, GroupTable, Hold, NotMine, Owner, Router, Shard,

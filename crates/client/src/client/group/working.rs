@@ -29,6 +29,7 @@ use tonic::Status;
 const LONGEST_SLEEP: Duration = Duration::from_secs(1);
 
 /// A steady clock that goes on while the machine is suspended, in whole milliseconds as in the protocol.
+#[doc(hidden)]
 pub fn now() -> Moment {
     #[cfg(target_os = "linux")]
     let time = clock_gettime(ClockId::Boottime);

@@ -5,7 +5,7 @@
 
 use super::places::OWN_PLACES;
 
-/// The most requests in flight. Beside other busy connections, there are [places](super::places) for fewer.
+/// The most requests in flight. Beside other busy connections, there are places for fewer.
 pub const REQUESTS_AT_ONCE: usize = 512;
 
 /// The most values that are asked for at the same time.
