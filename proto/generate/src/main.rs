@@ -11,12 +11,14 @@ include!("checksum.rs");
 
 fn main() -> Result<(), Box<dyn Error>> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    let generated =
-        std::env::args_os().nth(1).map_or_else(|| root.join("crates/wire/src/generated"), Into::into);
+    let (generated, checksum_folder) = match std::env::args_os().nth(1) {
+        Some(folder) => (folder.clone().into(), folder.into()),
+        None => (root.join("crates/wire/src/generated"), root.join("proto")),
+    };
     // protox is written in Rust, so that no protoc has to be installed.
     let descriptors = protox::compile(FILES, [root.join("proto")])?;
     std::fs::write(generated.join("thrifty.bin"), descriptors.encode_to_vec())?;
-    std::fs::write(root.join("proto/generated.checksum"), checksum(&root.join("proto"))?)?;
+    std::fs::write(checksum_folder.join("generated.checksum"), checksum(&root.join("proto"))?)?;
     tonic_prost_build::configure()
         .out_dir(generated)
         .bytes(".")
