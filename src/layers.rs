@@ -3,12 +3,12 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The layers from the lowest to the highest. Each may use itself and those before it.
-const LAYERS: [&str; 6] = ["location", "store", "gateway", "node", "cli", "tools"];
-
-fn rank(layer: &str) -> Option<usize> {
-    LAYERS.iter().position(|known| *known == layer)
-}
+/// The layers of each crate, from the lowest to the highest. Each may use itself and those before it.
+const LAYERS: [(&str, &[&str]); 3] = [
+    ("crates/client/src", &["client", "cache"]),
+    ("crates/tools/src", &["cli", "storeget", "storeput", "storectl", "storebench"]),
+    ("src", &["location", "store", "gateway", "node", "cli", "tools"]),
+];
 
 fn sources(folder: &Path, found: &mut Vec<PathBuf>) {
     for entry in fs::read_dir(folder).unwrap() {
@@ -34,17 +34,20 @@ fn named(source: &str) -> Vec<(usize, String)> {
 
 #[test]
 fn no_layer_uses_one_above_it() {
-    let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
-    let mut files = Vec::new();
-    sources(&src, &mut files);
     let mut wrong = Vec::new();
-    for file in files {
-        let inside = file.strip_prefix(&src).unwrap();
-        let first = inside.components().next().unwrap().as_os_str().to_string_lossy();
-        let Some(own) = rank(first.trim_end_matches(".rs")) else { continue };
-        for (line, layer) in named(&fs::read_to_string(&file).unwrap()) {
-            if rank(&layer).is_some_and(|other| other > own) {
-                wrong.push(format!("{}:{line} uses {layer}", inside.display()));
+    for (folder, layers) in LAYERS {
+        let rank = |layer: &str| layers.iter().position(|known| *known == layer);
+        let src = Path::new(env!("CARGO_MANIFEST_DIR")).join(folder);
+        let mut files = Vec::new();
+        sources(&src, &mut files);
+        for file in files {
+            let inside = file.strip_prefix(&src).unwrap();
+            let first = inside.components().next().unwrap().as_os_str().to_string_lossy();
+            let Some(own) = rank(first.trim_end_matches(".rs")) else { continue };
+            for (line, layer) in named(&fs::read_to_string(&file).unwrap()) {
+                if rank(&layer).is_some_and(|other| other > own) {
+                    wrong.push(format!("{folder}/{}:{line} uses {layer}", inside.display()));
+                }
             }
         }
     }
