@@ -27,7 +27,7 @@ install_programs() { # FILE FOLDER
 # features, versions and options of Cargo. A few may be missing anyway, because the optimiser makes functions, too.
 check_symbols() { # FILE PROFILE
   local crate library built missing
-  for crate in thrifty thrifty_{core,storage,wire}; do
+  for crate in thrifty thrifty_{client,core,storage,wire}; do
     symbols() { grep -oE "_(ZN|R[[:alnum:]_]*_)${#crate}${crate}[0-9][^ :;]*" | sed 's/\.[.0-9]*$//' | sort -u; }
     # The static program itself has no symbols.
     library=$(ls -t "${1%/*}/deps/lib$crate"-*.rlib | sed -n 1p)

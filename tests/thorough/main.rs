@@ -1,7 +1,7 @@
 //! Stories like those of `tests/it` that take long: faults of all kinds, load and attacks. Some need a browser or
 //! Redis beside the ring.
 //!
-//! `cargo test` neither builds nor runs them. `cargo test --test thorough` and `.ci/long` do.
+//! `cargo test` neither builds nor runs them. `.ci/long` does, or `cargo examples` and `cargo test --test thorough`.
 
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "helpers of tests are tests")]
 
