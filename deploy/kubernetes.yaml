@@ -53,7 +53,7 @@ metadata:
   name: thrifty
   annotations:
     # By this, the chart knows whether an upgrade restarts the pods.
-    checksum/pod: "1e650919c0c72052725047e3e4be530aa29f4b4283c1b3495d2ed5cd0581da3e"
+    checksum/pod: "699cb5498eef6d762b49cb595541c3f1e57cf718ab721efe951eb724266b1e6e"
 spec:
   replicas: 3
   serviceName: thrifty
