@@ -8,7 +8,8 @@ files=target/release-files unfinished=target/release-files.unfinished
 rm -rf "$files" "$unfinished"
 
 step "each crate builds from its package"
-cargo package "${packages[@]}" --locked --quiet
+# Each crate builds its dependencies with its own features, and none of this runs.
+CARGO_PROFILE_DEV_OPT_LEVEL=0 cargo package "${packages[@]}" --locked --quiet
 
 step "no request takes more instructions than recorded"
 if [ "$(uname -m)" = x86_64 ]; then
