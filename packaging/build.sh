@@ -13,6 +13,9 @@ source "$(dirname "$0")/common.sh"
 export RUSTFLAGS="${2:-} --remap-path-prefix=${CARGO_HOME:-$HOME/.cargo}=cargo --remap-path-prefix=$PWD=."
 export CFLAGS="-ffile-prefix-map=${CARGO_HOME:-$HOME/.cargo}=cargo"
 
+# Otherwise the program has a copy of a generic function for each crate that uses it.
+RUSTFLAGS+=" -Zshare-generics"
+
 # For tune.sh. Zig has another version of LLVM, so the C code takes no part in a profile.
 CFLAGS+=" -fno-profile-generate -fno-profile-use"
 profiler=()
