@@ -102,7 +102,10 @@ impl Agent {
         let now = self.now();
         let timer = &mut self.leaving.as_mut()?.timer;
         let census = self.location.census(self.membership.layout());
-        let late = timer.is_over(&census, now).then(|| format!("this node gives up its handoff {timer}"));
+        let (phase, misses_layout) = (self.membership.layout().phase, self.membership.misses_layout());
+        let late = timer
+            .is_over(&census, phase, misses_layout, now)
+            .then(|| format!("this node gives up its handoff {timer}"));
         if self.host.keeps_data() {
             let late = late.filter(|_| !self.has_data_in_memory() && !self.has_to_stay())?;
             return Some(format!("{late}. {}. It keeps its data: start it again", self.risk(census)));

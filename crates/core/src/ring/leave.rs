@@ -1,7 +1,7 @@
 //! How long a leaving node waits for the others, and how far its handoff is.
 
 use crate::ring::census::Census;
-use crate::ring::layout::Layout;
+use crate::ring::layout::{Layout, Phase};
 use crate::ring::node::{Moment, NodeId};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -21,24 +21,43 @@ pub struct LeaveTimer {
     timeout: Duration,
     since: Moment,
     steps: BTreeMap<NodeId, u64>,
+    phase: Phase,
+    /// The time without progress in the transitions that were aborted one after the other, and between them.
+    wasted: Option<Duration>,
 }
 
 impl LeaveTimer {
     /// The timer of a node that is asked to leave now. Any timeout but [`WHILE_PROGRESSING`] limits the whole leave.
     pub fn new(timeout: Duration, now: Moment) -> Self {
-        LeaveTimer { timeout, since: now, steps: BTreeMap::new() }
+        LeaveTimer { timeout, since: now, steps: BTreeMap::new(), phase: Phase::Stable, wasted: None }
     }
 
     /// Whether the time is over. The work of any member is progress, because the leave may have to wait for an earlier
-    /// change of the ring, or for an owner that heals.
-    pub fn is_over(&mut self, census: &Census, now: Moment) -> bool {
-        for (id, vitals) in &census.vitals {
-            let has_moved = self.steps.insert(*id, vitals.steps).is_some_and(|before| before < vitals.steps);
-            if has_moved && self.timeout == WHILE_PROGRESSING {
-                self.since = now;
+    /// change of the ring, or for an owner that heals. But the work of an aborted transition doesn't begin the time
+    /// anew. Nor does any work while this node misses a layout, without which it can't hand over.
+    pub fn is_over(&mut self, census: &Census, phase: Phase, misses_layout: bool, now: Moment) -> bool {
+        if self.timeout == WHILE_PROGRESSING {
+            self.enter(phase, now);
+            for (id, vitals) in &census.vitals {
+                let has_moved =
+                    self.steps.insert(*id, vitals.steps).is_some_and(|before| before < vitals.steps);
+                if has_moved && !misses_layout {
+                    self.since = now;
+                }
             }
         }
-        now.saturating_sub(self.since) >= self.timeout
+        self.wasted.unwrap_or_default() + now.saturating_sub(self.since) >= self.timeout
+    }
+
+    fn enter(&mut self, phase: Phase, now: Moment) {
+        match (std::mem::replace(&mut self.phase, phase), phase, self.wasted) {
+            (_, Phase::ReadNew, _) => self.wasted = None,
+            (Phase::Dual, Phase::Stable, _) | (Phase::Stable, Phase::Dual, Some(_)) => {
+                *self.wasted.get_or_insert_default() += now.saturating_sub(self.since);
+                self.since = now;
+            }
+            _ => {}
+        }
     }
 
     /// Whether the node stays although its time is over. The default timeout never costs a key its quorum.
@@ -103,11 +122,42 @@ mod tests {
 
     /// The second at which a node gives up, if another one has made so many steps by each second.
     fn gives_up(timeout: Duration, steps: impl Fn(u64) -> u64) -> Option<u64> {
+        gives_up_in(timeout, false, |at| (Phase::Dual, steps(at)))
+    }
+
+    fn gives_up_in(
+        timeout: Duration,
+        misses_layout: bool,
+        ring: impl Fn(u64) -> (Phase, u64),
+    ) -> Option<u64> {
         let mut timer = LeaveTimer::new(timeout, Moment::ZERO);
         (0..10_000).find(|at| {
-            let vitals = [(NodeId(2), Vitals { steps: steps(*at), ..Vitals::default() })].into();
-            timer.is_over(&Census { vitals, ..Census::default() }, Duration::from_secs(*at))
+            let (phase, steps) = ring(*at);
+            let vitals = [(NodeId(2), Vitals { steps, ..Vitals::default() })].into();
+            timer.is_over(
+                &Census { vitals, ..Census::default() },
+                phase,
+                misses_layout,
+                Duration::from_secs(*at),
+            )
         })
+    }
+
+    #[test]
+    fn the_work_of_an_aborted_transition_is_no_progress() {
+        // Each attempt copies for 10 s, and is stuck for 25 s. The next one begins 5 s later.
+        let attempts = |end| {
+            move |at: u64| (if at % 40 < 35 { Phase::Dual } else { end }, at / 40 * 10 + (at % 40).min(10))
+        };
+        assert_eq!(gives_up_in(WHILE_PROGRESSING, false, attempts(Phase::Stable)), Some(81));
+        assert_eq!(gives_up_in(WHILE_PROGRESSING, false, attempts(Phase::ReadNew)), None);
+        assert_eq!(gives_up_in(WHILE_PROGRESSING, true, |at| (Phase::Stable, at)), Some(61));
+    }
+
+    #[test]
+    fn a_long_handoff_goes_on_after_one_abort() {
+        let ring = |at| (if (600..605).contains(&at) { Phase::Stable } else { Phase::Dual }, at);
+        assert_eq!(gives_up_in(WHILE_PROGRESSING, false, ring), None);
     }
 
     #[test]
