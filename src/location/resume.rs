@@ -13,12 +13,16 @@ use crate::core::ring::discovery::Probed;
 use crate::core::ring::layout::{Layout, Replicas};
 use crate::core::ring::node::{Address, Liveness, NodeId};
 use crate::core::ring::obstacle::ADVISE_GIVING_UP_AFTER;
-use crate::core::ring::resume::{Copied, Restarted, Resumption, follows, resumes, whereabouts};
+use crate::core::ring::resume::{
+    Copied, Restarted, Resumption, follows, has_heard_most_others, resumes, whereabouts,
+};
 use crate::wire::channel;
 use crate::wire::convert::{self, id_bytes};
 use crate::wire::location::{ProbeRequest, ProbeResponse};
 use crate::wire::probe::{self, Silent};
+use futures_util::StreamExt;
 use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -56,13 +60,12 @@ pub(super) async fn resume(
         )
     };
     // A slow resolver must not use up the time, because only the others know whether this disk is an old copy.
-    let _kept_for_the_probes =
-        join_all(saved(state).iter().chain(&location.shared.config.peers).map(channel::resolve)).await;
-    let end = Instant::now() + ASK_FOR;
-    let mut said: Option<Instant> = None;
+    let _kept_for_the_probes = join_all(saved(state).iter().map(channel::resolve)).await;
+    let (mut end, mut said) = (None, None::<Instant>);
     loop {
-        let Heard { answers, unclear, hangs, silent } =
+        let Heard { answers, unclear, hangs, silent, since } =
             look(location, &layout, &mut surroundings, saved(state)).await?;
+        let end = *end.get_or_insert(since + ASK_FOR);
         let skipped_step = location.skipped_step(&layout, &answers, &silent);
         let answers = probed(&answers);
         let (me, generation) = (state.id, state.generation);
@@ -166,6 +169,8 @@ struct Heard {
     hangs: Option<Address>,
     /// The members that have not answered.
     silent: Vec<Silent>,
+    /// When the probes were sent, after the wait for names.
+    since: Instant,
 }
 
 /// What this member asks the others.
@@ -186,12 +191,23 @@ async fn look(
     surroundings: &mut Surroundings<'_>,
     saved: Vec<Address>,
 ) -> Result<Heard, LocationError> {
-    let (config, request, asked) = (&location.shared.config, question(location), location.sources().steady());
+    let (config, request) = (&location.shared.config, question(location));
     let members: BTreeSet<Address> = saved.iter().cloned().collect();
     let (mut addresses, unheard) = surroundings.nearby()?;
-    let told = join_all(config.peers.iter().map(channel::resolve)).await;
-    addresses.extend(told.into_iter().flatten().flatten().chain(saved));
-    let (mut answers, mut silent) = probe::ask(&addresses, config.tls.as_ref(), &request).await;
+    addresses.extend(saved);
+    let mut lookups = FuturesUnordered::from_iter(config.peers.iter().map(channel::resolve));
+    // While the names of the peers are being looked up, the saved addresses may be enough.
+    let (mut answers, mut silent, since, asked) = loop {
+        let end = Instant::now() + ASK_AGAIN;
+        while let Ok(Some(found)) = tokio::time::timeout_at(end, lookups.next()).await {
+            addresses.extend(found.unwrap_or_default());
+        }
+        let (since, asked) = (Instant::now(), location.sources().steady());
+        let (answers, silent) = probe::ask(&addresses, config.tls.as_ref(), &request).await;
+        if lookups.is_empty() || has_heard_most_others(layout, location.me(), &probed(&answers)) {
+            break (answers, silent, since, asked);
+        }
+    };
     // The addresses at which the others know this node. If it runs on a copy of a data directory, the original is
     // there.
     let known: BTreeSet<Address> = answers.iter().filter_map(|answer| answer.known_at.parse().ok()).collect();
@@ -209,7 +225,7 @@ async fn look(
     }
     let unclear = unheard.is_some() || !silent.is_empty();
     silent.retain(|silent| members.contains(&silent.address));
-    Ok(Heard { answers, unclear, hangs, silent })
+    Ok(Heard { answers, unclear, hangs, silent, since })
 }
 
 fn probed(answers: &[ProbeResponse]) -> Vec<Probed> {

@@ -193,3 +193,16 @@ fn outdated_backup_refuses_to_start_although_the_resolver_is_slow() {
     assert_eq!(restored.end(), Some(4), "{}", restored.stderr());
     assert!(restored.stderr().contains("older copy"), "{}", restored.stderr());
 }
+
+#[test]
+fn member_restarts_without_the_names_of_its_peers_while_the_resolver_hangs() {
+    let rig = Rig::new();
+    let Some(library) = rig.library("slow resolvers", &["tests/thorough/slow_resolver.c"]) else { return };
+    let (slow, hangs) = (rig.data("slow"), rig.data("hangs"));
+    rig.give_servers([("LD_PRELOAD", library), ("SLOW_RESOLVER", slow), ("DEAD_RESOLVER", hangs.clone())]);
+    let mut nodes = rig.ring_of(3);
+    let address = nodes[2].address();
+    nodes[2].stop();
+    fs::write(hangs, "").unwrap();
+    rig.node("3", &address, &["--peer", "db.test"]).says("resuming as a member");
+}

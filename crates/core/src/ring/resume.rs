@@ -7,6 +7,7 @@
 //!   that.
 //! - It may run on a copy of a data directory. Then the node that is already running continues, and the copy stops.
 
+use crate::request::quorum::majority;
 use crate::ring::discovery::{Probed, Stage};
 use crate::ring::layout::Layout;
 use crate::ring::node::{Address, Generation, NodeId};
@@ -89,6 +90,12 @@ pub fn follows(me: NodeId, saved: &Layout, newer: &Layout, answers: &[Probed]) -
     }
 }
 
+/// Whether a majority of the other members has answered, so that `me` needn't look further. It doesn't count itself,
+/// because its own directory may be an old copy.
+pub fn has_heard_most_others(layout: &Layout, me: NodeId, answers: &[Probed]) -> bool {
+    whereabouts(layout, me, answers).len() >= majority(layout.ids().filter(|id| *id != me).count())
+}
+
 /// The addresses of the other members that answered.
 pub fn whereabouts(layout: &Layout, me: NodeId, answers: &[Probed]) -> BTreeMap<NodeId, Address> {
     let others = answers.iter().filter(|answer| answer.node != me && layout.is_member(answer.node));
@@ -115,6 +122,20 @@ mod tests {
             known_generation: 0,
             known_written: 0,
         }
+    }
+
+    #[test]
+    fn a_member_does_not_count_itself_among_those_that_it_has_heard() {
+        let is_enough = |members, heard: &[u128]| {
+            let ring = ring_of(members, 3, 4);
+            has_heard_most_others(
+                &ring,
+                ME,
+                &Vec::from_iter(heard.iter().map(|id| answer(*id, Stage::Member, &ring))),
+            )
+        };
+        assert!(is_enough(2, &[2]) && is_enough(3, &[2, 3]) && is_enough(4, &[2, 4]));
+        assert!(!is_enough(1, &[1]) && !is_enough(3, &[1, 2, 2, 9]));
     }
 
     #[test]

@@ -90,7 +90,10 @@ impl Connect {
         if let Some(warning) = config.tls.as_ref().and_then(Tls::expiry_warning) {
             notice(&logging::program(), &warning);
         }
-        let client = Client::connect(seeds, config).await?;
+        let client = tokio::select! {
+            client = Client::connect(seeds.clone(), config) => client?,
+            late = self.late_lookup(&seeds) => return Err(late),
+        };
         if !self.outlasts_ring {
             client.stay_with_ring();
         }
@@ -104,6 +107,22 @@ impl Connect {
                 Err(ClientError::Refused(message))
             }
         }
+    }
+
+    /// Ends only if a lookup takes longer than a timeout that the user has set.
+    async fn late_lookup(&self, seeds: &[Address]) -> ClientError {
+        if let Some(timeout) = self.asked_timeout {
+            let end = tokio::time::Instant::now() + timeout;
+            for seed in seeds {
+                if tokio::time::timeout_at(end, thrifty_wire::channel::resolve(seed)).await.is_err() {
+                    return ClientError::NoNode(format!(
+                        "no name server has resolved {} within {timeout:?}: give an IP address, or a longer --timeout",
+                        seed.host()
+                    ));
+                }
+            }
+        }
+        std::future::pending().await
     }
 
     /// Searches for nodes of the chosen ring.
