@@ -149,6 +149,7 @@ fn peer_seeds(ring: &Layout) -> Vec<Seed> {
         packets: vec![Bytes::from_static(b"packet")],
         report: Some(convert::report_to(report)),
         join: Some(joiner.clone()),
+        predecessor: Bytes::new(),
         all_stop: true,
         generation: 2,
         suspected: Some(1),

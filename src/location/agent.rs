@@ -23,7 +23,8 @@ use super::{
     Clocks, Departure, HoldingsSource, Location, LocationConfig, LocationError, SegmentHost, Shared, Stage,
     announcements, entry, resume,
 };
-use crate::core::ring::layout::{Layout, Replicas, Standing};
+use crate::core::ring::joins::{Call, Join};
+use crate::core::ring::layout::{Layout, Member, Replicas, Standing};
 use crate::core::ring::membership::{Membership, Message, Output};
 use crate::core::ring::names::Names;
 use crate::core::ring::node::{Address, Generation, Liveness, Moment, NodeId};
@@ -106,6 +107,10 @@ pub(super) enum Input {
     Version(u32, Epoch, Duration),
     /// The same for another number of replicas.
     Replicas(Replicas, Epoch, Duration),
+    /// This node has sent a request to join, for itself or for another one.
+    Join(NodeId, Join),
+    /// This voter has tried to call a node that wants to join.
+    Called(NodeId, Member, Call),
     /// A gossip call to this node has failed.
     Unanswered(NodeId),
     /// Gossip has met a node of another ring.
@@ -154,6 +159,7 @@ pub(crate) fn start_with(
         layout: Default::default(),
         layouts: watch::channel(None).0,
         members: Default::default(),
+        addresses: Default::default(),
         doubtful: Default::default(),
         announcement: Default::default(),
         announcements: Default::default(),
@@ -251,7 +257,7 @@ async fn take_part(
             None => match entry::enter_ring(location, lan, &state, replaces, &mut inbox).await? {
                 Some((made, true)) => (made, true),
                 Some((joined, false)) => {
-                    replace::expect_namesake(location, &mut state).await?;
+                    replace::expect_predecessor(location, &mut state).await?;
                     (joined, false)
                 }
                 None => return Ok(Departure::Stopped),
@@ -392,6 +398,15 @@ impl Agent {
                     }
                     Some(Input::Replicas(replicas, checked, timeout)) => {
                         self.membership.ask_replicas(replicas, checked, self.now() + timeout);
+                        None
+                    }
+                    Some(Input::Join(from, join)) => {
+                        self.heard(from);
+                        let outputs = self.decide(|m, now, view| m.hear_join(from, join, now, view));
+                        self.carry_out(outputs, None).await?
+                    }
+                    Some(Input::Called(voter, joiner, call)) => {
+                        self.membership.called(voter, &joiner, call, self.now());
                         None
                     }
                     Some(Input::Unanswered(id)) => {
@@ -576,6 +591,9 @@ impl Agent {
             tracing::warn!(target: "thrifty::news", "stopping: {why}");
             return Ok(Some(Departure::Stopped));
         }
+        for (voter, joiner) in self.decide(|m, now, view| m.due_calls(now, view)) {
+            self.have_called(voter, joiner);
+        }
         let outputs = self.decide(|m, now, view| m.tick(now, view));
         self.location.shared.misses_layout.store(self.membership.misses_layout(), Ordering::Relaxed);
         let departure = self.carry_out(outputs, None).await?;
@@ -653,7 +671,10 @@ impl Agent {
 
     fn publish_members(&mut self) {
         self.members.see(self.gossip.seen());
-        self.location.shared.members.store(Arc::new(self.members.clone()));
+        let before = self.location.shared.members.swap(Arc::new(self.members.clone()));
+        if before.addresses != self.members.addresses {
+            self.location.shared.addresses.send_replace(());
+        }
         self.location.shared.doubtful.store(Arc::new(self.members.doubtful()));
     }
 
@@ -685,6 +706,7 @@ impl Agent {
                         None => self.send(to, message),
                     }
                 }
+                Output::Join(to, join) => self.send_join(to, join),
                 Output::Install(layout) => {
                     let before = self.membership.layout().clone();
                     if self.install(layout).await? {

@@ -8,12 +8,14 @@ use super::discovery::Known;
 use super::lan::Lan;
 use super::state::NodeState;
 use super::{DEFAULT_REPLICAS, Location, LocationError, Stage, discovery};
-use crate::core::ring::layout::{Kind, Layout, Member, Standing};
-use crate::core::ring::node::{Address, RingId, ShortId};
+use crate::core::ring::layout::{Kind, Layout, Member, Phase, Standing};
+use crate::core::ring::node::{Address, NodeId, RingId, ShortId};
 use crate::core::ring::protocol::Protocols;
+use crate::core::ring::replacement::Entry;
 use crate::core::ring::token::SegmentCount;
-use crate::wire::convert;
+use crate::wire::convert::{self, id_bytes};
 use crate::wire::location::{JoinRequest, Settings};
+use futures_util::{StreamExt, future, stream};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,6 +24,12 @@ use tokio::time::Instant;
 
 /// How often a node repeats its request to join. The ring forgets a request after six times that.
 const JOIN_AGAIN: Duration = Duration::from_millis(500);
+
+/// A join begins within a second, and a dead member is down within a few. After this time the log gives the likely reason.
+const EXPLAIN_AFTER: Duration = Duration::from_secs(15);
+
+/// The most members that a new node probes at once.
+const ASKED_AT_ONCE: usize = 64;
 
 /// Finds a ring and joins it, or makes a new one. Returns the layout and whether the ring is new; `None` if the node
 /// was asked to stop before that.
@@ -43,7 +51,7 @@ pub(super) async fn enter_ring(
         };
         let Some(ring) = found else { return Ok(Some((make_ring(location), true))) };
         let joined = tokio::select! {
-            joined = join(location, &ring, state.left.as_deref()) => joined?,
+            joined = join(location, &ring, state) => joined?,
             () = stop_requested(inbox) => return Ok(None),
         };
         if let Some(layout) = joined {
@@ -112,9 +120,10 @@ pub(super) fn myself(location: &Location) -> Member {
 async fn join(
     location: &Location,
     ring: &Known,
-    left: Option<&Layout>,
+    state: &NodeState,
 ) -> Result<Option<Arc<Layout>>, LocationError> {
-    let config = &location.shared.config;
+    let (config, me) = (&location.shared.config, location.me());
+    let predecessor = state.replaces.or(location.default_predecessor());
     let join = JoinRequest {
         ring_name: config.ring_name.clone(),
         kind: convert::kind_to(config.kind),
@@ -126,65 +135,147 @@ async fn join(
         }),
         ..JoinRequest::default()
     };
-    let (mut said, mut explained) = (false, String::new());
+    let mut log = JoinLog::new();
     let mut addresses: VecDeque<Address> = ring.members.iter().cloned().collect();
-    let (mut silent, mut reached) = (0, None);
+    // The layout of the member that this node asks.
+    let (mut silent, mut known) = (0, None::<Layout>);
     while silent < 2 * addresses.len() + 4 {
         let Some(address) = addresses.front().cloned() else { break };
-        let limit = location.vitals().limit.map(convert::limit_to);
-        let request = JoinRequest { limit, former_data: location.former_data(), ..join.clone() };
-        let answer = async {
+        let entry = known.as_ref().map(|layout| match predecessor {
+            Some(predecessor) => location.as_successor(layout, |me| me.entry(predecessor, state.was_removed)),
+            None => Entry::Join(None),
+        });
+        let answer = match (entry, &known) {
+            (Some(Entry::Superseded(id)), Some(layout)) => return Err(superseded(location, layout, id)),
+            (Some(Entry::Join(predecessor)), _) => {
+                let request = JoinRequest {
+                    limit: location.vitals().limit.map(convert::limit_to),
+                    former_data: location.former_data(),
+                    predecessor: predecessor.map(|id| id_bytes(id.0)).unwrap_or_default(),
+                    ..join.clone()
+                };
+                location.peers().join(&address, request).await
+            }
             // Requests wait for this node as soon as the ring takes it in. So it asks no member whose layouts are lost.
-            if reached.as_ref() != Some(&address) {
-                location.shared.peers.current_layout(&address).await?;
-                reached = Some(address.clone());
-            }
-            location.shared.peers.join(&address, request).await
+            _ => location.peers().current_layout(&address).await.map(|layout| (layout, String::new())),
         };
-        match answer.await {
-            Ok((layout, _)) if layout.takes_in(location.me(), left) => return Ok(Some(Arc::new(layout))),
-            Ok((layout, obstacle)) => {
-                silent = 0;
-                for member in layout.members.iter().filter(|member| member.id != location.me()) {
-                    if !addresses.contains(&member.address) {
-                        addresses.push_back(member.address.clone());
-                    }
-                }
-                if layout.is_member(location.me()) {
-                    // This member lags behind, and may be cut off from the others.
-                    addresses.rotate_left(1);
-                    tokio::time::sleep(JOIN_AGAIN).await;
-                    continue;
-                }
-                if !said {
-                    said = true;
-                    news!("found ring {} of {}, asking to join", layout.name, layout.members.len());
-                }
-                // The figures in it may change with each answer.
-                let reason = obstacle.replace(|char: char| char.is_ascii_digit(), "");
-                if !reason.is_empty() && reason != explained {
-                    tracing::warn!(target: "thrifty::news", "ring {} can't take this node in yet: {obstacle}", layout.name);
-                    explained = reason;
-                }
-            }
+        let (layout, obstacle) = match answer {
+            Ok(answer) => answer,
             Err(status) if status.code() == tonic::Code::FailedPrecondition => {
                 return Err(LocationError::Refused(status.message().to_owned()));
             }
             Err(status) => {
                 tracing::debug!(%address, %status, "a request to join failed");
-                silent += 1;
+                (silent, known) = (silent + 1, None);
                 addresses.rotate_left(1);
                 tokio::time::sleep(JOIN_AGAIN).await;
                 continue;
             }
+        };
+        for member in layout.members.iter().filter(|member| member.id != me) {
+            if !addresses.contains(&member.address) && member.address != *location.address() {
+                addresses.push_back(member.address.clone());
+            }
         }
-        // When the ring takes this node in, requests begin to wait for its answers, until it has the new layout. So it
-        // does not only ask again later, but also lets the member say when that happens.
-        let again = Instant::now() + JOIN_AGAIN;
-        let taken_in = location.shared.peers.counts_as_member(&address, location.me());
-        if !matches!(tokio::time::timeout_at(again, taken_in).await, Ok(Ok(()))) {
-            tokio::time::sleep_until(again).await;
+        let silent_members =
+            layout.ids().filter(|id| predecessor.is_some() && !location.names().has_answered(*id));
+        let ask_names = ask_names(location, &address, silent_members.filter(|id| *id != me).collect());
+        match entry {
+            None => ask_names.await,
+            Some(Entry::Join(_)) if layout.takes_in(me, state.left.as_deref()) => {
+                return Ok(Some(Arc::new(layout)));
+            }
+            Some(Entry::Join(_)) if layout.is_member(me) => {
+                // This member lags behind, and may be cut off from the others.
+                (silent, known) = (0, None);
+                addresses.rotate_left(1);
+                tokio::time::sleep(JOIN_AGAIN).await;
+                continue;
+            }
+            Some(entry) => {
+                silent = 0;
+                log.waits(location, &layout, entry, &obstacle);
+                // When the ring takes this node in, requests begin to wait for its answers, until it has the new
+                // layout. So it does not only ask again later, but also lets the member say when that happens.
+                tokio::select! {
+                    Ok(()) = location.peers().counts_as_member(&address, me), if !layout.is_member(me) => {}
+                    _ = future::join(tokio::time::sleep(JOIN_AGAIN), ask_names) => {}
+                }
+            }
         }
+        known = Some(layout);
     }
     Ok(None)
+}
+
+/// Asks these members for their names. An answer also proves that they are alive.
+async fn ask_names(location: &Location, asked: &Address, silent: Vec<NodeId>) {
+    if silent.is_empty() {
+        return;
+    }
+    // The ring's own layout has the addresses at which the members have joined.
+    let Ok(current) = location.peers().current_layout(asked).await else { return };
+    let members = stream::iter(current.members.into_iter().filter(|member| silent.contains(&member.id)));
+    let ask = |member: Member| async move {
+        if let Ok((_, names)) =
+            location.peers().announcement(member.id, &member.address, location.name()).await
+        {
+            location.names().hear(member.id, names, location.name());
+        }
+    };
+    members.for_each_concurrent(ASKED_AT_ONCE, ask).await;
+}
+
+fn superseded(location: &Location, layout: &Layout, successor: NodeId) -> LocationError {
+    LocationError::Refused(format!(
+        "ring {} has removed this node, and node {successor:.8} now has its name {}. Leave this one stopped, or give it \
+         another --name",
+        layout.name,
+        location.name_or_empty(location.me())
+    ))
+}
+
+/// Logs why a node is not yet a member.
+struct JoinLog {
+    has_begun: bool,
+    /// The last reason, without its figures, which may change with each answer.
+    reason: String,
+    /// Since when no reason is known.
+    unexplained: Instant,
+}
+
+impl JoinLog {
+    fn new() -> Self {
+        JoinLog { has_begun: false, reason: String::new(), unexplained: Instant::now() }
+    }
+
+    fn waits(&mut self, location: &Location, layout: &Layout, entry: Entry, obstacle: &str) {
+        if !std::mem::replace(&mut self.has_begun, true) {
+            news!("found ring {} of {}, asking to join", layout.name, layout.members.len());
+        }
+        if !obstacle.is_empty() || layout.phase != Phase::Stable && entry != Entry::Wait {
+            self.unexplained = Instant::now();
+        }
+        let is_late = self.unexplained.elapsed() >= EXPLAIN_AFTER;
+        let why = match entry {
+            Entry::Join(None) if is_late => format!(
+                "most members have to call it at {} first. Their logs say if they can't",
+                location.address()
+            ),
+            Entry::Join(Some(id)) if is_late => format!(
+                "it replaces node {id:.8}. Most members have to see that one down, and to call this one at {}. Their \
+                 logs say if they can't",
+                location.address()
+            ),
+            Entry::Wait if is_late => {
+                "the ring is changing, and some members don't answer: see `storectl status`".into()
+            }
+            _ => obstacle.to_owned(),
+        };
+        let reason = why.replace(|char: char| char.is_ascii_digit(), "");
+        if !reason.is_empty() && reason != self.reason {
+            tracing::warn!(target: "thrifty::news", "ring {} can't take this node in yet: {why}", layout.name);
+            self.reason = reason;
+        }
+    }
 }

@@ -22,6 +22,7 @@
 //! - `search`: how far the node is on its way into a ring
 //! - `fetches`: fetches a newer layout that another node has mentioned
 //! - `entry`: joins a ring or makes a new one
+//! - `joiners`: calls the nodes that ask to join
 //! - `resume`: returns to the ring after a restart
 //! - [`gossip`]: the failure detector (SWIM, by the `foca` crate)
 //! - [`peers`]: calls to other nodes
@@ -51,6 +52,7 @@ mod encryption;
 mod entry;
 mod fetches;
 pub mod gossip;
+mod joiners;
 pub mod lan;
 mod names;
 mod ownership;
@@ -132,7 +134,8 @@ pub struct LocationConfig {
     pub discover: bool,
     /// Make a new ring at once, without looking for one.
     pub bootstrap: bool,
-    /// How many new nodes have to know of each other, this one included, before one of them makes a ring.
+    /// How many new nodes have to know of each other, this one included, before one of them makes a ring. From 2 on, a
+    /// new node also replaces the one member that is down in a ring of this size, and is not ready while any is down.
     pub expect: usize,
     /// The ring that a new node has to join. It waits for this ring and never makes one.
     pub known: Option<Arc<Layout>>,
@@ -430,6 +433,8 @@ struct Shared {
     layout: ArcSwapOption<Layout>,
     layouts: watch::Sender<Option<Arc<Layout>>>,
     members: ArcSwap<Members>,
+    /// Signals that the address of a member has changed.
+    addresses: watch::Sender<()>,
     /// See [`Members::doubtful`]. Usually there are none.
     doubtful: ArcSwap<Vec<NodeId>>,
     /// What this node announces. It is set before the node serves, or never.

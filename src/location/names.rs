@@ -3,6 +3,7 @@
 use super::state::{self, NodeState};
 use super::{Layout, Location, NodeId};
 use crate::core::ring::names::{Name, Names};
+use crate::core::ring::replacement::{Predecessor, Successor};
 use parking_lot::MutexGuard;
 
 impl Location {
@@ -22,6 +23,17 @@ impl Location {
         let names = self.names();
         let name = if id == self.me() { self.name() } else { names.all().get(&id) };
         name.map(Name::to_string).unwrap_or_default()
+    }
+
+    /// How this node looks for its predecessor while it is new, unless it was given an id.
+    pub(super) fn default_predecessor(&self) -> Option<Predecessor> {
+        Predecessor::by_default(self.name(), self.shared.config.expect)
+    }
+
+    /// Lets the core decide about the member that this node replaces.
+    pub(super) fn as_successor<T>(&self, layout: &Layout, decide: impl FnOnce(Successor) -> T) -> T {
+        let (expect, names) = (self.shared.config.expect, &self.names());
+        decide(Successor { me: self.me(), name: self.name(), expect, layout, names })
     }
 
     pub(super) fn names(&self) -> MutexGuard<'_, Names> {

@@ -4,7 +4,8 @@ use super::Sources;
 use super::gossip::Packet;
 use crate::core::ring::announcement::Announcement;
 use crate::core::ring::census::Vitals;
-use crate::core::ring::layout::Layout;
+use crate::core::ring::joins::{Call, Join};
+use crate::core::ring::layout::{Layout, Member};
 use crate::core::ring::membership::Message;
 use crate::core::ring::names::{self, Name};
 use crate::core::ring::node::{Address, Generation, NodeId, RingId};
@@ -15,8 +16,9 @@ use crate::wire::convert::{self, id_bytes};
 use crate::wire::location::location_peer_service_client::LocationPeerServiceClient;
 use crate::wire::location::location_service_client::LocationServiceClient;
 use crate::wire::location::{
-    AcceptRequest, GetLayoutRequest, GossipRequest, InstallRequest, JoinRequest, JoinResponse,
-    PrepareRequest, ProbeRequest, ProbeResponse, PullLayoutRequest, WatchRequest, WatchResponse,
+    AcceptRequest, CallJoinerRequest, GetLayoutRequest, GossipRequest, InstallRequest, JoinRequest,
+    JoinResponse, PrepareRequest, ProbeRequest, ProbeResponse, PullLayoutRequest, WatchRequest,
+    WatchResponse,
 };
 use crate::wire::status;
 use crate::wire::tls::Tls;
@@ -24,7 +26,7 @@ use arc_swap::ArcSwapOption;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
-use tonic::{Request, Status};
+use tonic::{Code, Request, Response, Status};
 
 /// Timeout of calls about membership. The agent repeats what it has to say more often than this.
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -175,16 +177,7 @@ impl Peers {
             _ => self.channel(address),
         });
         let (from, ring_id) = (id_bytes(sender.me.0), id_bytes(sender.ring.0));
-        let gossip = GossipRequest {
-            from: from.clone(),
-            ring_id: ring_id.clone(),
-            epoch: sender.epoch,
-            generation: sender.generation,
-            written: sender.written,
-            full: sender.full,
-            vitals: self.vitals.load().as_deref().map(convert::vitals_to),
-            ..Default::default()
-        };
+        let gossip = self.gossip_of(sender);
         let gossip = match message {
             Message::Prepare { target, ballot } => {
                 let ballot_sent = Some(convert::ballot_to(ballot));
@@ -219,7 +212,7 @@ impl Peers {
                 return Ok(Reply { message: None, epoch });
             }
             Message::Report(report) => GossipRequest { report: Some(convert::report_to(report)), ..gossip },
-            Message::Join(member) => GossipRequest { join: Some(convert::member_to(&member)), ..gossip },
+            Message::Join(member) => return self.send_join(to, address, sender, member.into()).await,
             Message::Users(users) => GossipRequest { users: Some(convert::users_to(&users)), ..gossip },
             Message::AllStop => GossipRequest { all_stop: true, ..gossip },
             // These are answers, which are returned by the calls and never sent on their own.
@@ -227,9 +220,70 @@ impl Peers {
                 return Ok(Reply { message: None, epoch: sender.epoch });
             }
         };
+        Ok(Reply { message: None, epoch: self.send_gossip(to, address, gossip).await? })
+    }
+
+    /// Passes a request to join on to the claimant.
+    pub(super) async fn send_join(
+        &self,
+        to: NodeId,
+        address: &Address,
+        sender: Sender,
+        join: Join,
+    ) -> Result<Reply, Status> {
+        let gossip = GossipRequest {
+            join: Some(convert::member_to(&join.member)),
+            predecessor: join.predecessor.map(|id| id_bytes(id.0)).unwrap_or_default(),
+            ..self.gossip_of(sender)
+        };
+        Ok(Reply { message: None, epoch: self.send_gossip(to, address, gossip).await? })
+    }
+
+    /// Asks a voter to call a node that wants to join.
+    pub(super) async fn call_joiner(
+        &self,
+        voter: NodeId,
+        address: &Address,
+        ring: RingId,
+        joiner: &Member,
+    ) -> Call {
+        let ask = CallJoinerRequest { ring_id: id_bytes(ring.0), joiner: Some(convert::member_to(joiner)) };
+        // The voter's own call may take its whole timeout.
+        let (mut client, timeout) = (client(self.channel(address)), 2 * CALL_TIMEOUT);
+        match within(timeout, client.call_joiner(request(ask, timeout))).await.map(Response::into_inner) {
+            Ok(answer) if expect_from(voter, &answer.from).is_ok() => {
+                convert::node_id(&answer.answered_by).map_or(Call::Failed, Call::AnsweredBy)
+            }
+            Err(status) if status.code() == Code::Unimplemented => Call::Unsupported,
+            _ => Call::Unknown,
+        }
+    }
+
+    /// What all gossip says of its sender.
+    fn gossip_of(&self, sender: Sender) -> GossipRequest {
+        GossipRequest {
+            from: id_bytes(sender.me.0),
+            ring_id: id_bytes(sender.ring.0),
+            epoch: sender.epoch,
+            generation: sender.generation,
+            written: sender.written,
+            full: sender.full,
+            vitals: self.vitals.load().as_deref().map(convert::vitals_to),
+            ..Default::default()
+        }
+    }
+
+    /// Returns the other node's epoch.
+    async fn send_gossip(
+        &self,
+        to: NodeId,
+        address: &Address,
+        gossip: GossipRequest,
+    ) -> Result<Epoch, Status> {
+        let mut client = client(self.channel(address));
         let answer = within(CALL_TIMEOUT, client.gossip(request(gossip, CALL_TIMEOUT))).await?.into_inner();
         expect_from(to, &answer.from)?;
-        Ok(Reply { message: None, epoch: answer.epoch })
+        Ok(answer.epoch)
     }
 
     /// Sends a node a layout to install. The layout was chosen by vote, or it comes from a forced removal in the ring
@@ -269,23 +323,13 @@ impl Peers {
         time_bound_ms: Option<u64>,
     ) -> Result<Epoch, Status> {
         let gossip = GossipRequest {
-            from: id_bytes(sender.me.0),
-            ring_id: id_bytes(sender.ring.0),
-            epoch: sender.epoch,
-            generation: sender.generation,
-            written: sender.written,
-            full: sender.full,
-            vitals: self.vitals.load().as_deref().map(convert::vitals_to),
             packets: Vec::from_iter(Some(packet.bytes).filter(|bytes| !bytes.is_empty())),
             suspected: packet.suspected.map(u32::from),
             clock_ms: Some(self.sources.wall_ms()),
             time_bound_ms,
-            ..Default::default()
+            ..self.gossip_of(sender)
         };
-        let mut client = client(self.channel(&packet.address));
-        let answer = within(CALL_TIMEOUT, client.gossip(request(gossip, CALL_TIMEOUT))).await?.into_inner();
-        expect_from(packet.to, &answer.from)?;
-        Ok(answer.epoch)
+        self.send_gossip(packet.to, &packet.address, gossip).await
     }
 
     /// Probes a member.

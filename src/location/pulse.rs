@@ -70,7 +70,9 @@ impl Location {
         let standing = self.layout()?.member(self.me())?.standing;
         let replaces = self.shared.replaces.load(Ordering::Relaxed);
         let lag = self.shared.misses_layout.load(Ordering::Relaxed).then_some(Unfinished::MissesLayout);
-        lag.or_else(|| Unfinished::of(standing, &self.vitals(), self.name().is_some(), replaces))
+        lag.or_else(|| {
+            Unfinished::of(standing, &self.vitals(), self.default_predecessor().is_some(), replaces)
+        })
     }
 
     /// Why this node is not ready, in words.

@@ -35,9 +35,11 @@ const REMOVED: &str = "removed";
 const ADDRESSES: &str = "addresses";
 const NAMES: &str = "names";
 const REPLACES: &str = "replaces";
+const WAS_REMOVED: &str = "was-removed";
 
-/// What [`REPLACES`] has in place of an id. Versions up to 0.5.0 ignore it.
+/// What [`REPLACES`] has in place of an id. Versions that don't know such a word ignore it.
 const NAMESAKE: &str = "namesake";
+const MISSING: &str = "missing";
 
 /// The names of the items that make up a [`NodeState`].
 #[cfg(any(feature = "fuzzing", all(test, feature = "store")))]
@@ -70,6 +72,8 @@ pub struct NodeState {
     pub(super) names: BTreeMap<NodeId, Name>,
     /// The member that this node still has to replace.
     pub(super) replaces: Option<Predecessor>,
+    /// Whether this node is new because the ring has removed the last one in this directory.
+    pub(super) was_removed: bool,
 }
 
 impl std::fmt::Debug for NodeState {
@@ -194,6 +198,7 @@ impl NodeState {
         let names = load_list(&*vault, NAMES).unwrap_or_default();
         let (left, replaces) = (left.filter(|_| layout.is_none()), predecessor(&*vault));
         Ok(NodeState {
+            was_removed: matches!(vault.load(WAS_REMOVED), Ok(Some(_))),
             vault,
             id,
             generation,
@@ -267,6 +272,7 @@ pub(super) fn save_names(vault: &dyn Vault, all: &BTreeMap<NodeId, Name>) -> Res
 pub(crate) fn predecessor(vault: &dyn Vault) -> Option<Predecessor> {
     match String::from_utf8(vault.load(REPLACES).ok()??).ok()?.as_str() {
         NAMESAKE => Some(Predecessor::Namesake),
+        MISSING => Some(Predecessor::Missing),
         id => id.parse().ok().map(Predecessor::Id),
     }
 }
@@ -276,8 +282,14 @@ pub(crate) fn save_predecessor(vault: &dyn Vault, member: Option<Predecessor>) -
     match member {
         Some(Predecessor::Id(id)) => vault.save(REPLACES, id.to_string().as_bytes()),
         Some(Predecessor::Namesake) => vault.save(REPLACES, NAMESAKE.as_bytes()),
+        Some(Predecessor::Missing) => vault.save(REPLACES, MISSING.as_bytes()),
         None => vault.remove(REPLACES),
     }
+}
+
+/// Saves whether this node is new because the ring has removed the last one in this directory.
+pub(crate) fn save_was_removed(vault: &dyn Vault, was_removed: bool) -> Result<(), StorageError> {
+    if was_removed { vault.save(WAS_REMOVED, b"yes") } else { vault.remove(WAS_REMOVED) }
 }
 
 /// Saves the installed layout.

@@ -27,6 +27,7 @@ mod full_disk;
 mod groups;
 mod healing;
 mod http;
+mod joining;
 mod library;
 mod logs;
 mod metrics;

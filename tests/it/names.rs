@@ -76,3 +76,22 @@ fn live_member_of_the_same_name_is_never_replaced() {
     assert_eq!(rig.layout(&twin.address()).unwrap().members.len(), 4);
     assert!(rig.tool("storectl", &["--peer", &twin.address(), "status"]).ok().contains("twin"));
 }
+
+#[test]
+#[ignore = "gate"]
+fn replaced_node_that_comes_back_stops_each_time() {
+    let rig = Rig::new();
+    let nodes = rig.ring_of(2);
+    let mut old = named(&rig, "3", "pod-2", &nodes[0]);
+    old.says("joined ring");
+    nodes.iter().for_each(|node| knows(&rig, node, "pod-2"));
+    old.kill();
+    let new = named(&rig, "new", "pod-2", &nodes[0]);
+    until("it is ready", || is_ready(&new).then_some(()));
+    for _ in 0..2 {
+        old = old.start_again();
+        assert_eq!(old.end(), Some(4), "{}", old.stderr());
+        old.says("now has its name pod-2");
+    }
+    assert_eq!(rig.layout(&new.address()).unwrap().members.len(), 3);
+}

@@ -562,6 +562,16 @@ mutants! {
         TimesAreFixed,
         /// The ring removes a member by itself although no other one can take its copies.
         RemovedUnreplaced,
+        /// A node joins although no member has called it.
+        JoinerNotCalled,
+        /// Any node that answers at the address of a new one counts for that.
+        JoinersIdNotChecked,
+        /// With fewer than three replicas, a node joins although some members can't call it.
+        MajorityOfCallersSuffices,
+        /// A new node joins first, and has its predecessor removed afterwards.
+        ReplacedInTwoSteps,
+        /// A new node with `--expect` is ready while members are down.
+        MissingMembersIgnored,
         /// A change that has filled a node is tried again without more space.
         LimitIgnored,
         /// Accepts of an older epoch still count at the next one.

@@ -113,6 +113,7 @@ pub fn examine(status: &StatusResponse, layout: &Layout, now_ms: u64) -> Vec<Fin
         away.chain(cuts).chain(links::broken(status)).collect(),
         &format!("all nodes answer: {}", nodes.len()),
     );
+    all.found.extend(namesakes(nodes).map(|text| Finding { ok: false, text }));
     let mut weak = Vec::from_iter(shortage(status, layout));
     if status.may_lose == 0 && redundancy(status, layout).without_quorum == 0 {
         let why = "the next failure of a node makes some keys unavailable";
@@ -196,6 +197,22 @@ pub fn examine(status: &StatusResponse, layout: &Layout, now_ms: u64) -> Vec<Fin
         Ok(when.map(|when| format!("its certificate or its {AUTHORITY} {when}: {}", expiry::renewal(None))))
     });
     all.found
+}
+
+/// A problem for each name that several members have.
+fn namesakes(nodes: &[NodeStatus]) -> impl Iterator<Item = String> {
+    let names = BTreeSet::from_iter(nodes.iter().map(|node| &node.name).filter(|name| !name.is_empty()));
+    names.into_iter().filter_map(|shared| {
+        let named = Vec::from_iter(nodes.iter().filter(|node| node.name == *shared).map(name));
+        (named.len() > 1).then(|| {
+            format!(
+                "{} have the same name {}, so a new node can't tell which one it replaces: give one another --name, \
+                 or take it out of the ring",
+                named.join(" and "),
+                one_line(shared)
+            )
+        })
+    })
 }
 
 /// What may be on purpose, and so is no problem: an operator may keep the way back to an older version open, and
@@ -423,6 +440,9 @@ mod tests {
         check("fewer than 3 good copies: free some space", &|status| status.nodes[0].full = true);
         check("8 of 8 segments take no new values", &|status| {
             status.nodes[1..].iter_mut().for_each(|node| node.full = true);
+        });
+        check("have the same name pod-1", &|status| {
+            status.nodes[1..].iter_mut().for_each(|it| it.name = "pod-1".into())
         });
         check("next failure", &|status| status.may_lose = 0);
         check("off by -3.0 s", &|status| status.nodes[2].skew_ms = Some(-3_000));

@@ -17,7 +17,7 @@ use crate::core::ring::replacement::Predecessor;
 use crate::location::LocationError;
 use crate::location::state::founder::GaveWay;
 use crate::location::state::{
-    self, Memory, installed, peek, removed_from, save_departure, save_predecessor, whose,
+    self, Memory, installed, peek, removed_from, save_departure, save_predecessor, save_was_removed, whose,
 };
 use crate::node::open_engine;
 use crate::storage::StorageError;
@@ -310,7 +310,9 @@ fn start_over(
     last: Option<&Layout>,
     replaces: Option<ShortId>,
 ) -> anyhow::Result<DataDir> {
+    let was_removed = matches!(removed_from(&directory.vault()), Ok(Some(_)));
     let aside = directory.start_over(|vault| {
+        save_was_removed(vault, was_removed)?;
         save_predecessor(vault, replaces.map(Predecessor::Id))?;
         last.map_or(Ok(()), |last| save_departure(vault, last))
     })?;

@@ -1,13 +1,18 @@
 //! Calls to other nodes. Each runs in its own task and sends the answer to the event loop.
 
 use super::{Agent, Event, Input, Stranger};
+use crate::core::ring::joins::{Call, Join};
+use crate::core::ring::layout::Member;
 use crate::core::ring::membership::Message;
-use crate::core::ring::node::NodeId;
+use crate::core::ring::node::{Address, NodeId};
 use crate::location::LocationError;
 use crate::location::gossip::Packet;
-use crate::location::peers::{Reply, Sender};
+use crate::location::peers::{Peers, Reply, Sender};
 use crate::location::tasks;
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use std::sync::Arc;
+use tonic::Status;
 
 impl Agent {
     fn sender(&self) -> Sender {
@@ -23,10 +28,41 @@ impl Agent {
     }
 
     pub(super) fn send(&self, to: NodeId, message: Message) {
+        self.call_member(to, move |peers, address, sender| peers.send(to, address, sender, message).boxed());
+    }
+
+    pub(super) fn send_join(&self, to: NodeId, join: Join) {
+        self.call_member(to, move |peers, address, sender| {
+            peers.send_join(to, address, sender, join).boxed()
+        });
+    }
+
+    /// Lets a voter, which may be this node, call a node that wants to join.
+    pub(super) fn have_called(&self, voter: NodeId, joiner: Member) {
+        let (location, ring) = (self.location.clone(), self.membership.layout().ring);
+        tasks::spawn(async move {
+            let call = match location.address_of(voter) {
+                _ if voter == location.me() => {
+                    location.call_joiner(&joiner).await.answered_by.map_or(Call::Failed, Call::AnsweredBy)
+                }
+                Some(address) => location.peers().call_joiner(voter, &address, ring, &joiner).await,
+                None => Call::Unknown,
+            };
+            let _agent_gone = location.shared.events.send(Input::Called(voter, joiner, call)).await;
+        });
+    }
+
+    fn call_member(
+        &self,
+        to: NodeId,
+        call: impl for<'a> FnOnce(&'a Peers, &'a Address, Sender) -> BoxFuture<'a, Result<Reply, Status>>
+        + Send
+        + 'static,
+    ) {
         let Some(address) = self.location.address_of(to) else { return };
         let (location, sender) = (self.location.clone(), self.sender());
         tasks::spawn(async move {
-            let event = match location.shared.peers.send(to, &address, sender, message).await {
+            let event = match call(location.peers(), &address, sender).await {
                 Ok(Reply { message: Some(message), .. }) => Event::Message(to, message, None),
                 Ok(Reply { message: None, epoch }) => Event::Met(to, epoch),
                 Err(status) if status.code() == tonic::Code::AlreadyExists => {

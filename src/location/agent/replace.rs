@@ -3,9 +3,10 @@
 
 use super::Agent;
 use crate::core::ring::node::{Liveness, NodeId, ShortId};
-use crate::core::ring::replacement::{Contact, Predecessor, Step, Successor};
+use crate::core::ring::replacement::{Contact, Predecessor, Step};
 use crate::location::state::{self, NodeState};
 use crate::location::{Location, LocationError};
+use crate::text::counted;
 use std::sync::atomic::Ordering;
 
 /// Sets and saves which member this node replaces.
@@ -32,29 +33,33 @@ pub(super) async fn wanted(
     Ok(state.replaces.and_then(Predecessor::id))
 }
 
-/// Lets a node with a name look for its predecessor in the ring that it joins. This has to be saved before the layout,
-/// because the node is not new after that.
-pub(super) async fn expect_namesake(location: &Location, state: &mut NodeState) -> Result<(), LocationError> {
-    set(location, state, state.replaces.or(location.name().map(|_| Predecessor::Namesake))).await
+/// Lets a node look for its predecessor in the ring that it joins. This has to be saved before the layout, because the
+/// node is not new after that.
+pub(super) async fn expect_predecessor(
+    location: &Location,
+    state: &mut NodeState,
+) -> Result<(), LocationError> {
+    if std::mem::take(&mut state.was_removed) {
+        let vault = state.vault();
+        location.at_disk(move || state::save_was_removed(&*vault, false)).await?;
+    }
+    set(location, state, state.replaces.or(location.default_predecessor())).await
 }
 
 impl Agent {
     /// Takes the next step of the replacement, if there is one.
     pub(super) async fn replace(&mut self) -> Result<(), LocationError> {
         let Some(predecessor) = self.state.replaces else { return Ok(()) };
-        let step = {
-            let (layout, names) = (self.membership.layout(), &self.location.names());
-            let successor = Successor { me: self.state.id, name: self.location.name(), layout, names };
-            successor.step(predecessor, |id| self.contact(id))
-        };
+        let layout = self.membership.layout();
+        let step = self.location.as_successor(layout, |me| me.step(predecessor, |id| self.contact(id)));
         if self.replacement != Some(step) {
             self.log_replacement(predecessor, step);
             self.replacement = Some(step);
         }
         match step {
             Step::Remove(id) => _ = self.membership.ask_removal(id),
-            Step::Gone | Step::Alive(_) => set(&self.location, &mut self.state, None).await?,
-            Step::Ask | Step::Await(_) | Step::Ambiguous(_) => {}
+            step if step.ends() => set(&self.location, &mut self.state, None).await?,
+            _ => {}
         }
         Ok(())
     }
@@ -72,6 +77,17 @@ impl Agent {
             (Predecessor::Namesake, Step::Remove(id)) => {
                 return news!("this node replaces {}, which has the same name and is down", self.name_of(id));
             }
+            (Predecessor::Missing, Step::Remove(id)) => {
+                return news!(
+                    "this node replaces {}, which is down: the ring had as many members as --expect",
+                    self.name_of(id)
+                );
+            }
+            (_, Step::Incomplete(count)) => format!(
+                "this node is not ready while the ring has {} down, because it can't tell that it replaces any. Start them \
+                 again, or remove them with `storectl remove`",
+                counted(count, "member")
+            ),
             (Predecessor::Id(_), Step::Alive(id)) => {
                 return news!(
                     "{} is alive, so it is not replaced: --replace is ignored from now on",

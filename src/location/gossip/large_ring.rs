@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::core::ring::ballot::Vote;
+use crate::core::ring::joins::Call;
 use crate::core::ring::layout::Phase;
 use crate::core::ring::membership::{self, Membership, Output};
 use crate::core::ring::transition::Patience;
@@ -65,6 +66,10 @@ fn a_join_takes_a_few_messages_for_each_member() {
         let mut outputs =
             VecDeque::from([(joiner.id, Output::Send(NodeId(1), membership::Message::Join(joiner.clone())))]);
         for (id, node) in &mut nodes {
+            for (voter, joiner) in node.due_calls(now, up) {
+                messages += 2;
+                node.called(voter, &joiner, Call::AnsweredBy(joiner.id), now);
+            }
             outputs.extend(node.tick(now, up).into_iter().map(|output| (*id, output)));
         }
         while let Some((id, output)) = outputs.pop_front() {

@@ -21,6 +21,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::Instant;
+use tokio_stream::wrappers::WatchStream;
 use tokio_stream::{Stream, StreamExt};
 use tonic::{Request, Response, Status};
 
@@ -105,14 +106,19 @@ impl LocationService for Service {
     type WatchStream = Pin<Box<dyn Stream<Item = Result<pb::WatchResponse, Status>> + Send>>;
 
     async fn watch(&self, request: Request<pb::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
-        let layouts = tokio_stream::wrappers::WatchStream::new(self.location.watch());
-        let (service, access) = (self.clone(), Access::of(request.extensions())?);
-        let response = move |layout: Arc<Layout>| {
+        let moves = WatchStream::from_changes(self.location.shared.addresses.subscribe());
+        let changes = WatchStream::new(self.location.watch()).map(drop).merge(moves);
+        let (service, access, mut sent) = (self.clone(), Access::of(request.extensions())?, None);
+        let response = move |()| {
+            let layout = Some(service.for_clients(&*service.location.layout()?));
+            if layout == sent {
+                return None;
+            }
+            sent.clone_from(&layout);
             // The user may have been removed since the last one.
-            access.check_some(Level::Read)?;
-            Ok(pb::WatchResponse { layout: Some(service.for_clients(&layout)) })
+            Some(access.check_some(Level::Read).map(|()| pb::WatchResponse { layout }))
         };
-        Ok(Response::new(Box::pin(layouts.filter_map(move |layout| layout.map(&response)))))
+        Ok(Response::new(Box::pin(changes.filter_map(response))))
     }
 
     async fn leave(&self, request: Request<pb::LeaveRequest>) -> Result<Response<pb::LeaveResponse>, Status> {

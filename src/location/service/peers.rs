@@ -2,6 +2,7 @@
 
 use super::Service;
 use crate::core::record::wall::Sent;
+use crate::core::ring::joins::Join;
 use crate::core::ring::layout::Layout;
 use crate::core::ring::membership::Message;
 use crate::core::ring::node::{Address, Liveness, NodeId};
@@ -83,15 +84,34 @@ impl LocationPeerService for Service {
         let layout = self.check_join(&request, member.protocols)?;
         let is_new = !layout.is_member(member.id);
         let limit = request.limit.filter(|_| is_new).map(convert::limit);
-        let delay =
+        let mut delay =
             limit.and_then(|it| self.location.delays_join(&layout, &member, it, &request.former_data));
         if is_new && delay.is_none() {
-            self.tell(Event::Message(member.id, Message::Join(member), None)).await?;
+            // The claimant has it called, too. But it may run an older version, and can't tell the new node why it waits.
+            delay = self.location.call_joiner(&member).await.problem;
+            if delay.is_none() {
+                let predecessor = convert::node_id(&request.predecessor).ok();
+                self.tell(Input::Join(member.id, Join { member, predecessor })).await?;
+            }
         }
         let obstacle = Obstacle::to(&layout, |id| self.location.liveness(id) != Liveness::Down);
         Ok(Response::new(pb::JoinResponse {
             layout: Some(convert::layout_to(&layout)),
             obstacle: obstacle.map(|obstacle| obstacle.to_string()).or(delay).unwrap_or_default(),
+        }))
+    }
+
+    async fn call_joiner(
+        &self,
+        request: Request<pb::CallJoinerRequest>,
+    ) -> Result<Response<pb::CallJoinerResponse>, Status> {
+        let request = request.into_inner();
+        self.same_ring(&request.ring_id)?;
+        let joiner = convert::member(request.joiner.ok_or(Malformed::Missing("the joiner"))?)?;
+        let answered_by = self.location.call_joiner(&joiner).await.answered_by.map(|id| id_bytes(id.0));
+        Ok(Response::new(pb::CallJoinerResponse {
+            from: self.me_bytes(),
+            answered_by: answered_by.unwrap_or_default(),
         }))
     }
 
@@ -138,7 +158,8 @@ impl LocationPeerService for Service {
             self.tell(Event::Met(from, request.epoch)).await?;
         }
         if let Some(member) = request.join {
-            self.tell(Event::Message(from, Message::Join(convert::member(member)?), None)).await?;
+            let predecessor = convert::node_id(&request.predecessor).ok();
+            self.tell(Input::Join(from, Join { member: convert::member(member)?, predecessor })).await?;
         }
         if let Some(users) = request.users {
             let users = Arc::new(convert::users(users)?);

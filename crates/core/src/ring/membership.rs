@@ -17,6 +17,7 @@ use crate::mutants::{Mutant, planted};
 use crate::replica::collection::Found;
 use crate::ring::ballot::{Ballot, Mandate, Proposal, Vote};
 use crate::ring::census::Vitals;
+use crate::ring::joins::{Call, Join};
 use crate::ring::layout::{Layout, Member, Replicas};
 use crate::ring::node::{Liveness, Moment, NodeId};
 use crate::ring::readiness::Lag;
@@ -89,7 +90,7 @@ pub enum Message {
     Install(Arc<Layout>),
     /// The sender's state, for the claimant.
     Report(Report),
-    /// A node asks to join, or a member asks for another zone or weight. It need not be the sender.
+    /// The same as [`Membership::hear_join`] without a predecessor.
     Join(Member),
     /// An operator asks for other users. It need not have asked the sender.
     Users(Arc<Users>),
@@ -104,6 +105,8 @@ pub enum Output {
     Persist,
     /// Send a message; it may get lost.
     Send(NodeId, Message),
+    /// Send this request to a node, for [`Membership::hear_join`]; it may get lost.
+    Join(NodeId, Join),
     /// Install this layout durably, then call [`Membership::installed`].
     Install(Arc<Layout>),
     /// Fetch the layout of that node, which is newer.
@@ -430,8 +433,8 @@ impl Membership {
         let wish = wish.map(|wish| Member { protocols: self.layout.lists(wish.protocols), ..wish });
         if let Some(wish) = wish.filter(|wish| listed != Some(wish.seat())) {
             match claimant {
-                Some(id) if id != self.me => out.push(Output::Send(id, Message::Join(wish))),
-                _ => self.planner.hear_join(wish, now),
+                Some(id) if id != self.me => out.push(Output::Join(id, wish.into())),
+                _ => self.planner.joins.hear(wish.into(), now),
             }
         }
         self.users.take_if(|(_, until)| now >= *until);
@@ -519,7 +522,7 @@ impl Membership {
                     self.planner.hear_report(from, report, now);
                 }
             }
-            Message::Join(member) => self.on_join(from, member, now, view, &mut out),
+            Message::Join(member) => return self.hear_join(from, member.into(), now, view),
             Message::Users(users) => self.on_users(from, users, now, view, &mut out),
             Message::AllStop => {
                 if self.report.leaving {
@@ -596,6 +599,13 @@ impl Membership {
         Some(match attempt.proposal.promised(from, accepted, down)? {
             Mandate::Bound(layout) => Some(layout),
             Mandate::Free(down) => match &attempt.change {
+                Change::Ring(RingChange::Dual(wishes)) => {
+                    let stays = |id| !down.contains(&id) || !wishes.removals.contains(&id);
+                    let waits = |id| self.planner.joins.predecessor_of(id, &self.layout).is_some_and(stays);
+                    let mut wishes = wishes.clone();
+                    wishes.joins.retain(|member| !waits(member.id));
+                    RingChange::Dual(wishes).apply(&self.layout, &down).map(Arc::new)
+                }
                 Change::Ring(change) => change.apply(&self.layout, &down).map(Arc::new),
                 Change::Replicas(replicas) => Some(Arc::new(self.layout.with_replicas(*replicas))),
             },
@@ -639,22 +649,39 @@ impl Membership {
         }
     }
 
-    fn on_join(&mut self, from: NodeId, member: Member, now: Moment, view: View, out: &mut Vec<Output>) {
+    /// A node asks to join, or a member asks for another zone or weight. It need not be the sender.
+    pub fn hear_join(&mut self, from: NodeId, mut join: Join, now: Moment, view: View) -> Vec<Output> {
+        let member = &mut join.member;
         let understands = self.layout.understands(member.protocols);
-        let member = Member { protocols: self.layout.lists(member.protocols), ..member };
+        member.protocols = self.layout.lists(member.protocols);
         let is_listed = self.layout.member(member.id).is_some_and(|listed| listed.seat() == member.seat());
         // A member that was restarted with an older program can't read what the others have stored. The layout tells
         // it.
         if is_listed || !understands {
-            if from == member.id {
-                out.push(Output::Send(from, Message::Install(self.layout.clone())));
-            }
-            return;
+            let layout = Output::Send(from, Message::Install(self.layout.clone()));
+            return Vec::from_iter((from == member.id).then_some(layout));
         }
         match self.claimant(view) {
-            Some(id) if id != self.me && id != from => out.push(Output::Send(id, Message::Join(member))),
-            _ => self.planner.hear_join(member, now),
+            Some(id) if id != self.me && id != from => vec![Output::Join(id, join)],
+            _ => {
+                self.planner.joins.hear(join, now);
+                Vec::new()
+            }
         }
+    }
+
+    /// The voters that have to [call a new node](crate::ring::joins) now, with that node. The driver asks before each
+    /// tick, and reports each result with [`Membership::called`].
+    pub fn due_calls(&mut self, now: Moment, view: View) -> Vec<(NodeId, Member)> {
+        match self.claimant(view) == Some(self.me) {
+            true => self.planner.joins.due_calls(&self.layout, now, view),
+            false => Vec::new(),
+        }
+    }
+
+    /// The call of a voter to a new node has ended.
+    pub fn called(&mut self, voter: NodeId, joiner: &Member, call: Call, now: Moment) {
+        self.planner.joins.called(voter, joiner, call, now);
     }
 }
 

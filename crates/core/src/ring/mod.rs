@@ -4,6 +4,7 @@
 //! which tokens, and [`placement`] computes it. [`transition`] decides when it should change. The members agree on each
 //! layout by a [`ballot`], which [`membership`] drives. [`discovery`] decides how a new node gets in, and [`resume`]
 //! whether a member serves again after a restart. [`second_ring`] says what a node does when it meets another ring.
+//! [`joins`] has the conditions for adding a node.
 //! A new node can be the [`replacement`] of a member, which it may find by the [`names`] of the nodes.
 //! [`protocol`] and [`users`] are in the layout, too.
 //! A [`census`] counts the good copies of each segment. [`readiness`], [`leave`] and [`obstacle`] say what the state of
@@ -18,6 +19,7 @@ pub mod announcement;
 pub mod ballot;
 pub mod census;
 pub mod discovery;
+pub mod joins;
 pub mod layout;
 pub mod leave;
 mod md5;

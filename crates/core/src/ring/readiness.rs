@@ -49,12 +49,14 @@ pub enum Unfinished {
     /// It [heals](Vitals::heals) so many segments.
     #[error("this node heals: it still has to copy {0} of its segments")]
     Heals(usize),
-    /// It has a name, and joins. A node without one is ready meanwhile, because it may take over from the last member.
+    /// It joins, and has a name or an expected size of the ring. Any other node is ready meanwhile, because it may take
+    /// over from the last member.
     #[error("this node joins the ring: it still has to copy its segments")]
     Joins,
     /// It is a [replacement](super::replacement), or doesn't know yet whether it is.
     #[error(
-        "this node is new, and the member that it replaces may still be in the ring: see `storectl status`"
+        "this node is new, and the ring may still have a dead member, such as the one that it replaces: see `storectl \
+         status`"
     )]
     Replaces,
     /// It [misses a layout](super::membership::Membership::misses_layout).
@@ -93,9 +95,9 @@ impl Lag {
 
 impl Unfinished {
     /// What a member with this standing and these vitals has to finish.
-    pub fn of(standing: Standing, vitals: &Vitals, has_name: bool, replaces: bool) -> Option<Self> {
+    pub fn of(standing: Standing, vitals: &Vitals, may_replace: bool, replaces: bool) -> Option<Self> {
         let heals = vitals.heals().then(|| Unfinished::Heals(vitals.lost.len()));
-        let joins = (has_name && standing == Standing::Joining).then_some(Unfinished::Joins);
+        let joins = (may_replace && standing == Standing::Joining).then_some(Unfinished::Joins);
         heals.or(joins).or(replaces.then_some(Unfinished::Replaces))
     }
 }
@@ -163,8 +165,9 @@ mod tests {
 
     #[test]
     fn a_new_node_has_to_join_if_it_has_a_name_and_to_end_its_replacement() {
-        let of =
-            |standing, has_name, replaces| Unfinished::of(standing, &Vitals::default(), has_name, replaces);
+        let of = |standing, may_replace, replaces| {
+            Unfinished::of(standing, &Vitals::default(), may_replace, replaces)
+        };
         assert_eq!([of(Standing::Joining, false, false), of(Standing::Staying, true, false)], [None; 2]);
         assert_eq!(of(Standing::Joining, true, false), Some(Unfinished::Joins));
         assert_eq!(of(Standing::Staying, false, true), Some(Unfinished::Replaces));

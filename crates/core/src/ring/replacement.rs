@@ -1,18 +1,21 @@
 //! Replacement: a new node takes the place of a member whose data is lost.
 //!
-//! The new node joins like any other, and asks for the removal of its *predecessor* as soon as that is down. This is an
-//! ordinary removal, never a forced one: it waits until other nodes have copied the predecessor's segments. Until then
-//! the ring has a dead member, so the new node is not [ready](super::readiness).
+//! The new node names its *predecessor* in its [request to join](super::joins), and one transition swaps the two. This
+//! is an ordinary removal, never a forced one: it waits until other nodes have copied the predecessor's segments. A
+//! claimant of version 0.6.0 or older only adds the new node, which then asks for the removal. While the ring has the
+//! dead member, the new node is not [ready](super::readiness).
 //!
 //! An operator gives the predecessor's id, or a damaged directory does. Otherwise a new node looks for a member with
-//! its own [name](super::names).
+//! its own [name](super::names). Without a name, it goes by the size that it expects: if the ring has that size and one
+//! member is down, the new machine was started for that one.
 //!
 //! If the predecessor is alive, the replacement was a mistake. It then ends for good, or that member would be removed the
 //! next time that it is down for a moment.
 
-use super::layout::Layout;
+use super::layout::{Layout, Phase, Standing};
 use super::names::{Name, Names};
 use super::node::{NodeId, ShortId};
+use crate::mutants::{Mutant, planted};
 
 /// How a new node knows the member that it replaces.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -21,14 +24,21 @@ pub enum Predecessor {
     Id(ShortId),
     /// It has the same name, if there is such a member.
     Namesake,
+    /// It is the only member that is down, in a ring of the expected size.
+    Missing,
 }
 
 impl Predecessor {
+    /// How a new node looks for its predecessor if it was given no id; `None` if it replaces nobody.
+    pub fn by_default(name: Option<&Name>, expect: usize) -> Option<Self> {
+        name.map(|_| Predecessor::Namesake).or((expect > 1).then_some(Predecessor::Missing))
+    }
+
     /// Its id, if that was given.
     pub fn id(self) -> Option<ShortId> {
         match self {
             Predecessor::Id(id) => Some(id),
-            Predecessor::Namesake => None,
+            Predecessor::Namesake | Predecessor::Missing => None,
         }
     }
 }
@@ -55,10 +65,30 @@ pub enum Step {
     Remove(NodeId),
     /// So many members fit. It waits until the ring or an operator has removed all but one.
     Ambiguous(usize),
+    /// So many members are down, and it replaces none of them. It waits until they are back or removed.
+    Incomplete(usize),
     /// The replacement ends, because no member fits, or none any more.
     Gone,
     /// The replacement ends, because this member is alive.
     Alive(NodeId),
+}
+
+impl Step {
+    /// Whether the replacement ends with it.
+    pub fn ends(self) -> bool {
+        matches!(self, Step::Gone | Step::Alive(_))
+    }
+}
+
+/// What a new node does before it is a member.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Entry {
+    /// It asks to join, in the place of this member if there is one.
+    Join(Option<NodeId>),
+    /// It waits for the end of a transition, which decides whether the silent nodes are members.
+    Wait,
+    /// It stops. The ring has removed it, and this member has taken over its name.
+    Superseded(NodeId),
 }
 
 /// A new node that may replace a member.
@@ -68,20 +98,45 @@ pub struct Successor<'a> {
     pub me: NodeId,
     /// Its name.
     pub name: Option<&'a Name>,
-    /// Its installed layout.
+    /// How many members it expects the ring to have.
+    pub expect: usize,
+    /// The newest layout that it has.
     pub layout: &'a Layout,
     /// What it knows of the others' names.
     pub names: &'a Names,
 }
 
 impl Successor<'_> {
-    /// Decides what it does now.
+    /// Decides how it asks to join, after it has probed all members. The claimant checks that a silent one is down.
+    pub fn entry(&self, predecessor: Predecessor, was_removed: bool) -> Entry {
+        let is_silent = |id| id != self.me && !self.names.has_answered(id);
+        let contact = |id| Contact { was_heard: false, is_down: is_silent(id), is_unreachable: false };
+        let is_unclear = self.layout.phase != Phase::Stable
+            && !self.layout.is_member(self.me)
+            && self.layout.ids().any(is_silent);
+        match self.step(predecessor, contact) {
+            Step::Alive(id) if was_removed && predecessor == Predecessor::Namesake => Entry::Superseded(id),
+            _ if is_unclear => Entry::Wait,
+            Step::Remove(id) => Entry::Join(Some(id)),
+            _ => Entry::Join(None),
+        }
+    }
+
+    /// Decides what it does now, as a member.
     pub fn step(&self, predecessor: Predecessor, contact: impl Fn(NodeId) -> Contact) -> Step {
+        let contact = |id| {
+            let Contact { was_heard, is_down, is_unreachable } = contact(id);
+            let was_heard = was_heard || self.names.has_answered(id);
+            // The ring may have removed it before the gossip of this node calls it down.
+            let leaves = self.layout.member(id).is_some_and(|it| it.standing == Standing::Leaving);
+            Contact { was_heard, is_down: is_down || leaves && !was_heard, is_unreachable }
+        };
         let others = self.layout.ids().filter(|id| *id != self.me);
         let fitting: Vec<NodeId> = match (predecessor, self.name) {
             (Predecessor::Id(short), _) => others.filter(|id| short.names(*id)).collect(),
+            (Predecessor::Missing, _) => return self.step_by_size(others.collect(), contact),
             (Predecessor::Namesake, None) => Vec::new(),
-            (Predecessor::Namesake, Some(_)) if !self.has_all_answers(&contact) => return Step::Ask,
+            (Predecessor::Namesake, Some(_)) if !self.has_all_answers(contact) => return Step::Ask,
             (Predecessor::Namesake, Some(name)) => {
                 others.filter(|id| self.names.all().get(id) == Some(name)).collect()
             }
@@ -94,6 +149,21 @@ impl Successor<'_> {
             [id] if contact(id).is_down => Step::Remove(id),
             [id] => Step::Await(id),
             _ => Step::Ambiguous(fitting.len()),
+        }
+    }
+
+    fn step_by_size(&self, others: Vec<NodeId>, contact: impl Fn(NodeId) -> Contact) -> Step {
+        if self.expect < 2 || planted(Mutant::MissingMembersIgnored) {
+            return Step::Gone;
+        }
+        if let Some(id) = others.iter().find(|id| !contact(**id).was_heard && !contact(**id).is_down) {
+            return Step::Await(*id);
+        }
+        let down = Vec::from_iter(others.iter().copied().filter(|id| contact(*id).is_down));
+        match down[..] {
+            [] => Step::Gone,
+            [id] if others.len() == self.expect && !contact(id).was_heard => Step::Remove(id),
+            _ => Step::Incomplete(down.len()),
         }
     }
 
@@ -116,6 +186,7 @@ mod tests {
     const EXPECTED: Contact = Contact { was_heard: false, is_down: false, is_unreachable: false };
     const HEARD: Contact = Contact { was_heard: true, ..EXPECTED };
     const DOWN: Contact = Contact { is_down: true, ..EXPECTED };
+    const HAS_DIED: Contact = Contact { was_heard: true, ..DOWN };
     const UNREACHABLE: Contact = Contact { is_unreachable: true, ..EXPECTED };
 
     /// The step of node 1 with these others, from node 2 on. Those that are heard have answered, and know `namesakes`.
@@ -127,7 +198,7 @@ mod tests {
             let answer = Answer { name: own, namesakes: namesakes.iter().copied().map(NodeId).collect() };
             names.hear(id, answer, Some(&name));
         }
-        Successor { me: NodeId(1), name: Some(&name), layout: &layout, names: &names }
+        Successor { me: NodeId(1), name: Some(&name), expect: 3, layout: &layout, names: &names }
             .step(predecessor, contact)
     }
 
@@ -160,7 +231,18 @@ mod tests {
         assert_eq!(by_name(&[DOWN, EXPECTED, HEARD, HEARD], &[]), Step::Ask);
         assert_eq!(by_name(&[DOWN, DOWN, DOWN, HEARD], &[]), Step::Ask);
         assert_eq!(by_name(&[DOWN, UNREACHABLE, HEARD, HEARD], &[]), Step::Gone);
-        let has_died = Contact { was_heard: true, ..DOWN };
-        assert_eq!(by_name(&[DOWN, has_died, HEARD, HEARD], &[2]), Step::Remove(NodeId(2)));
+        assert_eq!(by_name(&[DOWN, HAS_DIED, HEARD, HEARD], &[2]), Step::Remove(NodeId(2)));
+    }
+
+    #[test]
+    fn without_a_name_only_the_one_dead_member_of_a_ring_of_the_expected_size_is_replaced() {
+        let by_size = |others: &[Contact]| step(Predecessor::Missing, others, &[]);
+        assert_eq!(by_size(&[HEARD, DOWN, HEARD]), Step::Remove(NodeId(3)));
+        assert_eq!(by_size(&[HEARD, DOWN, EXPECTED]), Step::Await(NodeId(4)));
+        assert_eq!([by_size(&[HEARD; 2]), by_size(&[HEARD; 3]), by_size(&[HEARD; 4])], [Step::Gone; 3]);
+        assert_eq!(by_size(&[HEARD, DOWN, DOWN]), Step::Incomplete(2));
+        for others in [&[HEARD, DOWN][..], &[HEARD, DOWN, HEARD, HEARD], &[HEARD, HAS_DIED, HEARD]] {
+            assert_eq!(by_size(others), Step::Incomplete(1), "{others:?}");
+        }
     }
 }

@@ -6,7 +6,7 @@
 //!
 //! The claimant decides from its [`ChangePlanner`], which holds two things:
 //!
-//! - wishes: nodes that want to join or leave, and members to remove;
+//! - wishes: nodes that want to [join](crate::ring::joins) or leave, and members to remove;
 //! - the latest report of each node: the epoch that it has installed, the Dual for which it has gathered its segments,
 //!   and whether it is leaving.
 //!
@@ -53,6 +53,7 @@ mod copies;
 use crate::mutants::{Mutant, planted};
 use crate::replica::collection::Found;
 use crate::ring::census::{Census, Vitals};
+use crate::ring::joins::Joins;
 use crate::ring::layout::{Kind, Layout, Member, Phase, Standing};
 use crate::ring::node::{Liveness, Moment, NodeId};
 use crate::ring::token::Epoch;
@@ -98,9 +99,6 @@ pub const NO_PROGRESS: &str = "it makes no progress";
 
 /// The most removals that one node can ask for at a time.
 pub const MAX_REMOVALS: usize = 64;
-
-/// The most joining nodes on a planner. Others repeat their wish and are added once these are members.
-const MAX_JOINS: usize = 1024;
 
 /// The default of [`Patience::remove_after`] in a ring that keeps data. It is long enough for a reboot, because a
 /// removal copies all the member's segments.
@@ -349,7 +347,7 @@ pub struct ChangePlanner {
     patience: Patience,
     reports: BTreeMap<NodeId, Heard<Report>>,
     vitals: BTreeMap<NodeId, Vitals>,
-    joins: BTreeMap<NodeId, Heard<Member>>,
+    pub(super) joins: Joins,
     users: Option<Heard<Arc<Users>>>,
     /// The members that are down, since when this node has seen that without a break.
     down_since: BTreeMap<NodeId, Moment>,
@@ -377,7 +375,7 @@ impl ChangePlanner {
             patience,
             reports: BTreeMap::new(),
             vitals: BTreeMap::new(),
-            joins: BTreeMap::new(),
+            joins: Joins::default(),
             users: None,
             down_since: BTreeMap::new(),
             isolated: BTreeSet::new(),
@@ -439,6 +437,7 @@ impl ChangePlanner {
             _ => now,
         };
         self.reports.insert(from, Heard { what: report, at: now, moved });
+        self.joins.hear_from(from, now);
     }
 
     /// What a member has last said about its copies; `None` if it has said nothing.
@@ -447,15 +446,6 @@ impl ChangePlanner {
             Some(vitals) => self.vitals.insert(from, vitals),
             None => self.vitals.remove(&from),
         };
-    }
-
-    /// A node asks to join, or a member asks for another zone or weight.
-    pub fn hear_join(&mut self, member: Member, now: Moment) {
-        self.joins.retain(|_, heard| now.saturating_sub(heard.at) < FORGET);
-        if self.joins.len() >= MAX_JOINS && !self.joins.contains_key(&member.id) {
-            return;
-        }
-        self.joins.insert(member.id, Heard { what: member, at: now, moved: now });
     }
 
     /// An operator asks for other users. If there are two such wishes at a time, the first one counts.
@@ -476,9 +466,7 @@ impl ChangePlanner {
     pub fn installed(&mut self, before: &Layout, layout: &Layout, now: Moment) {
         self.phase_since = now;
         self.wished_since = None;
-        // A node that asked before the ring used a new version asks again.
-        let fits = |heard: &Heard<Member>| layout.understands(heard.what.protocols);
-        self.joins.retain(|id, heard| !layout.is_member(*id) && fits(heard));
+        self.joins.installed(layout);
         self.users.take_if(|heard| heard.what.revision <= layout.users.revision);
         self.reports.retain(|id, _| layout.is_member(*id));
         self.vitals.retain(|id, _| layout.is_member(*id));
@@ -506,12 +494,6 @@ impl ChangePlanner {
         self.report(id, now).is_some_and(|report| report.leaving)
     }
 
-    /// The nodes that currently ask to join, and the members that ask for another zone or weight.
-    pub fn joining(&self, now: Moment) -> Vec<&Member> {
-        let fresh = |heard: &&Heard<Member>| now.saturating_sub(heard.at) < FORGET;
-        self.joins.values().filter(fresh).map(|heard| &heard.what).collect()
-    }
-
     /// Whether all live members want to leave. They then stay members and just stop. This does not apply while another
     /// node asks to join, because it can take their segments over.
     pub fn everyone_leaves(
@@ -522,8 +504,8 @@ impl ChangePlanner {
     ) -> bool {
         let mut live = layout.ids().filter(|id| liveness(*id) != Liveness::Down);
         layout.phase == Phase::Stable
-            && self.joining(now).iter().all(|m| layout.is_member(m.id))
             && live.all(|id| self.leaving(id, now))
+            && self.joins.admitted(layout, now, liveness).iter().all(|it| layout.is_member(it.member.id))
     }
 
     /// What should be proposed now.
@@ -614,16 +596,14 @@ impl ChangePlanner {
             !layout.keeps_data()
                 && layout.members.iter().any(|m| former(m) && liveness(m.id) != Liveness::Down)
         };
-        let joins: Vec<Member> = self
-            .joining(now)
+        let is_new = |m: &Member| layout.member(m.id).is_none_or(|listed| listed.seat() != m.seat());
+        let (joins, predecessors): (Vec<Member>, Vec<_>) = self
+            .joins
+            .admitted(layout, now, liveness)
             .into_iter()
-            .filter(|m| {
-                layout.member(m.id).is_none_or(|listed| listed.seat() != m.seat())
-                    && !backs_off(m.id)
-                    && !too_early(m)
-            })
-            .cloned()
-            .collect();
+            .filter(|it| is_new(&it.member) && !backs_off(it.member.id) && !too_early(&it.member))
+            .map(|it| (it.member, it.predecessor))
+            .unzip();
         let leaves: BTreeSet<_> =
             layout.ids().filter(|id| self.leaving(*id, now) && !backs_off(*id)).collect();
         let long_down = |since: &Moment| now.saturating_sub(*since) >= self.patience.remove_after_in(layout);
@@ -635,7 +615,8 @@ impl ChangePlanner {
         let wished =
             layout.ids().filter_map(|id| self.report(id, now)).flat_map(|r| r.removals.iter().copied());
         let census = Census::new(layout, liveness, self.vitals.clone());
-        let removals = &replaced.chain(wished).collect::<BTreeSet<_>>() & &census.down;
+        let removals = replaced.chain(wished).chain(predecessors.into_iter().flatten());
+        let removals = &removals.collect::<BTreeSet<_>>() & &census.down;
         let expired = &expired.collect::<BTreeSet<_>>() & &census.down;
         let full: BTreeSet<_> =
             layout.ids().filter(|id| self.report(*id, now).is_some_and(|report| report.full)).collect();
@@ -755,6 +736,16 @@ impl ChangePlanner {
         let length = self.back_off.get(&blame).map_or(BACK_OFF, |b| (b.length * 2).min(BACK_OFF_MOST));
         self.back_off.insert(blame, BackOff { until: now + length, length });
         RingChange::Abort { blame, why }
+    }
+}
+
+#[cfg(test)]
+impl ChangePlanner {
+    /// A node asks to join, and the first nine nodes have called it.
+    fn hear_join(&mut self, member: Member, now: Moment) {
+        self.joins.hear(member.clone().into(), now);
+        let call = crate::ring::joins::Call::AnsweredBy(member.id);
+        (1..=9).for_each(|voter| self.joins.called(NodeId(voter), &member, call, now));
     }
 }
 

@@ -12,6 +12,7 @@ use crate::counts::{Counts, Kind};
 use crate::faults::Plan;
 use crate::gossip::Gossip;
 use crate::links::Links;
+use crate::newcomer::Setup;
 use crate::results::Results;
 use crate::schedule::{Schedule, Strike};
 use crate::transactions::Deals;
@@ -32,6 +33,7 @@ use thrifty_core::replica::handoff::Wanted;
 use thrifty_core::replica::snapshots::{SnapshotAnswer, SnapshotAsk};
 use thrifty_core::request::question::{Answer, Question};
 use thrifty_core::ring::census::Vitals;
+use thrifty_core::ring::joins::Join;
 use thrifty_core::ring::layout::Layout;
 use thrifty_core::ring::membership::Message;
 use thrifty_core::ring::node::{Moment, NodeId, RingId};
@@ -67,6 +69,8 @@ pub(crate) fn index_of(id: NodeId) -> Index {
 pub(crate) enum Packet {
     /// A message of the layout protocol.
     Membership(Message),
+    /// A request to join.
+    Join(Join),
     /// An operator's order: this is the layout of the survivors, without a majority.
     Forced(Arc<Layout>),
     /// Gossip: the sender's epoch, what its wall clock shows, and its bound of the ring's time.
@@ -259,6 +263,8 @@ pub(crate) struct Env {
     pub(crate) gossip: Gossip,
     /// `None` in a run whose links are all alike.
     pub(crate) links: Option<Links>,
+    /// `None` in a run without an [operator](crate::operator).
+    pub(crate) setup: Option<Setup>,
     pub(crate) checker: Checker,
     pub(crate) results: Results,
     pub(crate) deals: Deals,
@@ -322,6 +328,7 @@ impl Env {
         let links = schedule.slow_links.then(|| Links::for_values_of(rng.pick(&[10, 10, 3_000, 50_000])));
         Env {
             links,
+            setup: None,
             now: 0,
             suspended_ms: 0,
             gossip: Gossip::new(plan.detect, plan.suspicion),
@@ -416,12 +423,17 @@ impl Env {
     fn transmit(&mut self, from: Index, to: Index, packet: Packet) {
         let of_layouts = matches!(
             packet,
-            Packet::Membership(_) | Packet::Layout(_) | Packet::Epoch(..) | Packet::Forced(_)
+            Packet::Membership(_)
+                | Packet::Join(_)
+                | Packet::Layout(_)
+                | Packet::Epoch(..)
+                | Packet::Forced(_)
         );
         let asks = matches!(packet, Packet::Ask { .. });
         let unheard = match self.gossip.cut_between(from, to) {
             None if of_layouts && self.gossip.is_deaf(to, self.now) => Some(Kind::Deaf),
             None if asks && self.gossip.is_numb(to, self.now) => Some(Kind::Numb),
+            None if !self.can_call(from, to) && !packet.is_reply() => Some(Kind::Cut),
             cut => cut,
         };
         let writes = matches!(&packet, Packet::Ask { question, .. } if question.ask.record().is_some());

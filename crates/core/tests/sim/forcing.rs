@@ -18,7 +18,7 @@ use crate::node::Process;
 use std::sync::Arc;
 use thrifty_core::request::quorum::majority;
 use thrifty_core::ring::layout::Layout;
-use thrifty_core::ring::membership::{Message, Output};
+use thrifty_core::ring::membership::Output;
 use thrifty_core::ring::node::{Liveness, NodeId, RingId};
 
 impl Cluster {
@@ -150,17 +150,7 @@ impl Process {
         let same = ring.is_none_or(|ring| ring == layout.ring);
         let former = ring.is_some_and(|ring| layout.succeeds(ring));
         match packet {
-            Packet::Membership(
-                Message::Promise { .. } | Message::Accepted { .. } | Message::Refused { .. },
-            )
-            | Packet::Layout(_)
-            | Packet::Answer { .. }
-            | Packet::Page { .. }
-            | Packet::Empty { .. }
-            | Packet::Compared { .. }
-            | Packet::Collected { .. }
-            | Packet::OfSnapshot { .. }
-            | Packet::Done { .. } => true,
+            _ if packet.is_reply() => true,
             Packet::Ask { .. } | Packet::Forward(_) | Packet::GetLayout | Packet::Forced(_) => same || former,
             _ => same,
         }

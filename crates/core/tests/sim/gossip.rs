@@ -160,6 +160,11 @@ impl Gossip {
         self.rings[node].0
     }
 
+    /// Whether a node runs.
+    pub(crate) fn is_alive(&self, node: Index) -> bool {
+        self.lives[node].alive
+    }
+
     /// How many nodes there have been.
     pub(crate) fn known(&self) -> usize {
         self.lives.len()

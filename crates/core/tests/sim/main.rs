@@ -24,6 +24,7 @@
 //! | `faults`, `strikes`, `forcing`, `client`, `programs` | which faults strike, what they do, and the load |
 //! | `trouble` | changes of the ring while one member is in trouble all the time |
 //! | `one_fault` | every key keeps its quorum while one node fails at a time |
+//! | `operator`, `newcomer` | nodes that are started wrongly, and machines that are replaced one by one |
 //! | `rot`, `last_copy` | disks that lose segments and values |
 //! | `long_lived` | what users rely on in a ring that lives for days |
 //! | `no_data` | rings that keep no data, and lose members for good |
@@ -57,9 +58,11 @@ mod last_copy;
 mod links;
 mod locks;
 mod long_lived;
+mod newcomer;
 mod no_data;
 mod node;
 mod one_fault;
+mod operator;
 mod overload;
 mod programs;
 mod renewals;

@@ -10,6 +10,7 @@ use crate::disk::{Disk, SharedEngine};
 use crate::env::{Env, Event, Index, MS, Micros, Packet, Timer, index_of};
 use crate::links::Probes;
 use crate::long_lived;
+use crate::newcomer::Newcomer;
 use crate::no_data::{self, Host};
 use crate::scans::Surveying;
 use crate::upkeep::Upkeep;
@@ -72,6 +73,7 @@ pub(crate) struct Process {
     pub(crate) gauge: Gauge,
     pub(crate) probes: Probes,
     pub(crate) topology: Option<Topology>,
+    pub(crate) newcomer: Newcomer,
     pub(crate) leaving: bool,
     /// If it leaves: what it had when the others took over.
     pub(crate) legacy: Vec<(Bytes, Version)>,
@@ -133,6 +135,7 @@ impl Process {
             replica,
             disk,
             gauge: Gauge::default(),
+            newcomer: Newcomer::of(index, env),
             leaving: false,
             legacy: Vec::new(),
             ended: None,
@@ -259,7 +262,10 @@ impl Process {
         self.membership.found(self.upkeep.found(epoch));
         self.membership.needs_layout(self.replica.needs_layout());
         let mut vitals = self.measure(env);
-        let is_unreachable = |id: &NodeId| env.gossip.is_unreachable(self.index, index_of(*id), env.now);
+        let is_unreachable = |id: &NodeId| {
+            env.gossip.is_unreachable(self.index, index_of(*id), env.now)
+                || !env.can_call(self.index, index_of(*id))
+        };
         vitals.unreachable = Arc::new(self.membership.layout().ids().filter(is_unreachable).collect());
         vitals.links = self.probe(env).map(Arc::new);
         self.membership.full(vitals.is_full);
@@ -277,6 +283,8 @@ impl Process {
             Kind::PassedOver,
             (env.links.is_some() && self.topology.as_ref().is_some_and(is_rerouted)).into(),
         );
+        self.call_joiners(view, env);
+        self.replace(view, env);
         let outputs = self.membership.tick(env.moment(), &|id| view.of(id));
         self.carry_out(outputs, env);
         // Gossip carries the epoch to any node, so that nodes that are behind find out.
@@ -294,8 +302,10 @@ impl Process {
                 false => up.into_iter().map(index_of).collect(),
             };
             let to = env.rng.pick(&up);
-            if self.has_room_to_join(&member, env) {
-                env.send(self.index, to, Packet::Membership(Message::Join(member)));
+            if self.has_room_to_join(&member, env)
+                && let Some(join) = self.request_to_join(member, env)
+            {
+                env.send(self.index, to, Packet::Join(join));
             }
             env.send(self.index, to, Packet::GetLayout);
         }
@@ -329,6 +339,12 @@ impl Process {
                 env.gossip.called_down(self.index, self.membership.layout().epoch, env.now);
                 let view = env.gossip.view(self.index, env.now);
                 let outputs = self.membership.handle(sender, message, env.moment(), &|id| view.of(id));
+                self.carry_out(outputs, env);
+            }
+            Packet::Join(join) => {
+                env.gossip.called_down(self.index, self.membership.layout().epoch, env.now);
+                let view = env.gossip.view(self.index, env.now);
+                let outputs = self.membership.hear_join(sender, join, env.moment(), &|id| view.of(id));
                 self.carry_out(outputs, env);
             }
             Packet::Epoch(epoch, clock) => {
@@ -399,6 +415,7 @@ impl Process {
                     self.disk.vote = Some((epoch, self.membership.vote().clone()));
                 }
                 Output::Send(to, message) => env.send(self.index, index_of(to), Packet::Membership(message)),
+                Output::Join(to, join) => env.send(self.index, index_of(to), Packet::Join(join)),
                 Output::Install(layout) => self.install(layout, env),
                 Output::Pull(from) => self.fetch(index_of(from), self.membership.layout().epoch + 1, env),
                 Output::AllStop => self.ended = Some(Ended::AllStop),

@@ -757,6 +757,10 @@ pub struct JoinRequest {
     /// The folders of former nodes on the caller's disk.
     #[prost(message, repeated, tag = "7")]
     pub former_data: ::prost::alloc::vec::Vec<FormerData>,
+    /// The id of the member that the caller replaces: 16 bytes, or empty. The request has no effect until that member is
+    /// down or has proved alive. Versions up to 0.6.0 ignore this.
+    #[prost(bytes = "bytes", tag = "8")]
+    pub predecessor: ::prost::bytes::Bytes,
 }
 /// A folder with the data of a node that was removed or replaced.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -790,6 +794,26 @@ pub struct JoinResponse {
     /// Why the ring can't add a node now, as text; empty if nothing is known to prevent it.
     #[prost(string, tag = "2")]
     pub obstacle: ::prost::alloc::string::String,
+}
+/// See LocationPeerService.CallJoiner.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CallJoinerRequest {
+    /// The id of the caller's ring: 16 bytes.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub ring_id: ::prost::bytes::Bytes,
+    /// The node that wants to join.
+    #[prost(message, optional, tag = "2")]
+    pub joiner: ::core::option::Option<Member>,
+}
+/// See LocationPeerService.CallJoiner.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CallJoinerResponse {
+    /// The id of the member: 16 bytes.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub from: ::prost::bytes::Bytes,
+    /// The id of the node that has answered at the joiner's address; empty if none has.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub answered_by: ::prost::bytes::Bytes,
 }
 /// The state of a node, for the claimant.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -874,6 +898,9 @@ pub struct GossipRequest {
     /// The state of the sender's copies; absent if it runs version 0.3.0 or older.
     #[prost(message, optional, tag = "15")]
     pub vitals: ::core::option::Option<Vitals>,
+    /// With `join`: see JoinRequest.predecessor.
+    #[prost(bytes = "bytes", tag = "16")]
+    pub predecessor: ::prost::bytes::Bytes,
 }
 /// See LocationPeerService.Gossip.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1480,8 +1507,8 @@ pub mod location_service_client {
                 );
             self.inner.unary(req, path, codec).await
         }
-        /// Sends the current layout, and then each new one. If layouts change faster than the client reads, it only gets the
-        /// newest.
+        /// Sends the current layout, and then each new one. It sends the same epoch again if a member has a new address. If
+        /// layouts change faster than the client reads, it only gets the newest.
         pub async fn watch(
             &mut self,
             request: impl tonic::IntoRequest<super::WatchRequest>,
@@ -1734,8 +1761,8 @@ pub mod location_service_server {
             >
             + std::marker::Send
             + 'static;
-        /// Sends the current layout, and then each new one. If layouts change faster than the client reads, it only gets the
-        /// newest.
+        /// Sends the current layout, and then each new one. It sends the same epoch again if a member has a new address. If
+        /// layouts change faster than the client reads, it only gets the newest.
         async fn watch(
             &self,
             request: tonic::Request<super::WatchRequest>,
@@ -2549,6 +2576,36 @@ pub mod location_peer_service_client {
                 );
             self.inner.unary(req, path, codec).await
         }
+        /// Asks a member to call a node that wants to join. Versions up to 0.6.0 answer UNIMPLEMENTED.
+        pub async fn call_joiner(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CallJoinerRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CallJoinerResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::bounded::Bounded::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/thrifty.location.v1.LocationPeerService/CallJoiner",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new(
+                        "thrifty.location.v1.LocationPeerService",
+                        "CallJoiner",
+                    ),
+                );
+            self.inner.unary(req, path, codec).await
+        }
         /// Carries packets of the failure detector, the sender's epoch, and reports to the claimant.
         pub async fn gossip(
             &mut self,
@@ -2707,6 +2764,14 @@ pub mod location_peer_service_server {
             &self,
             request: tonic::Request<super::JoinRequest>,
         ) -> std::result::Result<tonic::Response<super::JoinResponse>, tonic::Status>;
+        /// Asks a member to call a node that wants to join. Versions up to 0.6.0 answer UNIMPLEMENTED.
+        async fn call_joiner(
+            &self,
+            request: tonic::Request<super::CallJoinerRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CallJoinerResponse>,
+            tonic::Status,
+        >;
         /// Carries packets of the failure detector, the sender's epoch, and reports to the claimant.
         async fn gossip(
             &self,
@@ -2887,6 +2952,52 @@ pub mod location_peer_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = JoinSvc(inner);
+                        let codec = crate::bounded::Bounded::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/thrifty.location.v1.LocationPeerService/CallJoiner" => {
+                    #[allow(non_camel_case_types)]
+                    struct CallJoinerSvc<T: LocationPeerService>(pub Arc<T>);
+                    impl<
+                        T: LocationPeerService,
+                    > tonic::server::UnaryService<super::CallJoinerRequest>
+                    for CallJoinerSvc<T> {
+                        type Response = super::CallJoinerResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::CallJoinerRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as LocationPeerService>::call_joiner(&inner, request)
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = CallJoinerSvc(inner);
                         let codec = crate::bounded::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

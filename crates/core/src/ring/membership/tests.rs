@@ -8,6 +8,12 @@ fn of_ring(change: &Change) -> RingChange {
     change.clone()
 }
 
+fn answer_calls(node: &mut Membership, now: Moment) {
+    for (voter, joiner) in node.due_calls(now, &|_| Liveness::Up) {
+        node.called(voter, &joiner, Call::AnsweredBy(joiner.id), now);
+    }
+}
+
 /// Whether a node joins a ring of three within a minute if the voters' answers take `late` milliseconds.
 fn joins(late: u64) -> bool {
     let (ring, patience) = (Arc::new(ring_of(3, 3, 8)), Patience::default());
@@ -27,6 +33,7 @@ fn joins(late: u64) -> bool {
         }
         for (id, node) in &mut nodes {
             node.handle(NodeId(4), Message::Join(member(4)), now, up);
+            answer_calls(node, now);
             said.push((NodeId(*id), node.tick(now, up)));
         }
         for (from, output) in said.into_iter().flat_map(|(from, out)| out.into_iter().map(move |o| (from, o)))
@@ -245,7 +252,9 @@ fn an_older_node_that_asked_to_join_before_the_ring_got_a_version_stays_out() {
     let mut claimant = Membership::new(NodeId(1), Arc::new(ring), Vote::default(), Patience::default());
     let asks = |claimant: &mut Membership, from: u128, protocols: Protocols| {
         claimant.handle(NodeId(from), Message::Join(Member { protocols, ..member(9) }), Duration::ZERO, up);
-        claimant.planner.joining(Duration::ZERO).first().map(|member| member.protocols.newest)
+        answer_calls(claimant, Duration::ZERO);
+        let admitted = claimant.planner.joins.admitted(&claimant.layout, Duration::ZERO, up);
+        admitted.first().map(|join| join.member.protocols.newest)
     };
     let older = Protocols { oldest: 0, newest: USERS };
     assert_eq!(asks(&mut claimant, 9, older), Some(CONDITIONAL_WRITES));
@@ -275,4 +284,33 @@ fn a_node_misses_a_layout_while_members_keep_mentioning_it() {
     assert!(misses(&mut node, 6, Some(1)));
     node.installed(Arc::new(ring.collecting()), Duration::from_secs(26));
     assert!(!node.misses_layout());
+}
+
+#[test]
+fn a_replacement_joins_only_if_a_majority_considers_its_predecessor_down() {
+    let members_after = |second_agrees: bool| {
+        let ring = Arc::new(ring_of(3, 3, 8));
+        let mut claimant = Membership::new(NodeId(1), ring.clone(), Vote::default(), Patience::default());
+        let view: View = &|id| if id.0 == 3 { Liveness::Down } else { Liveness::Up };
+        claimant.hear_join(
+            NodeId(9),
+            Join { member: member(9), predecessor: Some(NodeId(3)) },
+            Moment::ZERO,
+            view,
+        );
+        claimant.handle(NodeId(2), Message::Report(Report::default()), Moment::ZERO, view);
+        answer_calls(&mut claimant, Moment::ZERO);
+        let now = Moment::from_secs(1);
+        _ = [Moment::ZERO, now].map(|now| claimant.tick(now, view));
+        let ballot = claimant.attempt.as_ref().unwrap().proposal.ballot();
+        let down = BTreeSet::from_iter(second_agrees.then_some(NodeId(3)));
+        claimant.handle(
+            NodeId(2),
+            Message::Promise { target: ring.epoch + 1, ballot, accepted: None, down },
+            now,
+            view,
+        );
+        claimant.vote.accepted.map(|(_, dual)| Vec::from_iter(dual.read_new().settled().ids().map(|id| id.0)))
+    };
+    assert_eq!([true, false].map(members_after), [Some(vec![1, 2, 9]), None]);
 }

@@ -122,6 +122,12 @@ impl LocationPeerService for NullLocation {
     async fn join(&self, _: Request<pb::JoinRequest>) -> Result<Response<pb::JoinResponse>, Status> {
         nothing()
     }
+    async fn call_joiner(
+        &self,
+        _: Request<pb::CallJoinerRequest>,
+    ) -> Result<Response<pb::CallJoinerResponse>, Status> {
+        nothing()
+    }
     async fn gossip(&self, _: Request<pb::GossipRequest>) -> Result<Response<pb::GossipResponse>, Status> {
         nothing()
     }
