@@ -1,12 +1,11 @@
 //! The address that a program listens on.
 
-use crate::core::ring::node::Address;
 use std::net::{SocketAddr, ToSocketAddrs};
 
 /// Reads `HOST:PORT`. If a name has several addresses, this takes the first IPv4 one, since programs on this machine
 /// look for each other there.
 pub fn address(text: &str) -> Result<SocketAddr, String> {
-    let named: Address = text.parse().map_err(|error| format!("{error}"))?;
+    let named = super::hosts::address(text).map_err(|error| format!("{error}"))?;
     let found = named.as_str().to_socket_addrs().map_err(|_error| {
         format!("the host name in {text:?} does not resolve: give a name or an IP address of this machine")
     })?;

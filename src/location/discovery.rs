@@ -37,6 +37,10 @@ const LOOK_AGAIN: Duration = Duration::from_millis(200);
 /// How often the log says what a seeker waits for. The first time is after one such interval.
 const SAY_EVERY: Duration = Duration::from_secs(5);
 
+/// Why enough new nodes make no ring while a further peer is missing.
+const SPARE_PEER: &str = ". Each peer has to answer, whatever --expect says, because it may have a ring. If it was never a \
+    member and won't start, leave it out of --peer on all nodes";
+
 /// The result of one round of probes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Found {
@@ -223,7 +227,10 @@ pub(super) async fn seek(
         let (more, silent) = ask(&others, config.tls.as_ref(), &request).await;
         answers.extend(more);
         let refused = known.and_then(|ring| refused_by(ring, &config.ring_name, &silent));
-        let unheard = waits_for(&config.ring_name, &missing, &silent).or(unheard.map(str::to_owned));
+        let spare = if elects && config.expect > 1 && !missing.is_empty() { SPARE_PEER } else { "" };
+        let unheard = waits_for(&config.ring_name, &missing, &silent)
+            .map(|what| what + spare)
+            .or(unheard.map(str::to_owned));
         let unheard = unheard.or_else(|| of_replaced.clone());
         // The decision and the new stage share one lock, because a lower seeker may probe this node at any time. It is
         // either counted in this decision, or gets the new stage as its answer.

@@ -6,6 +6,7 @@ use crate::cli::caching::Caching;
 use crate::cli::hosts::AllowHosts;
 use crate::cli::logging::Logging;
 use crate::cli::options::Connect;
+use crate::cli::signals::Signals;
 use crate::cli::socket::{BACKLOG, bound};
 use crate::cli::{Exit, Failure, listen};
 use crate::client::ClientError;
@@ -18,7 +19,7 @@ use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::time::Duration;
-use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::signal::unix::SignalKind;
 use tokio::sync::oneshot;
 
 const TOOL: &str = "storegate";
@@ -99,12 +100,13 @@ async fn run(cli: Cli) -> Result<(), Failure> {
     };
     let socket = bound(listen).map_err(unbound)?;
     logging.start();
-    let mut signals = signals()?;
+    let mut signals = Signals::catch(&[SignalKind::interrupt(), SignalKind::terminate()])
+        .map_err(|error| Failure::new(Exit::Unavailable, error.to_string()))?;
     let (tell, told) = oneshot::channel();
     let told_twice = async {
-        come(&mut signals).await;
+        signals.recv().await;
         let _served_already = tell.send(());
-        come(&mut signals).await;
+        signals.recv().await;
     };
     let (peers, ring, timeout) = (connect.peers(), connect.ring.clone(), connect.timeout());
     let gate = Gate::new(Wanted { peers, ring, tls: connect.tls()?, timeout, cache: caching.config() });
@@ -139,17 +141,4 @@ async fn run(cli: Cli) -> Result<(), Failure> {
         None => news!("stopped"),
     }
     Ok(())
-}
-
-fn signals() -> Result<[Signal; 2], Failure> {
-    let listen = |kind| signal(kind).map_err(|error| Failure::new(Exit::Unavailable, error.to_string()));
-    Ok([listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?])
-}
-
-/// Waits for SIGINT or SIGTERM.
-async fn come([interrupt, terminate]: &mut [Signal; 2]) {
-    tokio::select! {
-        _ = interrupt.recv() => {}
-        _ = terminate.recv() => {}
-    }
 }

@@ -44,6 +44,7 @@ mod room;
 mod scan;
 mod service;
 mod services;
+mod settings;
 mod storectl;
 mod stories_change;
 mod stories_start;

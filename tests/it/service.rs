@@ -134,9 +134,20 @@ fn second_signal_stops_a_node_at_once() {
     // No other node is up, and a ring of two with one dead member can't change, so the leave can't end.
     nodes[1].interrupt();
     nodes[1].says("leaving");
-    nodes[1].signal(Signal::TERM);
+    nodes[1].signal_until_it_ends(Signal::TERM);
     nodes[1].ends_well();
     nodes[1].says("stopping at once; this node stays a member");
+}
+
+#[test]
+#[ignore = "gate"]
+fn ctrl_c_that_a_start_script_passes_on_counts_once() {
+    let rig = Rig::new();
+    let mut nodes = rig.ring_of(2);
+    nodes[1].interrupt();
+    nodes[1].signal(Signal::TERM);
+    nodes[1].ends_well();
+    assert_eq!(rig.settled(&nodes[..1]).nodes.len(), 1);
 }
 
 #[test]

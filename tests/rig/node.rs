@@ -101,6 +101,14 @@ impl Node<'_> {
         assert!(ended.is_none(), "{} ended by itself ({ended:?}):\n{}", self.log.name, self.stderr());
     }
 
+    /// Repeats a signal until it has ended. Signals within a quarter of a second count as one.
+    pub(crate) fn signal_until_it_ends(&mut self, signal: Signal) {
+        until(format!("{} ends", self.log.name), || {
+            self.signal(signal);
+            self.try_end()
+        });
+    }
+
     /// How it has ended, if it has.
     pub(crate) fn try_end(&mut self) -> Option<ExitStatus> {
         if self.ended.is_none() {

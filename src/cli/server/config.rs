@@ -19,6 +19,10 @@ use toml::{Table, Value};
 /// The largest file. One with all options and their comments has a few kilobytes.
 const MAX_BYTES: u64 = 1 << 20;
 
+/// From this Jaro similarity on, a name is taken for a misspelt option. Only so many of its characters count.
+const SIMILAR: f64 = 0.8;
+const LONGEST_NAME: usize = 64;
+
 /// Options that are no lasting settings.
 const FOR_ONE_START: [&str; 6] = ["help", "version", "config", "print_config", "bootstrap", "replace"];
 
@@ -35,6 +39,13 @@ pub(super) struct Config {
 /// Whether an option can be in the file.
 fn is_setting(option: &Arg) -> bool {
     option.get_long().is_some() && !FOR_ONE_START.contains(&option.get_id().as_str())
+}
+
+/// The option that a user most likely means by a name that is none.
+pub(super) fn similar<'a>(command: &'a Command, name: &str) -> Option<&'a Arg> {
+    let name = String::from_iter(name.chars().take(LONGEST_NAME)).to_ascii_lowercase().replace('_', "-");
+    let scored = command.get_arguments().filter_map(|it| Some((strsim::jaro(it.get_long()?, &name), it)));
+    scored.filter(|(score, _)| *score >= SIMILAR).max_by(|a, b| a.0.total_cmp(&b.0)).map(|(_, it)| it)
 }
 
 /// Whether an option was given on the command line or in the environment.
@@ -99,9 +110,11 @@ impl Config {
         let mut settings = BTreeMap::new();
         for (name, value) in &table {
             let Some(option) = command.get_arguments().find(|option| option.get_long() == Some(name)) else {
-                return Err(wrong(format!(
-                    "there is no setting called {name:?}: see the long options in --help"
-                )));
+                let advice = match similar(&command, name).and_then(Arg::get_long) {
+                    Some(long) => format!("did you mean {long:?}?"),
+                    None => "see the long options in --help".into(),
+                };
+                return Err(wrong(format!("there is no setting called {name:?}: {advice}")));
             };
             if !is_setting(option) {
                 return Err(wrong(format!(
@@ -140,6 +153,18 @@ impl Config {
     pub(super) fn source(&self, option: &Arg, value: &str) -> Option<String> {
         let values = self.settings.get(option.get_id().as_str())?;
         values.iter().any(|given| given.contains(value)).then(|| self.path.display().to_string())
+    }
+
+    /// An option as the user has given it: `--data-dir`, `THRIFTY_DATA_DIR` or `data-dir in node.toml`.
+    pub(super) fn name_of(&self, option: &Arg, matches: &ArgMatches) -> String {
+        let (id, long) = (option.get_id().as_str(), option.get_long().unwrap_or_default());
+        match (matches.value_source(id), option.get_env()) {
+            (Some(ValueSource::EnvVariable), Some(variable)) => variable.display().to_string(),
+            (Some(ValueSource::DefaultValue), _) if self.settings.contains_key(id) => {
+                format!("{long} in {}", self.path.display())
+            }
+            _ => format!("--{long}"),
+        }
     }
 
     /// All settings with their sources, as a file that `--config` can read.
@@ -229,7 +254,9 @@ mod tests {
     #[test]
     fn a_wrong_setting_is_an_error_that_names_it() {
         for (text, why) in [
-            ("lsten = 'x'", "\"lsten\""),
+            ("lsten = 'x'", "\"lsten\": did you mean \"listen\"?"),
+            ("data_dir = 'x'", "did you mean \"data-dir\"?"),
+            ("peers = ['x']", "did you mean \"peer\"?"),
             (&format!("{} = 1", "x".repeat(10_000)), "x…x"),
             ("bootstrap = true", "\"bootstrap\" is for one start only"),
             ("memory = 'yes'", "memory has to be true or false"),

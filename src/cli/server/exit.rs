@@ -23,6 +23,9 @@ pub(crate) fn message(error: &anyhow::Error) -> String {
 }
 
 fn known(cause: &(dyn std::error::Error + 'static)) -> Option<Exit> {
+    if cause.is::<super::address::Unreachable>() {
+        return Some(Exit::Usage);
+    }
     if let Some(error) = cause.downcast_ref::<PlaceError>() {
         return Some(match error {
             PlaceError::InUse(_)

@@ -9,15 +9,17 @@ mod former;
 mod gates;
 mod ignored;
 mod limits;
+mod mistakes;
 mod notify;
 mod options;
 mod place;
 
 use crate::cli::logging::program;
+use crate::cli::signals::Signals;
 use crate::cli::{notice, runtime};
 use crate::core::ring::layout::Kind;
 use crate::gateway::cross_site::Hosts;
-use crate::location::state::{Memory, NodeState, peek, removed_from, save_departure};
+use crate::location::state::{Memory, NodeState, peek, removed_from, save_departure, save_was_removed};
 use crate::location::{Departure, FormerData, LocationConfig, LocationError};
 use crate::node::{self, Command, Extras, Node, NodeError, Role, StoreSettings};
 use crate::storage::data_dir::{DataDir, DataDirError, MARKER};
@@ -34,7 +36,7 @@ use std::io::ErrorKind;
 use std::process::ExitCode;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::SignalKind;
 use tokio::sync::mpsc;
 
 /// On a machine with more cores than this, the server uses several threads. With fewer, one thread plus one for the
@@ -48,8 +50,14 @@ const MOST_THREADS: usize = 8;
 pub fn main(kind: Kind) -> ExitCode {
     let options = Options::read(kind);
     options.logging.start();
-    for warning in &options.ignored {
+    for warning in &options.warnings {
         tracing::warn!(target: "thrifty::news", "{warning}");
+    }
+    let directory = options.data_dir.as_ref().filter(|_| !options.memory);
+    if let Some(note) =
+        directory.and_then(|path| mistakes::of_new_directory(options.name_of("data_dir"), path))
+    {
+        news!("{note}");
     }
     open_files::raise_limit();
     let has_disk = kind == Kind::Store && !options.memory;
@@ -107,6 +115,7 @@ fn run_nodes(kind: Kind, options: &Parsed, threads: usize) -> anyhow::Result<()>
                 let former = std::mem::replace(&mut memory, Arc::new(MemoryVault::new()));
                 if let Some(last) = removed_from(&*former)? {
                     save_departure(&*memory, &last)?;
+                    save_was_removed(&*memory, true)?;
                 }
             }
             End::NoSpace(error) => {
@@ -236,6 +245,9 @@ async fn run_node(
         }
         opened => opened?,
     };
+    if state.layout.is_none() && !bootstrap {
+        address::check_new_node(options).await?;
+    }
     let engine = match &role {
         Role::Store(settings) => Some(settings.engine.clone()),
         _ => None,
@@ -265,7 +277,7 @@ async fn run_node(
         )
         .context("a gate could not be opened")?;
     let config = LocationConfig { bootstrap, known, ..options.location_config() };
-    let mut checking = std::pin::pin!(address::follow(address.clone(), options));
+    let mut checking = std::pin::pin!(address::follow(address.clone(), bound, options));
     let node = Node { address, state, durable: directory.is_some(), config, role, allow_hosts };
     // Each node gets its own channel, since `inbox` has to last for the next node.
     let (commands, own) = mpsc::channel(4);
@@ -402,21 +414,15 @@ const SLOW_OPEN: Duration = Duration::from_millis(500);
 /// once, like a crash, which loses no data.
 fn listen_to_signals(commands: mpsc::Sender<Command>, on_term: Command) -> anyhow::Result<()> {
     let runtime = runtime(1).context("the async runtime could not be started")?;
-    let (mut interrupt, mut terminate) = {
+    let mut signals = {
         let _of_this_runtime = runtime.enter();
-        let interrupt = signal(SignalKind::interrupt()).context("SIGINT can't be handled")?;
-        (interrupt, signal(SignalKind::terminate()).context("SIGTERM can't be handled")?)
+        Signals::catch(&[SignalKind::interrupt(), SignalKind::terminate()])
+            .context("signals can't be handled")?
     };
     let listen = async move {
-        let first = tokio::select! {
-            _ = interrupt.recv() => Command::Leave,
-            _ = terminate.recv() => on_term,
-        };
+        let first = if signals.recv().await == SignalKind::interrupt() { Command::Leave } else { on_term };
         let _node_gone = commands.send(first).await;
-        tokio::select! {
-            _ = interrupt.recv() => {}
-            _ = terminate.recv() => {}
-        }
+        signals.recv().await;
         news!("stopping at once; this node stays a member, unless the ring has begun to remove it");
         std::process::exit(0);
     };

@@ -2,7 +2,7 @@
 
 use super::config::Config;
 use super::limits::Limits;
-use super::{gates, ignored};
+use super::{gates, ignored, mistakes};
 use crate::cli::caching::Caching;
 use crate::cli::help::Headings;
 use crate::cli::hosts::AllowHosts;
@@ -24,6 +24,8 @@ use anyhow::anyhow;
 use clap::builder::TypedValueParser;
 use clap::error::ErrorKind;
 use clap::{CommandFactory, FromArgMatches, Parser, ValueEnum};
+use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -83,7 +85,7 @@ pub(crate) struct Options {
     listen: Option<SocketAddr>,
 
     /// Address at which other nodes reach this one, if it isn't the one it listens on.
-    #[arg(long, value_name = "HOST:PORT", env = "THRIFTY_ADVERTISE")]
+    #[arg(long, value_name = "HOST:PORT", env = "THRIFTY_ADVERTISE", value_parser = hosts::address)]
     pub(crate) advertise: Option<Address>,
 
     /// Encrypt all traffic, and serve only programs that have a certificate of the ring or a user's token. DIR has the
@@ -129,8 +131,9 @@ pub(crate) struct Options {
     #[arg(long, env = "THRIFTY_ALLOW_SECOND_RING", value_parser = yes)]
     pub(crate) allow_second_ring: bool,
 
-    /// Make a new ring only after this many new nodes have found each other. This is for machines that start at the
-    /// same time, where the name given with --peer may resolve only to the node itself at first.
+    /// The size of the ring. Make a new ring only after this many new nodes have found each other, and after each
+    /// --peer has answered, even if there are more of those. A new node without --name replaces the one member that is
+    /// down in a ring of this size, and is not ready while any member is down.
     #[arg(long, value_name = "N", default_value_t = 1, env = "THRIFTY_EXPECT", conflicts_with = "bootstrap",
           value_parser = clap::value_parser!(u16).range(1..=MAX_EXPECTED))]
     expect: u16,
@@ -443,8 +446,16 @@ impl Options {
         });
         let options = Options::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
         let print = options.print_config;
-        let ignored = ignored::warnings(kind, &plain, &matches);
-        let parsed = Parsed::new(kind, options, ignored).unwrap_or_else(|Usage(why)| fail(why));
+        let text = |it: OsString| it.to_string_lossy().into_owned();
+        let variables = std::env::vars_os().map(|(name, value)| (text(name), text(value)));
+        let warnings = [
+            mistakes::of_variables(&Options::command(), variables),
+            mistakes::of_values(&plain, &matches, &config),
+            ignored::warnings(kind, &plain, &matches),
+        ];
+        let names = plain.get_arguments().map(|it| (it.get_id().to_string(), config.name_of(it, &matches)));
+        let parsed = Parsed::new(kind, options, warnings.concat(), names.collect())
+            .unwrap_or_else(|Usage(why)| fail(why));
         if print {
             let printed = cli::print(config.describe(&command, &matches));
             std::process::exit(printed.map_or_else(|failure| failure.exit as i32, |()| 0));
@@ -472,8 +483,10 @@ pub(crate) struct Parsed {
     pub(crate) threads: Option<usize>,
     pub(crate) on_term: Command,
     pub(crate) announcement: Announcement,
-    /// A warning for each option that has no effect.
-    pub(crate) ignored: Vec<String>,
+    /// A line for each setting that has no effect, or hardly the one that the user wanted.
+    pub(crate) warnings: Vec<String>,
+    /// See [`Parsed::name_of`].
+    names: BTreeMap<String, String>,
 }
 
 impl std::ops::Deref for Parsed {
@@ -537,7 +550,17 @@ fn announcement(options: &Options) -> Result<Announcement, Usage> {
 }
 
 impl Parsed {
-    fn new(kind: Kind, options: Options, ignored: Vec<String>) -> Result<Self, Usage> {
+    /// The option with this id as the user has given it, for messages.
+    pub(super) fn name_of<'a>(&'a self, id: &'a str) -> &'a str {
+        self.names.get(id).map_or(id, String::as_str)
+    }
+
+    fn new(
+        kind: Kind,
+        options: Options,
+        warnings: Vec<String>,
+        names: BTreeMap<String, String>,
+    ) -> Result<Self, Usage> {
         let mut peers: Vec<Address> = options.peer.iter().flat_map(|peers| peers.0.clone()).collect();
         let (peer, port) = match &options.place[..] {
             [] => (None, None),
@@ -611,7 +634,7 @@ impl Parsed {
             OnTerm::Stop => Command::Stop,
         };
         let announcement = announcement(&options)?;
-        Ok(Parsed { listen, host, peers, threads, on_term, announcement, ignored, options })
+        Ok(Parsed { listen, host, peers, threads, on_term, announcement, warnings, names, options })
     }
 
     /// The settings that don't depend on the data directory.

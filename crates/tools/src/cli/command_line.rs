@@ -4,6 +4,7 @@
 //! under `/usr/share` or `~/.local/share`. They come from the same definitions as `--help`.
 
 use super::help::{self, Headings};
+use super::setting::stray;
 use clap::builder::StyledStr;
 use clap::error::{ContextKind, ContextValue, Error, ErrorKind};
 use clap::{Arg, ArgMatches, Command};
@@ -48,9 +49,9 @@ pub fn matches(
 
 /// Prepares a command and its subcommands for what people type.
 pub fn as_typed(command: Command) -> Command {
-    // A negative number is a wrong value, and no unknown option.
+    // A negative number is a wrong value, and no unknown option. The case is ignored only in a choice of words.
     let option = |option: Arg| match option.get_long().is_some() && option.get_action().takes_values() {
-        true => unset_if_empty(option).allow_negative_numbers(true),
+        true => unset_if_empty(option).allow_negative_numbers(true).ignore_case(true),
         false => unset_if_empty(option),
     };
     command.mut_args(option).mut_subcommands(as_typed)
@@ -107,7 +108,8 @@ fn with_source(mut error: Error, command: &Command, file: &dyn Fn(&Arg, &str) ->
         name.map(from_environment).or_else(|| file(known, &value))
     });
     if let Some(source) = source {
-        let tip = StyledStr::from(format!("the value comes from {source}"));
+        let stray = stray(&value).map(|what| format!(", and has {what}")).unwrap_or_default();
+        let tip = StyledStr::from(format!("the value comes from {source}{stray}"));
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip]));
     }
     error

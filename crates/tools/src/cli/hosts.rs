@@ -13,7 +13,7 @@ pub fn peers(text: &str) -> Result<List<Address>, String> {
 
 /// Reads `HOST[:PORT]`. The default is the first port that nodes choose.
 pub fn peer(text: &str) -> Result<Address, String> {
-    let text = text.trim();
+    let text = without_scheme(text);
     text.parse().or_else(|bad: BadAddress| {
         let port = LOOPBACK_PORTS.start();
         if text.parse::<Ipv6Addr>().is_ok() {
@@ -24,6 +24,18 @@ pub fn peer(text: &str) -> Result<Address, String> {
         let at_default = format!("{text}:{port}").parse();
         at_default.ok().filter(|_| !is_number).ok_or(bad.to_string())
     })
+}
+
+/// Reads `HOST:PORT`.
+pub fn address(text: &str) -> Result<Address, BadAddress> {
+    without_scheme(text).parse()
+}
+
+/// Other stores take a URL for an address, and the log of a node has that of its page.
+fn without_scheme(text: &str) -> &str {
+    let text = text.trim();
+    let url = text.strip_prefix("http://").or_else(|| text.strip_prefix("https://"));
+    url.map_or(text, |rest| rest.strip_suffix('/').unwrap_or(rest))
 }
 
 /// The names that requests may use, besides `localhost` and IP addresses.
@@ -72,8 +84,10 @@ mod tests {
         check("10.0.0.5", Some("10.0.0.5:9900"));
         check("[::1]", Some("[::1]:9900"));
         check("node.example:9901", Some("node.example:9901"));
+        check("http://10.0.0.5:9901/", Some("10.0.0.5:9901"));
+        check("https://node.example", Some("node.example:9900"));
         check(" node.example ", Some("node.example:9900"));
-        for bad in ["", "9901", ":9901", "host:", "host:99999", "::1", "http://host"] {
+        for bad in ["", "9901", ":9901", "host:", "host:99999", "::1", "http://host/a", "redis://host"] {
             check(bad, None);
         }
         assert!(peer("::1").unwrap_err().contains("[::1]:9900"));

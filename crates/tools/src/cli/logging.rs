@@ -34,6 +34,7 @@ pub struct Logging {
 #[derive(Clone, Copy, ValueEnum, Debug)]
 enum LogLevel {
     Error,
+    #[value(alias = "warning")]
     Warn,
     Info,
     Debug,

@@ -11,6 +11,7 @@ pub mod key;
 pub mod logging;
 pub mod options;
 pub mod setting;
+pub mod signals;
 pub mod value;
 
 use clap::Parser;

@@ -50,6 +50,20 @@ pub fn name(text: &str) -> Result<String, Infallible> {
     Ok(text.trim().to_owned())
 }
 
+/// What a shell would have taken out of a value. Docker's `--env-file` and Kubernetes pass it on.
+pub fn stray(text: &str) -> Option<&'static str> {
+    let is_variable =
+        |rest: &str| rest.starts_with(|next: char| next.is_ascii_uppercase() || "{(".contains(next));
+    match text {
+        _ if text.starts_with(['"', '\'']) => Some("quotes"),
+        _ if text.contains(" #") => Some("a comment"),
+        _ if text.split('$').skip(1).any(is_variable) => Some("a variable that nothing has expanded"),
+        _ if text.ends_with('\r') => Some("the line ending of Windows"),
+        _ if text != text.trim() => Some("white space around it"),
+        _ => None,
+    }
+}
+
 /// Reads a list with commas. Empty entries don't count, but there must be one that isn't.
 pub fn list<T>(text: &str, entry: impl Fn(&str) -> Result<T, String>) -> Result<List<T>, String> {
     let entries = text.split(',').map(str::trim).filter(|entry| !entry.is_empty());
@@ -69,11 +83,11 @@ pub fn size(text: &str) -> Result<u64, String> {
     let unit = unit.trim_start().to_ascii_lowercase();
     let bytes = match unit.as_str() {
         "" | "b" => Some(1),
-        // As in `docker` and `systemd`.
-        "k" | "kib" => Some(1 << 10),
-        "m" | "mib" => Some(1 << 20),
-        "g" | "gib" => Some(1 << 30),
-        "t" | "tib" => Some(1_u64 << 40),
+        // As in `docker`, Kubernetes and `systemd`.
+        "k" | "ki" | "kib" => Some(1 << 10),
+        "m" | "mi" | "mib" => Some(1 << 20),
+        "g" | "gi" | "gib" => Some(1 << 30),
+        "t" | "ti" | "tib" => Some(1_u64 << 40),
         "kb" => Some(1_000),
         "mb" => Some(1_000_000),
         "gb" => Some(1_000_000_000),
@@ -88,7 +102,7 @@ pub fn size(text: &str) -> Result<u64, String> {
 /// A number of replicas, or `all`.
 pub fn replicas(text: &str) -> Result<Replicas, String> {
     match text.parse::<u16>() {
-        _ if text == "all" => Ok(Replicas::All),
+        _ if text.eq_ignore_ascii_case("all") => Ok(Replicas::All),
         Ok(count) if count > 0 => Ok(Replicas::Count(count)),
         _ => Err("replicas must be a number from 1 to 65535, or `all`".into()),
     }
@@ -108,6 +122,14 @@ mod tests {
         for neither in ["", "no  # we use TLS", "\"false\"", "2", "never"] {
             assert!(yes(neither).is_err(), "{neither}");
         }
+    }
+
+    #[test]
+    fn what_a_shell_would_take_out_is_found() {
+        for text in ["\"/data\"", "'a'", "/data # big disk", "$HOME/data", "/d/$(POD)", "/data\r", " /data"] {
+            assert!(stray(text).is_some(), "{text:?}");
+        }
+        assert_eq!(["/my data", "/ann's", "a#b", "5$", ""].map(stray), [None; 5]);
     }
 
     #[test]
@@ -132,6 +154,7 @@ mod tests {
             ("67108864", 64 << 20),
             ("64MiB", 64 << 20),
             ("64M", 64 << 20),
+            ("512Mi", 512 << 20),
             ("64 mb", 64_000_000),
             ("1.5GiB", 3 << 29),
             ("1024GiB", 1 << 40),

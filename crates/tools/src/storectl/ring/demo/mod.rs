@@ -7,6 +7,7 @@ mod judge;
 mod workers;
 
 use crate::cli::options::seconds;
+use crate::cli::signals::Signals;
 use crate::cli::{self, Exit, Failure, notice};
 use crate::storectl::TOOL;
 use clap::Args;
@@ -24,7 +25,7 @@ use thrifty_client::client::{Client, ClientConfig, Done, Item};
 use thrifty_core::ring::node::Address;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::SignalKind;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -90,14 +91,14 @@ struct Stage {
 
 impl Demo {
     pub(crate) async fn run(&self) -> Result<(), Failure> {
-        let caught = [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()].map(signal);
-        let caught = caught.into_iter().collect::<Result<Vec<_>, _>>();
+        let caught =
+            Signals::catch(&[SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()]);
         let mut caught = caught.map_err(|error| not_started(&error.to_string()))?;
         let (stage, mut ring, mut writers) = (Stage::new(), Ring::new(), JoinSet::new());
         let result = tokio::select! {
             failed = perform(&mut ring, &stage, &mut writers, self.group) => failed,
             () = stage.show() => Ok(()),
-            () = stopped(&mut caught) => Ok(()),
+            _ = caught.recv() => Ok(()),
             () = sleep(self.limit.unwrap_or(Duration::MAX)) => Ok(()),
         };
         stage.ending.send_replace(true);
@@ -106,7 +107,7 @@ impl Demo {
         }
         let is_checked = tokio::select! {
             checked = timeout(LAST_CHECK, writers.join_all()) => checked.is_ok(),
-            () = stopped(&mut caught) => false,
+            _ = caught.recv() => false,
         };
         for node in &mut ring.nodes {
             let _ended = node.process.kill().await;
@@ -123,11 +124,6 @@ impl Demo {
             _ => Err(Failure::new(Exit::Conflict, "the ring has lost acknowledged writes")),
         }
     }
-}
-
-/// Waits for the next signal that ends a program.
-async fn stopped(caught: &mut [tokio::signal::unix::Signal]) {
-    futures_util::future::select_all(caught.iter_mut().map(|signal| Box::pin(signal.recv()))).await;
 }
 
 /// Starts the ring and the writers. Then nodes and workers come and go until this is dropped.
