@@ -46,11 +46,12 @@ use crate::location::state::NodeState;
 use crate::location::tasks;
 use crate::location::{Boxed, Departure, Location, LocationConfig, LocationError, agent};
 use crate::storage::open_files;
+use crate::wire::DESCRIPTORS;
 use crate::wire::location::location_service_server;
-use crate::wire::{DESCRIPTORS, MAX_STREAMS};
 use access::Authorizer;
 pub use connection_limits::Listener;
 use connection_limits::Silent;
+use guard::STREAMS_PER_CONNECTION;
 use guard::{Budgets, Limits};
 use health::Health;
 pub use library::{Extras, loopback_listener, spawn};
@@ -280,9 +281,9 @@ fn services(location: &Location, health_service: HealthServer<impl HealthService
 /// The settings of the HTTP server: the limits of one connection, and its keepalive.
 fn server() -> Server {
     Server::builder()
-        .max_concurrent_streams(MAX_STREAMS)
+        .max_concurrent_streams(STREAMS_PER_CONNECTION)
         // While the node hangs, a client may cancel all of its requests at once. That is no reason to disconnect it.
-        .http2_max_pending_accept_reset_streams(Some(MAX_STREAMS as usize))
+        .http2_max_pending_accept_reset_streams(Some(STREAMS_PER_CONNECTION as usize))
         .http2_keepalive_interval(Some(KEEPALIVE))
         .http2_keepalive_timeout(Some(KEEPALIVE))
         .http2_max_header_list_size(MAX_HEADER_BYTES)

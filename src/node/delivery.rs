@@ -93,6 +93,8 @@ impl Drop for Part {
 pub(super) struct Leaving {
     pub(super) body: Body,
     pub(super) delivery: Arc<Delivery>,
+    /// The place of a watch on its connection.
+    pub(super) _watch: Option<Held>,
 }
 
 impl HttpBody for Leaving {
@@ -103,7 +105,7 @@ impl HttpBody for Leaving {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let Leaving { body, delivery } = &mut *self;
+        let Leaving { body, delivery, .. } = &mut *self;
         let part = |bytes| Bytes::from_owner(Part::of(bytes, delivery));
         Pin::new(body).poll_frame(context).map_ok(|frame| frame.map_data(part))
     }

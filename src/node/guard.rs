@@ -17,8 +17,9 @@ use super::protocols::is_grpc;
 use crate::core::accounts::Purpose;
 use crate::storage::memory_limit::{OPEN_BYTES, PEER_BYTES};
 use crate::wire::budget::{Budget, Held};
+use crate::wire::status;
 use crate::wire::trace::{TRACEPARENT, Trace};
-use crate::wire::{MAX_CONNECTION_BYTES, REQUEST_BYTES};
+use crate::wire::{MAX_CONNECTION_BYTES, MAX_STREAMS, REQUEST_BYTES};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use parking_lot::{Mutex, MutexGuard};
@@ -48,6 +49,20 @@ const LINKS_PER_CONNECTION: usize = 4;
 /// The most pipelines on one connection. A client needs two, and opens new ones when the old ones fail.
 const PIPELINES_PER_CONNECTION: usize = 8;
 
+/// The most calls on one connection. A client queues further ones without an error.
+pub(super) const STREAMS_PER_CONNECTION: u32 = 2 * MAX_STREAMS;
+
+/// The most calls of [`WATCH_PATHS`] on one connection. They never end, so with all streams they would block it.
+const WATCHES_PER_CONNECTION: usize = STREAMS_PER_CONNECTION as usize - 64;
+
+const WATCH_PATHS: [&str; 5] = [
+    "/thrifty.store.v1.StoreService/Watch",
+    "/thrifty.group.v1.GroupService/WatchGroup",
+    "/thrifty.location.v1.LocationService/Watch",
+    "/grpc.health.v1.Health/Watch",
+    WORK_PATH,
+];
+
 /// The path of the call that opens a link. A link stays open as long as both nodes run, so it has no deadline here. The
 /// store limits how long it may take until the caller says who it is.
 const LINK_PATH: &str = "/thrifty.store.v1.StorePeerService/Link";
@@ -69,6 +84,8 @@ pub(super) struct Budgets {
     links: Arc<Budget>,
     /// The number of pipelines, not bytes.
     pipelines: Arc<Budget>,
+    /// The number of watches, not bytes.
+    watches: Arc<Budget>,
     /// The answers to a connection's requests, some of which are complete.
     answers: Mutex<Vec<Weak<Delivery>>>,
 }
@@ -116,7 +133,8 @@ impl Budgets {
         pipelines: usize,
     ) -> Arc<Self> {
         let (links, pipelines) = (Budget::new(links), Budget::new(pipelines));
-        Arc::new(Budgets { clients, peers, open, links, pipelines, answers: Mutex::default() })
+        let watches = Budget::new(WATCHES_PER_CONNECTION);
+        Arc::new(Budgets { clients, peers, open, links, pipelines, watches, answers: Mutex::default() })
     }
 
     fn answers(&self) -> MutexGuard<'_, Vec<Weak<Delivery>>> {
@@ -165,6 +183,16 @@ impl Budgets {
         let message = Arc::new(own.another(arriving.announced())?);
         arriving.limit_request(request, message.clone());
         Ok(Holds { own: Arc::new(own), message: Some(message), pipeline: None, is_link: false })
+    }
+
+    /// Takes the place of a watch on its connection, if the request is one.
+    fn take_watch(&self, path: &str) -> Result<Option<Held>, Status> {
+        WATCH_PATHS.contains(&path).then(|| self.watches.hold(1)).transpose().map_err(|_full| {
+            status::exhausted(format!(
+                "this connection has {WATCHES_PER_CONNECTION} watches and workers, and more would block its other \
+                 calls: watch a prefix, or open another connection"
+            ))
+        })
     }
 
     /// Takes the budget that a request holds while it is in progress, in addition to its message.
@@ -248,9 +276,10 @@ where
         if let Some(Ok(access)) = &admitted {
             budgets.clients.charge_to(access.account(Purpose::Requests));
         }
-        let taken =
-            admitted.transpose().and_then(|access| Ok((access, budgets.take(&request, &mut arriving)?)));
-        let (access, Holds { own, message, pipeline, is_link }) = match taken {
+        let taken = admitted.transpose().and_then(|access| {
+            Ok((access, budgets.take_watch(request.uri().path())?, budgets.take(&request, &mut arriving)?))
+        });
+        let (access, watch, Holds { own, message, pipeline, is_link }) = match taken {
             Ok(taken) => taken,
             Err(status) => {
                 let mut refused = refused(&request, &status);
@@ -276,7 +305,7 @@ where
             give_back(&mut response);
             drop(message);
             let delivery = if is_link { Delivery::new(own, None) } else { budgets.answer(own, pipeline) };
-            Ok(response.map(|body| Body::new(Leaving { body, delivery })))
+            Ok(response.map(|body| Body::new(Leaving { body, delivery, _watch: watch })))
         })
     }
 }
@@ -345,7 +374,7 @@ mod tests {
         /// Answers a request, and returns the part that the client has to read.
         pub(in crate::node) fn send(&self, path: &str, answer: &'static str) -> Bytes {
             let delivery = self.answer(Arc::new(self.hold(path).unwrap()), None);
-            let mut body = Leaving { body: Body::new(answer.to_owned()), delivery };
+            let mut body = Leaving { body: Body::new(answer.to_owned()), delivery, _watch: None };
             let mut context = Context::from_waker(std::task::Waker::noop());
             match Pin::new(&mut body).poll_frame(&mut context) {
                 Poll::Ready(Some(Ok(frame))) => frame.into_data().unwrap(),

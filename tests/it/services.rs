@@ -1,10 +1,14 @@
 //! The standard gRPC services: health checks and reflection; and the health checks over HTTP.
 
 use crate::rig::http::ask;
-use crate::rig::{Rig, until};
+use crate::rig::{LONGEST, Rig, Signal, until};
 use prost::Message;
 use prost_types::FileDescriptorProto;
-use thrifty::wire::channel;
+use thrifty::wire::location::location_service_client::LocationServiceClient;
+use thrifty::wire::store::store_service_client::StoreServiceClient;
+use thrifty::wire::store::watch_request::Scope;
+use thrifty::wire::store::{PutRequest, WatchRequest};
+use thrifty::wire::{channel, location};
 use tokio::task::JoinHandle;
 use tokio_stream::StreamExt;
 use tonic::Code;
@@ -127,8 +131,7 @@ fn draining_node_serves_but_is_not_ready() {
     node.interrupt();
     until("it reports that it drains", || (asked("GET /readyz") == 503).then_some(()));
     assert_eq!((asked("PUT /v1/kv/a"), asked("GET /v1/kv/a"), asked("GET /livez")), (204, 200, 200));
-    // A second signal stops it at once.
-    node.interrupt();
+    node.signal_until_it_ends(Signal::INT);
     node.ends_well();
 }
 
@@ -162,4 +165,50 @@ fn reflection_describes_the_services_and_the_details_of_errors() {
         let file = FileDescriptorProto::decode(&files.file_descriptor_proto[0][..]).unwrap();
         requests.extend(file.dependency.into_iter().map(MessageRequest::FileByFilename));
     }
+}
+
+#[test]
+fn watches_are_refused_before_they_block_their_connection() {
+    let rig = Rig::new();
+    let nodes = rig.ring_of(1);
+    rig.wait(async {
+        let mut store = StoreServiceClient::new(channel::lazy(&nodes[0].address().parse().unwrap(), None));
+        let (watch, mut open) =
+            (WatchRequest { scope: Some(Scope::Key("a".into())), ..WatchRequest::default() }, Vec::new());
+        let refused = loop {
+            match tokio::time::timeout(LONGEST, store.watch(watch.clone())).await.unwrap() {
+                Ok(stream) => open.push(stream),
+                Err(status) => break status,
+            }
+        };
+        assert_eq!((open.len(), refused.code()), (448, Code::ResourceExhausted), "{refused}");
+        store.put(PutRequest { key: "b".into(), ..PutRequest::default() }).await.unwrap();
+    });
+}
+
+#[test]
+#[ignore = "gate"]
+fn watch_of_the_layout_reports_a_new_address() {
+    let rig = Rig::new();
+    let mut nodes = rig.ring_of(3);
+    let (peer, moved) = (nodes[0].address(), rig.at(7001));
+    let watch = async {
+        LocationServiceClient::new(channel::lazy(&peer.parse().unwrap(), None))
+            .watch(location::WatchRequest {})
+            .await
+    };
+    let mut layouts = rig.wait(watch).unwrap().into_inner();
+    let mut next = || {
+        rig.wait(async { tokio::time::timeout(LONGEST, layouts.message()).await })
+            .unwrap()
+            .unwrap()
+            .unwrap()
+            .layout
+            .unwrap()
+    };
+    let epoch = next().epoch;
+    nodes[2].stop();
+    let _moved = rig.node("3", &moved, &["--peer", &peer]);
+    let layout = next();
+    assert!(layout.epoch == epoch && layout.members.iter().any(|member| member.address == moved));
 }

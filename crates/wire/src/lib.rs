@@ -59,8 +59,8 @@ pub const DESCRIPTORS: &[u8] = include_bytes!("generated/thrifty.bin");
 /// gRPC, so clients in all languages can receive such messages.
 pub const MAX_MESSAGE_BYTES: usize = 4 << 20;
 
-/// The most concurrent requests on one connection to a node. HTTP/2 clients queue further ones themselves, which costs
-/// the node nothing. This is enough for a busy client, and a client can open more connections.
+/// The concurrent requests that nodes of all versions take on one connection. HTTP/2 clients queue further ones
+/// themselves, which costs the node nothing. This is enough for a busy client, and a client can open more connections.
 pub const MAX_STREAMS: u32 = 256;
 
 pub use thrifty_core::accounts::MAX_CONNECTION_BYTES;
