@@ -174,9 +174,15 @@ impl Location {
     }
 
     /// The lower bound of the ring's time that this node sends with its wall clock.
-    pub(super) fn time_bound_ms(&self) -> Option<u64> {
+    pub(crate) fn time_bound_ms(&self) -> Option<u64> {
         let alone = self.is_only_member();
         self.clocks().wall().bound_ms(self.sources().wall_ms(), self.sources().steady(), alone)
+    }
+
+    /// Takes in the bound that an owner has sent with a reply.
+    pub(crate) fn hear_time_bound(&self, bound_ms: u64) {
+        let alone = self.is_only_member();
+        self.clocks().wall().heard_bound(bound_ms, self.sources().wall_ms(), self.sources().steady(), alone);
     }
 
     fn is_only_member(&self) -> bool {

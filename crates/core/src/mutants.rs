@@ -562,6 +562,10 @@ mutants! {
         TimesAreFixed,
         /// The ring removes a member by itself although no other one can take its copies.
         RemovedUnreplaced,
+        /// A node ignores the bound of the ring's time in the replies of owners.
+        PauseUnnoticed,
+        /// A plain write succeeds although its time to live has started too early.
+        EarlyExpiryAcknowledged,
         /// A node joins although no member has called it.
         JoinerNotCalled,
         /// Any node that answers at the address of a new one counts for that.

@@ -63,7 +63,7 @@ impl Frame for LinkResponse {
     const MAX_UNREAD: usize = 16 << 20;
 
     fn of(answers: Vec<Answer>, flat: Bytes, age_us: u64) -> Self {
-        LinkResponse { answers, age_us, flat }
+        LinkResponse { answers, age_us, flat, time_bound_ms: 0 }
     }
 }
 

@@ -114,6 +114,11 @@ pub trait Protocol: Send + 'static {
     /// The field `age_us` of a frame.
     fn age_us(frame: &Self::Answers) -> u64;
 
+    /// The field `time_bound_ms` of a frame, if it has one.
+    fn time_bound_ms(_: &Self::Answers) -> Option<u64> {
+        None
+    }
+
     /// The answers of a frame with their numbers. An answer of an unknown kind is `None`.
     fn answers(frame: Self::Answers) -> impl Iterator<Item = (u64, Option<Self::Answer>)>;
 }
@@ -196,7 +201,7 @@ impl Hasher for Adjacent {
 /// What came of tagged questions.
 pub type Outcomes<P> = Vec<(<P as Protocol>::Tag, Result<<P as Protocol>::Answer, Unanswered>)>;
 
-type Report<P> = Box<dyn Fn(Outcomes<P>) + Send>;
+type Report<P> = Box<dyn Fn(Outcomes<P>, Option<u64>) + Send>;
 
 /// Where an answer goes.
 enum Asker<P: Protocol> {
@@ -244,9 +249,9 @@ impl<P: Protocol> Pipe<P> {
     }
 
     /// Opens a pipe for [tagged questions](PipePair::ask_all). `report` gets one outcome for each, those of one frame
-    /// together. It must not use the pipe. The first message is `hello`.
+    /// together, with its [time](Protocol::time_bound_ms). It must not use the pipe. The first message is `hello`.
     pub fn reporting_to<F>(
-        report: impl Fn(Outcomes<P>) + Send + 'static,
+        report: impl Fn(Outcomes<P>, Option<u64>) + Send + 'static,
         hello: P::Questions,
         call: impl FnOnce(Frames<P>) -> F,
     ) -> Self
@@ -294,7 +299,7 @@ impl<P: Protocol> Shared<P> {
     fn change(&self, change: impl FnOnce(&mut State<P>)) {
         let waker = self.lock().as_mut().and_then(|state| {
             change(state);
-            state.report();
+            state.report(None);
             state.waker.take()
         });
         waker.into_iter().for_each(Waker::wake);
@@ -304,6 +309,7 @@ impl<P: Protocol> Shared<P> {
         let mut no_more = false;
         if let Some(state) = self.lock().as_mut() {
             state.read_clock(P::age_us(&frame));
+            let time_bound_ms = P::time_bound_ms(&frame);
             if state.report.is_some() {
                 state.outcomes.reserve(state.waiting.len().min(FRAME_ITEMS));
             }
@@ -312,7 +318,7 @@ impl<P: Protocol> Shared<P> {
                 // An unknown kind of answer still shows that the question was received.
                 state.tell(number, answer.ok_or(Unanswered::Lost));
             }
-            state.report();
+            state.report(time_bound_ms);
         }
         if no_more {
             self.end();
@@ -365,9 +371,9 @@ impl<P: Protocol> State<P> {
         self.queue.binary_search_by_key(&number, |queued| queued.numbers.start).is_ok()
     }
 
-    fn report(&mut self) {
+    fn report(&mut self, time_bound_ms: Option<u64>) {
         if let Some(report) = self.report.as_ref().filter(|_| !self.outcomes.is_empty()) {
-            report(std::mem::take(&mut self.outcomes));
+            report(std::mem::take(&mut self.outcomes), time_bound_ms);
         }
     }
 
@@ -377,7 +383,7 @@ impl<P: Protocol> State<P> {
         while let Some(queued) = self.queue.pop_front() {
             queued.numbers.for_each(|number| self.tell(number, Err(why)));
         }
-        self.report();
+        self.report(None);
     }
 
     /// The other end has accepted the pipe. A node sends no header `server`.
@@ -446,7 +452,7 @@ impl<P: Protocol> State<P> {
                 numbers.for_each(|number| self.tell(number, Err(Unanswered::NeverSent)));
             }
         }
-        self.report();
+        self.report(None);
         let cancelled = self.cancelled.len().min(FRAME_ITEMS);
         let frame = P::frame(questions, self.cancelled.drain(..cancelled).collect(), &self.features);
         self.proxied_bytes = self.proxied_bytes.map(|sent| sent + GRPC_PREFIX_BYTES + frame.encoded_len());
@@ -460,7 +466,7 @@ impl<P: Protocol> Drop for State<P> {
         let mut sent = Vec::from_iter(self.waiting.keys().copied());
         sent.sort_unstable();
         sent.into_iter().for_each(|number| self.tell(number, Err(Unanswered::Lost)));
-        self.report();
+        self.report(None);
     }
 }
 

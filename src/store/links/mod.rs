@@ -142,6 +142,10 @@ impl Protocol for Link {
         frame.age_us
     }
 
+    fn time_bound_ms(frame: &LinkResponse) -> Option<u64> {
+        Some(frame.time_bound_ms).filter(|bound_ms| *bound_ms > 0)
+    }
+
     fn features(headers: &MetadataMap) -> Features {
         Features::of_headers(headers)
     }
@@ -499,7 +503,12 @@ impl Links {
     fn open(self: &Arc<Self>, to: NodeId, ring: RingId, channel: Channel) -> Pipe<Link> {
         // The pipes belong to the links, so they must not keep these alive.
         let links = Arc::downgrade(self);
-        let report = move |outcomes| _ = links.upgrade().map(|links| links.report(to, outcomes));
+        let report = move |outcomes, time_bound_ms: Option<u64>| {
+            let Some(links) = links.upgrade() else { return };
+            // First, so that the coordinator has the right time when it takes the answers.
+            time_bound_ms.into_iter().for_each(|bound_ms| links.ring.location().hear_time_bound(bound_ms));
+            links.report(to, outcomes);
+        };
         let (from, ring_id) = (id_bytes(self.ring.me.0), id_bytes(ring.0));
         let hello = LinkHello { from, to: id_bytes(to.0), ring_id, ..Features::hello() };
         let hello = LinkRequest { hello: Some(hello), ..LinkRequest::default() };

@@ -15,6 +15,7 @@ use crate::wire::answers::Answers;
 use crate::wire::convert::{self, Malformed};
 use crate::wire::store as pb;
 use crate::wire::store::store_peer_service_server::{StorePeerService, StorePeerServiceServer};
+use futures_util::TryStreamExt;
 use tonic::{Request, Response, Status, Streaming};
 
 impl Peers {
@@ -28,7 +29,7 @@ impl Peers {
 
 #[tonic::async_trait]
 impl StorePeerService for Peers {
-    type LinkStream = Answers<pb::LinkResponse>;
+    type LinkStream = Streamed<pb::LinkResponse>;
 
     async fn link(
         &self,
@@ -42,7 +43,10 @@ impl StorePeerService for Peers {
                 tracing::debug!(%error, "a link to this node ended");
             }
         });
-        let mut accepted = Response::new(answers);
+        let location = self.ring.location().clone();
+        let with_time =
+            move |frame| pb::LinkResponse { time_bound_ms: location.time_bound_ms().unwrap_or(0), ..frame };
+        let mut accepted = Response::new(Box::pin(answers.map_ok(with_time)) as Self::LinkStream);
         Features::add_to_headers(accepted.metadata_mut());
         Ok(accepted)
     }

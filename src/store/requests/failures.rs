@@ -135,6 +135,11 @@ impl Requests {
                 "the write's coordinator has failed or lost a race, and the owners of segment {segment} can't tell \
                  what came of it, or have not kept its long reply"
             )),
+            Failure::ExpiresEarly => StoreError::Aborted(
+                "the time of the write's coordinator was behind, as after a pause of its machine, so the value may have \
+                 expired already"
+                    .into(),
+            ),
             Failure::InDoubt(Some(why)) => {
                 let why = self.explain(*why, request, layout).to_string();
                 let why = why.trim_end_matches("; nothing was done");

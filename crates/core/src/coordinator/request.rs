@@ -410,6 +410,8 @@ pub enum Failure {
     /// A write was repeated, and its outcome is still unknown. Has the failure of the repeat. Without one, the owners'
     /// notes don't show what has happened.
     InDoubt(Option<Box<Failure>>),
+    /// A value is stored, but its time to live has started too early, because the coordinator's time was behind.
+    ExpiresEarly,
     /// The connection to the coordinator broke.
     CoordinatorLost(NodeId),
     /// The coordinator did not answer before the deadline.
@@ -480,6 +482,7 @@ impl Failure {
                 | Failure::Undecided(..)
                 | Failure::Declined(Declined::Unfinished)
                 | Failure::InDoubt(_)
+                | Failure::ExpiresEarly
                 | Failure::CoordinatorLost(_)
                 | Failure::CoordinatorSilent(_)
                 | Failure::Reported { is_unknown: true, .. }

@@ -37,7 +37,7 @@ pub const MAX_OFF_MS: i64 = 30 * 366 * 24 * 3_600_000;
 pub const EARLIEST_MS: i64 = 1_577_836_800_000;
 
 /// A clock that gains more than this at once has jumped, in milliseconds. Smaller steps are the work of a time server.
-const JUMP_MS: i64 = 1_000;
+pub const JUMP_MS: i64 = 1_000;
 
 /// A peer's clock counts only if the peer sent its time within this period.
 const STALE: Moment = Moment::from_secs(60);
@@ -164,6 +164,15 @@ impl WallClock {
             self.ring.heard(peer, peer_ms, sent.asked, now);
         }
         sent.bound_ms.into_iter().for_each(|bound_ms| self.ring.heard_bound(millis(bound_ms), now));
+    }
+
+    /// An owner has sent its [bound](WallClock::bound_ms) with a reply. That may show that this node's machine was
+    /// paused. The other arguments are those of [`WallClock::time`].
+    pub fn heard_bound(&mut self, bound_ms: u64, wall_ms: u64, now: Moment, alone: bool) {
+        let latest_ms = self.time(wall_ms, now, alone).latest_ms;
+        if millis(bound_ms) > millis(latest_ms).saturating_add(JUMP_MS) {
+            self.ring.fell_behind(millis(bound_ms), now);
+        }
     }
 
     /// The node waits no longer for the clocks for which it has asked at this moment.

@@ -283,7 +283,7 @@ impl Process {
     /// Provides what requests have waited for. The cluster has just asked the other nodes for their clocks.
     pub(crate) fn provide(&mut self, need: Need, env: &mut Env) {
         match need {
-            Need::Time => self.wall.stopped_asking(env.moment()),
+            Need::Time => self.wall.stopped_asking(self.steady(env)),
             Need::SavedTime => _ = self.expired_ms(env),
             Need::Mark => self.keep_mark(),
         }

@@ -3,7 +3,7 @@
 //! A client that takes a lock holds it from the reply until its time to live has passed since the request. No other
 //! client may get it in that time, whatever else goes wrong.
 //!
-//! The same holds for the locks that are taken after all machines were suspended.
+//! The same holds for the locks that are taken after all machines were suspended, or after one was paused.
 //!
 //! In the other runs several clocks are wrong at the same time, so a lock may have two holders there.
 
@@ -18,6 +18,7 @@ use std::collections::BTreeMap;
 use thrifty_core::record::ttl::Ttl;
 use thrifty_core::record::wall::Sent;
 use thrifty_core::request::quorum::Consistency;
+use thrifty_core::ring::layout::Replicas;
 use thrifty_core::ring::node::Moment;
 
 /// How many clients want locks.
@@ -49,6 +50,8 @@ enum Trouble {
     Faults,
     /// The wrong clock is set once, and all machines are suspended again and again.
     Suspensions,
+    /// One machine is paused again and again, and none of its clocks counts that time.
+    Pauses,
 }
 
 /// A request for a lock.
@@ -102,7 +105,44 @@ impl Cluster {
         let sender = self.seats[from].member.id;
         let clock = self.seats[from].process.as_mut().map(|process| process.clock(&self.env));
         if let (Some(clock), Some(process)) = (clock, &mut self.seats[to].process) {
+            let asked = asked.map(|at| at + process.gained);
             process.hear_clock(sender, Sent { asked, ..clock }, &self.env);
+        }
+    }
+
+    pub(crate) fn tell_bound(&mut self, from: Index, to: Index) {
+        let bound_ms =
+            self.seats[from].process.as_mut().and_then(|process| process.clock(&self.env).bound_ms);
+        if let (Some(bound_ms), Some(process)) = (bound_ms, &mut self.seats[to].process) {
+            process.hear_bound(bound_ms, &self.env);
+        }
+    }
+
+    /// Time passes at once for all machines but this one.
+    fn pause_machine(&mut self, paused: Index, time_ms: u64) {
+        self.env.suspended_ms += time_ms;
+        self.set_clock(paused, self.seats[paused].skew_ms - time_ms.cast_signed());
+        let others =
+            self.seats.iter_mut().filter_map(|seat| seat.process.as_mut()).filter(|it| it.index != paused);
+        others.for_each(|process| process.gained += Moment::from_millis(time_ms));
+    }
+
+    /// Values get a time to live just after a pause, at all nodes. Fails if one that was acknowledged is gone early.
+    fn put_after_a_pause(&mut self, luck: &mut Rng) -> Result<(), String> {
+        self.pass(2 * SECOND)?;
+        let paused = luck.below(self.env.plan.nodes as u64) as Index;
+        self.pause_machine(paused, 600_000);
+        let (key, number) = (self.env.plan.lasting, self.env.fresh());
+        let (ttl, consistency) = (Ttl::from_ms(60_000).ok(), Consistency::Quorum);
+        let command =
+            Command { number, key, wish: Wish::Put, ttl, consistency, fallback: false, patience: SECOND };
+        self.submit(paused, command);
+        self.pass(SECOND)?;
+        let taker = self.want_lock(key, 1_000);
+        self.pass(SECOND)?;
+        match [number, taker.number].map(|it| self.ended.get(&it)) {
+            [Some(Reply::Done), Some(Reply::Done)] => Err("a value of 60 s was gone after a second".into()),
+            _ => Ok(()),
         }
     }
 
@@ -137,6 +177,10 @@ impl Cluster {
         let (mut takers, mut held) = ([None::<Wanted>; TAKERS], BTreeMap::new());
         let (mut taken, mut next_fault) = (0, SECOND);
         let wrong = luck.below(self.env.plan.nodes as u64) as Index;
+        if trouble == Trouble::Pauses {
+            // The members have to know each other's clocks.
+            (self.env.replies_have_time, next_fault) = (true, 3 * SECOND);
+        }
         if trouble == Trouble::Suspensions {
             self.pass(SECOND / 2)?;
             // A clock before 1970 stands still here. Its node could not notice a suspension.
@@ -148,8 +192,11 @@ impl Cluster {
                 next_fault += luck.range(MS, 800 * MS);
                 match trouble {
                     Trouble::Faults => self.trouble(wrong, luck),
-                    Trouble::Suspensions => {
-                        self.env.suspended_ms += luck.pick(&SUSPENSIONS_MS);
+                    Trouble::Suspensions | Trouble::Pauses => {
+                        match luck.pick(&SUSPENSIONS_MS) {
+                            time_ms if trouble == Trouble::Pauses => self.pause_machine(wrong, time_ms),
+                            time_ms => self.env.suspended_ms += time_ms,
+                        }
                         // The locks from before it have expired.
                         (takers, held, next_fault) = ([None; TAKERS], BTreeMap::new(), next_fault + SECOND);
                     }
@@ -212,7 +259,17 @@ fn run(trouble: Trouble, first: u64, many: u64) -> (usize, Option<(u64, String)>
         if cluster.env.plan.keys.len() == cluster.env.plan.lasting || cluster.env.plan.nodes == 1 {
             continue;
         }
+        // The only owner of a key gets no reply from another node.
+        if trouble == Trouble::Pauses && cluster.env.plan.replicas == Replicas::Count(1) {
+            continue;
+        }
         let returned = match trouble {
+            Trouble::Pauses => {
+                let mut cluster = Cluster::new(&schedule, false);
+                // A repeat would find the record with the early expiry, and report success.
+                (cluster.env.replies_have_time, cluster.env.plan.repeats.by_clients) = (true, 0);
+                cluster.put_after_a_pause(&mut Rng::new(seed))
+            }
             Trouble::Faults => Cluster::new(&schedule, false).return_to_one_node(&mut Rng::new(seed)),
             Trouble::Suspensions => Ok(()),
         };
@@ -244,13 +301,20 @@ fn a_lock_has_one_holder_after_a_suspension_of_the_ring() {
 }
 
 #[test]
+fn a_lock_has_one_holder_after_a_pause_of_one_machine() {
+    check(Trouble::Pauses);
+}
+
+#[test]
 #[ignore = "gate"]
 fn every_mutant_of_clocks_is_caught() {
     use thrifty_core::mutants::{Mutant, plant};
     // Here a late message is soon followed by newer ones, so only the model finds the bugs with those.
     let of_clocks = Mutant::CLOCKS.into_iter().filter(|mutant| *mutant != Mutant::LateClocksBelieved);
     let all = of_clocks.map(|mutant| (mutant, Trouble::Faults));
-    for (mutant, trouble) in all.chain([(Mutant::SuspensionUnnoticed, Trouble::Suspensions)]) {
+    let of_pauses = [Mutant::PauseUnnoticed, Mutant::EarlyExpiryAcknowledged].map(|it| (it, Trouble::Pauses));
+    for (mutant, trouble) in all.chain([(Mutant::SuspensionUnnoticed, Trouble::Suspensions)]).chain(of_pauses)
+    {
         plant(Some(mutant));
         let (_, failure) = run(trouble, 0, setting("THRIFTY_SIM_MUTANT_SEEDS", 3_000));
         plant(None);

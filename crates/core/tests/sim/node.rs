@@ -29,7 +29,7 @@ use thrifty_core::request::question::{Answer, Question};
 use thrifty_core::ring::census::{Census, Topology, Vitals};
 use thrifty_core::ring::layout::{Layout, Member, Phase};
 use thrifty_core::ring::membership::{Membership, Message, Output};
-use thrifty_core::ring::node::{Liveness, NodeId, RingId};
+use thrifty_core::ring::node::{Liveness, Moment, NodeId, RingId};
 use thrifty_core::ring::room::Gauge;
 use thrifty_core::ring::token::{Epoch, Segment};
 use thrifty_core::ring::transition::NO_PROGRESS;
@@ -65,6 +65,8 @@ pub(crate) struct Process {
     pub(crate) life: u32,
     pub(crate) skew_ms: i64,
     pub(crate) wall: WallClock,
+    /// The time that has passed while other machines were paused. The queue of events leaves it out.
+    pub(crate) gained: Moment,
     pub(crate) disk: Disk,
     pub(crate) membership: Membership,
     pub(crate) replica: Arc<Replica<SharedEngine>>,
@@ -128,6 +130,7 @@ impl Process {
             topology: None,
             life,
             skew_ms,
+            gained: Moment::ZERO,
             wall: WallClock::new(env.wall_ms(skew_ms), env.moment(), wall_ms(disk.mark), disk.expired_ms),
             requests: Requests::new(member.id, life, layout.clone(), env.plan.memory),
             membership: Membership::new(member.id, layout, vote, env.plan.patience),
@@ -170,25 +173,39 @@ impl Process {
         self.membership.layout().clone()
     }
 
+    /// The steady clock by which this node follows the wall clocks.
+    pub(crate) fn steady(&self, env: &Env) -> Moment {
+        env.moment() + self.gained
+    }
+
+    /// Takes in the bound that an owner has sent with a reply.
+    pub(crate) fn hear_bound(&mut self, bound_ms: u64, env: &Env) {
+        self.wall.heard_bound(bound_ms, env.wall_ms(self.skew_ms), self.steady(env), self.is_alone());
+    }
+
     /// The wall time that this node uses.
     pub(crate) fn time_ms(&mut self, env: &Env) -> u64 {
-        self.wall.time_ms(env.wall_ms(self.skew_ms), env.moment())
+        self.wall.time_ms(env.wall_ms(self.skew_ms), self.steady(env))
     }
 
     /// The ring's time, as this node knows it.
     pub(crate) fn time(&mut self, env: &Env) -> Time {
-        self.wall.time(env.wall_ms(self.skew_ms), env.moment(), self.is_alone())
+        self.wall.time(env.wall_ms(self.skew_ms), self.steady(env), self.is_alone())
     }
 
     /// What this node sends to others: its wall clock, and its bound of the ring's time.
     pub(crate) fn clock(&mut self, env: &Env) -> Sent {
         let wall_ms = env.wall_ms(self.skew_ms);
-        Sent { wall_ms, bound_ms: self.wall.bound_ms(wall_ms, env.moment(), self.is_alone()), asked: None }
+        Sent {
+            wall_ms,
+            bound_ms: self.wall.bound_ms(wall_ms, self.steady(env), self.is_alone()),
+            asked: None,
+        }
     }
 
     /// Takes in the [clock](Process::clock) of another node.
     pub(crate) fn hear_clock(&mut self, sender: NodeId, sent: Sent, env: &Env) {
-        self.wall.heard(sender, sent, env.wall_ms(self.skew_ms), env.moment());
+        self.wall.heard(sender, sent, env.wall_ms(self.skew_ms), self.steady(env));
     }
 
     fn is_alone(&self) -> bool {
@@ -256,7 +273,7 @@ impl Process {
         env.gossip.called_down(self.index, self.membership.layout().epoch, env.now);
         let last_ms = wall_ms(self.replica.clock().last());
         let others: Vec<NodeId> = self.layout().ids().filter(|id| *id != self.id).collect();
-        self.wall.review(env.wall_ms(self.skew_ms), env.moment(), last_ms, &others);
+        self.wall.review(env.wall_ms(self.skew_ms), self.steady(env), last_ms, &others);
         let view = env.gossip.view(self.index, env.now);
         let epoch = self.membership.layout().epoch;
         self.membership.found(self.upkeep.found(epoch));

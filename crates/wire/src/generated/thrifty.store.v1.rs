@@ -1486,6 +1486,10 @@ pub struct LinkResponse {
     /// Further answers, in the format that src/store/links/flat.rs describes. See LinkHello.takes_flat.
     #[prost(bytes = "bytes", tag = "3")]
     pub flat: ::prost::bytes::Bytes,
+    /// The ring's time is at least this, in milliseconds since 1970. 0 if the node knows only its own clock, or runs version
+    /// 0.6.0 or older.
+    #[prost(uint64, tag = "4")]
+    pub time_bound_ms: u64,
 }
 /// The answer to one question.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -88,7 +88,7 @@ fn questions_share_frames_and_answers_come_in_any_order() {
 #[test]
 fn each_tagged_question_has_one_outcome() {
     let ((pipe, mut frames), (report, reported)) = (pipe(), std::sync::mpsc::channel());
-    pipe.0.change(|state| state.report = Some(Box::new(move |outcomes| report.send(outcomes).unwrap())));
+    pipe.0.change(|state| state.report = Some(Box::new(move |outcomes, _| report.send(outcomes).unwrap())));
     let (shared, mut pipes) = (pipe.0.clone(), PipePair { small: Some(pipe), large: None });
     let mut ask = |tags: Range<u64>, times| pipes.ask_all([(tags, (1, times))], || unreachable!());
     assert!(ask(0..2, LONG).is_empty() && ask(2..3, (0, 0)).is_empty());

@@ -15,6 +15,7 @@ use crate::coordinator::{
 use crate::mutants::{Mutant, planted};
 use crate::prefetch::boxed;
 use crate::record::{Record, Version};
+use crate::request::change::Edit;
 use crate::request::judge::Effect;
 use crate::request::machine::{Machine, Outcome};
 use crate::request::quorum::Consistency;
@@ -84,6 +85,13 @@ fn found(
     }
 }
 
+/// Whether a plain write gives its value a time to live that starts at the coordinator's time.
+fn starts_ttl(request: &Request) -> bool {
+    let Operation::Change(change) = &request.operation else { return false };
+    matches!(change.edit, Edit::Put { ttl: Some(ttl), .. } if ttl.ends_at_ms().is_none())
+        && !planted(Mutant::EarlyExpiryAcknowledged)
+}
+
 /// The reply to a mutation that had this effect.
 fn changed(kind: RequestKind, effect: &Effect, epoch: Epoch) -> Result<Reply, Failure> {
     let (version, output) = match effect {
@@ -107,8 +115,10 @@ impl Executor {
     pub(crate) fn conclude(&mut self, id: RoundId, cx: &mut Context<impl Waiter>, now: &Now<'_>) {
         let Some(mut round) = self.remove_round(id, cx) else { return };
         let first = round.requests.first().copied().filter(|id| cx.requests.contains_key(*id));
+        let was_behind = round.began_behind(now);
         match &mut round.task {
             Task::Read { read, time_ms } => {
+                time_ms.take_if(|_| was_behind);
                 if planted(Mutant::ReadByLateTime) {
                     *time_ms = Some(now.time.now_ms);
                 }
@@ -134,6 +144,9 @@ impl Executor {
                 match done(outcome, write.without_space()) {
                     Err(failure) if pending.repeats_here(*version, &failure, now.moment) => {
                         self.wait_again(round.token, [id].into(), cx);
+                    }
+                    Ok(_) if was_behind && starts_ttl(&pending.request) => {
+                        cx.end(id, Err(Failure::ExpiresEarly))
                     }
                     result => cx.end(id, result.map(reply)),
                 }

@@ -16,6 +16,7 @@ use crate::coordinator::{
 use crate::prefetch::{boxed, prefetch};
 use crate::record::Version;
 use crate::record::intent::{AttemptId, is_decision};
+use crate::record::wall::JUMP_MS;
 use crate::repeat::label::Label;
 use crate::request::judge::{Effect, Judged, Judging};
 use crate::request::machine::{Action, Machine, Terms};
@@ -53,6 +54,8 @@ pub(super) struct Round {
     pub(super) latch: Option<LatchMode>,
     pub(super) terms: Terms,
     pub(super) since: Moment,
+    /// The upper bound of the ring's time when it began.
+    latest_ms: u64,
     /// Whether it waits for stamps that the clock's mark covers.
     pub(super) lacks_stamps: bool,
     /// The allowance of a read, as its questions have it.
@@ -115,6 +118,7 @@ impl Round {
             latch: None,
             terms,
             since: now,
+            latest_ms: u64::MAX,
             lacks_stamps: false,
             allowance: None,
             stamps: StampRange::ALL,
@@ -122,6 +126,12 @@ impl Round {
             doublings: 0,
             alive: None,
         })
+    }
+
+    /// Whether the ring's time has turned out to be far later than the node thought when it began.
+    pub(super) fn began_behind(&self, now: &Now<'_>) -> bool {
+        let took_ms = now.moment.saturating_sub(self.since).as_millis() as u64;
+        now.time.latest_ms > self.latest_ms.saturating_add(took_ms + JUMP_MS.unsigned_abs())
     }
 
     /// What it waits for.
@@ -279,6 +289,7 @@ impl Executor {
 
     /// Adds a round to those in progress, and sends its first questions.
     pub(super) fn run(&mut self, mut round: Box<Round>, cx: &mut Context<impl Waiter>, now: &Now<'_>) {
+        round.latest_ms = now.time.latest_ms;
         for id in &round.requests {
             let pending = &mut cx.requests[*id];
             pending.place = Place::Executor(ExecutorPlace::Round);

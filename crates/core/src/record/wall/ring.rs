@@ -31,6 +31,10 @@
 //! become *stale*: they still count for the lower bound, but not for the upper one. The node doesn't
 //! [know](RingClock::is_known) the time until it has asked again. If a second clock has jumped, the upper bound jumps
 //! with them. Otherwise the node's own clock is wrong, and changes nothing.
+//!
+//! **After a pause** of one machine, its wall clock may have missed the time, too. So owners send their confirmed bound
+//! with their replies. A node that is behind it raises its upper bound to that, and asks again as well. It doesn't raise
+//! the lower one: that is passed on, so two nodes could keep each other at a wrong time.
 
 use super::{APART_MS, JUMP_MS, Time, millis, steady_ms};
 use crate::mutants::{Mutant, planted};
@@ -44,6 +48,10 @@ const SET_BACK_AFTER: Moment = Moment::from_secs(1);
 /// Other clocks look slower than they are by the time that a message takes, in milliseconds. If this node's own clock
 /// is ahead of the lower bound by less, it counts.
 const MESSAGE_MS: i64 = 100;
+
+/// For so long, a bound that has made the node ask again doesn't do so a second time. With several wrong clocks, the
+/// answers may not bear it out.
+const ASKED_ABOUT_FOR: Moment = Moment::from_secs(60);
 
 /// Each node rounds its steady clock to milliseconds. A bound loses this much when it is passed on, so that it can't
 /// grow by going back and forth.
@@ -62,7 +70,7 @@ struct Reading {
     is_stale: bool,
 }
 
-/// This node's wall clock has jumped ahead, and the other clocks have not yet shown why.
+/// This node's wall clock or an owner's bound has jumped ahead, and the other clocks have not yet shown why.
 #[derive(Clone, Copy, Debug)]
 struct Jump {
     at: Moment,
@@ -91,6 +99,8 @@ pub(super) struct RingClock {
     /// Those of them that are not stale.
     fresh: Vec<i64>,
     jump: Option<Jump>,
+    /// When the node last fell behind the bound of an owner, and how far that was ahead of the steady clock.
+    behind: Option<(Moment, i64)>,
     /// How far the lower bound is ahead of the steady clock.
     lower_ms: i64,
     /// The same for the upper bound; `None` until another clock is known.
@@ -112,6 +122,7 @@ impl RingClock {
             sorted: Vec::new(),
             fresh: Vec::new(),
             jump: None,
+            behind: None,
             lower_ms: reached_ms.saturating_sub(steady_ms(now)).saturating_sub(MESSAGE_MS),
             upper_ms: None,
             confirmed_ms: None,
@@ -152,7 +163,25 @@ impl RingClock {
         if planted(Mutant::SuspensionUnnoticed) {
             return;
         }
-        self.jump = Some(Jump { at: now, length_ms: Some(length_ms), is_unanswered: false });
+        self.doubt(Some(length_ms), now);
+    }
+
+    /// The confirmed bound of an owner is far beyond this node's upper bound.
+    pub(super) fn fell_behind(&mut self, bound_ms: i64, now: Moment) {
+        let ahead_ms = bound_ms.saturating_sub(steady_ms(now));
+        let is_known = |(at, before_ms): (Moment, i64)| {
+            now < at + ASKED_ABOUT_FOR && ahead_ms <= before_ms.saturating_add(JUMP_MS)
+        };
+        if self.behind.is_some_and(is_known) || planted(Mutant::PauseUnnoticed) {
+            return;
+        }
+        (self.behind, self.upper_ms) = (Some((now, ahead_ms)), Some(ahead_ms));
+        self.doubt(None, now);
+    }
+
+    /// Makes the remembered clocks stale.
+    fn doubt(&mut self, length_ms: Option<i64>, now: Moment) {
+        self.jump = Some(Jump { at: now, length_ms, is_unanswered: false });
         self.others.values_mut().for_each(|reading| (reading.latest, reading.is_stale) = (None, true));
         self.sort();
     }
