@@ -16,7 +16,7 @@ use crate::core::ring::token::SegmentCount;
 use crate::wire::convert::{self, id_bytes};
 use crate::wire::location::{JoinRequest, Settings};
 use futures_util::{StreamExt, future, stream};
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -27,6 +27,9 @@ const JOIN_AGAIN: Duration = Duration::from_millis(500);
 
 /// A join begins within a second, and a dead member is down within a few. After this time the log gives the likely reason.
 const EXPLAIN_AFTER: Duration = Duration::from_secs(15);
+
+/// The most different reasons in the log. Each member words its own.
+const MOST_REASONS: usize = 64;
 
 /// The most members that a new node probes at once.
 const ASKED_AT_ONCE: usize = 64;
@@ -123,7 +126,7 @@ async fn join(
     state: &NodeState,
 ) -> Result<Option<Arc<Layout>>, LocationError> {
     let (config, me) = (&location.shared.config, location.me());
-    let predecessor = state.replaces.or(location.default_predecessor());
+    let predecessor = state.replaces.or(location.default_predecessor(state.was_removed));
     let join = JoinRequest {
         ring_name: config.ring_name.clone(),
         kind: convert::kind_to(config.kind),
@@ -166,7 +169,14 @@ async fn join(
             }
             Err(status) => {
                 tracing::debug!(%address, %status, "a request to join failed");
-                (silent, known) = (silent + 1, None);
+                silent += 1;
+                // That member can't call this node. Others may be able to.
+                if let Some((layout, entry)) =
+                    known.take().zip(entry).filter(|_| status.code() == tonic::Code::Aborted)
+                {
+                    silent = 0;
+                    log.waits(location, &layout, entry, status.message());
+                }
                 addresses.rotate_left(1);
                 tokio::time::sleep(JOIN_AGAIN).await;
                 continue;
@@ -238,15 +248,15 @@ fn superseded(location: &Location, layout: &Layout, successor: NodeId) -> Locati
 /// Logs why a node is not yet a member.
 struct JoinLog {
     has_begun: bool,
-    /// The last reason, without its figures, which may change with each answer.
-    reason: String,
+    /// The reasons so far, without their figures, which may change with each answer.
+    reasons: BTreeSet<String>,
     /// Since when no reason is known.
     unexplained: Instant,
 }
 
 impl JoinLog {
     fn new() -> Self {
-        JoinLog { has_begun: false, reason: String::new(), unexplained: Instant::now() }
+        JoinLog { has_begun: false, reasons: BTreeSet::new(), unexplained: Instant::now() }
     }
 
     fn waits(&mut self, location: &Location, layout: &Layout, entry: Entry, obstacle: &str) {
@@ -273,9 +283,8 @@ impl JoinLog {
             _ => obstacle.to_owned(),
         };
         let reason = why.replace(|char: char| char.is_ascii_digit(), "");
-        if !reason.is_empty() && reason != self.reason {
+        if !reason.is_empty() && self.reasons.len() < MOST_REASONS && self.reasons.insert(reason) {
             tracing::warn!(target: "thrifty::news", "ring {} can't take this node in yet: {why}", layout.name);
-            self.reason = reason;
         }
     }
 }

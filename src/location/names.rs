@@ -26,8 +26,8 @@ impl Location {
     }
 
     /// How this node looks for its predecessor while it is new, unless it was given an id.
-    pub(super) fn default_predecessor(&self) -> Option<Predecessor> {
-        Predecessor::by_default(self.name(), self.shared.config.expect)
+    pub(super) fn default_predecessor(&self, was_removed: bool) -> Option<Predecessor> {
+        Predecessor::by_default(self.name(), self.shared.config.expect, was_removed)
     }
 
     /// Lets the core decide about the member that this node replaces.

@@ -71,7 +71,7 @@ impl Location {
         let replaces = self.shared.replaces.load(Ordering::Relaxed);
         let lag = self.shared.misses_layout.load(Ordering::Relaxed).then_some(Unfinished::MissesLayout);
         lag.or_else(|| {
-            Unfinished::of(standing, &self.vitals(), self.default_predecessor().is_some(), replaces)
+            Unfinished::of(standing, &self.vitals(), self.default_predecessor(false).is_some(), replaces)
         })
     }
 

@@ -39,16 +39,18 @@ pub(super) async fn expect_predecessor(
     location: &Location,
     state: &mut NodeState,
 ) -> Result<(), LocationError> {
-    if std::mem::take(&mut state.was_removed) {
-        let vault = state.vault();
-        location.at_disk(move || state::save_was_removed(&*vault, false)).await?;
-    }
-    set(location, state, state.replaces.or(location.default_predecessor())).await
+    set(location, state, state.replaces.or(location.default_predecessor(state.was_removed))).await
 }
 
 impl Agent {
     /// Takes the next step of the replacement, if there is one.
     pub(super) async fn replace(&mut self) -> Result<(), LocationError> {
+        let has_joined = || self.membership.layout().voters().contains(&self.state.id);
+        if self.state.was_removed && has_joined() {
+            let vault = self.state.vault();
+            self.location.at_disk(move || state::save_was_removed(&*vault, false)).await?;
+            self.state.was_removed = false;
+        }
         let Some(predecessor) = self.state.replaces else { return Ok(()) };
         let layout = self.membership.layout();
         let step = self.location.as_successor(layout, |me| me.step(predecessor, |id| self.contact(id)));

@@ -110,13 +110,19 @@ impl LocationService for Service {
         let changes = WatchStream::new(self.location.watch()).map(drop).merge(moves);
         let (service, access, mut sent) = (self.clone(), Access::of(request.extensions())?, None);
         let response = move |()| {
-            let layout = Some(service.for_clients(&*service.location.layout()?));
-            if layout == sent {
+            let installed = service.location.layout()?;
+            let layout = service.for_clients(&installed);
+            let news = Some((
+                installed.ring,
+                installed.epoch,
+                Vec::from_iter(layout.members.iter().map(|it| it.address.clone())),
+            ));
+            if news == sent {
                 return None;
             }
-            sent.clone_from(&layout);
+            sent = news;
             // The user may have been removed since the last one.
-            Some(access.check_some(Level::Read).map(|()| pb::WatchResponse { layout }))
+            Some(access.check_some(Level::Read).map(|()| pb::WatchResponse { layout: Some(layout) }))
         };
         Ok(Response::new(Box::pin(changes.filter_map(response))))
     }

@@ -84,15 +84,15 @@ impl LocationPeerService for Service {
         let layout = self.check_join(&request, member.protocols)?;
         let is_new = !layout.is_member(member.id);
         let limit = request.limit.filter(|_| is_new).map(convert::limit);
-        let mut delay =
+        let delay =
             limit.and_then(|it| self.location.delays_join(&layout, &member, it, &request.former_data));
         if is_new && delay.is_none() {
             // The claimant has it called, too. But it may run an older version, and can't tell the new node why it waits.
-            delay = self.location.call_joiner(&member).await.problem;
-            if delay.is_none() {
-                let predecessor = convert::node_id(&request.predecessor).ok();
-                self.tell(Input::Join(member.id, Join { member, predecessor })).await?;
+            if let Some(problem) = self.location.call_joiner(&member).await.problem {
+                return Err(Status::aborted(problem));
             }
+            let predecessor = convert::node_id(&request.predecessor).ok();
+            self.tell(Input::Join(member.id, Join { member, predecessor })).await?;
         }
         let obstacle = Obstacle::to(&layout, |id| self.location.liveness(id) != Liveness::Down);
         Ok(Response::new(pb::JoinResponse {

@@ -1,6 +1,6 @@
 //! A machine: an address, a small disk and a clock of its own, and the node that runs there.
 
-use super::schedule::{FEWEST, PLACES, Shape};
+use super::schedule::{PLACES, Shape};
 use crate::damage::sectors::Sectors;
 use crate::damage::used;
 use crate::rig::{Network, Node, Rig, Signal, not_tested};
@@ -106,7 +106,8 @@ impl<'r> Machine<'r> {
             return;
         }
         let has = |option: &str| more.iter().any(|it| it.starts_with(option));
-        let expect = format!("--expect={FEWEST}");
+        // More than the ring ever has, so that a new node neither makes a ring nor replaces a member that is only killed.
+        let expect = format!("--expect={}", PLACES + 1);
         let mut options: Vec<&str> =
             self.options.iter().map(String::as_str).chain(more.iter().copied()).collect();
         match has("--bootstrap") {

@@ -74,6 +74,8 @@ struct Waiting {
     at: Moment,
     /// Whether the predecessor has proved alive.
     is_mistaken: bool,
+    /// Whether any call to it has ever failed.
+    has_failed: bool,
     /// The call of each voter, and when it began or ended.
     calls: BTreeMap<NodeId, (Progress, Moment)>,
 }
@@ -119,9 +121,9 @@ impl Joins {
         let before = self.0.remove(&id).filter(|it| it.join.member.address == join.member.address);
         let same = before.as_ref().filter(|it| it.join.predecessor == join.predecessor);
         let (since, is_mistaken) = same.map_or((now, false), |it| (it.since, it.is_mistaken));
-        let calls = before.map(|it| it.calls).unwrap_or_default();
+        let (has_failed, calls) = before.map(|it| (it.has_failed, it.calls)).unwrap_or_default();
         if self.0.len() < MOST_REQUESTS {
-            self.0.insert(id, Waiting { join, since, at: now, is_mistaken, calls });
+            self.0.insert(id, Waiting { join, since, at: now, is_mistaken, has_failed, calls });
         }
     }
 
@@ -168,6 +170,7 @@ impl Joins {
         if let Some(waiting) =
             self.0.get_mut(&joiner.id).filter(|it| it.join.member.address == joiner.address)
         {
+            waiting.has_failed |= progress == Progress::Failed;
             waiting.calls.insert(voter, (progress, now));
         }
     }
@@ -179,6 +182,17 @@ impl Joins {
             .map(|it| Join { member: it.join.member.clone(), predecessor: it.predecessor(layout) })
             .filter(|join| join.predecessor.is_none_or(|id| liveness(id) == Liveness::Down))
             .collect()
+    }
+
+    /// Whether a new node asks to join, and no call to it has failed or enough have passed.
+    pub fn is_any_expected(
+        &self,
+        layout: &Layout,
+        now: Moment,
+        liveness: &dyn Fn(NodeId) -> Liveness,
+    ) -> bool {
+        let has_failed = |it: &Waiting| it.has_failed && !it.is_callable(layout, liveness);
+        self.0.iter().any(|(id, it)| it.is_fresh(now) && !layout.is_member(*id) && !has_failed(it))
     }
 
     /// The member that has to go if this node joins.
@@ -229,6 +243,13 @@ mod tests {
     fn with_two_replicas_no_voter_may_fail_to_call_it() {
         assert!(!is_admitted(2, &[CALLED, CALLED]) && !is_admitted(2, &[CALLED, CALLED, Call::Failed]));
         assert!(is_admitted(2, &[CALLED; 3]) && is_admitted(2, &[CALLED, CALLED, Call::Unknown]));
+    }
+
+    #[test]
+    fn the_last_member_expects_a_new_node_until_its_call_fails() {
+        let ring = ring_of(1, 3, 4);
+        let is_expected = |calls: &[Call]| after(&ring, None, calls).is_any_expected(&ring, Moment::ZERO, UP);
+        assert!(is_expected(&[]) && is_expected(&[CALLED]) && !is_expected(&[Call::Failed]));
     }
 
     #[test]

@@ -29,9 +29,10 @@ pub enum Predecessor {
 }
 
 impl Predecessor {
-    /// How a new node looks for its predecessor if it was given no id; `None` if it replaces nobody.
-    pub fn by_default(name: Option<&Name>, expect: usize) -> Option<Self> {
-        name.map(|_| Predecessor::Namesake).or((expect > 1).then_some(Predecessor::Missing))
+    /// How a new node looks for its predecessor if it was given no id; `None` if it replaces nobody. A machine that
+    /// returns after it was removed was not started for another one.
+    pub fn by_default(name: Option<&Name>, expect: usize, was_removed: bool) -> Option<Self> {
+        name.map(|_| Predecessor::Namesake).or((expect > 1 && !was_removed).then_some(Predecessor::Missing))
     }
 
     /// Its id, if that was given.
@@ -156,7 +157,9 @@ impl Successor<'_> {
         if self.expect < 2 || planted(Mutant::MissingMembersIgnored) {
             return Step::Gone;
         }
-        if let Some(id) = others.iter().find(|id| !contact(**id).was_heard && !contact(**id).is_down) {
+        // The others vouch for a member that is unreachable.
+        let is_known = |it: Contact| it.was_heard || it.is_down || it.is_unreachable;
+        if let Some(id) = others.iter().find(|id| !is_known(contact(**id))) {
             return Step::Await(*id);
         }
         let down = Vec::from_iter(others.iter().copied().filter(|id| contact(*id).is_down));
@@ -240,6 +243,7 @@ mod tests {
         assert_eq!(by_size(&[HEARD, DOWN, HEARD]), Step::Remove(NodeId(3)));
         assert_eq!(by_size(&[HEARD, DOWN, EXPECTED]), Step::Await(NodeId(4)));
         assert_eq!([by_size(&[HEARD; 2]), by_size(&[HEARD; 3]), by_size(&[HEARD; 4])], [Step::Gone; 3]);
+        assert_eq!(by_size(&[HEARD, UNREACHABLE, HEARD]), Step::Gone);
         assert_eq!(by_size(&[HEARD, DOWN, DOWN]), Step::Incomplete(2));
         for others in [&[HEARD, DOWN][..], &[HEARD, DOWN, HEARD, HEARD], &[HEARD, HAS_DIED, HEARD]] {
             assert_eq!(by_size(others), Step::Incomplete(1), "{others:?}");

@@ -505,7 +505,7 @@ impl ChangePlanner {
         let mut live = layout.ids().filter(|id| liveness(*id) != Liveness::Down);
         layout.phase == Phase::Stable
             && live.all(|id| self.leaving(id, now))
-            && self.joins.admitted(layout, now, liveness).iter().all(|it| layout.is_member(it.member.id))
+            && !self.joins.is_any_expected(layout, now, liveness)
     }
 
     /// What should be proposed now.

@@ -45,7 +45,8 @@ pub(crate) struct Newcomer {
 impl Newcomer {
     pub(crate) fn of(index: Index, env: &Env) -> Self {
         let setup = env.setup.as_ref().filter(|_| index >= env.plan.nodes);
-        let predecessor = setup.and_then(|it| Predecessor::by_default(it.names.get(&index), it.expect));
+        let predecessor =
+            setup.and_then(|it| Predecessor::by_default(it.names.get(&index), it.expect, false));
         Newcomer { predecessor, may_replace: predecessor.is_some(), names: Names::default() }
     }
 }
