@@ -6,7 +6,6 @@ The archive is an OCI layout, from which Podman, skopeo and Docker with containe
 classic image store reads only `manifest.json`, so the archive has that, too. buildah writes only one of the two.
 """
 
-import gzip
 import hashlib
 import io
 import json
@@ -17,12 +16,16 @@ import time
 from pathlib import Path
 from typing import Any
 
+import deflate
+
 Json = dict[str, Any]
 
 OCI = "application/vnd.oci.image"
 CREATED = int(os.environ["SOURCE_DATE_EPOCH"])
 USER = 65532
 SECOND = 10**9
+# libdeflate's highest level. Its gzip is 3 % smaller than that of zlib.
+BEST = 12
 SETTINGS: Json = {
     "User": f"{USER}:{USER}",
     "Entrypoint": ["/bin/storeserver"],
@@ -66,7 +69,7 @@ def add_image(archive: tarfile.TarFile, root: Path, platform: Json) -> tuple[Jso
     config = platform | {"created": created, "config": SETTINGS, "rootfs": rootfs, "history": [{"created": created}]}
     return (
         add_blob(archive, f"{OCI}.config.v1+json", encode(config)),
-        add_blob(archive, f"{OCI}.layer.v1.tar+gzip", gzip.compress(files.getvalue(), compresslevel=6, mtime=0)),
+        add_blob(archive, f"{OCI}.layer.v1.tar+gzip", bytes(deflate.gzip_compress(files.getvalue(), BEST))),
     )
 
 
