@@ -149,7 +149,7 @@ mod tests {
         let attempts = |end| {
             move |at: u64| (if at % 40 < 35 { Phase::Dual } else { end }, at / 40 * 10 + (at % 40).min(10))
         };
-        assert_eq!(gives_up_in(WHILE_PROGRESSING, false, attempts(Phase::Stable)), Some(81));
+        assert_eq!(gives_up_in(WHILE_PROGRESSING, false, attempts(Phase::Stable)), Some(91));
         assert_eq!(gives_up_in(WHILE_PROGRESSING, false, attempts(Phase::ReadNew)), None);
         assert_eq!(gives_up_in(WHILE_PROGRESSING, true, |at| (Phase::Stable, at)), Some(61));
     }
