@@ -172,6 +172,13 @@ impl Network {
         router
     }
 
+    /// Limits what the machine of a node sends. Returns `false` and prints a note if the kernel can't.
+    pub(crate) fn throttle(&self, place: usize, mbit_per_second: u32) -> bool {
+        let queue = format!("tbf rate {mbit_per_second}mbit burst 128k latency 5ms");
+        let added = ip(&format!("netns exec {} tc qdisc add dev eth0 root {queue}", self.namespace(place)));
+        added.inspect_err(|why| not_tested(&format!("full links, which need tc and tbf: {why}"))).is_ok()
+    }
+
     /// Gives the machine of a node the address of the place `new`, instead of that of `old`.
     pub(crate) fn renumber(&self, place: usize, old: usize, new: usize) {
         let space = self.namespace(place);

@@ -106,6 +106,18 @@ fn a_new_node_copies_its_segments_from_the_owners_with_quick_links() {
 }
 
 #[test]
+fn a_load_that_fills_equal_links_makes_none_slow_or_broken() {
+    let is_throttled = |network: &Network| (0..3).all(|place| network.throttle(place, 50));
+    let Some(network) = Network::make(3).filter(is_throttled) else { return };
+    let rig = Rig::new();
+    let nodes = ring_in(&rig, &network);
+    let load = format!("put --peer {} --value-bytes 30000 --callers 128 --seconds 20", network.address(0));
+    rig.tool("storebench", &Vec::from_iter(load.split(' '))).ok();
+    all_say(&nodes, "reroutings_total", |it| it == 0.0);
+    assert!(nodes.iter().all(|node| !node.stderr().contains("records don't reach it")));
+}
+
+#[test]
 fn a_scan_goes_on_while_a_large_value_arrives() {
     let Some(network) = Network::make(2).filter(Network::can_impair) else { return };
     let (rig, address) = (Rig::new(), network.address(0));

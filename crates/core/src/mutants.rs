@@ -562,6 +562,8 @@ mutants! {
         TimesAreFixed,
         /// The ring removes a member by itself although no other one can take its copies.
         RemovedUnreplaced,
+        /// A link counts as broken or slow although most links of its node lag.
+        LoadBreaksLinks,
         /// A node ignores the bound of the ring's time in the replies of owners.
         PauseUnnoticed,
         /// A plain write succeeds although its time to live has started too early.

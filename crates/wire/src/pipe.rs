@@ -171,6 +171,10 @@ struct State<P: Protocol> {
     waiting: HashMap<u64, Asker<P>, BuildHasherDefault<Adjacent>>,
     /// The numbers of questions that were sent, and whose callers have given up since.
     cancelled: Vec<u64>,
+    /// One question without a deadline that has no answer yet, and when it was queued.
+    timed: Option<(u64, Duration)>,
+    /// How long the last such one has waited.
+    last_wait: Duration,
     /// The number of the next question.
     next: u64,
     /// Wakes the request stream, which waits for questions.
@@ -240,6 +244,8 @@ impl<P: Protocol> Pipe<P> {
             queued_bytes: 0,
             waiting: HashMap::default(),
             cancelled: Vec::new(),
+            timed: None,
+            last_wait: Duration::ZERO,
             next: 0,
             waker: None,
             outcomes: Vec::new(),
@@ -318,6 +324,9 @@ impl<P: Protocol> Shared<P> {
                 // An unknown kind of answer still shows that the question was received.
                 state.tell(number, answer.ok_or(Unanswered::Lost));
             }
+            if let Some((_, since)) = state.timed.take_if(|(number, _)| !state.waiting.contains_key(number)) {
+                state.last_wait = state.clock.map_or(since, |clock| clock.heard).saturating_sub(since);
+            }
             state.report(time_bound_ms);
         }
         if no_more {
@@ -365,6 +374,12 @@ impl<P: Protocol> State<P> {
             Some(Asker::Tagged(tag)) => self.outcomes.push((tag, outcome)),
             None => {}
         }
+    }
+
+    fn wait(&self) -> Option<Duration> {
+        let so_far =
+            self.timed.map_or(Duration::ZERO, |(_, since)| self.opened.elapsed().saturating_sub(since));
+        (!self.waiting.is_empty()).then(|| so_far.max(self.last_wait))
     }
 
     fn is_queued(&self, number: u64) -> bool {
@@ -446,6 +461,9 @@ impl<P: Protocol> State<P> {
             }
             // The caller may have given up, or its time may have run out while this process was suspended.
             if self.waiting.contains_key(&numbers.start) && Self::schedule(&mut ask, clock, since, now) {
+                if self.timed.is_none() && P::times(&mut ask).is_none() {
+                    self.timed = Some((numbers.start, since));
+                }
                 questions.push((numbers.start, ask));
                 (bytes, count) = (bytes + size, count + numbers.count());
             } else {
@@ -509,6 +527,12 @@ impl<P: Protocol> PipePair<P> {
             unsent.extend(alike.flat_map(|(tags, _)| tags));
         }
         unsent
+    }
+
+    /// How long questions without a deadline wait for their answers now; zero if no question waits.
+    pub fn wait(&self) -> Duration {
+        let wait = |pipe: &Pipe<P>| pipe.0.lock().as_ref().and_then(State::wait);
+        self.small.iter().chain(&self.large).filter_map(wait).max().unwrap_or_default()
     }
 
     fn pipe(&mut self, is_large: bool, open: impl FnOnce() -> Pipe<P>) -> &Pipe<P> {

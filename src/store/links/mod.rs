@@ -225,6 +225,7 @@ struct Peer {
     received: Received,
     /// For the polls of watches. A node of version 0.1.0 closes the link on which it gets one.
     polls: PipePair<Link>,
+    probes: PipePair<Link>,
     /// A connection of its own, so that large pages delay neither small questions nor the ring's votes and gossip.
     pages: Option<Channel>,
 }
@@ -486,8 +487,8 @@ impl Links {
         let location = self.ring.location();
         let (address, ring) = (location.address_of(to)?, location.layout()?.ring);
         let new = || {
-            let (pipes, received, polls) = Default::default();
-            Peer { address: address.clone(), ring, pipes, received, polls, pages: None }
+            let (pipes, received, polls, probes) = Default::default();
+            Peer { address: address.clone(), ring, pipes, received, polls, probes, pages: None }
         };
         let mut peers = self.peers.lock();
         let peer = peers.entry(to).or_insert_with(new);

@@ -1,16 +1,22 @@
 //! Sends the [probes](crate::core::ring::probes) of the links, and publishes what they find.
 
-use super::{Link, Links, Sent};
+use super::{Asking, Link, Links, Peer, Sent};
 use crate::core::record::MAX_KEY_BYTES;
-use crate::core::request::question::{Answer, Ask, Question};
+use crate::core::replica::batch::Batch;
+use crate::core::request::question::{Ask, Question};
 use crate::core::ring::node::NodeId;
 use crate::core::ring::probes::{AGAIN, PROBE_BYTES, PROBE_TIMEOUT, Probe};
+use crate::wire::channel;
 use crate::wire::pipe::{Outcomes, Unanswered};
+use crate::wire::progress::Received;
 use bytes::Bytes;
 use futures_util::StreamExt;
-use futures_util::future::join_all;
+use futures_util::future::try_join_all;
 use futures_util::stream::FuturesUnordered;
+use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::timeout;
 
 /// The key that gives a probe its size.
 static KEY: [u8; PROBE_BYTES] = [b'.'; PROBE_BYTES];
@@ -30,16 +36,23 @@ impl Links {
                 }
                 _ = tick.tick() => {
                     let Some(layout) = location.layout() else { continue };
+                    let waits = self.waits();
                     let mut prober = self.prober.lock();
                     if installed.replace((layout.ring, layout.epoch)) != Some((layout.ring, layout.epoch)) {
                         prober.install(&layout, self.ring.me);
                     }
-                    let due = prober.tick(self.ring.now(), &|id| location.confirmed_liveness(id));
-                    probes.extend(due.into_iter().map(|probe| self.probe(probe)));
+                    let liveness = |id| location.confirmed_liveness(id);
+                    let due = prober.tick(self.ring.now(), &liveness, &|id| waits.get(&id).copied().unwrap_or_default());
+                    probes.extend(due.map(|probe| self.probe(probe)));
                 }
             }
-            location.report_links(self.prober.lock().report());
+            location.report_links(self.prober.lock().report(self.ring.now()));
         }
+    }
+
+    /// How long the records for each node wait for their answers.
+    fn waits(&self) -> BTreeMap<NodeId, Duration> {
+        self.peers.lock().iter().map(|(id, peer)| (*id, peer.pipes.wait())).collect()
     }
 
     /// Tells the prober if the link to a node has lost or dropped any of these.
@@ -53,16 +66,22 @@ impl Links {
         let Some(loss) = loss else { return };
         let (liveness, now) = (self.ring.location().confirmed_liveness(to), self.ring.now());
         match loss {
-            Unanswered::QueueFull => self.prober.lock().overflowed(to, liveness, now),
+            Unanswered::QueueFull => self.prober.lock().overflowed(to),
             _ => self.prober.lock().failed(to, liveness, now),
         }
     }
 
     /// Whether a node answers a probe. Its epoch is 0, so a replica of any version refuses it without a look.
     async fn probe(self: &Arc<Self>, Probe { to, parts }: Probe) -> (NodeId, bool) {
-        let ask =
-            |_| self.ask_replica(to, Question::new(0, Bytes::from_static(&KEY), Ask::Version), PROBE_TIMEOUT);
-        let answers = join_all((0..parts).map(ask)).await;
-        (to, answers.iter().all(|answer| !matches!(answer, Answer::Silence | Answer::Unsent)))
+        let ask = |Peer { probes, address, ring, .. }: &mut Peer| {
+            let connect =
+                || channel::lazy_for_nodes(address, self.ring.location().tls(), Received::default());
+            let question = Question::new(0, Bytes::from_static(&KEY), Ask::Version);
+            let ask =
+                |_| probes.ask(Asking::Batch(Batch::from(&question)), || self.open(to, *ring, connect()));
+            try_join_all((0..parts).map(ask))
+        };
+        let Some(answers) = self.with(to, |peer, _| ask(peer)) else { return (to, false) };
+        (to, matches!(timeout(PROBE_TIMEOUT, answers).await, Ok(Ok(_))))
     }
 }

@@ -1,28 +1,36 @@
 //! Probes: how long the links take that carry the records, and which of them are broken.
 //!
-//! Gossip has small messages and a connection of its own, so it may work while no record arrives. Each node therefore
-//! sends *probes* through its links to the other owners of its segments. A probe has several packets, and waits in the
-//! same queue as small records. So it notices a distant node, a narrow link, and one that drops large packets. Large
-//! records have a queue of their own, so a link also fails while a queue overflows.
+//! Gossip has small messages, so it may work while no record arrives. Each node therefore sends *probes* to the other
+//! owners of its segments. A probe has several packets, so it notices a distant node, a narrow link, and one that drops
+//! large packets. It has a connection of its own, because behind the node's records it would measure their load.
+//!
+//! A link fails while no probe is answered, not even late, and while its queue overflows. A link *lags* if its records
+//! take far longer than its probes. While most links of a node lag, the cause is its load. Then an overflow doesn't
+//! count, and neither does a small increase of a round trip.
 //!
 //! The node publishes what it finds in its [`Vitals`](super::census::Vitals). Routing follows that, so a time is
 //! published only after a large change. A longer time also has to last for some seconds.
+//!
+//! However many links seem to change, a node sends one probe in [`AGAIN`], and on average one call with its report.
 
 use super::layout::Layout;
 use super::node::{Liveness, Moment, NodeId};
-use super::reachability::Reachability;
+use super::reachability::{Reachability, UNREACHABLE_AFTER};
 use crate::mutants::{Mutant, planted};
 use crate::round_trips::RoundTrips;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// A probe fails after this time. It is also the longest round trip that is published.
-pub const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The longest round trip that is published. A probe that takes longer is overdue.
+pub const LONGEST: Duration = Duration::from_secs(1);
+
+/// The answer to a probe counts for this long. Its link is broken by then.
+pub const PROBE_TIMEOUT: Duration = LONGEST.saturating_add(UNREACHABLE_AFTER);
 
 /// How often a node probes the next of its links.
 const TURN: Duration = Duration::from_secs(1);
 
-/// How often it also probes each link that seems to have changed.
+/// How often it probes the next of those that seem to have changed.
 pub const AGAIN: Duration = Duration::from_millis(250);
 
 /// The size of a probe: three usual packets.
@@ -44,6 +52,12 @@ const LASTING: Duration = Duration::from_secs(7);
 /// For this long after a queue has overflowed, a probe that passes doesn't show that the link works. A single burst is
 /// forgotten before its link can count as broken.
 const AFTER_OVERFLOW: Duration = Duration::from_secs(2);
+
+/// Records lag if they take twice as long as probes, plus this time for the disk.
+const DISK: Duration = Duration::from_millis(20);
+
+/// A link lags if its records have done so for most of this time.
+const LAG_WINDOW: Duration = Duration::from_secs(2);
 
 /// The most slow links that a node lists. Each of its gossip messages has the list.
 pub const MOST_SLOW: usize = 256;
@@ -71,7 +85,13 @@ pub struct Probe {
 pub struct Prober {
     links: BTreeMap<NodeId, Link>,
     reachability: Reachability,
+    ticked_at: Moment,
     next_turn: Moment,
+    next_probe: Moment,
+    report: LinkReport,
+    /// The node calls all members with a new report, so the pause between two grows with their number.
+    report_pause: Duration,
+    next_report: Moment,
 }
 
 #[derive(Debug, Default)]
@@ -83,6 +103,10 @@ struct Link {
     is_confirmed: bool,
     /// Since when all probes have taken far longer than that.
     longer_since: Option<Moment>,
+    /// Grows while its records lag, up to [`LAG_WINDOW`], and shrinks otherwise.
+    lag: Duration,
+    /// Whether its queue has overflowed since the last tick.
+    has_overflowed: bool,
     /// See [`AFTER_OVERFLOW`].
     overflows_until: Moment,
     sent_at: Moment,
@@ -98,42 +122,66 @@ impl Prober {
             others.extend(set.owners().iter().filter(|id| **id != me));
         }
         self.links = others.into_iter().map(|id| (id, self.links.remove(&id).unwrap_or_default())).collect();
+        self.report_pause = AGAIN * layout.members.len().saturating_sub(1) as u32;
     }
 
-    /// Returns the probes that are due. To be called at least once in [`AGAIN`].
-    pub fn tick(&mut self, now: Moment, liveness: &dyn Fn(NodeId) -> Liveness) -> Vec<Probe> {
+    /// Returns the probe that is due. To be called at least once in [`AGAIN`]. `records_take` is how long the
+    /// records of a link wait for their answers now, and zero if none waits.
+    pub fn tick(
+        &mut self,
+        now: Moment,
+        liveness: &dyn Fn(NodeId) -> Liveness,
+        records_take: &dyn Fn(NodeId) -> Duration,
+    ) -> Option<Probe> {
         self.reachability.forget(|id| !self.links.contains_key(&id) || liveness(id) == Liveness::Down);
-        // The probes of a node that hangs time out, so its link seems slow. It gets a probe as soon as the node is back.
-        for (_, link) in self.links.iter_mut().filter(|(id, _)| liveness(**id) == Liveness::Down) {
-            link.is_confirmed = false;
-        }
-        let failing = BTreeSet::from_iter(self.reachability.failing());
-        let free =
-            self.links.iter_mut().filter(|(id, link)| !link.is_probed && liveness(**id) != Liveness::Down);
-        let mut free = Vec::from_iter(free);
-        free.sort_by_key(|(_, link)| link.sent_at);
-        let mut probes = Vec::new();
-        for (&to, link) in free {
-            let is_failing = failing.contains(&to);
-            if now >= self.next_turn {
-                self.next_turn = now + TURN;
-            } else if link.is_confirmed && !is_failing || now < link.sent_at + AGAIN {
-                continue;
+        let live = Vec::from_iter(self.links.keys().copied().filter(|id| liveness(*id) != Liveness::Down));
+        let passed = now.saturating_sub(std::mem::replace(&mut self.ticked_at, now));
+        self.links.iter_mut().for_each(|(id, link)| link.records_took(records_take(*id), passed));
+        let lagging = live.iter().filter(|id| self.links[id].lag > LAG_WINDOW / 2).count();
+        let is_loaded = 2 * lagging > live.len() && !planted(Mutant::LoadBreaksLinks);
+        let mut failed = Vec::new();
+        for (&to, link) in &mut self.links {
+            link.longer_since.take_if(|_| is_loaded);
+            let overflows = std::mem::take(&mut link.has_overflowed) && !is_loaded;
+            if overflows && !planted(Mutant::OverflowIgnored) {
+                link.overflows_until = now + AFTER_OVERFLOW;
             }
-            (link.sent_at, link.is_probed) = (now, true);
-            probes.push(Probe { to, parts: if is_failing { AFTER_FAILURE } else { 1 } });
+            let is_overdue = link.is_probed && now >= link.sent_at + LONGEST;
+            if is_overdue {
+                link.measured(LONGEST, now);
+            }
+            // The link of a node that hangs seems slow. It gets a probe as soon as the node is back.
+            link.is_confirmed &= liveness(to) != Liveness::Down;
+            failed.extend((overflows || is_overdue).then_some(to));
         }
-        probes
+        failed.into_iter().for_each(|to| self.failed(to, liveness(to), now));
+        self.next_probe(&live, now)
+    }
+
+    fn next_probe(&mut self, live: &[NodeId], now: Moment) -> Option<Probe> {
+        let (is_turn, failing) = (now >= self.next_turn, BTreeSet::from_iter(self.reachability.failing()));
+        let is_due = |id: &NodeId, link: &Link| is_turn || !link.is_confirmed || failing.contains(id);
+        let free =
+            self.links.iter_mut().filter(|(id, link)| !link.is_probed && live.binary_search(id).is_ok());
+        let (&to, link) = free
+            .filter(|(id, link)| now >= self.next_probe && is_due(id, link))
+            .min_by_key(|(_, link)| link.sent_at)?;
+        // Not from now, or a tick that is a little late would make the next one too early.
+        self.next_probe = (self.next_probe + AGAIN).max(now + AGAIN / 2);
+        if is_turn {
+            self.next_turn = now + TURN;
+        }
+        (link.sent_at, link.is_probed) = (now, true);
+        Some(Probe { to, parts: if failing.contains(&to) { AFTER_FAILURE } else { 1 } })
     }
 
     /// A probe was answered, or has failed. `liveness` is what gossip knows of the node.
     pub fn ended(&mut self, to: NodeId, is_answered: bool, liveness: Liveness, now: Moment) {
         let Some(link) = self.links.get_mut(&to).filter(|link| link.is_probed) else { return };
         link.is_probed = false;
-        let took = PROBE_TIMEOUT.min(now - link.sent_at);
         // A connection that is refused says nothing about the distance.
-        if is_answered || took == PROBE_TIMEOUT {
-            link.measured(took, now);
+        if is_answered {
+            link.measured(LONGEST.min(now - link.sent_at), now);
         }
         match is_answered {
             true if now < link.overflows_until => {}
@@ -150,22 +198,30 @@ impl Prober {
     }
 
     /// A record for a node was not sent, because the queue of its link was full.
-    pub fn overflowed(&mut self, to: NodeId, liveness: Liveness, now: Moment) {
-        let Some(link) = self.links.get_mut(&to) else { return };
-        if !planted(Mutant::OverflowIgnored) {
-            link.overflows_until = now + AFTER_OVERFLOW;
-        }
-        self.failed(to, liveness, now);
+    pub fn overflowed(&mut self, to: NodeId) {
+        self.links.entry(to).and_modify(|link| link.has_overflowed = true);
     }
 
     /// What the node publishes.
-    pub fn report(&self) -> LinkReport {
+    pub fn report(&mut self, now: Moment) -> LinkReport {
         let slow = self.links.iter().map(|(id, link)| (*id, link.published)).filter(|(_, it)| !it.is_zero());
-        LinkReport { slow: slow.take(MOST_SLOW).collect(), broken: self.reachability.unreachable() }
+        let found =
+            LinkReport { slow: slow.take(MOST_SLOW).collect(), broken: self.reachability.unreachable() };
+        if found != self.report && now >= self.next_report {
+            (self.report, self.next_report) = (found, now + self.report_pause);
+        }
+        self.report.clone()
     }
 }
 
 impl Link {
+    fn records_took(&mut self, took: Duration, passed: Duration) {
+        self.lag = match took > 2 * self.round_trips.shortest().unwrap_or_default() + DISK {
+            true => LAG_WINDOW.min(self.lag + passed),
+            false => self.lag.saturating_sub(passed),
+        };
+    }
+
     fn measured(&mut self, took: Duration, now: Moment) {
         self.round_trips.measured(took, now);
         let mut shortest = self.round_trips.shortest();
@@ -207,13 +263,15 @@ mod tests {
         now_ms: u64,
         on_the_way: Vec<(NodeId, u64, bool)>,
         sent: Vec<Probe>,
+        overflowing: Vec<NodeId>,
     }
 
     impl Probing {
         fn new() -> Self {
             let mut prober = Prober::default();
             prober.install(&ring_of(3, 3, 8), NodeId(1));
-            let mut it = Probing { prober, now_ms: 0, on_the_way: Vec::new(), sent: Vec::new() };
+            let (on_the_way, sent, overflowing) = Default::default();
+            let mut it = Probing { prober, now_ms: 0, on_the_way, sent, overflowing };
             it.run(5, 0, Liveness::Up);
             it
         }
@@ -223,9 +281,12 @@ mod tests {
             self.sent.clear();
             for now_ms in self.now_ms..self.now_ms + 1000 * seconds {
                 let now = Moment::from_millis(now_ms);
-                for probe in self.prober.tick(now, &|id| if id == FAR { liveness } else { Liveness::Up }) {
+                self.overflowing.iter().for_each(|id| self.prober.overflowed(*id));
+                let seen = |id| if id == FAR { liveness } else { Liveness::Up };
+                let take = |id| if self.overflowing.contains(&id) { LONGEST } else { Duration::ZERO };
+                if let Some(probe) = self.prober.tick(now, &seen, &take) {
                     let took = if probe.to == FAR { round_trip_ms } else { 0 };
-                    self.on_the_way.push((probe.to, now_ms + took.min(1000), took < 1000));
+                    self.on_the_way.push((probe.to, now_ms + took.min(4000), took < 4000));
                     self.sent.push(probe);
                 }
                 for (to, _, is_answered) in self.on_the_way.extract_if(.., |it| it.1 == now_ms) {
@@ -233,7 +294,11 @@ mod tests {
                 }
             }
             self.now_ms += 1000 * seconds;
-            self.prober.report().slow.get(&FAR).map(Duration::as_millis)
+            self.report().slow.get(&FAR).map(Duration::as_millis)
+        }
+
+        fn report(&mut self) -> LinkReport {
+            self.prober.report(Moment::from_millis(self.now_ms))
         }
     }
 
@@ -257,7 +322,7 @@ mod tests {
     fn a_node_that_is_back_gets_a_probe_out_of_turn() {
         let mut it = Probing::new();
         assert_eq!(it.run(8, u64::MAX, Liveness::Up), Some(1000));
-        it.run(2, u64::MAX, Liveness::Down);
+        it.run(4, u64::MAX, Liveness::Down);
         it.prober.next_turn = Moment::MAX;
         assert_eq!(it.run(1, 0, Liveness::Up), None);
     }
@@ -275,10 +340,10 @@ mod tests {
         for (liveness, parts) in [(Liveness::Up, Some(AFTER_FAILURE)), (Liveness::Down, None)] {
             let mut it = Probing::new();
             assert_eq!(it.run(8, u64::MAX, Liveness::Up), Some(1000));
-            assert_eq!(it.prober.report().broken, [FAR].into());
-            it.run(2, 0, liveness);
+            assert_eq!(it.report().broken, [FAR].into());
+            it.run(5, 0, liveness);
             assert_eq!(it.sent.iter().find(|it| it.to == FAR).map(|it| it.parts), parts);
-            assert_eq!(it.prober.report().broken, [].into());
+            assert_eq!(it.report().broken, [].into());
         }
     }
 
@@ -286,6 +351,49 @@ mod tests {
     fn only_the_other_owners_of_own_segments_are_probed() {
         let mut prober = Prober::default();
         prober.install(&ring_of(3, 1, 8), NodeId(1));
-        assert_eq!(prober.tick(TURN, &|_| Liveness::Up), []);
+        assert_eq!(prober.tick(TURN, &|_| Liveness::Up, &|_| Duration::ZERO), None);
+    }
+
+    #[test]
+    fn a_link_with_late_answers_is_slow_and_not_broken() {
+        let mut it = Probing::new();
+        for _ in 0..20 {
+            it.run(1, 3_500, Liveness::Up);
+            assert_eq!(it.report().broken, [].into());
+        }
+        assert_eq!(it.report().slow, [(FAR, LONGEST)].into());
+    }
+
+    #[test]
+    fn an_overflow_breaks_a_link_only_while_the_others_keep_up() {
+        for (overflowing, broken) in [(vec![FAR], vec![FAR]), (vec![NodeId(2), FAR], vec![])] {
+            let mut it = Probing { overflowing, ..Probing::new() };
+            it.run(5, 0, Liveness::Up);
+            assert_eq!(Vec::from_iter(it.report().broken), broken);
+        }
+    }
+
+    #[test]
+    fn a_small_increase_does_not_count_while_most_links_lag() {
+        let mut it = Probing { overflowing: vec![NodeId(2), FAR], ..Probing::new() };
+        assert_eq!([30, 300].map(|ms| it.run(20, ms, Liveness::Up)), [None, Some(300)]);
+    }
+
+    #[test]
+    fn links_that_keep_changing_cost_four_probes_and_four_calls_a_second() {
+        let mut prober = Prober::default();
+        prober.install(&ring_of(16, 3, 256), NodeId(1));
+        let (mut probes, mut reports) = (0, vec![LinkReport::default()]);
+        for now in (0..6_000).map(|step| Moment::from_millis(50 * step)) {
+            if let Some(Probe { to, .. }) = prober.tick(now, &|_| Liveness::Up, &|_| Duration::ZERO) {
+                probes += 1;
+                let took = Duration::from_millis([1, 200, 500][now.as_secs() as usize / 20 % 3]);
+                prober.ended(to, true, Liveness::Up, now + took);
+            }
+            reports.push(prober.report(now));
+        }
+        reports.dedup();
+        let calls = 15 * (reports.len() - 1);
+        assert!((301..=1_201).contains(&probes) && (300..=1_215).contains(&calls), "{probes}, {calls}");
     }
 }

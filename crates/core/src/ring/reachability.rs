@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// A member is unreachable when all calls to it have failed for this long. Gossip usually suspects a dead one sooner.
-const UNREACHABLE_AFTER: Duration = Duration::from_secs(3);
+pub(super) const UNREACHABLE_AFTER: Duration = Duration::from_secs(3);
 
 /// The most members that a node lists as unreachable. Each of its gossip messages has the list.
 pub const MOST_UNREACHABLE: usize = 256;

@@ -1,13 +1,15 @@
 //! Links that are slow, narrow or half broken, and the probes with which nodes find that out.
 //!
 //! Each pair of nodes has a link of its own, which may change during a run. Like a real node, it has one lane for small
-//! messages and one for large ones. A small message waits behind large ones for as long as a router's buffer lasts.
+//! messages and one for large ones. A small message waits behind large ones for as long as a router's buffer lasts, and
+//! a probe behind both.
 //! Gossip is not affected: it calls a node up whatever its links are like.
 
 use crate::env::{Env, Event, Index, MS, Micros, Packet, SECOND, Timer, index_of};
 use crate::node::Process;
 use check::rng::Rng;
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 use thrifty_core::coordinator::Operation;
 use thrifty_core::request::question::Answer;
 use thrifty_core::ring::membership::Message;
@@ -97,6 +99,9 @@ impl Links {
             return None;
         }
         let Some(mbit) = mbit else { return Some(round_trip / 2) };
+        if matches!(packet, Packet::Probe { .. }) {
+            return Some(8 * bytes / mbit + BUFFER.min(self.backlog(from, to, now)) + round_trip / 2);
+        }
         let is_large = bytes > LARGE_BYTES;
         let buffered = if is_large { 0 } else { BUFFER.min(self.busy(from, to, true).saturating_sub(now)) };
         let waits = self.busy(from, to, is_large).saturating_sub(now);
@@ -111,6 +116,11 @@ impl Links {
 
     fn busy(&self, from: Index, to: Index, is_large: bool) -> Micros {
         self.busy_until.get(&(from, to, is_large)).copied().unwrap_or(0)
+    }
+
+    /// How long the link needs for what waits in its queues.
+    fn backlog(&self, from: Index, to: Index, now: Micros) -> Micros {
+        self.busy(from, to, false).max(self.busy(from, to, true)).saturating_sub(now)
     }
 
     fn size(&self, packet: &Packet) -> u64 {
@@ -176,16 +186,20 @@ impl Process {
         }
         for to in layout.ids() {
             if env.links.as_mut()?.overflows.remove(&(self.index, index_of(to))) {
-                self.probes.prober.overflowed(to, view.of(to), env.moment());
+                self.probes.prober.overflowed(to);
             }
         }
-        for Probe { to, parts } in self.probes.prober.tick(env.moment(), &|id| view.of(id)) {
+        let links = env.links.as_ref()?;
+        let records_take = |to| Duration::from_micros(links.backlog(self.index, index_of(to), env.now));
+        if let Some(Probe { to, parts }) =
+            self.probes.prober.tick(env.moment(), &|id| view.of(id), &records_take)
+        {
             let ask_id = env.fresh();
             self.probes.open.insert(ask_id, to);
             env.send(self.index, index_of(to), Packet::Probe { ask_id, parts });
             self.wake_after(PROBE_TIMEOUT.as_micros() as Micros, Timer::Probe(ask_id), env);
         }
-        Some(self.probes.prober.report())
+        Some(self.probes.prober.report(env.moment()))
     }
 
     pub(crate) fn probe_ended(&mut self, ask_id: u64, is_answered: bool, env: &Env) {

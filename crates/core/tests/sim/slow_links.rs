@@ -164,6 +164,23 @@ fn a_copy_is_not_good_while_its_link_is_too_narrow_for_large_values() {
     assert_eq!(may_lose_with(narrow, 300_000), [1, 1]);
 }
 
+/// Whether any link counts as broken while all are too narrow for the load.
+fn load_breaks_links(seed: u64) -> bool {
+    let mut cluster = Cluster::under_load(seed, 3, 300_000);
+    cluster.set_all_links(Link { mbit: Some(1), ..Link::default() });
+    (0..30).any(|_| {
+        cluster.wait(SECOND);
+        cluster.env.vitals.values().filter_map(|it| it.links.as_ref()).any(|links| !links.broken.is_empty())
+    })
+}
+
+#[test]
+fn load_breaks_no_link() {
+    assert_eq!([0, 1, 2].map(load_breaks_links), [false; 3]);
+    plant(Some(Mutant::LoadBreaksLinks));
+    assert!((0..3).any(load_breaks_links));
+}
+
 /// Whether a join or a leave ends within five seconds, while the member with the lowest id has this link.
 fn ends_soon(nodes: usize, link: Link, change: fn(&mut Cluster, Index)) -> bool {
     (0..3).all(|seed| {

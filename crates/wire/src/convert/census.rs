@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use thrifty_core::ring::census::{Census, Vitals};
 use thrifty_core::ring::leave::Sent;
-use thrifty_core::ring::probes::{LinkReport, MOST_SLOW, PROBE_TIMEOUT};
+use thrifty_core::ring::probes::{LONGEST, LinkReport, MOST_SLOW};
 use thrifty_core::ring::reachability::MOST_UNREACHABLE;
 use thrifty_core::ring::room::Limit;
 use thrifty_core::ring::token::Segment;
@@ -46,7 +46,7 @@ pub fn vitals(vitals: Option<&pb::Vitals>, is_full: bool) -> Vitals {
 }
 
 fn links(pb::Links { slow, broken }: &pb::Links) -> LinkReport {
-    let time = |ms: u32| Duration::from_millis(ms.into()).min(PROBE_TIMEOUT);
+    let time = |ms: u32| Duration::from_millis(ms.into()).min(LONGEST);
     let slow =
         slow.iter().take(MOST_SLOW).filter_map(|it| Some((node_id(&it.to).ok()?, time(it.round_trip_ms))));
     let broken = broken.iter().take(MOST_UNREACHABLE).filter_map(|id| node_id(id).ok());
