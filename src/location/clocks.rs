@@ -21,7 +21,7 @@ use tokio::time::{Instant, timeout_at};
 
 /// How long this node waits for the clocks of others. A request may have to wait for the end of one such time and then
 /// for another one, and this must fit into its timeout. The connections of gossip are open, so one round trip is enough.
-const ASK_FOR: Duration = Duration::from_millis(500);
+pub(crate) const ASK_FOR: Duration = Duration::from_millis(500);
 
 /// See the module's documentation.
 #[derive(Debug)]

@@ -46,7 +46,7 @@ mod announcements;
 mod beat;
 mod census;
 #[cfg_attr(not(feature = "store"), allow(dead_code, reason = "only a store gives stamps"))]
-mod clocks;
+pub(crate) mod clocks;
 pub mod discovery;
 mod encryption;
 mod entry;

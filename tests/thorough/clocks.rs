@@ -220,16 +220,27 @@ fn first_locks_after_a_suspension_of_the_ring_last_for_their_time_to_live() {
     let nodes = clocks.ring(&ahead);
     let mut redis = connect(&nodes[0]);
     let mut slept = 0;
-    for night in [1_800, 8 * 3_600, 8 * 3_600] {
+    for night in [1_800, 28_800, 36_000] {
         slept += night;
         nodes.iter().for_each(|node| node.signal(Signal::STOP));
         ["1", "2", "3"].into_iter().zip(ahead).for_each(|(name, ahead)| clocks.set(name, ahead + slept));
         nodes.iter().for_each(|node| node.signal(Signal::CONT));
         let (woke_ms, keys) =
             (now_ms() + slept as u64 * 1_000, (0..12).map(|number| format!("{slept} {number}")));
+        // Each way to ask for the time comes first once.
+        let mut asking = redis::pipe();
+        match night {
+            1_800 => asking.cmd("TIME"),
+            28_800 => asking.atomic().cmd("TIME"),
+            _ => asking.cmd("EVAL").arg("return redis.call('TIME')").arg(0),
+        };
+        let mut other = connect(&nodes[2]);
+        let time = std::thread::spawn(move || asking.query::<((u64, u64),)>(&mut other).unwrap());
         let mut locks = redis::pipe();
         keys.clone().for_each(|key| _ = locks.cmd("SET").arg(key).arg(&["mine", "NX", "EX", "600"]));
         locks.exec(&mut redis).unwrap();
+        let ((seconds, _),) = time.join().unwrap();
+        assert!((seconds + 2) * 1_000 > woke_ms, "TIME is {} ms old", woke_ms - seconds * 1_000);
         for key in keys {
             let at_ms: i64 = redis::cmd("PEXPIRETIME").arg(&key).query(&mut redis).unwrap();
             let lives_ms = at_ms - woke_ms as i64;

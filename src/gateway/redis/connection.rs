@@ -17,6 +17,7 @@ use crate::store::calls::Stage;
 use crate::wire::arrival::{ARRIVAL, renews_timeout};
 use crate::wire::budget::Held;
 use bytes::{Bytes, BytesMut};
+use futures_util::FutureExt;
 use std::future::poll_fn;
 use std::io::{self, ErrorKind};
 use std::pin::pin;
@@ -149,6 +150,10 @@ impl Connection {
             let is_waiting;
             (is_waiting, self) =
                 if self.has_large_change() { self.advance_on_thread().await } else { (self.advance(), self) };
+            if std::mem::take(&mut self.session.awaits_time) {
+                self.client.store.requests.confirmed_time().boxed().await;
+                continue;
+            }
             let is_paused = self.taken >= TAKEN_AT_ONCE;
             if is_paused {
                 self.taken = 0;
@@ -294,7 +299,11 @@ impl Connection {
     /// Takes the commands that have arrived, as far as there is memory for them. Returns whether there were any.
     fn take_commands(&mut self) -> bool {
         let mut has_taken = false;
-        while self.reads && !self.received.is_empty() && self.taken < TAKEN_AT_ONCE {
+        while self.reads
+            && !self.received.is_empty()
+            && self.taken < TAKEN_AT_ONCE
+            && !self.session.awaits_time
+        {
             let has_memory = self.arriving.as_ref().is_some_and(|arriving| arriving.counted > 0);
             let reserved = if has_memory { Ok(()) } else { self.pipeline.reserve(COMMAND_BYTES) };
             if reserved.is_ok() {

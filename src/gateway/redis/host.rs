@@ -208,12 +208,16 @@ impl Node for Host {
     }
 
     fn run(&mut self, number: u64, LocalProgram { name, text, key, found, denied }: LocalProgram) {
-        let (traffic, access) = (self.client.store.requests.traffic.clone(), self.access().clone());
-        let (there, time) = found.unzip();
-        let time = time.unwrap_or_else(|| self.client.store.ring.location().ring_time());
+        let (requests, access) = (self.client.store.requests.clone(), self.access().clone());
+        let (location, (there, time)) = (self.client.store.ring.location().clone(), found.unzip());
         let ran = async move {
+            // A read has no time if its node doesn't know that, and its record never expires.
+            let time = match time.filter(|time| time.now_ms > 0) {
+                Some(time) => time,
+                None => location.learn_time().await,
+            };
             let run = program::run(&text, &key, there.as_ref(), time);
-            let (output, edit) = traffic.timed(Work::Script(name, &key), &access, run).await.0;
+            let (output, edit) = requests.traffic.timed(Work::Script(name, &key), &access, run).await.0;
             Made::Output(number, if edit.is_some() { failed(denied).0 } else { output })
         };
         self.local.push_back(ran.boxed());

@@ -54,6 +54,8 @@ pub(super) enum Listing {
     /// One database, or all.
     Flush(Option<Database>),
     Info(Info),
+    /// It concerns no key, but asks other nodes, too.
+    Time,
 }
 
 /// The arguments of `SCAN`.
@@ -97,6 +99,7 @@ impl Listing {
             Listing::Flush(Some(_)) => "flushdb",
             Listing::Flush(None) => "flushall",
             Listing::Info(_) => "info",
+            Listing::Time => "time",
         }
     }
 
@@ -111,6 +114,7 @@ impl Listing {
             }
             Listing::Flush(database) => Ok(flush(database, &client.store, access, TIMEOUT).await),
             Listing::Info(info) => Ok(info.with_keys(client, access).await),
+            Listing::Time => Ok(Reply::time(client.store.requests.confirmed_time().await.now_ms)),
         };
         listed.unwrap_or_else(|error| super::host::outcome(&error).into_error(true))
     }

@@ -58,6 +58,8 @@ pub(super) struct Session {
     /// What other connections see of this one, see [`Session::show`].
     facts: Arc<Mutex<Facts>>,
     pub(super) last_command: &'static str,
+    /// Whether the ring's time has to be confirmed before the next command, because a `MULTI` has a `TIME`.
+    pub(super) awaits_time: bool,
     name: Bytes,
     pub(super) version: Version,
     /// `None` until the client has said who it is.
@@ -126,6 +128,7 @@ impl Session {
         Session {
             id,
             facts: client.memory.clients.open(id, client.address, access.as_ref().map(|it| it.user().into())),
+            awaits_time: false,
             last_command: "NULL",
             client,
             name: Bytes::new(),
@@ -242,11 +245,13 @@ impl Session {
                     });
                     transaction.bytes += bytes;
                 }
+                self.awaits_time |= name == "time";
                 Step::reply(Reply::Word("QUEUED".into()))
             }
             ("info", None) if Info::new(arguments).has("keyspace") => {
                 Step::One(Task::List(Listing::Info(Info::new(arguments))))
             }
+            ("time", None) => Step::One(Task::List(Listing::Time)),
             (_, None) => Step::One(self.task(name, known, arguments, text)),
         }
     }

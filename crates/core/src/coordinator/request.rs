@@ -411,6 +411,7 @@ pub enum Failure {
     /// notes don't show what has happened.
     InDoubt(Option<Box<Failure>>),
     /// A value is stored, but its time to live has started too early, because the coordinator's time was behind.
+    /// The write can't be repeated.
     ExpiresEarly,
     /// The connection to the coordinator broke.
     CoordinatorLost(NodeId),

@@ -218,8 +218,9 @@ impl Evidence {
     fn fate(&self, window: &Window, findings: &Findings) -> Fate {
         let after_floor = self.receipts.range((window.id, Version { hlc: window.floor, node: u64::MAX })..);
         let receipts = after_floor.take_while(|((id, _), _)| *id == window.id);
+        // A write has two receipts if its expiry was written again.
         let among = |records: &BTreeSet<Version>| {
-            receipts.clone().find(|((_, version), _)| records.contains(version))
+            receipts.clone().filter(|((_, version), _)| records.contains(version)).last()
         };
         match (among(&findings.certain), among(&findings.possible)) {
             (Some((_, Some(effect))), _) => Fate::Done(effect.clone()),

@@ -443,6 +443,11 @@ impl Checker {
         self.keys[key].changes.insert(version, requests);
     }
 
+    /// Whether the record of this version has the change of a request.
+    pub(crate) fn has_change(&self, key: usize, version: Version, request: u64) -> bool {
+        self.keys[key].changes.get(&version).is_some_and(|requests| requests.contains(&request))
+    }
+
     /// Records that the client of a request has heard that it has changed nothing.
     pub(crate) fn changed_nothing(&mut self, key: usize, request: u64) {
         if let Some(Some(version)) = self.keys[key].effects.insert(request, None) {

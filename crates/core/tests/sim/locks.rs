@@ -266,8 +266,7 @@ fn run(trouble: Trouble, first: u64, many: u64) -> (usize, Option<(u64, String)>
         let returned = match trouble {
             Trouble::Pauses => {
                 let mut cluster = Cluster::new(&schedule, false);
-                // A repeat would find the record with the early expiry, and report success.
-                (cluster.env.replies_have_time, cluster.env.plan.repeats.by_clients) = (true, 0);
+                cluster.env.replies_have_time = true;
                 cluster.put_after_a_pause(&mut Rng::new(seed))
             }
             Trouble::Faults => Cluster::new(&schedule, false).return_to_one_node(&mut Rng::new(seed)),

@@ -224,7 +224,15 @@ impl Round {
         let commands = self.commands(false);
         env.counts.add(Kind::Repeated, commands.iter().filter(|it| env.results.is_sent(it)).count() as u64);
         match env.results.judged(&commands, (round, there), after.map(|value| &**value)) {
-            Ok(changes) => env.checker.changes(self.account, version, changes),
+            Ok(mut changes) => {
+                // After a pause, a put may replace its own record to correct the expiry.
+                let own = before.filter(|it| env.replies_have_time && it.expires_at_ms.is_some());
+                let own = own.filter(|it| it.value.as_ref() == after).map(Record::shown_version);
+                changes.retain(|request| {
+                    !own.is_some_and(|own| env.checker.has_change(self.account, own, *request))
+                });
+                env.checker.changes(self.account, version, changes);
+            }
             Err(why) => env.checker.fail(why),
         }
     }

@@ -61,6 +61,8 @@ pub(crate) struct ExecutorState {
     unlocks: bool,
     /// Whether it is a write that must not share its round.
     is_alone: bool,
+    /// Whether its time to live has started too early. The ceiling of its window is then the stamp of its record.
+    expires_early: bool,
 }
 
 /// What a request waits for in the executor.

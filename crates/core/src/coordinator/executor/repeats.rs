@@ -51,6 +51,15 @@ impl<W> Pending<W> {
         now < self.deadline
     }
 
+    /// Makes a plain write a repeat that stores its value again with a later expiry, unless the record of this version
+    /// is replaced by then. Returns whether the write waits for that round.
+    pub(super) fn rewrites_expiry(&mut self, sent: Version, now: Moment) -> bool {
+        let Some(window) = self.window.as_mut().filter(|_| now < self.deadline) else { return false };
+        (window.ceiling, window.is_repeat) = (sent.hlc, true);
+        (self.executor.expires_early, self.executor.is_alone) = (true, true);
+        true
+    }
+
     /// Whether a plain write takes the lock, because an earlier owner may have writes of its key under way. A record
     /// without a base would hide what came of those.
     pub(super) fn stands_in(&self, cx: &Context<W>, now: &Now<'_>) -> bool {

@@ -146,7 +146,10 @@ impl Executor {
                         self.wait_again(round.token, [id].into(), cx);
                     }
                     Ok(_) if was_behind && starts_ttl(&pending.request) => {
-                        cx.end(id, Err(Failure::ExpiresEarly))
+                        match pending.rewrites_expiry(*version, now.moment) {
+                            true => self.wait_again(round.token, [id].into(), cx),
+                            false => cx.end(id, Err(Failure::ExpiresEarly)),
+                        }
                     }
                     result => cx.end(id, result.map(reply)),
                 }

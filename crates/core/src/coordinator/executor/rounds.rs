@@ -246,7 +246,9 @@ impl Executor {
         let (judge_by, deadline) = all()
             .fold((Moment::MAX, Moment::ZERO), |(min, max), it| (min.min(it.deadline), max.max(it.deadline)));
         let terms = Terms { judge_by, ..Terms::new(Consistency::Quorum, false, now.moment, deadline) };
-        let windows = Windows::new(all().map(|pending| pending.window).collect(), &self.history);
+        let expires_early = first.window.filter(|_| first.executor.expires_early);
+        let windows = Windows::new(all().map(|pending| pending.window).collect(), &self.history)
+            .rewriting(expires_early.map(|it| Version { hlc: it.ceiling, node: cx.me.low() }));
         let terms = cx.measure(terms, first.request.token, now);
         let terms =
             if windows.has_repeats() { cx.measure_all(terms, first.request.token, now) } else { terms };

@@ -30,11 +30,12 @@
 //! The only sign of it is that the node's wall clock jumps ahead, as a wrong one may do, too. So the remembered clocks
 //! become *stale*: they still count for the lower bound, but not for the upper one. The node doesn't
 //! [know](RingClock::is_known) the time until it has asked again. If a second clock has jumped, the upper bound jumps
-//! with them. Otherwise the node's own clock is wrong, and changes nothing.
+//! with them. Otherwise the node's own clock is wrong, and changes nothing. Until most members have answered, the node
+//! uses the lower median of the fresh clocks as its time, and keeps that to itself.
 //!
 //! **After a pause** of one machine, its wall clock may have missed the time, too. So owners send their confirmed bound
-//! with their replies. A node that is behind it raises its upper bound to that, and asks again as well. It doesn't raise
-//! the lower one: that is passed on, so two nodes could keep each other at a wrong time.
+//! with their replies. A node that is behind it uses that time, and asks again as well. It doesn't pass
+//! that time on, because two nodes could then keep each other at a wrong one.
 
 use super::{APART_MS, JUMP_MS, Time, millis, steady_ms};
 use crate::mutants::{Mutant, planted};
@@ -168,7 +169,7 @@ impl RingClock {
 
     /// The confirmed bound of an owner is far beyond this node's upper bound.
     pub(super) fn fell_behind(&mut self, bound_ms: i64, now: Moment) {
-        let ahead_ms = bound_ms.saturating_sub(steady_ms(now));
+        let ahead_ms = bound_ms.saturating_sub(steady_ms(now)).saturating_sub(ROUNDING_MS);
         let is_known = |(at, before_ms): (Moment, i64)| {
             now < at + ASKED_ABOUT_FOR && ahead_ms <= before_ms.saturating_add(JUMP_MS)
         };
@@ -241,8 +242,10 @@ impl RingClock {
             self.lower_ms = self.lower_ms.clamp(least, most);
             self.upper_ms.get_or_insert(most);
         }
+        let mut by_fresh = None;
         if alone || !fresh.is_empty() {
             let (least, most) = medians(fresh, own_latest);
+            by_fresh = (!alone).then_some(least);
             self.upper_ms = Some(self.upper_ms.map_or(most, |upper| upper.clamp(least, most)));
         }
         let lower_ms = steady_ms.saturating_add(self.lower_ms);
@@ -255,7 +258,10 @@ impl RingClock {
         if self.upper_ms.is_some() && self.reached_ms.saturating_sub(upper_ms) > APART_MS {
             (self.reached_ms, self.saved_ms) = (lower_ms, 0);
         }
-        self.reached_ms = self.reached_ms.max(lower_ms);
+        let told = self.behind.filter(|(at, _)| now < *at + ASKED_ABOUT_FOR).map(|(_, ahead_ms)| ahead_ms);
+        let recent =
+            [told, by_fresh].into_iter().flatten().map(|ahead_ms| steady_ms.saturating_add(ahead_ms));
+        self.reached_ms = recent.filter(|ms| *ms <= upper_ms).fold(self.reached_ms.max(lower_ms), i64::max);
         let upper_ms = upper_ms.max(self.reached_ms);
         let expired_ms = if planted(Mutant::ExpiredByOwnClock) { own_ms } else { self.reached_ms };
         let start_ms = if planted(Mutant::TtlFromOwnClock) { own_ms } else { upper_ms };

@@ -18,12 +18,18 @@ pub(crate) struct Windows {
     all: Vec<Option<Window>>,
     /// If there are repeats: the lowest of their floors as an annex, and the layouts so far.
     repeats: Option<([u8; size_of::<Stamp>()], History)>,
+    /// The version of a record whose write is judged again, because its time to live has started too early.
+    rewritten: Option<Version>,
 }
 
 impl Windows {
     pub(crate) fn new(all: Vec<Option<Window>>, history: &History) -> Self {
         let floor = all.iter().flatten().filter(|it| it.is_repeat).map(|it| it.floor).min();
-        Windows { all, repeats: floor.map(|floor| (floor.to_be_bytes(), history.clone())) }
+        Windows { all, repeats: floor.map(|floor| (floor.to_be_bytes(), history.clone())), rewritten: None }
+    }
+
+    pub(crate) fn rewriting(self, rewritten: Option<Version>) -> Self {
+        Windows { rewritten, ..self }
     }
 
     pub(crate) fn has_repeats(&self) -> bool {
@@ -62,8 +68,10 @@ impl Windows {
         segment: Segment,
     ) -> Vec<Mutation> {
         let mut fates = self.fates(prepare, segment).into_iter();
+        let is_rewritten = prepare.base.as_ref().is_some_and(|it| Some(it.shown_version()) == self.rewritten);
         let to_judge = |mutation: &Mutation| match fates.next() {
             None | Some(Fate::Never) => mutation.clone(),
+            Some(_) if is_rewritten => mutation.clone(),
             Some(Fate::Done(effect)) => Mutation::Earlier(Some(Box::new(effect))),
             Some(Fate::Unknown) => Mutation::Earlier(None),
         };
