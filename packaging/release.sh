@@ -8,8 +8,10 @@ files=target/release-files unfinished=target/release-files.unfinished
 rm -rf "$files" "$unfinished"
 
 step "each crate builds from its package"
+# Cargo takes a crate of the same version for unchanged, so it would use what an earlier run has unpacked and built.
+rm -rf target/verified "${CARGO_HOME:-$HOME/.cargo}"/registry/src/-*/thrifty-*"-$version"
 # Each crate builds its dependencies with its own features, and none of this runs.
-CARGO_PROFILE_DEV_OPT_LEVEL=0 cargo package "${packages[@]}" --locked --quiet
+CARGO_PROFILE_DEV_OPT_LEVEL=0 cargo package "${packages[@]}" --locked --quiet --target-dir target/verified
 
 step "no request takes more instructions than recorded"
 if [ "$(uname -m)" = x86_64 ]; then
