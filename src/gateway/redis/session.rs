@@ -90,6 +90,8 @@ struct Transaction {
     is_too_large: bool,
     /// Whether it follows a refused `WATCH`. Then it is not carried out, because it could overwrite another change.
     is_watched: bool,
+    /// Whether one is `TIME`.
+    has_time: bool,
     watched: Vec<(Bytes, Watched)>,
 }
 
@@ -236,6 +238,7 @@ impl Session {
             (_, Some(Transaction { is_watched: true, .. })) => error(WATCHED),
             (_, Some(transaction)) => {
                 if !transaction.is_broken {
+                    self.awaits_time = name == "time" && !std::mem::replace(&mut transaction.has_time, true);
                     transaction.commands.push(Queued {
                         name,
                         known,
@@ -245,7 +248,6 @@ impl Session {
                     });
                     transaction.bytes += bytes;
                 }
-                self.awaits_time |= name == "time";
                 Step::reply(Reply::Word("QUEUED".into()))
             }
             ("info", None) if Info::new(arguments).has("keyspace") => {

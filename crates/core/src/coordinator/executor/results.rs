@@ -143,6 +143,9 @@ impl Executor {
                 let reply = |(_, achieved)| boxed(Reply::new(kind, *version, achieved, write.epoch()));
                 match done(outcome, write.without_space()) {
                     Err(failure) if pending.repeats_here(*version, &failure, now.moment) => {
+                        if was_behind && starts_ttl(&pending.request) {
+                            pending.rewrites_expiry(*version, now.moment);
+                        }
                         self.wait_again(round.token, [id].into(), cx);
                     }
                     Ok(_) if was_behind && starts_ttl(&pending.request) => {

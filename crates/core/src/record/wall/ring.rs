@@ -30,8 +30,8 @@
 //! The only sign of it is that the node's wall clock jumps ahead, as a wrong one may do, too. So the remembered clocks
 //! become *stale*: they still count for the lower bound, but not for the upper one. The node doesn't
 //! [know](RingClock::is_known) the time until it has asked again. If a second clock has jumped, the upper bound jumps
-//! with them. Otherwise the node's own clock is wrong, and changes nothing. Until most members have answered, the node
-//! uses the lower median of the fresh clocks as its time, and keeps that to itself.
+//! with them. Otherwise the node's own clock is wrong, and changes nothing. If the node still doubts its wall
+//! clock, it counts it for the lower median all the same, and keeps that time to itself.
 //!
 //! **After a pause** of one machine, its wall clock may have missed the time, too. So owners send their confirmed bound
 //! with their replies. A node that is behind it uses that time, and asks again as well. It doesn't pass
@@ -223,8 +223,8 @@ impl RingClock {
         self.fresh.clear();
         self.fresh.extend(self.others.values().filter(|it| !it.is_stale).map(|reading| reading.ahead_ms));
         self.fresh.sort_unstable();
-        // Three clocks have a median that is right.
-        if self.fresh.len() >= self.sorted.len().min(2) {
+        // The lower median is then that of fresh clocks.
+        if self.fresh.len() >= self.sorted.len().min(self.sorted.len() / 2 + 1) {
             self.jump = None;
         }
     }
@@ -242,10 +242,8 @@ impl RingClock {
             self.lower_ms = self.lower_ms.clamp(least, most);
             self.upper_ms.get_or_insert(most);
         }
-        let mut by_fresh = None;
         if alone || !fresh.is_empty() {
             let (least, most) = medians(fresh, own_latest);
-            by_fresh = (!alone).then_some(least);
             self.upper_ms = Some(self.upper_ms.map_or(most, |upper| upper.clamp(least, most)));
         }
         let lower_ms = steady_ms.saturating_add(self.lower_ms);
@@ -259,8 +257,9 @@ impl RingClock {
             (self.reached_ms, self.saved_ms) = (lower_ms, 0);
         }
         let told = self.behind.filter(|(at, _)| now < *at + ASKED_ABOUT_FOR).map(|(_, ahead_ms)| ahead_ms);
+        let by_latest = (!others.is_empty()).then(|| medians(others, own_latest).0);
         let recent =
-            [told, by_fresh].into_iter().flatten().map(|ahead_ms| steady_ms.saturating_add(ahead_ms));
+            [told, by_latest].into_iter().flatten().map(|ahead_ms| steady_ms.saturating_add(ahead_ms));
         self.reached_ms = recent.filter(|ms| *ms <= upper_ms).fold(self.reached_ms.max(lower_ms), i64::max);
         let upper_ms = upper_ms.max(self.reached_ms);
         let expired_ms = if planted(Mutant::ExpiredByOwnClock) { own_ms } else { self.reached_ms };
