@@ -65,6 +65,9 @@ const NGINX_BYTES: usize = 1_000_000;
 /// What gRPC sends before each message.
 const GRPC_PREFIX_BYTES: usize = 5;
 
+/// A reading of the other end's clock that is this old shortens deadlines by 60 ms.
+const OLD_READING: Duration = Duration::from_secs(60);
+
 /// The number of an answer to no question. It says that the other end takes no more questions, and the pipe then ends
 /// after the last answer.
 pub const NO_MORE: u64 = u64::MAX;
@@ -205,7 +208,8 @@ impl Hasher for Adjacent {
 /// What came of tagged questions.
 pub type Outcomes<P> = Vec<(<P as Protocol>::Tag, Result<<P as Protocol>::Answer, Unanswered>)>;
 
-type Report<P> = Box<dyn Fn(Outcomes<P>, Option<u64>) + Send>;
+/// See [`Pipe::reporting_to`].
+type Report<P> = (Box<dyn Fn(Outcomes<P>) + Send>, Box<dyn Fn(u64) + Send>);
 
 /// Where an answer goes.
 enum Asker<P: Protocol> {
@@ -255,9 +259,11 @@ impl<P: Protocol> Pipe<P> {
     }
 
     /// Opens a pipe for [tagged questions](PipePair::ask_all). `report` gets one outcome for each, those of one frame
-    /// together, with its [time](Protocol::time_bound_ms). It must not use the pipe. The first message is `hello`.
+    /// together. `hear_time` gets the [time](Protocol::time_bound_ms) of a frame before anybody gets its answers.
+    /// Neither may use the pipe. The first message is `hello`.
     pub fn reporting_to<F>(
-        report: impl Fn(Outcomes<P>, Option<u64>) + Send + 'static,
+        report: impl Fn(Outcomes<P>) + Send + 'static,
+        hear_time: impl Fn(u64) + Send + 'static,
         hello: P::Questions,
         call: impl FnOnce(Frames<P>) -> F,
     ) -> Self
@@ -265,7 +271,7 @@ impl<P: Protocol> Pipe<P> {
         F: Future<Output = Result<Response<Streaming<P::Answers>>, Status>> + Send + 'static,
     {
         let (pipe, frames) = Self::new(Some(hello));
-        pipe.0.change(|state| state.report = Some(Box::new(report)));
+        pipe.0.change(|state| state.report = Some((Box::new(report), Box::new(hear_time))));
         tokio::spawn(run(pipe.0.clone(), call(frames)));
         pipe
     }
@@ -305,7 +311,7 @@ impl<P: Protocol> Shared<P> {
     fn change(&self, change: impl FnOnce(&mut State<P>)) {
         let waker = self.lock().as_mut().and_then(|state| {
             change(state);
-            state.report(None);
+            state.report();
             state.waker.take()
         });
         waker.into_iter().for_each(Waker::wake);
@@ -315,8 +321,8 @@ impl<P: Protocol> Shared<P> {
         let mut no_more = false;
         if let Some(state) = self.lock().as_mut() {
             state.read_clock(P::age_us(&frame));
-            let time_bound_ms = P::time_bound_ms(&frame);
-            if state.report.is_some() {
+            if let Some((_, hear_time)) = &state.report {
+                P::time_bound_ms(&frame).into_iter().for_each(hear_time);
                 state.outcomes.reserve(state.waiting.len().min(FRAME_ITEMS));
             }
             for (number, answer) in P::answers(frame) {
@@ -327,7 +333,7 @@ impl<P: Protocol> Shared<P> {
             if let Some((_, since)) = state.timed.take_if(|(number, _)| !state.waiting.contains_key(number)) {
                 state.last_wait = state.clock.map_or(since, |clock| clock.heard).saturating_sub(since);
             }
-            state.report(time_bound_ms);
+            state.report();
         }
         if no_more {
             self.end();
@@ -386,9 +392,9 @@ impl<P: Protocol> State<P> {
         self.queue.binary_search_by_key(&number, |queued| queued.numbers.start).is_ok()
     }
 
-    fn report(&mut self, time_bound_ms: Option<u64>) {
-        if let Some(report) = self.report.as_ref().filter(|_| !self.outcomes.is_empty()) {
-            report(std::mem::take(&mut self.outcomes), time_bound_ms);
+    fn report(&mut self) {
+        if let Some((report, _)) = self.report.as_ref().filter(|_| !self.outcomes.is_empty()) {
+            report(std::mem::take(&mut self.outcomes));
         }
     }
 
@@ -398,7 +404,7 @@ impl<P: Protocol> State<P> {
         while let Some(queued) = self.queue.pop_front() {
             queued.numbers.for_each(|number| self.tell(number, Err(why)));
         }
-        self.report(None);
+        self.report();
     }
 
     /// The other end has accepted the pipe. A node sends no header `server`.
@@ -470,7 +476,7 @@ impl<P: Protocol> State<P> {
                 numbers.for_each(|number| self.tell(number, Err(Unanswered::NeverSent)));
             }
         }
-        self.report(None);
+        self.report();
         let cancelled = self.cancelled.len().min(FRAME_ITEMS);
         let frame = P::frame(questions, self.cancelled.drain(..cancelled).collect(), &self.features);
         self.proxied_bytes = self.proxied_bytes.map(|sent| sent + GRPC_PREFIX_BYTES + frame.encoded_len());
@@ -484,7 +490,7 @@ impl<P: Protocol> Drop for State<P> {
         let mut sent = Vec::from_iter(self.waiting.keys().copied());
         sent.sort_unstable();
         sent.into_iter().for_each(|number| self.tell(number, Err(Unanswered::Lost)));
-        self.report(None);
+        self.report();
     }
 }
 
@@ -527,6 +533,19 @@ impl<P: Protocol> PipePair<P> {
             unsent.extend(alike.flat_map(|(tags, _)| tags));
         }
         unsent
+    }
+
+    /// Sends a question on each pipe that has long been idle, because its answer has a new reading of the other end's
+    /// clock.
+    pub fn refresh_clocks(&self, ask: impl Fn() -> P::Ask) {
+        for pipe in self.small.iter().chain(&self.large) {
+            pipe.0.change(|state| {
+                let now = state.opened.elapsed();
+                if state.waiting.is_empty() && state.clock.is_some_and(|it| it.heard + OLD_READING <= now) {
+                    state.put(ask(), [Asker::Task(oneshot::channel().0)], now);
+                }
+            });
+        }
     }
 
     /// How long questions without a deadline wait for their answers now; zero if no question waits.

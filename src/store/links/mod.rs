@@ -504,11 +504,13 @@ impl Links {
     fn open(self: &Arc<Self>, to: NodeId, ring: RingId, channel: Channel) -> Pipe<Link> {
         // The pipes belong to the links, so they must not keep these alive.
         let links = Arc::downgrade(self);
-        let report = move |outcomes, time_bound_ms: Option<u64>| {
+        let report = move |outcomes| {
             let Some(links) = links.upgrade() else { return };
-            // First, so that the coordinator has the right time when it takes the answers.
-            time_bound_ms.into_iter().for_each(|bound_ms| links.ring.location().hear_time_bound(bound_ms));
             links.report(to, outcomes);
+        };
+        let links = Arc::downgrade(self);
+        let hear_time = move |bound_ms| {
+            links.upgrade().inspect(|links| links.ring.location().hear_time_bound(bound_ms));
         };
         let (from, ring_id) = (id_bytes(self.ring.me.0), id_bytes(ring.0));
         let hello = LinkHello { from, to: id_bytes(to.0), ring_id, ..Features::hello() };
@@ -519,7 +521,7 @@ impl Links {
                 .upgrade()
                 .inspect(|links| links.note_features(to, Features::of_headers(accepted.metadata())));
         };
-        Pipe::reporting_to(report, hello, |frames| call(channel, frames).inspect_ok(note))
+        Pipe::reporting_to(report, hear_time, hello, |frames| call(channel, frames).inspect_ok(note))
     }
 
     fn note_features(&self, node: NodeId, features: Features) {

@@ -1,11 +1,13 @@
 //! Sends the [probes](crate::core::ring::probes) of the links, and publishes what they find.
+//! A small one also brings the time of another node.
 
 use super::{Asking, Link, Links, Peer, Sent};
 use crate::core::record::MAX_KEY_BYTES;
 use crate::core::replica::batch::Batch;
 use crate::core::request::question::{Ask, Question};
-use crate::core::ring::node::NodeId;
+use crate::core::ring::node::{Liveness, NodeId};
 use crate::core::ring::probes::{AGAIN, PROBE_BYTES, PROBE_TIMEOUT, Probe};
+use crate::location::clocks::ASK_FOR;
 use crate::wire::channel;
 use crate::wire::pipe::{Outcomes, Unanswered};
 use crate::wire::progress::Received;
@@ -23,7 +25,22 @@ static KEY: [u8; PROBE_BYTES] = [b'.'; PROBE_BYTES];
 
 const _: () = assert!(PROBE_BYTES <= MAX_KEY_BYTES);
 
+/// A question of this size. Its epoch is 0, so a replica of any version refuses it without a look.
+fn refused(bytes: usize) -> Asking {
+    Asking::Batch(Batch::from(&Question::new(0, Bytes::from_static(&KEY[..bytes]), Ask::Version)))
+}
+
 impl Links {
+    /// Waits until one of two other members has answered, because each answer has the ring's time.
+    pub(in crate::store) async fn ask_time(self: &Arc<Self>) {
+        let location = self.ring.location();
+        let Some(layout) = location.layout() else { return };
+        let others = layout.ids().filter(|id| *id != self.ring.me && location.liveness(*id) == Liveness::Up);
+        let mut answers: FuturesUnordered<_> =
+            others.take(2).map(|to| self.ask(to, refused(1), ASK_FOR)).collect();
+        while let Some(Err(_)) = answers.next().await {}
+    }
+
     /// Probes the links for as long as the node runs.
     pub(super) async fn probe_all(self: &Arc<Self>) {
         let location = self.ring.location();
@@ -71,14 +88,13 @@ impl Links {
         }
     }
 
-    /// Whether a node answers a probe. Its epoch is 0, so a replica of any version refuses it without a look.
+    /// Whether a node answers a probe.
     async fn probe(self: &Arc<Self>, Probe { to, parts }: Probe) -> (NodeId, bool) {
-        let ask = |Peer { probes, address, ring, .. }: &mut Peer| {
+        let ask = |Peer { pipes, probes, address, ring, .. }: &mut Peer| {
+            pipes.refresh_clocks(|| refused(1));
             let connect =
                 || channel::lazy_for_nodes(address, self.ring.location().tls(), Received::default());
-            let question = Question::new(0, Bytes::from_static(&KEY), Ask::Version);
-            let ask =
-                |_| probes.ask(Asking::Batch(Batch::from(&question)), || self.open(to, *ring, connect()));
+            let ask = |_| probes.ask(refused(PROBE_BYTES), || self.open(to, *ring, connect()));
             try_join_all((0..parts).map(ask))
         };
         let Some(answers) = self.with(to, |peer, _| ask(peer)) else { return (to, false) };

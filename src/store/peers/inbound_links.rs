@@ -14,13 +14,13 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use tokio::sync::oneshot;
 
-/// The most links of one member. It has up to three. After they fail, it may open new ones before this node notices
+/// The most links of one member. It has up to four. After they fail, it may open new ones before this node notices
 /// that the old ones are gone.
-const OF_A_MEMBER: usize = 6;
+const OF_A_MEMBER: usize = 8;
 
 /// The most links of all other nodes, together with those that have not yet sent their first message. That takes a node
 /// some milliseconds. While this node joins a ring, the links of the ring's members count here, too.
-const OF_STRANGERS: usize = 128;
+const OF_STRANGERS: usize = 192;
 
 /// See the module's documentation. Cheap to clone.
 #[derive(Debug, Clone, Default)]

@@ -29,7 +29,6 @@ use crate::core::request::quorum::Consistency;
 use crate::core::ring::users::Level;
 use crate::core::transaction::Item;
 use crate::location::access::Access;
-use crate::location::clocks::ASK_FOR;
 use crate::storage::memory_limit::shares;
 use crate::wire::REQUEST_BYTES;
 use crate::wire::budget::{Budget, Held};
@@ -305,13 +304,8 @@ impl Requests {
 
     /// The ring's time, after another node has confirmed it. Nothing else shows that this machine was paused.
     pub(crate) async fn confirmed_time(&self) -> Time {
-        let location = self.ring.location();
-        if location.layout().is_some_and(|layout| layout.members.len() > 1) {
-            // The replies to any read have the time, so neither its key nor its result matters.
-            let read = Request::new(Bytes::from_static(b"time"), Operation::Get, Consistency::Quorum);
-            drop(self.carry_out_own(self.call(0, read, Instant::now() + ASK_FOR), None).await);
-        }
-        location.learn_time().await
+        self.links.ask_time().await;
+        self.ring.location().learn_time().await
     }
 
     /// Those of these keys that [are written](crate::core::coordinator::Coordinator::is_written) now; `None` if the

@@ -165,7 +165,7 @@ impl Prober {
             self.links.iter_mut().filter(|(id, link)| !link.is_probed && live.binary_search(id).is_ok());
         let (&to, link) = free
             .filter(|(id, link)| now >= self.next_probe && is_due(id, link))
-            .min_by_key(|(_, link)| link.sent_at)?;
+            .min_by_key(|(id, link)| (!is_turn && !failing.contains(id), link.sent_at))?;
         // Not from now, or a tick that is a little late would make the next one too early.
         self.next_probe = (self.next_probe + AGAIN).max(now + AGAIN / 2);
         if is_turn {

@@ -73,6 +73,22 @@ fn nothing_but_the_hello_is_sent_before_the_other_end_accepts() {
     assert_eq!(asked.now_or_never(), Some(Err(Unanswered::NeverSent)));
 }
 
+#[tokio::test(start_paused = true)]
+async fn only_an_idle_pipe_with_an_old_reading_asks_for_the_clock() {
+    let (pipe, mut frames) = pipe();
+    let pipes = PipePair { small: None, large: Some(pipe) };
+    let mut refresh = || {
+        pipes.refresh_clocks(|| (1, LONG));
+        next(&mut frames)
+    };
+    assert_eq!(refresh(), None);
+    tokio::time::advance(OLD_READING).await;
+    assert_eq!(refresh().unwrap(), ["0"]);
+    assert_eq!(refresh(), None);
+    answer(pipes.large.as_ref().unwrap(), 0);
+    assert_eq!(refresh(), None);
+}
+
 #[test]
 fn questions_share_frames_and_answers_come_in_any_order() {
     let (pipe, mut frames) = pipe();
@@ -88,7 +104,8 @@ fn questions_share_frames_and_answers_come_in_any_order() {
 #[test]
 fn each_tagged_question_has_one_outcome() {
     let ((pipe, mut frames), (report, reported)) = (pipe(), std::sync::mpsc::channel());
-    pipe.0.change(|state| state.report = Some(Box::new(move |outcomes, _| report.send(outcomes).unwrap())));
+    let report = Box::new(move |outcomes| report.send(outcomes).unwrap());
+    pipe.0.change(|state| state.report = Some((report, Box::new(drop))));
     let (shared, mut pipes) = (pipe.0.clone(), PipePair { small: Some(pipe), large: None });
     let mut ask = |tags: Range<u64>, times| pipes.ask_all([(tags, (1, times))], || unreachable!());
     assert!(ask(0..2, LONG).is_empty() && ask(2..3, (0, 0)).is_empty());
