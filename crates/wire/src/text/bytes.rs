@@ -3,6 +3,7 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use serde_json::value::RawValue;
 
 /// Encodes bytes as base64 (RFC 4648 section 4, with padding).
 pub fn base64(bytes: &[u8]) -> String {
@@ -30,6 +31,11 @@ pub fn given(name: &str, text: Option<String>, base64: Option<String>) -> Result
         (Some(_), Some(_)) => Err(format!("it has both {name} and {name}_base64")),
         (None, None) => Err(format!("it has neither {name} nor {name}_base64")),
     }
+}
+
+/// A text as a JSON string. Tools call this for long texts, because their own crate is less optimised.
+pub fn quoted(text: &str) -> serde_json::Result<Box<RawValue>> {
+    serde_json::value::to_raw_value(text)
 }
 
 /// Adds bytes to a JSON object.

@@ -11,7 +11,7 @@ use thrifty_client::client::{Found, Scanned};
 use thrifty_core::record::database::Database;
 use thrifty_core::record::{MAX_KEY_BYTES, Version};
 use thrifty_wire::convert::{self, Malformed};
-use thrifty_wire::text::bytes::{given, told};
+use thrifty_wire::text::bytes::{given, quoted, told};
 
 /// The fields of a line. Each line has either `key` or `key_base64`, and either `value` or `value_base64`.
 #[derive(Serialize)]
@@ -23,9 +23,9 @@ struct Fields<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     key_base64: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    value: Option<&'a str>,
+    value: Option<Box<RawValue>>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    value_base64: Option<String>,
+    value_base64: Option<Box<RawValue>>,
     #[serde(skip_serializing_if = "str::is_empty")]
     content_type: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -125,8 +125,8 @@ pub(crate) fn write(found: &Scanned, versions: bool) -> Result<String, serde_jso
         database: Some(database.number()).filter(|number| *number > 0),
         key,
         key_base64,
-        value,
-        value_base64,
+        value: value.map(quoted).transpose()?,
+        value_base64: value_base64.as_deref().map(quoted).transpose()?,
         content_type: &found.content_type,
         expires_at_ms: found.expires_at_ms,
         version: has_version.then(|| found.version.to_string()),
