@@ -56,6 +56,12 @@ sizing *flags:
 upgrade +commits=released:
     THRIFTY_EARLIER_COMMITS="{{commits}}" bash .ci/long upgrade
 
+# Compare ordinary work with a release. Needs root: `just against-release db21fbdf --loads import`.
+against-release commit="8febdae2" *flags:
+    [ -n "${PROGRAMS:-}" ] || cargo build --quiet --release
+    earlier=$(.ci/earlier.sh {{commit}} release storeserver storectl storebench) && PYTHONPATH=benches python3 -B \
+        -m against_release --programs "${PROGRAMS:-${CARGO_TARGET_DIR:-target}/release}" --earlier "$earlier" {{flags}}
+
 # Compare the Rust API with that of each released version. Changes in `store` and `gateway` are allowed.
 api +commits=released:
     command -v cargo-semver-checks >/dev/null || cargo install cargo-semver-checks --locked

@@ -95,6 +95,9 @@ class Redis(Client):
             return RequestError(text.decode(), refused=not text.startswith(b"UNKNOWN"))
         if kind == b"$":
             return b"" if text == b"-1" else (await reader.readexactly(int(text) + 2))[:-2]
+        if kind == b"*":
+            items = [await self.read_reply(reader) for _ in range(int(text))]
+            return next((it for it in items if isinstance(it, RequestError)), text)
         return text
 
 

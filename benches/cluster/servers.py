@@ -63,6 +63,11 @@ async def preload(work: Path, source: Path) -> list[str]:
     return ["env", f"LD_PRELOAD={library}"]
 
 
+def cpu_seconds(process: subprocess.Popen[bytes]) -> float:
+    """It includes threads that have ended. The number is that which `clock_getcpuclockid` returns on Linux."""
+    return time.clock_gettime(~process.pid << 3 | 2)
+
+
 def environment() -> dict[str, str]:
     """Settings from the caller's environment must not reach the servers."""
     return {name: value for name, value in os.environ.items() if not name.startswith(("THRIFTY_", "ETCD_"))}
@@ -93,6 +98,10 @@ class Server:
             self.process = subprocess.Popen(
                 [*self.words, *more], cwd=self.folder, stdout=log, stderr=log, env=environment(), group=self.group
             )
+
+    def cpu_seconds(self) -> float:
+        """Of the running process."""
+        return cpu_seconds(self.process) if self.process and self.process.poll() is None else 0
 
     def signal(self, number: signal.Signals) -> None:
         if self.process:

@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
-from cluster.servers import storebench
+from cluster.servers import cpu_seconds, storebench
 
 HOST = "127.0.0.1"
 FIRST_PORT = 21000
@@ -44,10 +44,6 @@ class Node:
 
     def is_member(self) -> bool:
         return self.says("started ring") or self.says("joined ring")
-
-    def cpu_seconds(self) -> float:
-        """It includes threads that have ended. The number is that which `clock_getcpuclockid` returns on Linux."""
-        return time.clock_gettime(~self.process.pid << 3 | 2)
 
     def memory_mib(self) -> int:
         status = Path(f"/proc/{self.process.pid}/status").read_text()
@@ -91,9 +87,9 @@ async def size(programs: Path, count: int) -> None:
             formed += await until_all(nodes, Node.is_member)
         print(f"{count} nodes, ten at a time, have formed a ring in {formed:.0f} s")
         await asyncio.sleep(SETTLE)
-        before = [node.cpu_seconds() for node in nodes]
+        before = [cpu_seconds(node.process) for node in nodes]
         await asyncio.sleep(IDLE_FOR)
-        idle = [100 * (node.cpu_seconds() - then) / IDLE_FOR for node, then in zip(nodes, before, strict=True)]
+        idle = [100 * (cpu_seconds(node.process) - then) / IDLE_FOR for node, then in zip(nodes, before, strict=True)]
         memory = statistics.median(node.memory_mib() for node in nodes)
         print(f"idle: {statistics.median(idle):.2f} % of a core and {memory:.0f} MiB; the busiest {max(idle):.2f} %")
         nodes.append(start([]))
@@ -117,9 +113,9 @@ async def cost(programs: Path, count: int) -> None:
         await storebench(programs / "storebench", *load, "--preload")
         took = []
         for _ in range(LOADED_ROUNDS):
-            before = sum(node.cpu_seconds() for node in nodes)
+            before = sum(cpu_seconds(node.process) for node in nodes)
             puts = await storebench(programs / "storebench", *load, "--warmup=0")
-            took.append(1e6 * (sum(node.cpu_seconds() for node in nodes) - before) / puts)
+            took.append(1e6 * (sum(cpu_seconds(node.process) for node in nodes) - before) / puts)
         print(f"a put costs {count} nodes {statistics.median(took):.0f} µs, from {min(took):.0f} to {max(took):.0f}")
 
 

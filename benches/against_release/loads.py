@@ -1,0 +1,210 @@
+"""Short loads of one honest client. Each sends the same requests to any build."""
+
+import asyncio
+import json
+import resource
+import signal
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import closing, contextmanager
+from dataclasses import dataclass, field
+from functools import partial
+
+from cluster.clients import TIMEOUT, VALUE, Http, Native, Redis, RequestError
+from cluster.servers import BenchmarkError, Ring, command, storebench
+
+LARGE = "x" * 500_000
+
+LIMITER = "return(redis.call('INCR',KEYS[1]))"
+
+RARE_PAUSE = 0.3
+"""Seconds between two rare requests. A node has ended its idle threads by then."""
+
+
+@dataclass
+class Turn:
+    """One run of a load on a ring."""
+
+    ring: Ring
+    cpu_seconds: float = 0
+    refused: list[str] = field(default_factory=list)
+
+    @contextmanager
+    def measured(self) -> Iterator[None]:
+        """Adds the CPU time of the nodes, and that of the tools which end meanwhile."""
+
+        def used() -> float:
+            tools = resource.getrusage(resource.RUSAGE_CHILDREN)
+            return tools.ru_utime + tools.ru_stime + sum(node.cpu_seconds() for node in self.ring.members)
+
+        before = used()
+        try:
+            yield
+        except (RequestError, BenchmarkError) as error:
+            self.refused.append(str(error))
+        self.cpu_seconds += used() - before
+
+    @property
+    def address(self) -> tuple[int, str]:
+        return self.ring.members[0].port, self.ring.members[0].host
+
+    def tool(self, name: str, words: str) -> list[str]:
+        port, host = self.address
+        return [str(self.ring.programs / name), *words.split(), f"--peer={host}:{port}"]
+
+
+Step = Callable[[Turn], Awaitable[None]]
+
+
+def numbered(count: int, *templates: str) -> Iterator[bytes]:
+    """These commands of Redis for each number, which replaces `{}`."""
+    return (Redis.encode(*it.format(number).split()) for number in range(count) for it in templates)
+
+
+def redis(count: int, *templates: str, depth: int, reads_late: bool = False) -> Step:
+    """Sends pipelines of `depth` commands. Unless it `reads_late`, it reads replies while it sends."""
+
+    async def send(turn: Turn) -> None:
+        client, commands = Redis(*turn.address), list(numbered(count, *templates))
+        reader, writer = await asyncio.open_connection(client.host, client.port)
+        with closing(writer), turn.measured():
+            try:
+                for first in range(0, len(commands), depth):
+                    pipeline = commands[first : first + depth]
+                    async with asyncio.timeout(TIMEOUT):
+                        writer.write(b"".join(pipeline))
+                        if reads_late:
+                            writer.transport.pause_reading()  # type: ignore[attr-defined]
+                            await writer.drain()
+                            writer.transport.resume_reading()  # type: ignore[attr-defined]
+                        replies = [await client.read_reply(reader) for _ in pipeline]
+                    turn.refused += [str(it) for it in replies if isinstance(it, RequestError)]
+            except (OSError, EOFError) as error:
+                raise RequestError(f"no reply: {type(error).__name__}") from error
+
+    return send
+
+
+def rare(*words: str) -> Step:
+    async def send(turn: Turn) -> None:
+        with Redis(*turn.address) as client:
+            for _ in range(8):
+                await asyncio.sleep(RARE_PAUSE)
+                with turn.measured():
+                    await client.call(*words)
+
+    return send
+
+
+def rust(words: str) -> Step:
+    async def send(turn: Turn) -> None:
+        with turn.measured():
+            await storebench(*turn.tool("storebench", f"{words} --warmup=0"))
+
+    return send
+
+
+def storectl(words: str) -> Step:
+    async def send(turn: Turn) -> None:
+        with turn.measured():
+            await command(*turn.tool("storectl", words))
+
+    return send
+
+
+async def bulk_import(turn: Turn) -> None:
+    file = turn.ring.work / "keys.jsonl"
+    file.write_text("".join(json.dumps({"key": f"key/{it}", "value": VALUE}) + "\n" for it in range(50_000)))
+    with turn.measured():
+        await command(*turn.tool("storectl", "import"), file)
+
+
+async def http(turn: Turn) -> None:
+    with Native(*turn.address) as client, turn.measured():
+        for number in range(300):
+            await client.put(f"page/{number}")
+            await client.get_text(f"/v1/kv/page/{number}")
+
+
+async def watch(turn: Turn) -> None:
+    """Each write waits until the watch has reported the last one."""
+    words = turn.tool("storectl", "watch --prefix job/ --keys-only")
+    with Redis(*turn.address) as client, turn.measured():
+        await client.put("job/0")
+        watcher = await asyncio.create_subprocess_exec(*words, stdout=asyncio.subprocess.PIPE)
+        assert watcher.stdout
+        try:
+            for number in range(200):
+                async with asyncio.timeout(TIMEOUT):
+                    if not await watcher.stdout.readline():
+                        raise RequestError("the watch has ended")
+                await client.put("job/0", str(number))
+        except TimeoutError as error:
+            raise RequestError("the watch has missed a write") from error
+        finally:
+            if watcher.returncode is None:
+                watcher.terminate()
+            await watcher.wait()
+
+
+async def mixed_sizes(turn: Turn) -> None:
+    """An application that mostly reads small values gets a batch of larger ones."""
+    batch = {"items": [{"get": {"key": f"page/{it}"}} for it in range(30)]}
+    with Http(*turn.address) as client, turn.measured():
+        for number in range(10):
+            await client.get_text(f"/v1/kv/flag/{number}")
+        results = (await client.post("/v1/batch", batch))["results"]
+        turn.refused += [json.dumps(it) for it in results if it["status"] != 200]
+
+
+async def restart(turn: Turn) -> None:
+    node = turn.ring.members[0]
+    node.signal(signal.SIGKILL)
+    await node.ended()
+    with turn.measured():
+        await node.start()
+        await turn.ring.settled()
+    await redis(2000, "GET key/{}", depth=100)(turn)
+
+
+@dataclass(frozen=True)
+class Load:
+    run: Step
+    before: tuple[Step, ...] = ()
+    """These fill the ring once."""
+    nodes: int = 3
+    round_trip_ms: float = 0
+    """Between two nodes."""
+
+
+def filled(count: int, prefix: str, value: str) -> Step:
+    """Few commands are under way, so that no build refuses one."""
+    return redis(count, f"SET {prefix}/{{}} {value}", depth=min(100, 2_000_000 // len(value)))
+
+
+on_small_values = partial(Load, before=(filled(20_000, "key", VALUE),))
+on_large_values = partial(Load, before=(filled(120, "page", LARGE),))
+
+LOADS = {
+    "no-pipeline": Load(redis(300, f"SET key/{{}} {VALUE}", "GET key/{}", depth=1)),
+    "deep-sets": Load(redis(30_000, f"SET key/{{}} {VALUE}", depth=5000)),
+    "deep-gets": on_small_values(redis(20_000, "GET key/{}", "GET absent/{}", depth=5000)),
+    "large-sets": Load(redis(60, f"SET page/{{}} {LARGE}", depth=20)),
+    "large-gets": on_large_values(redis(120, "GET page/{}", depth=120)),
+    "reads-late": Load(redis(10_000, f"SET key/{{}} {VALUE * 10}", "GET key/{}", depth=20_000, reads_late=True)),
+    "one-counter": Load(redis(20_000, "INCR hits", depth=500)),
+    "hashes": Load(redis(3000, "HSET cart/{} apples 3", "HGETALL cart/{}", depth=100)),
+    "scripts": Load(redis(2000, f"EVAL {LIMITER} 1 user/{{}}", depth=50)),
+    "scripts-and-counters": Load(redis(300, f"EVAL {LIMITER} 1 user/{{}}", "INCR hits", "HINCRBY by a 1", depth=900)),
+    "multi": Load(redis(300, "MULTI", "INCR from/{}", "INCR to/{}", "EXEC", depth=40)),
+    "rare-command": Load(rare("INCR", "hits"), nodes=1),
+    "rare-script": Load(rare("EVAL", LIMITER, "1", "hits"), nodes=1),
+    "http": Load(http),
+    "rust-mix": Load(rust("mix --keys=5000 --requests=30000"), (rust("put --keys=5000 --preload --requests=1"),)),
+    "rust-transfers": Load(rust("transfer --keys=2000 --preload --callers=8 --requests=500")),
+    "small-scan": on_small_values(storectl("export")),
+    "large-scan": on_large_values(storectl("export")),
+    "watch": Load(watch),
+    "import": Load(bulk_import),
+    "distant": Load(mixed_sizes, (filled(30, "page", "x" * 20_000), filled(10, "flag", VALUE)), round_trip_ms=150),
+    "restart": on_small_values(restart),
+}
