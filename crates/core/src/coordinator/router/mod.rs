@@ -173,7 +173,7 @@ impl<W: Waiter> Router<W> {
     pub(crate) fn admit_next(&mut self, local: &mut Local<'_, W>, now: &Now<'_>) -> bool {
         if let Some(id) = self.admission.pop_retry(now) {
             if let Some(pending) = local.cx.requests.get_mut(id) {
-                pending.router.permit.iter_mut().for_each(|permit| self.admission.begin_retry(permit, now));
+                pending.router.permit.iter_mut().for_each(|permit| self.admission.resume(permit, now.moment));
                 // Like a new get, it may be read optimistically.
                 pending.place = Place::Router(RouterPlace::Sequence);
                 self.start(id, local, now);

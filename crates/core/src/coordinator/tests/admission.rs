@@ -227,6 +227,19 @@ fn gets_of_unexpectedly_large_values_take_turns_to_ask_again() {
 }
 
 #[test]
+fn gets_of_a_known_moderate_size_ask_again_together_on_an_idle_node() {
+    let mut rig = Rig::at(A);
+    rig.submit(many(30, put_of(20_000)));
+    rig.settle();
+    rig.submit_as(gets(30), from(1, 0));
+    let mut most = 0;
+    while rig.deliver() {
+        most = most.max(rig.coordinator.router.cost_in_progress());
+    }
+    assert!(most >= 30 * 20_000, "{most}");
+}
+
+#[test]
 fn get_that_asks_again_keeps_its_place_in_its_sequence() {
     let mut rig = Rig::at(A);
     rig.run(put_of(100_000)).unwrap();

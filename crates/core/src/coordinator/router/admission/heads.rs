@@ -1,6 +1,6 @@
 //! The flows of one class that wait, in the order of their turns.
 
-use super::FlowId;
+use super::queue::FlowId;
 use std::collections::BTreeSet;
 use std::mem::replace;
 
