@@ -149,6 +149,12 @@ impl Group {
         matches!(self.state, State::Queued)
     }
 
+    /// Whether it has a command with this slot or a later one.
+    #[inline]
+    pub(super) fn reaches(&self, slot: u64) -> bool {
+        self.parts.last().is_some_and(|(last, _)| *last >= slot)
+    }
+
     pub(super) fn has_ended(&self) -> bool {
         matches!(self.state, State::Ended)
     }

@@ -46,6 +46,21 @@ impl Grouping {
         self.sharing = sharing;
     }
 
+    /// Adds a script that is expected to use only the keys that it declares. Later commands for other keys may still
+    /// join earlier groups.
+    pub(super) fn add_script(&mut self, slot: u64, part: Box<Part>, name: &'static str) {
+        for (key, _) in part.keys() {
+            let hash = self.hasher.hash_one(&key[..]);
+            let has_key =
+                |(other, number): &(u64, u64)| *other == hash && self.groups[*number].key() == &key[..];
+            self.open.find_entry(hash, has_key).into_iter().for_each(|open| _ = open.remove());
+        }
+        let group =
+            if part.needs_transaction() { Group::of_transaction(name, None) } else { Group::new(name) };
+        let number = self.groups.push(group);
+        self.groups[number].add(slot, part, name);
+    }
+
     /// Begins the transaction of an `EXEC` after `WATCH`. It has a request even if it gets no commands.
     pub(super) fn begin_watched(&mut self, exec: Exec) {
         let group = self.groups.push(Group::of_transaction("exec", Some(exec)));
@@ -83,9 +98,11 @@ impl Grouping {
         groups[number].add(slot, part, name);
     }
 
-    /// Frees the first groups, as far as they have ended.
-    pub(super) fn drop_ended(&mut self) {
-        let is_needed = |number: &u64| !self.groups[*number].has_ended();
+    /// Frees the first groups, as far as they have ended and their replies lie before this slot. An earlier script may
+    /// still have to know what the others have used.
+    pub(super) fn drop_ended(&mut self, undelivered: u64) {
+        let is_needed =
+            |number: &u64| !self.groups[*number].has_ended() || self.groups[*number].reaches(undelivered);
         let needed = (self.groups.start()..self.groups.end()).find(is_needed);
         self.groups.drop_before(needed.unwrap_or(self.groups.end()));
         if needed.is_none() {

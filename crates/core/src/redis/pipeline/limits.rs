@@ -43,8 +43,11 @@ impl Limits {
         if !has_place || (values > 0 && self.values > 0 && self.values + values > most) {
             return None;
         }
-        let reserved = match made + values * self.expected.unwrap_or(0) {
-            needed if needed == 0 || reserve(needed) => needed,
+        let size = self.expected.unwrap_or(0);
+        // Earlier requests may have begun before this size was known. Their values need memory first.
+        let owed = (self.values * size).saturating_sub(self.reserved);
+        let reserved = match made + values * size {
+            needed if needed == 0 || reserve(owed + needed) => needed,
             _ if frees_memory || self.reserved > 0 => return None,
             // Each value then needs memory when it arrives. What the commands make counts beyond the limit.
             _ => made,

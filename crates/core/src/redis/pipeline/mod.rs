@@ -210,9 +210,18 @@ impl<N: Node> Pipeline<N> {
 
     /// Adds a command that takes `bytes` of memory.
     pub fn add(&mut self, task: Task<N::Listing>, name: &'static str, bytes: usize, version: Version) {
+        let task = match task {
+            Task::Command(Command { first, .. }) if matches!(&first.action, Action::Run(it) if it.declares) =>
+            {
+                let writes = !first.action.only_reads();
+                let slot = self.replies.push(Slot { bytes, version, writes, ..Slot::default() });
+                return self.grouping.add_script(slot, first, name);
+            }
+            other => other,
+        };
         // These commands share no request with others. A `WATCH` can't be part of a program. The replies for several
-        // keys may use up the memory, and the next commands must be able to wait for it. A script may have to run
-        // again, so each other request must be wholly before it or wholly after it.
+        // keys may use up the memory, and the next commands must be able to wait for it. Any other script is likely to
+        // run again with more keys, so each other request must be wholly before it or wholly after it.
         let sharing = match &task {
             Task::Command(it) if matches!(it.first.action, Action::Watch(_)) => Sharing::IfTheyFit,
             Task::Command(it)
@@ -420,11 +429,12 @@ impl<N: Node> Pipeline<N> {
     /// Sends the replies that are next in order. Returns whether they should leave now, instead of waiting for more.
     pub fn deliver(&mut self, send: impl FnMut(&Reply, Version)) -> bool {
         self.borrow_for(self.limits.running);
-        self.grouping.drop_ended();
+        let completes_read = self.replies.deliver(send);
+        self.grouping.drop_ended(self.replies.slots.start());
         if self.barriers.is_empty() {
             self.barriers.shrink_to_fit();
         }
-        self.replies.deliver(send) || !self.is_running()
+        completes_read || !self.is_running()
     }
 
     /// The client has sent nothing more. If it has all its replies, its next values may have another size.

@@ -67,15 +67,23 @@ impl<N: Node> Pipeline<N> {
         Ok(true)
     }
 
-    /// Whether a later request has begun that uses or watches a key of this one, or writes a key that this one watches.
-    /// No command passes a script by joining an earlier group.
+    /// Whether a later command has begun that uses or watches a key of this request, or writes a key that it watches.
+    /// Such a command may have joined an earlier group.
     fn is_overtaken(&self, number: u64) -> bool {
         let groups = &self.grouping.groups;
         let used = BTreeSet::from_iter(groups[number].keys().map(|(key, _)| key));
         let watched = BTreeSet::from_iter(groups[number].watched().iter().map(|(key, _)| key));
-        (number + 1..self.begun).map(|later| &groups[later]).filter(|later| !later.is_queued()).any(|later| {
-            later.keys().any(|(key, usage)| used.contains(&key) || (usage.writes && watched.contains(&key)))
-                || later.watched().iter().any(|(key, _)| used.contains(key))
-        })
+        let slot = groups[number].parts[0].0;
+        let earlier = (groups.start()..number).filter(|earlier| groups[*earlier].reaches(slot));
+        earlier
+            .chain(number + 1..self.begun)
+            .map(|later| &groups[later])
+            .filter(|later| !later.is_queued())
+            .any(|later| {
+                later
+                    .keys()
+                    .any(|(key, usage)| used.contains(&key) || (usage.writes && watched.contains(&key)))
+                    || later.watched().iter().any(|(key, _)| used.contains(key))
+            })
     }
 }

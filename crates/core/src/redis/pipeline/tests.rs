@@ -195,6 +195,8 @@ struct Simulated {
     work: Vec<Work>,
     user: &'static str,
     lacks_memory: bool,
+    /// The most bytes of the pipeline.
+    memory: Option<usize>,
     is_full: bool,
     places: Places,
     loan: Loan,
@@ -216,8 +218,12 @@ impl Node for Simulated {
     type Listing = ();
     type User = &'static str;
 
-    fn reserve(&self, _: usize) -> Result<(), String> {
-        if self.lacks_memory { Err("no memory".into()) } else { Ok(()) }
+    fn reserve(&self, bytes: usize) -> Result<(), String> {
+        if self.lacks_memory || self.memory.is_some_and(|most| bytes > most) {
+            Err("no memory".into())
+        } else {
+            Ok(())
+        }
     }
 
     fn borrow_places(&mut self, wanted: usize) -> usize {
@@ -474,6 +480,17 @@ fn commands_of_one_read_for_one_key_share_a_request_as_far_as_they_fit() {
 }
 
 #[test]
+fn commands_share_a_request_across_scripts_that_declare_other_keys() {
+    let requests = |key, declares| {
+        let mut connection = Connection::new();
+        let script = Sent::Script { source: format!("INCR {key}"), keys: vec![key], declares };
+        connection.read((0..10).flat_map(|_| [Sent::Command("INCR a".into()), script.clone()]));
+        connection.pipeline.new_requests()
+    };
+    assert_eq!([requests("b", true), requests("a", true), requests("b", false)], [11, 20, 20]);
+}
+
+#[test]
 fn beside_busy_connections_a_pipeline_begins_few_requests_until_there_are_places() {
     let mut connection = Connection::new();
     let others = connection.pipeline.node.lend_all_places();
@@ -542,6 +559,27 @@ fn reads_wait_until_the_size_of_their_values_is_known_and_there_is_memory_for_th
 }
 
 #[test]
+fn later_reads_leave_memory_to_those_that_began_before_the_size_was_known() {
+    let mut connection = Connection::new();
+    let value = Record::value(RecordVersion { hlc: 1, node: 1 }, vec![0; 500_000]);
+    connection
+        .pipeline
+        .node
+        .store
+        .records
+        .extend((0..120).map(|key| (key.to_string().into(), value.clone())));
+    connection.pipeline.node.memory = Some(32 << 20);
+    connection.read(commands("GET #", 120));
+    connection.begin(false);
+    while connection.pipeline.is_running() {
+        connection.work(connection.requests() - 1);
+        connection.begin(false);
+    }
+    let values = connection.replies.iter().filter(|reply| matches!(reply, Reply::Text(_)));
+    assert_eq!(values.count(), 120);
+}
+
+#[test]
 fn without_memory_a_read_fails_and_a_change_still_gets_its_reply() {
     let mut connection = Connection::new();
     for (text, is_refused) in [("SETRANGE a 1500 x", false), ("GET a", true), ("SET a b GET", false)] {
@@ -568,7 +606,7 @@ fn a_read_with_an_unknown_outcome_may_be_repeated() {
 }
 
 /// The replies if a script that has always declared its keys misses one. All later requests end before its first run.
-fn replies_after_a_late_miss(watched: &'static str, first: Sent, later: Sent) -> Vec<Reply> {
+fn replies_after_a_late_miss(watched: &'static str, all: Vec<Sent>) -> Vec<Reply> {
     let mut connection = Connection::new();
     let finish = |connection: &mut Connection| {
         connection.begin(false);
@@ -579,7 +617,7 @@ fn replies_after_a_late_miss(watched: &'static str, first: Sent, later: Sent) ->
     };
     connection.read([Sent::Watch(watched)]);
     finish(&mut connection);
-    connection.read([first, later]);
+    connection.read(all);
     finish(&mut connection);
     connection.replies.into_iter().skip(1).collect()
 }
@@ -588,13 +626,15 @@ fn replies_after_a_late_miss(watched: &'static str, first: Sent, later: Sent) ->
 fn a_script_runs_again_unless_that_would_change_what_a_later_request_has_done() {
     let script = || Sent::Script { source: "SET a 1".into(), keys: vec!["b"], declares: true };
     let command = |text: &str| Sent::Command(text.into());
-    let is_overtaken = |watched, first, later| {
-        let replies = replies_after_a_late_miss(watched, first, later);
+    let is_overtaken = |watched, all| {
+        let replies = replies_after_a_late_miss(watched, all);
         replies.iter().any(|reply| matches!(reply, Reply::Error(why) if why.starts_with("TRYAGAIN")))
     };
-    assert!(is_overtaken("d", script(), command("GET a")));
-    assert!(is_overtaken("a", script(), Sent::Multi(vec![command("SET c 1")])));
-    assert!(is_overtaken("d", Sent::Multi(vec![script()]), command("SET d 1")));
-    assert!(!is_overtaken("d", Sent::Multi(vec![script()]), command("GET d")));
-    assert!(!is_overtaken("d", script(), command("SET c 1")));
+    assert!(is_overtaken("d", vec![script(), command("GET a")]));
+    assert!(is_overtaken("a", vec![script(), Sent::Multi(vec![command("SET c 1")])]));
+    assert!(is_overtaken("d", vec![Sent::Multi(vec![script()]), command("SET d 1")]));
+    assert!(!is_overtaken("d", vec![Sent::Multi(vec![script()]), command("GET d")]));
+    assert!(!is_overtaken("d", vec![script(), command("SET c 1")]));
+    assert!(is_overtaken("d", vec![command("INCR a"), script(), command("INCR a")]));
+    assert!(!is_overtaken("d", vec![command("INCR a"), command("INCR a"), script()]));
 }
