@@ -127,12 +127,7 @@ impl Accounts {
         if share.held.saturating_add(bytes) > share.most {
             return Err(Shortage::Share);
         }
-        let payer_has = match share.payer {
-            Payer::Node => 0,
-            Payer::Anonymous => share.held,
-            Payer::Account(account) => self.by_account.get(&account).copied().unwrap_or(0),
-        };
-        let wanted = payer_has.saturating_add(bytes);
+        let wanted = self.held_by_payer(share).saturating_add(bytes);
         // A large watch must survive a large transaction.
         let is_watch = matches!(share.payer, Payer::Account(Account { purpose: Purpose::Watches, .. }));
         if (if is_watch { wanted.min(GUARANTEED + bytes) } else { wanted })
@@ -150,6 +145,22 @@ impl Accounts {
         let left = lendable.saturating_sub(self.held_for(account.purpose) + bytes);
         let may_borrow = wanted + MOST_LEFT.min(share.held + bytes) <= left;
         if wanted <= GUARANTEED || may_borrow { Ok(()) } else { Err(Shortage::Account) }
+    }
+
+    /// Whether a share may have so many bytes more for something optional, such as reading ahead. Its account must then
+    /// still be able to double what it holds.
+    pub fn has_plenty(&self, id: ShareId, bytes: usize) -> bool {
+        let wanted = self.held_by_payer(self.shares[id]) + bytes;
+        self.check(id, bytes + wanted).is_ok()
+    }
+
+    /// The bytes that count against the payer of a share.
+    fn held_by_payer(&self, share: Share) -> usize {
+        match share.payer {
+            Payer::Node => 0,
+            Payer::Anonymous => share.held,
+            Payer::Account(account) => self.by_account.get(&account).copied().unwrap_or(0),
+        }
     }
 
     /// Adds bytes to a share, whatever the limits say.
@@ -254,6 +265,16 @@ mod tests {
         assert_eq!(accounts.check(own, MIB), Err(Shortage::Account));
         assert_eq!(accounts.check(other, 32 * MIB), Ok(()));
         assert_eq!(accounts.check(other, 33 * MIB), Err(Shortage::Share));
+    }
+
+    #[test]
+    fn optional_memory_leaves_most_of_an_account_to_its_requests() {
+        let mut accounts = Accounts::new(TOTAL);
+        for _ in 0..32 {
+            let scan = accounts.open(of(1, Purpose::Requests), usize::MAX);
+            accounts.add(scan, if accounts.has_plenty(scan, 5 * MIB) { 5 * MIB } else { 0 });
+        }
+        assert_eq!(accounts.held() / MIB, 45);
     }
 
     #[test]

@@ -158,6 +158,14 @@ impl Held {
         Ok(())
     }
 
+    /// Takes more bytes for something optional, if there is [plenty](Accounts::has_plenty). Returns whether it did.
+    pub fn grow_if_plenty(&self, bytes: usize) -> bool {
+        bytes == 0 || {
+            let has_plenty = self.budget.accounts.lock().has_plenty(self.budget.id, bytes);
+            has_plenty && self.grow(bytes).is_ok()
+        }
+    }
+
     /// Takes more bytes even if the budget is exceeded, for work that can't be undone. New requests are refused until
     /// they are free again.
     pub fn grow_beyond(&self, bytes: usize) {

@@ -2,8 +2,8 @@
 //!
 //! A scan reads several pages or values ahead, each with a small allowance. An owner answers a larger one only with its
 //! size. The scan then reserves more memory from its client's account, and reads those again, a few megabytes at a time.
-//! It does so in their order, so the next one never waits for the memory of later ones. If the account can't borrow
-//! that much, the scan reads one large value at a time.
+//! It does so in their order, so the next one never waits for the memory of later ones. Unless the account has plenty,
+//! the scan reads one large value at a time, and leaves the rest to its client's other scans and requests.
 
 use crate::store::error::StoreError;
 use crate::wire::budget::Held;
@@ -82,19 +82,19 @@ impl ScanMemory {
 
     /// Tries to get the memory for several values of this size.
     fn can_read_ahead(&self, size: u32) -> bool {
-        self.grow_by(AHEAD_BYTES as usize + UNREAD_VALUES * size as usize).is_ok()
+        self.held.grow_if_plenty(self.lacking(AHEAD_BYTES as usize + UNREAD_VALUES * size as usize))
     }
 
-    /// Grows to so many bytes beyond the base.
-    fn grow_by(&self, bytes: usize) -> Result<(), tonic::Status> {
-        self.held.grow((BASE_BYTES + bytes).saturating_sub(self.held.bytes()))
+    /// What it lacks to hold so many bytes beyond the base.
+    fn lacking(&self, bytes: usize) -> usize {
+        (BASE_BYTES + bytes).saturating_sub(self.held.bytes())
     }
 
     /// Makes sure that the scan has memory for a value of this size from now on.
     async fn reserve(&self, size: u32) -> Result<(), StoreError> {
         let mut checks = 1..MEMORY_CHECKS;
         while !self.can_read_ahead(size)
-            && let Err(lacking) = self.grow_by(size as usize)
+            && let Err(lacking) = self.held.grow(self.lacking(size as usize))
         {
             checks.next().ok_or(lacking)?;
             tokio::time::sleep(MEMORY_CHECK).await;
@@ -137,7 +137,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn large_values_come_in_their_order_and_few_are_read_ahead() {
         let sizes = [2 * MIB, 10, MIB, MIB / 4, MIB].repeat(20);
-        let (results, peak) = read_all(16 << 20, sizes.clone()).await;
+        let (results, peak) = read_all(32 << 20, sizes.clone()).await;
         assert_eq!(results, Vec::from_iter(sizes.into_iter().map(Some)));
         assert!((MIB..AHEAD_BYTES + 1_000).contains(&peak), "{peak}");
     }
