@@ -35,6 +35,16 @@ fn single_node_keeps_its_data_over_a_restart() {
 }
 
 #[test]
+#[cfg(target_os = "linux")]
+fn server_turns_huge_pages_off_for_its_process() {
+    let rig = Rig::without_flags();
+    let mut node = rig.plain("storeserver", &["--memory"]);
+    node.says("started ring");
+    let status = std::fs::read_to_string(format!("/proc/{}/status", node.pid())).unwrap();
+    assert!(status.contains("THP_enabled:\t0"), "{status}");
+}
+
+#[test]
 #[ignore = "gate"]
 fn node_in_memory_warns_if_it_joins_a_ring_on_disk_without_a_peer() {
     let rig = Rig::without_flags();

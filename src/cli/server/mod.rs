@@ -50,6 +50,12 @@ const MOST_THREADS: usize = 8;
 pub fn main(kind: Kind) -> ExitCode {
     let options = Options::read(kind);
     options.logging.start();
+    // Each thread would touch several huge pages, which can take a node beyond its memory. Child processes inherit this
+    // setting, so neither the tools nor an embedded node make it.
+    #[cfg(target_os = "linux")]
+    if let Err(error) = rustix::thread::disable_transparent_huge_pages(true) {
+        tracing::debug!(%error, "could not turn huge pages off");
+    }
     for warning in &options.warnings {
         tracing::warn!(target: "thrifty::news", "{warning}");
     }

@@ -4,9 +4,8 @@
 //! It is a part of a [program](super::program), so it runs while they are locked. It may run more than once, and
 //! only the last run counts.
 //!
-//! **Isolation.** Each thread reuses its interpreter, with the scripts that it has compiled. A run gets its own copy of
-//! every table that it can reach. An interpreter is discarded when a script has exceeded its limits, or when it has
-//! grown.
+//! **Isolation.** Runs reuse interpreters, with the scripts that these have compiled. A run gets its own copy of every
+//! table that it can reach. An interpreter is discarded when a script has exceeded its limits, or when it has grown.
 //!
 //! **Limits.** A script has no access to anything but its keys and the [`library`]. Its memory and time are limited,
 //! see [`limits`]. The clock is checked while the script is compiled, at each call of a function, and after some
@@ -35,8 +34,8 @@ use failure::{Failure, TOO_LARGE, TOO_LONG};
 use limits::{Budget, Limits, QUICK};
 use mlua::debug::DebugEvent;
 use mlua::{FromLuaMulti, Function, HookTriggers, Lua, LuaOptions, LuaString, StdLib, Table, Value, VmState};
-use std::cell::Cell;
-use std::rc::Rc;
+use parking_lot::Mutex;
+use std::sync::Arc;
 
 /// The number of instructions between two checks of the clock. One of them may copy megabytes.
 const CHECK_EVERY: u32 = 100;
@@ -67,12 +66,12 @@ pub(super) fn run_quickly(script: &Script, contents: &mut Contents) -> Option<Re
 
 /// Runs a script on this thread. If it fails, the contents stay as they were.
 fn run(script: &Script, contents: &mut Contents, limits: Limits) -> Result<Reply, String> {
-    with_machine(limits, |machine| machine.run(script, contents))
+    with_machine(&IDLE, limits, |machine| machine.run(script, contents))
 }
 
 /// Compiles a script on this thread, and returns its error. One that is too long for a first run passes.
 fn check(source: &Bytes) -> Result<(), String> {
-    let compiled = with_machine(QUICK, |machine| machine.compiled(source).map(drop));
+    let compiled = with_machine(&IDLE, QUICK, |machine| machine.compiled(source).map(drop));
     if exceeds_limits(&compiled) { Ok(()) } else { compiled }
 }
 
@@ -83,20 +82,26 @@ fn sha1_hex(text: &[u8]) -> String {
     digits.filter_map(|digit| char::from_digit(digit.into(), 16)).collect()
 }
 
-/// Does some work with the interpreter of this thread.
-fn with_machine<T>(limits: Limits, work: impl FnOnce(&Machine) -> mlua::Result<T>) -> Result<T, String> {
+/// Does some work with one of these interpreters, or with a new one.
+fn with_machine<T>(
+    idle: &Mutex<Vec<Machine>>,
+    limits: Limits,
+    work: impl FnOnce(&Machine) -> mlua::Result<T>,
+) -> Result<T, String> {
     let reply = |error: mlua::Error| Failure::from(&error).to_string();
-    let machine = MACHINE.take().map_or_else(Machine::new, Ok).map_err(reply)?;
+    let last = idle.lock().pop();
+    let machine = last.map_or_else(Machine::new, Ok).map_err(reply)?;
     let result = machine.limit(limits).and_then(|()| work(&machine)).map_err(reply);
     machine.reset();
-    let is_kept = !exceeds_limits(&result) && machine.lua.used_memory() <= KEPT_BYTES;
-    MACHINE.set(is_kept.then_some(machine));
+    if !exceeds_limits(&result) && machine.lua.used_memory() <= KEPT_BYTES {
+        idle.lock().push(machine);
+    }
     result
 }
 
-thread_local! {
-    static MACHINE: Cell<Option<Machine>> = const { Cell::new(None) };
-}
+/// The interpreters that no run uses: at most as many as have run at once. They outlive their threads, which end after
+/// a short pause, because a new one costs as much as dozens of runs.
+static IDLE: Mutex<Vec<Machine>> = Mutex::new(Vec::new());
 
 /// An interpreter.
 struct Machine {
@@ -127,7 +132,7 @@ impl Machine {
 
     /// Limits the time of all that the interpreter does from now on.
     fn limit(&self, limits: Limits) -> mlua::Result<()> {
-        let budget = Rc::new(Budget::start(limits));
+        let budget = Arc::new(Budget::start(limits));
         self.lua.set_app_data(budget.clone());
         self.lua.set_global_hook(HookTriggers::ON_CALLS.every_nth_instruction(CHECK_EVERY), move |_, at| {
             if at.event() == DebugEvent::Call {

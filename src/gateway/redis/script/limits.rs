@@ -9,8 +9,9 @@
 use super::failure::Failure;
 use crate::gateway::offload::{Threads, cores, processor_time};
 use mlua::Lua;
-use std::cell::Cell;
-use std::rc::Rc;
+use parking_lot::Mutex;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 /// The limits of the first run. A script that checks a lock takes microseconds.
@@ -57,21 +58,21 @@ pub(super) struct Budget {
     limits: Limits,
     /// The processor time of the thread when the run began.
     began: Duration,
-    calls: Cell<u32>,
+    calls: AtomicU32,
     /// The time can't be over before this. Reading this clock is much faster than reading the processor time.
     /// `None` once it is over: later calls don't bring it back.
-    safe_until: Cell<Option<Instant>>,
+    safe_until: Mutex<Option<Instant>>,
 }
 
 impl Budget {
     pub(super) fn start(limits: Limits) -> Self {
-        let safe_until = Cell::new(Some(Instant::now() + limits.time));
-        Budget { limits, began: processor_time(), calls: Cell::new(0), safe_until }
+        let safe_until = Mutex::new(Some(Instant::now() + limits.time));
+        Budget { limits, began: processor_time(), calls: AtomicU32::new(0), safe_until }
     }
 
     /// That of the script which runs in this interpreter.
-    pub(super) fn of(lua: &Lua) -> mlua::Result<Rc<Self>> {
-        let budget = lua.app_data_ref::<Rc<Self>>();
+    pub(super) fn of(lua: &Lua) -> mlua::Result<Arc<Self>> {
+        let budget = lua.app_data_ref::<Arc<Self>>();
         budget.as_deref().cloned().ok_or_else(|| mlua::Error::runtime("no script is running"))
     }
 
@@ -82,19 +83,20 @@ impl Budget {
 
     /// Counts the call of a function.
     pub(super) fn count_call(&self) {
-        self.calls.set(self.calls.get().saturating_add(1));
+        self.calls.store(self.calls.load(Relaxed).saturating_add(1), Relaxed);
     }
 
     /// Fails if the script has used up its time.
     pub(super) fn check_time(&self) -> mlua::Result<()> {
         let now = Instant::now();
-        if self.safe_until.get().is_some_and(|until| until <= now) {
-            let allowed =
-                (self.limits.time + TIME_PER_CALL * self.calls.get()).min(self.limits.time_with_calls);
+        let mut safe_until = self.safe_until.lock();
+        if safe_until.is_some_and(|until| until <= now) {
+            let allowed = (self.limits.time + TIME_PER_CALL * self.calls.load(Relaxed))
+                .min(self.limits.time_with_calls);
             let left = allowed.checked_sub(processor_time().saturating_sub(self.began));
-            self.safe_until.set(left.map(|left| now + left));
+            *safe_until = left.map(|left| now + left);
         }
-        self.safe_until.get().map(drop).ok_or_else(|| Failure::TooLong.into())
+        safe_until.map(drop).ok_or_else(|| Failure::TooLong.into())
     }
 
     /// Fails if a string of this size can't fit into the script's memory. The interpreter counts it only after Rust

@@ -5,13 +5,22 @@ use rand::RngExt;
 
 /// Runs a script on a key with this value. Returns its reply, and the value afterwards.
 fn run(source: &str, arguments: &[&str], value: Option<&str>) -> (Result<Reply, String>, Option<Bytes>) {
+    run_with(&IDLE, source, arguments, value)
+}
+
+fn run_with(
+    idle: &Mutex<Vec<Machine>>,
+    source: &str,
+    arguments: &[&str],
+    value: Option<&str>,
+) -> (Result<Reply, String>, Option<Bytes>) {
     let record = value.map(|value| Record::value(Version { hlc: 1, node: 1 }, value.to_owned()));
     let mut contents =
         Contents::new([("k".into(), record)], Time { now_ms: 1_000, latest_ms: 1_000 }, Default::default());
     let arguments = arguments.iter().map(|text| Bytes::from((*text).to_owned())).collect();
     let script =
         Script { source: source.to_owned().into(), arguments, keys: vec!["k".into()], ..Script::default() };
-    let reply = super::run(&script, &mut contents, limits::FULL);
+    let reply = with_machine(idle, limits::FULL, |machine| machine.run(&script, &mut contents));
     (reply, contents.value("k"))
 }
 
@@ -130,20 +139,20 @@ fn a_reused_interpreter_keeps_nothing_of_earlier_runs() {
                    setmetatable(t, {__metatable = true}) \
                  end \
                  return seen";
-    let address = || run("return tostring(redis.call)", &[], None).0;
-    let before = address();
-    assert_eq!(run(spoil, &["x"], None).0, Ok(Reply::Integer(2)));
-    assert_eq!(run(spoil, &[], None).0, Ok(Reply::Integer(1)));
-    assert_eq!(address(), before, "it is the same interpreter");
+    let idle = Mutex::default();
+    let address = || run_with(&idle, "return tostring(redis.call)", &[], None).0;
+    let before = std::thread::scope(|scope| scope.spawn(address).join().unwrap());
+    assert_eq!(run_with(&idle, spoil, &["x"], None).0, Ok(Reply::Integer(2)));
+    assert_eq!(run_with(&idle, spoil, &[], None).0, Ok(Reply::Integer(1)));
+    assert_eq!((address(), idle.lock().len()), (before, 1), "the interpreter has outlived its first thread");
 }
 
 #[test]
 fn an_interpreter_keeps_only_so_many_compiled_scripts() {
+    let idle = Mutex::default();
     for number in 0..200 {
-        run(&format!("return {number} --{}", "x".repeat(10_000)), &[], None).0.unwrap();
-        let machine = MACHINE.take();
-        assert!(machine.as_ref().is_none_or(|machine| machine.lua.used_memory() <= KEPT_BYTES));
-        MACHINE.set(machine);
+        run_with(&idle, &format!("return {number} --{}", "x".repeat(10_000)), &[], None).0.unwrap();
+        assert!(idle.lock().iter().all(|machine| machine.lua.used_memory() <= KEPT_BYTES));
     }
 }
 
@@ -333,16 +342,18 @@ fn any_allocation_of_a_script_may_fail() {
     ] {
         let (keys, arguments) = (vec!["k".into(); 50], vec!["argument".into()]);
         let script = Script { source: code.into(), keys, arguments, ..Script::default() };
+        let idle = Mutex::default();
         let run = |memory| {
             let mut contents = Contents::new([("k".into(), None)], Time::default(), Default::default());
-            (super::run(&script, &mut contents, limits(memory)), contents.value("k"))
+            let reply = with_machine(&idle, limits(memory), |machine| machine.run(&script, &mut contents));
+            (reply, contents.value("k"))
         };
         let expected = run(limits::FULL.memory);
         // Otherwise the compiler would use up the small limits, and the script would never meet them.
         for is_compiled in [false, true] {
             let mut runs = (0..).step_by(STEP).map(|memory| {
-                MACHINE.take();
-                with_machine(limits(limits::FULL.memory), |machine| {
+                idle.lock().clear();
+                with_machine(&idle, limits(limits::FULL.memory), |machine| {
                     drop(is_compiled.then(|| machine.compiled(&script.source)));
                     // Garbage would make room.
                     machine.lua.gc_collect()
