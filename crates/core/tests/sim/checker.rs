@@ -52,7 +52,7 @@ use thrifty_core::record::{Record, Version};
 use thrifty_core::request::quorum::{Owners, majority};
 use thrifty_core::request::update::Writing;
 use thrifty_core::ring::layout::{Layout, Phase, Standing};
-use thrifty_core::ring::node::{NodeId, RingId};
+use thrifty_core::ring::node::{Moment, NodeId, RingId};
 use thrifty_core::ring::token::{Epoch, Segment};
 
 /// The limit of the search for an order.
@@ -83,8 +83,8 @@ struct Key {
     writes: BTreeMap<Version, usize>,
     /// The version that each conditional write was judged by.
     bases: BTreeMap<Version, Version>,
-    /// The requests whose changes each version has.
-    changes: BTreeMap<Version, Vec<u64>>,
+    /// The requests whose changes each version has, and when it was made.
+    changes: BTreeMap<Version, (Vec<u64>, Moment)>,
     /// The version with which each request has taken effect; `None` if its client has heard that it has changed nothing.
     effects: BTreeMap<u64, Option<Version>>,
     /// The versions that took effect: they were acknowledged or returned, or a version that took effect is based on
@@ -439,13 +439,13 @@ impl Checker {
     }
 
     /// Records that the record of this version has the changes of these requests.
-    pub(crate) fn changes(&mut self, key: usize, version: Version, requests: Vec<u64>) {
-        self.keys[key].changes.insert(version, requests);
+    pub(crate) fn changes(&mut self, key: usize, version: Version, requests: Vec<u64>, now: Moment) {
+        self.keys[key].changes.insert(version, (requests, now));
     }
 
-    /// Whether the record of this version has the change of a request.
-    pub(crate) fn has_change(&self, key: usize, version: Version, request: u64) -> bool {
-        self.keys[key].changes.get(&version).is_some_and(|requests| requests.contains(&request))
+    /// When the record of this version was made, if it has the change of a request.
+    pub(crate) fn changed_at(&self, key: usize, version: Version, request: u64) -> Option<Moment> {
+        self.keys[key].changes.get(&version).filter(|(all, _)| all.contains(&request)).map(|(_, at)| *at)
     }
 
     /// Records that the client of a request has heard that it has changed nothing.
@@ -465,7 +465,7 @@ impl Checker {
         }
         let (state, mut next, mut wrong, mut twice) = (&mut self.keys[key], version, None, None);
         while next != Version::ABSENT && state.took.insert(next) {
-            for request in state.changes.get(&next).into_iter().flatten() {
+            for request in state.changes.get(&next).into_iter().flat_map(|(requests, _)| requests) {
                 twice =
                     twice.or(state.effects.insert(*request, Some(next)).map(|other| (*request, next, other)));
             }

@@ -314,6 +314,7 @@ fn schedules_that_failed_once_pass() {
         include_str!("kept/read_after_it_was_freed.txt"),
         include_str!("kept/reported_after_its_expiry.txt"),
         include_str!("kept/links_of_a_former_member.txt"),
+        include_str!("kept/time_jumps_at_a_join.txt"),
     ] {
         let schedule = Schedule::parse(kept).expect("a schedule");
         assert!(run(&schedule, false).0.is_ok(), "{}", report_failure(&schedule));

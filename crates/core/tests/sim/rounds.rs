@@ -10,6 +10,7 @@ use crate::results::Judge;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use thrifty_core::coordinator::{Failure, Limit, TraceId, Traced};
+use thrifty_core::record::wall::JUMP_MS;
 use thrifty_core::record::{LOST_CONTENT_TYPE, Record, Version};
 use thrifty_core::request::machine::Outcome;
 use thrifty_core::request::quorum::Consistency;
@@ -225,16 +226,23 @@ impl Round {
         env.counts.add(Kind::Repeated, commands.iter().filter(|it| env.results.is_sent(it)).count() as u64);
         match env.results.judged(&commands, (round, there), after.map(|value| &**value)) {
             Ok(mut changes) => {
-                // After a pause, a put may replace its own record to correct the expiry.
-                let own = before.filter(|it| env.replies_have_time && it.expires_at_ms.is_some());
-                let own = own.filter(|it| it.value.as_ref() == after).map(Record::shown_version);
-                changes.retain(|request| {
-                    !own.is_some_and(|own| env.checker.has_change(self.account, own, *request))
-                });
-                env.checker.changes(self.account, version, changes);
+                changes.retain(|request| !self.corrects_expiry(*request, before, version, env));
+                env.checker.changes(self.account, version, changes, env.moment());
             }
             Err(why) => env.checker.fail(why),
         }
+    }
+
+    /// Whether a put replaces its own record because the ring's time has jumped, as after a pause or a join. Its expiry
+    /// has then moved much further than the time between the two records explains.
+    fn corrects_expiry(&self, request: u64, before: Option<&Record>, version: Version, env: &Env) -> bool {
+        let jump_ms = || {
+            let (old, new) = (before?, env.checker.written(self.account, version)?);
+            let passed = env.moment() - env.checker.changed_at(self.account, old.shown_version(), request)?;
+            let moved_ms = new.expires_at_ms?.checked_sub(old.expires_at_ms?)?;
+            moved_ms.checked_sub(passed.as_millis() as u64).filter(|_| new.value == old.value)
+        };
+        jump_ms().is_some_and(|jump_ms| jump_ms > JUMP_MS.unsigned_abs() / 2)
     }
 
     fn end(mut self, outcome: &Outcome<Option<Record>>, ring: RingId, now_ms: u64, env: &mut Env) {
