@@ -3,6 +3,7 @@
 import asyncio
 import math
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Generic, TypeVar
 from urllib.parse import unquote
 
@@ -41,6 +42,7 @@ class Call(Generic[T]):
         self._received = bytearray()
         self._status: tuple[int, str] | None = None
         self._readable = asyncio.Event()
+        self._take: Callable[[T], None] | None = None
 
     def done(self) -> bool:
         return self._status is not None
@@ -59,10 +61,14 @@ class Call(Generic[T]):
         """Returns when the windows have let the message pass, or the call has ended."""
         if self._status:
             raise RpcError(*self._status)
+        self.begin_write(message)
+        await self.was_sent.wait()
+
+    def begin_write(self, message: Message) -> None:
+        """The call must be open, and the last message must have been sent."""
         self.was_sent.clear()
         self.unsent = encoded(message)
         self._flush(self)
-        await self.was_sent.wait()
 
     def done_writing(self) -> None:
         self.ends_after_unsent = True
@@ -99,6 +105,12 @@ class Call(Generic[T]):
             await self._readable.wait()
         return message
 
+    async def follow(self, take: Callable[[T], None]) -> None:
+        """Gives each message to `take` as it arrives, without a turn of the event loop. Returns at the end."""
+        self._take = take
+        async for message in self:
+            take(message)
+
     def got_headers(self, headers: dict[str, str]) -> None:
         if ":status" not in headers:
             self.end(StatusCode.UNAVAILABLE, "the answer breaks the rules of HTTP/2: it has no status")
@@ -115,7 +127,13 @@ class Call(Generic[T]):
     def got_data(self, data: bytes, window_bytes: int) -> None:
         self._received += data
         self.unacknowledged += window_bytes
-        self._readable.set()
+        if not self._take:
+            self._readable.set()
+            return
+        with suppress(RpcError):  # It has ended the call, so `follow` raises it.
+            while (message := self._take_message()) is not None:
+                self._take(message)
+        self._flush(self)
 
     def got_trailers(self, trailers: dict[str, str]) -> None:
         code = GRPC_CODES.get(trailers.get("grpc-status", ""), StatusCode.UNKNOWN)
