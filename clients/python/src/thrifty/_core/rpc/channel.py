@@ -67,6 +67,11 @@ class Channel(asyncio.Protocol):
         self._why_ended = ""  # Why there can be no new calls.
 
     @property
+    def is_open(self) -> bool:
+        """It turns false a turn of the event loop before the calls end."""
+        return self._transport is not None and _is_open(self._transport)
+
+    @property
     def is_downloading(self) -> bool:
         """Whether a message has arrived only in part, provided that the readers have taken all whole ones."""
         return bool(self._received) or any(call.has_unread_bytes for call in self._calls.values())
