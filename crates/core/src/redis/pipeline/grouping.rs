@@ -29,6 +29,8 @@ pub(super) struct Grouping {
     /// The groups that further commands can join, with the hashes of their keys.
     open: HashTable<(u64, u64)>,
     hasher: Quick,
+    /// The group of the last script. A value that is read before it would keep its memory until the script has ended.
+    last_script: u64,
 }
 
 impl Grouping {
@@ -47,7 +49,7 @@ impl Grouping {
     }
 
     /// Adds a script that is expected to use only the keys that it declares. Later commands for other keys may still
-    /// join earlier groups.
+    /// join earlier groups, unless they return values.
     pub(super) fn add_script(&mut self, slot: u64, part: Box<Part>, name: &'static str) {
         for (key, _) in part.keys() {
             let hash = self.hasher.hash_one(&key[..]);
@@ -57,8 +59,8 @@ impl Grouping {
         }
         let group =
             if part.needs_transaction() { Group::of_transaction(name, None) } else { Group::new(name) };
-        let number = self.groups.push(group);
-        self.groups[number].add(slot, part, name);
+        self.last_script = self.groups.push(group);
+        self.groups[self.last_script].add(slot, part, name);
     }
 
     /// Begins the transaction of an `EXEC` after `WATCH`. It has a request even if it gets no commands.
@@ -76,7 +78,7 @@ impl Grouping {
         name: &'static str,
         may_write: impl FnOnce(&[u8]) -> bool,
     ) {
-        let Grouping { groups, sharing, open, hasher } = self;
+        let Grouping { groups, sharing, open, hasher, last_script } = self;
         let number = if let Sharing::Transaction(group) = sharing {
             *group.get_or_insert_with(|| groups.push(Group::of_transaction(name, None)))
         } else {
@@ -90,7 +92,8 @@ impl Grouping {
                 let is_mixed = group.sum.writes != writes || (writes && group.name != name);
                 group.has_room_for(&part) && (!is_mixed || may_write(&part.key))
             };
-            if *number == new || (*sharing == Sharing::IfTheyFit && !fits(&groups[*number])) {
+            let reads_early = *number < *last_script && part.action.returns_value();
+            if *number == new || reads_early || (*sharing == Sharing::IfTheyFit && !fits(&groups[*number])) {
                 *number = groups.push(Group::new(name));
             }
             *number

@@ -481,13 +481,15 @@ fn commands_of_one_read_for_one_key_share_a_request_as_far_as_they_fit() {
 
 #[test]
 fn commands_share_a_request_across_scripts_that_declare_other_keys() {
-    let requests = |key, declares| {
+    let requests = |command: &str, key, declares| {
         let mut connection = Connection::new();
         let script = Sent::Script { source: format!("INCR {key}"), keys: vec![key], declares };
-        connection.read((0..10).flat_map(|_| [Sent::Command("INCR a".into()), script.clone()]));
+        connection.read((0..10).flat_map(|_| [Sent::Command(command.into()), script.clone()]));
         connection.pipeline.new_requests()
     };
-    assert_eq!([requests("b", true), requests("a", true), requests("b", false)], [11, 20, 20]);
+    assert_eq!(requests("INCR a", "b", true), 11);
+    assert_eq!([requests("INCR a", "a", true), requests("INCR a", "b", false)], [20, 20]);
+    assert_eq!(requests("GET a", "b", true), 20, "a value is not read long before it can leave");
 }
 
 #[test]
