@@ -1,6 +1,7 @@
-"""Writes the container image for several processors as one archive: `image.py ARCHIVE NAME:TAG ROOT...`.
+"""Writes the container image for several processors as one archive: `image.py ARCHIVE NAME:TAG SHARED ROOT...`.
 
-Each ROOT is a folder with the files of an image. Its name is that of the processor, such as `arm64`.
+SHARED is a folder with the files that all images have, and each ROOT has the rest of one image. Its name is that of the
+processor, such as `arm64`.
 
 The archive is an OCI layout, from which Podman, skopeo and Docker with containerd pick their processor. Docker's
 classic image store reads only `manifest.json`, so the archive has that, too. buildah writes only one of the two.
@@ -41,16 +42,18 @@ SETTINGS: Json = {
 }
 
 
-def main(path: str, name: str, *roots: str) -> None:
+def main(path: str, name: str, shared: str, *roots: str) -> None:
     with tarfile.open(path, "w") as archive:
         manifests, classic = [], []
+        shared_layer, shared_id = add_layer(archive, Path(shared))
         for root in map(Path, roots):
             platform = {"os": "linux", "architecture": root.name}
-            config, layer = add_image(archive, root, platform)
-            manifests.append(add_document(archive, "manifest", config=config, layers=[layer]) | {"platform": platform})
+            layer, layer_id = add_layer(archive, root)
+            config, layers = add_config(archive, platform, [shared_id, layer_id]), [shared_layer, layer]
+            manifests.append(add_document(archive, "manifest", config=config, layers=layers) | {"platform": platform})
             # In the classic store, a tag names the image of one processor.
             tag = name if root.name == "amd64" else f"{name}-{root.name}"
-            classic.append({"Config": blob_path(config), "Layers": [blob_path(layer)], "RepoTags": [tag]})
+            classic.append({"Config": blob_path(config), "Layers": [*map(blob_path, layers)], "RepoTags": [tag]})
         index = add_document(archive, "index", manifests=manifests)
         index["annotations"] = {"org.opencontainers.image.ref.name": name, "io.containerd.image.name": name}
         add_file(archive, "index.json", encode({"schemaVersion": 2, "manifests": [index]}))
@@ -58,19 +61,21 @@ def main(path: str, name: str, *roots: str) -> None:
         add_file(archive, "manifest.json", encode(classic))
 
 
-def add_image(archive: tarfile.TarFile, root: Path, platform: Json) -> tuple[Json, Json]:
-    """Adds the configuration and the only layer of an image, and returns their descriptors."""
+def add_layer(archive: tarfile.TarFile, root: Path) -> tuple[Json, str]:
+    """Returns its descriptor, and the digest of its uncompressed files."""
     files = io.BytesIO()
     with tarfile.open(fileobj=files, mode="w") as layer:
         for entry in sorted(root.iterdir()):
             layer.add(entry, entry.name, filter=with_owner_and_time)
+    compressed = bytes(deflate.gzip_compress(files.getvalue(), BEST))
+    return add_blob(archive, f"{OCI}.layer.v1.tar+gzip", compressed), digest(files.getvalue())
+
+
+def add_config(archive: tarfile.TarFile, platform: Json, layer_ids: list[str]) -> Json:
     created = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(CREATED))
-    rootfs = {"type": "layers", "diff_ids": [digest(files.getvalue())]}
-    config = platform | {"created": created, "config": SETTINGS, "rootfs": rootfs, "history": [{"created": created}]}
-    return (
-        add_blob(archive, f"{OCI}.config.v1+json", encode(config)),
-        add_blob(archive, f"{OCI}.layer.v1.tar+gzip", bytes(deflate.gzip_compress(files.getvalue(), BEST))),
-    )
+    rootfs, history = {"type": "layers", "diff_ids": layer_ids}, [{"created": created} for _ in layer_ids]
+    config = platform | {"created": created, "config": SETTINGS, "rootfs": rootfs, "history": history}
+    return add_blob(archive, f"{OCI}.config.v1+json", encode(config))
 
 
 def with_owner_and_time(entry: tarfile.TarInfo) -> tarfile.TarInfo:

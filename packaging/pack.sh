@@ -127,13 +127,11 @@ npm_package() {
 }
 
 container_image() {
-  for processor in "${!built[@]}"; do
-    local root=$stage/image/${architectures[$processor]}
-    install_programs "$processor" "$root/bin"
-    install -D -m 644 --target-directory "$root/usr/share/doc/thrifty" LICENSE-* "$licences"
-    mkdir "$root/data" && mkdir -m 1777 "$root/tmp"
-  done
-  python3 packaging/image.py "$out/thrifty-$version-image.tar" "$image:$version" "$stage"/image/*
+  local shared=$stage/image-shared
+  install -D -m 644 --target-directory "$shared/usr/share/doc/thrifty" LICENSE-* "$licences"
+  mkdir "$shared/data" && mkdir -m 1777 "$shared/tmp"
+  for processor in "${!built[@]}"; do install_programs "$processor" "$stage/image/${architectures[$processor]}/bin"; done
+  python3 packaging/image.py "$out/thrifty-$version-image.tar" "$image:$version" "$shared" "$stage"/image/*
 }
 
 # tests/run.sh compiles them.
