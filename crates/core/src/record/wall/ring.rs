@@ -50,8 +50,8 @@ const SET_BACK_AFTER: Moment = Moment::from_secs(1);
 /// is ahead of the lower bound by less, it counts.
 const MESSAGE_MS: i64 = 100;
 
-/// For so long, a bound that has made the node ask again doesn't do so a second time. With several wrong clocks, the
-/// answers may not bear it out.
+/// The time in which the same bound makes the node ask the members only once. With several wrong clocks, their answers
+/// may not confirm that bound.
 const ASKED_ABOUT_FOR: Moment = Moment::from_secs(60);
 
 /// Each node rounds its steady clock to milliseconds. A bound loses this much when it is passed on, so that it can't

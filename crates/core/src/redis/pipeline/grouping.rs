@@ -29,7 +29,7 @@ pub(super) struct Grouping {
     /// The groups that further commands can join, with the hashes of their keys.
     open: HashTable<(u64, u64)>,
     hasher: Quick,
-    /// The group of the last script. A value that is read before it would keep its memory until the script has ended.
+    /// The group of the last script. A later read joins no group before it: its value would wait in memory for the script.
     last_script: u64,
 }
 

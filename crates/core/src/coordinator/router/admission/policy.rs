@@ -50,7 +50,7 @@ pub(super) struct Candidate {
     pub(super) cost: u64,
     /// What its flow has in progress.
     pub(super) flow: Load,
-    /// Its flow's fair part is one of so many.
+    /// The limits, divided by this number, are its flow's fair part.
     pub(super) parts: u64,
     /// Whether it is small, has just arrived, and is its client's only request, while the ring keeps up.
     pub(super) may_be_extra: bool,
