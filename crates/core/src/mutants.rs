@@ -568,6 +568,8 @@ mutants! {
         PauseUnnoticed,
         /// A plain write succeeds although its time to live has started too early.
         EarlyExpiryAcknowledged,
+        /// A repeat succeeds although the time to live of the first attempt has started too early.
+        RepeatIgnoresEarlyExpiry,
         /// A node joins although no member has called it.
         JoinerNotCalled,
         /// Any node that answers at the address of a new one counts for that.

@@ -136,8 +136,8 @@ impl Requests {
                  what came of it, or have not kept its long reply"
             )),
             Failure::ExpiresEarly => StoreError::Aborted(
-                "the time of the write's coordinator was behind, as after a pause of its machine, so the value may have \
-                 expired already"
+                "the time of the write's coordinator may have been behind, as after a pause of its machine, so the \
+                 value may expire too early"
                     .into(),
             ),
             Failure::InDoubt(Some(why)) => {

@@ -410,8 +410,7 @@ pub enum Failure {
     /// A write was repeated, and its outcome is still unknown. Has the failure of the repeat. Without one, the owners'
     /// notes don't show what has happened.
     InDoubt(Option<Box<Failure>>),
-    /// A value is stored, but its time to live has started too early, because the coordinator's time was behind.
-    /// The write can't be repeated.
+    /// A value is stored, but its time to live may have started too early, because a coordinator's time was behind.
     ExpiresEarly,
     /// The connection to the coordinator broke.
     CoordinatorLost(NodeId),

@@ -127,8 +127,10 @@ impl Cluster {
         others.for_each(|process| process.gained += Moment::from_millis(time_ms));
     }
 
-    /// Values get a time to live just after a pause, at all nodes. Fails if one that was acknowledged is gone early.
-    fn put_after_a_pause(&mut self, luck: &mut Rng) -> Result<(), String> {
+    /// A value gets a time to live just after one machine was paused. If that machine `dies` during the put, the client
+    /// is at another node. Fails if the value was acknowledged, and is gone early.
+    fn put_after_a_pause(&mut self, dies: bool, luck: &mut Rng) -> Result<(), String> {
+        self.env.replies_have_time = true;
         self.pass(2 * SECOND)?;
         let paused = luck.below(self.env.plan.nodes as u64) as Index;
         self.pause_machine(paused, 600_000);
@@ -136,7 +138,11 @@ impl Cluster {
         let (ttl, consistency) = (Ttl::from_ms(60_000).ok(), Consistency::Quorum);
         let command =
             Command { number, key, wish: Wish::Put, ttl, consistency, fallback: false, patience: SECOND };
-        self.submit(paused, command);
+        self.submit((paused + usize::from(dies)) % self.env.plan.nodes, command);
+        if dies {
+            self.pass(luck.range(1, 10 * MS))?;
+            self.crash(paused);
+        }
         self.pass(SECOND)?;
         let taker = self.want_lock(key, 1_000);
         self.pass(SECOND)?;
@@ -264,11 +270,9 @@ fn run(trouble: Trouble, first: u64, many: u64) -> (usize, Option<(u64, String)>
             continue;
         }
         let returned = match trouble {
-            Trouble::Pauses => {
-                let mut cluster = Cluster::new(&schedule, false);
-                cluster.env.replies_have_time = true;
-                cluster.put_after_a_pause(&mut Rng::new(seed))
-            }
+            Trouble::Pauses => [false, true].into_iter().try_for_each(|dies| {
+                Cluster::new(&schedule, false).put_after_a_pause(dies, &mut Rng::new(seed))
+            }),
             Trouble::Faults => Cluster::new(&schedule, false).return_to_one_node(&mut Rng::new(seed)),
             Trouble::Suspensions => Ok(()),
         };
@@ -311,7 +315,9 @@ fn every_mutant_of_clocks_is_caught() {
     // Here a late message is soon followed by newer ones, so only the model finds the bugs with those.
     let of_clocks = Mutant::CLOCKS.into_iter().filter(|mutant| *mutant != Mutant::LateClocksBelieved);
     let all = of_clocks.map(|mutant| (mutant, Trouble::Faults));
-    let of_pauses = [Mutant::PauseUnnoticed, Mutant::EarlyExpiryAcknowledged].map(|it| (it, Trouble::Pauses));
+    let of_pauses =
+        [Mutant::PauseUnnoticed, Mutant::EarlyExpiryAcknowledged, Mutant::RepeatIgnoresEarlyExpiry]
+            .map(|it| (it, Trouble::Pauses));
     for (mutant, trouble) in all.chain([(Mutant::SuspensionUnnoticed, Trouble::Suspensions)]).chain(of_pauses)
     {
         plant(Some(mutant));

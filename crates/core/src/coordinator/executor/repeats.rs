@@ -3,11 +3,18 @@
 //! A write gets a stamp within its window. If its record loses a race, the executor repeats the write itself.
 
 use crate::coordinator::context::{Context, Pending};
-use crate::coordinator::{Failure, Now};
+use crate::coordinator::{Failure, Now, Operation};
 use crate::mutants::{Mutant, planted};
 use crate::record::Version;
 use crate::record::clock::Stamp;
+use crate::record::ttl::Ttl;
+use crate::request::change::{Change, Edit};
+use crate::request::judge::Effect;
+use crate::request::update::Updated;
 use crate::ring::node::{Liveness, Moment};
+
+/// A repeat arrives within so many milliseconds of the first attempt, unless its client waits longer than by default.
+const REPEAT_WITHIN_MS: u64 = 2_000;
 
 /// The stamps that the windows of some writes allow.
 #[derive(Clone, Copy, Debug)]
@@ -49,6 +56,31 @@ impl<W> Pending<W> {
         }
         self.executor.losses = self.executor.losses.saturating_add(1);
         now < self.deadline
+    }
+
+    /// The time to live of a put without a condition, if that starts at the time of its coordinator.
+    pub(super) fn started_ttl(&self) -> Option<Ttl> {
+        let Operation::Change(Change { condition: None, edit: Edit::Put { ttl, .. } }) =
+            &self.request.operation
+        else {
+            return None;
+        };
+        ttl.filter(|ttl| ttl.ends_at_ms().is_none() && !planted(Mutant::EarlyExpiryAcknowledged))
+    }
+
+    /// Whether a repeat has found its put done, but by a coordinator whose time may have been behind.
+    ///
+    /// A late repeat looks the same, and storing the value again could bring it back after its expiry. So the outcome
+    /// stays unknown.
+    pub(super) fn may_expire_early(&self, effect: &Effect, updated: &Updated, now: Moment) -> bool {
+        let Effect::Earlier(Some(earlier)) = effect else { return false };
+        let (Effect::Changed(version, _), Some(ttl)) = (&**earlier, self.started_ttl()) else { return false };
+        let record = updated.record.as_ref().filter(|record| record.shown_version() == *version);
+        let Some(record) = record else { return false };
+        // An owner may have freed the expired value, which leaves a tombstone of the same version.
+        let started_ms = record.expires_at_ms.unwrap_or(updated.now_ms).saturating_sub(ttl.as_ms());
+        let arrived_ms = updated.now_ms.saturating_sub(now.saturating_sub(self.since).as_millis() as u64);
+        started_ms + REPEAT_WITHIN_MS < arrived_ms && !planted(Mutant::RepeatIgnoresEarlyExpiry)
     }
 
     /// Makes a plain write a repeat that stores its value again with a later expiry, unless the record of this version

@@ -15,7 +15,6 @@ use crate::coordinator::{
 use crate::mutants::{Mutant, planted};
 use crate::prefetch::boxed;
 use crate::record::{Record, Version};
-use crate::request::change::Edit;
 use crate::request::judge::Effect;
 use crate::request::machine::{Machine, Outcome};
 use crate::request::quorum::Consistency;
@@ -85,13 +84,6 @@ fn found(
     }
 }
 
-/// Whether a plain write gives its value a time to live that starts at the coordinator's time.
-fn starts_ttl(request: &Request) -> bool {
-    let Operation::Change(change) = &request.operation else { return false };
-    matches!(change.edit, Edit::Put { ttl: Some(ttl), .. } if ttl.ends_at_ms().is_none())
-        && !planted(Mutant::EarlyExpiryAcknowledged)
-}
-
 /// The reply to a mutation that had this effect.
 fn changed(kind: RequestKind, effect: &Effect, epoch: Epoch) -> Result<Reply, Failure> {
     let (version, output) = match effect {
@@ -143,12 +135,12 @@ impl Executor {
                 let reply = |(_, achieved)| boxed(Reply::new(kind, *version, achieved, write.epoch()));
                 match done(outcome, write.without_space()) {
                     Err(failure) if pending.repeats_here(*version, &failure, now.moment) => {
-                        if was_behind && starts_ttl(&pending.request) {
+                        if was_behind && pending.started_ttl().is_some() {
                             pending.rewrites_expiry(*version, now.moment);
                         }
                         self.wait_again(round.token, [id].into(), cx);
                     }
-                    Ok(_) if was_behind && starts_ttl(&pending.request) => {
+                    Ok(_) if was_behind && pending.started_ttl().is_some() => {
                         match pending.rewrites_expiry(*version, now.moment) {
                             true => self.wait_again(round.token, [id].into(), cx),
                             false => cx.end(id, Err(Failure::ExpiresEarly)),
@@ -259,6 +251,8 @@ impl Executor {
         };
         if std::mem::take(&mut pending.executor.unlocks) {
             self.execute(id, cx, now);
+        } else if pending.may_expire_early(effect, updated, now.moment) {
+            cx.end(id, Err(Failure::ExpiresEarly));
         } else {
             let expired_at_ms =
                 expired(updated.record.as_ref(), updated.now_ms).filter(|_| !effect.changes());
