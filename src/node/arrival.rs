@@ -3,7 +3,7 @@
 
 use super::protocols::is_grpc;
 use crate::wire::arrival::{ARRIVAL, Late, renews_timeout};
-use crate::wire::budget::Held;
+use crate::wire::budget::{Held, Wanted};
 use crate::wire::progress::Observed;
 use crate::wire::upload::Upload;
 use crate::wire::{MAX_MESSAGE_BYTES, status};
@@ -13,14 +13,11 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::runtime::Handle;
-use tokio::time::{Interval, Sleep, timeout};
+use tokio::time::{Sleep, timeout};
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::Bytes;
 use tonic::codegen::http::{Request, Version, header};
-
-/// While an incomplete message of a pipeline has to wait for memory, the node looks this often whether there is some.
-const MEMORY_CHECK: Duration = Duration::from_millis(10);
 
 /// The most bytes that are read and discarded of a request that is already answered, if the client gave its length.
 const DISCARD_ANNOUNCED: u64 = 256 << 20;
@@ -152,20 +149,20 @@ struct PipelineMessages {
     counted: Held,
     /// The bytes of `partial` that are not counted yet.
     uncounted: usize,
-    /// Wakes the task when it should look again whether there is memory.
-    look_again: Option<Interval>,
+    /// Set while it waits for the memory of these.
+    wanted: Option<Wanted>,
     late: Deadline,
 }
 
 impl PipelineMessages {
     fn new(held: Arc<Held>) -> Self {
-        let counted = held.another_beyond(0);
+        let counted = held.empty();
         PipelineMessages {
             held,
             partial: Vec::new(),
             counted,
             uncounted: 0,
-            look_again: None,
+            wanted: None,
             late: Deadline::default(),
         }
     }
@@ -180,7 +177,7 @@ impl PipelineMessages {
                 return None;
             }
             data = std::mem::take(&mut self.partial).into();
-            self.counted = self.held.another_beyond(0);
+            self.counted = self.held.empty();
             self.late = Deadline::default();
         }
         let mut whole = 0;
@@ -195,16 +192,14 @@ impl PipelineMessages {
     /// Counts the incomplete message. If there is not enough memory, waits until there is: the rest of the message then
     /// stays with the client.
     fn poll_counted(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        while self.uncounted > 0 && self.counted.grow(self.uncounted).is_err() {
-            // The first tick comes at once.
-            let again = self.look_again.get_or_insert_with(|| tokio::time::interval(MEMORY_CHECK));
-            std::task::ready!(again.poll_tick(context));
-        }
-        self.uncounted = 0;
-        if self.look_again.take().is_some() {
+        if self.wanted.is_some() || self.counted.grow(self.uncounted).is_err() {
+            let wanted = self.wanted.get_or_insert_with(|| self.counted.wait_for(self.uncounted));
+            self.counted.merge(std::task::ready!(Pin::new(wanted).poll(context)));
+            self.wanted = None;
             // The client could not send while the message waited.
             self.late = Deadline::default();
         }
+        self.uncounted = 0;
         Poll::Ready(())
     }
 

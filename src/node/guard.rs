@@ -141,10 +141,10 @@ impl Budgets {
         self.answers.lock()
     }
 
-    /// The memory for a client of Redis, and what it has before it says who it is.
+    /// The memory for a client of Redis.
     #[cfg(feature = "store")]
-    pub(super) fn of_redis(&self) -> (Arc<Budget>, Option<Arc<Budget>>) {
-        (self.clients.clone(), self.open.clone())
+    pub(super) fn of_redis(&self) -> Arc<Budget> {
+        self.clients.clone()
     }
 
     /// The time since the last request ended; `None` while one is in progress. With TLS, calls that need no certificate

@@ -55,16 +55,10 @@ async fn other_than_redis<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
     connection.end_greeting();
     let accepted = connection.accepted().clone();
     authorizer.note(&accepted, "Redis", || false);
-    let (budget, strangers) = accepted.budgets.of_redis();
+    let budget = accepted.budgets.of_redis();
     budget.charge_to(Access::FULL.at(accepted.origin).account(Purpose::Requests));
-    let client = Client {
-        store,
-        budget,
-        strangers,
-        address: accepted.origin,
-        login: login(authorizer, accepted),
-        memory,
-    };
+    let client =
+        Client { store, budget, address: accepted.origin, login: login(authorizer, accepted), memory };
     serve(connection, client).await;
     None
 }
@@ -74,7 +68,7 @@ fn login(authorizer: Arc<Authorizer>, accepted: Accepted) -> Option<Login> {
     accepted.checked()?;
     Some(Arc::new(move |bearer| {
         let access = authorizer.admit_redis(bearer, &accepted)?.at(accepted.origin);
-        accepted.budgets.of_redis().0.charge_to(access.account(Purpose::Requests));
+        accepted.budgets.of_redis().charge_to(access.account(Purpose::Requests));
         Ok(access)
     }))
 }

@@ -13,7 +13,12 @@
 //!
 //! Watches borrow from one half in the same way, and requests give way to them. So at least a quarter is left for the
 //! guarantees, for transactions, and for what other nodes ask.
+//!
+//! **Waiters** get their bytes as soon as these are free, in the order of their arrival. One holds up only the later
+//! large ones of its own account. Shares that hold something already are outside that order: they may have to grow to
+//! free what they hold.
 
+use crate::mutants::{Mutant, planted};
 use crate::quick::QuickMap;
 use crate::record::MAX_VALUE_BYTES;
 use slotmap::SlotMap;
@@ -28,6 +33,9 @@ pub const MAX_CONNECTION_BYTES: usize = 32 << 20;
 
 /// The most that a share leaves to the others of its account. So one large watch may use nearly all of an account.
 const MOST_LEFT: usize = MAX_CONNECTION_BYTES;
+
+/// A waiter for at most so many bytes may pass the others of its account.
+const SMALL: usize = 64 << 10;
 
 /// A client's memory for one purpose.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -48,7 +56,7 @@ pub enum Purpose {
 }
 
 /// The party that is charged for a share.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Payer {
     /// The node itself. It may use all that is free.
     Node,
@@ -74,9 +82,13 @@ slotmap::new_key_type! {
     pub struct ShareId;
 }
 
-/// See the module's documentation.
+/// Names a waiter. Tickets are ordered by arrival.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct Ticket(u64);
+
+/// See the module's documentation. `W` is what wakes a waiter.
 #[derive(Debug)]
-pub struct Accounts {
+pub struct Accounts<W> {
     total: usize,
     held: usize,
     /// The bytes of all accounts, by their purpose.
@@ -84,6 +96,21 @@ pub struct Accounts {
     /// The bytes of each account that has any.
     by_account: QuickMap<Account, usize>,
     shares: SlotMap<ShareId, Share>,
+    waiters: Vec<Waiter<W>>,
+    last_ticket: Ticket,
+    /// The payers that have waiters, and whether one of these holds up the later ones.
+    waiting: QuickMap<Payer, bool>,
+    /// The [levels](Accounts::levels) at which the waiters were last found not to fit.
+    full_at: [usize; 3],
+    served: Vec<W>,
+}
+
+#[derive(Debug)]
+struct Waiter<W> {
+    ticket: Ticket,
+    share: ShareId,
+    bytes: usize,
+    waker: W,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -93,11 +120,21 @@ struct Share {
     held: usize,
 }
 
-impl Accounts {
+impl<W> Accounts<W> {
     /// Divides so many bytes, all of which are free.
     pub fn new(total: usize) -> Self {
-        let shares = SlotMap::with_key();
-        Accounts { total, held: 0, by_purpose: [0; 2], by_account: QuickMap::default(), shares }
+        Accounts {
+            total,
+            held: 0,
+            by_purpose: [0; 2],
+            by_account: QuickMap::default(),
+            shares: SlotMap::with_key(),
+            waiters: Vec::new(),
+            last_ticket: Ticket(0),
+            waiting: QuickMap::default(),
+            full_at: [0; 3],
+            served: Vec::new(),
+        }
     }
 
     /// Opens a share that may hold up to `most` bytes.
@@ -115,9 +152,10 @@ impl Accounts {
     pub fn transfer(&mut self, id: ShareId, payer: Payer) {
         let Share { payer: before, held, .. } = self.shares[id];
         if payer != before {
-            self.remove(id, held);
+            self.subtract(id, held);
             self.shares[id].payer = payer;
             self.add(id, held);
+            self.serve();
         }
     }
 
@@ -128,30 +166,88 @@ impl Accounts {
             return Err(Shortage::Share);
         }
         let wanted = self.held_by_payer(share).saturating_add(bytes);
-        // A large watch must survive a large transaction.
-        let is_watch = matches!(share.payer, Payer::Account(Account { purpose: Purpose::Watches, .. }));
-        if (if is_watch { wanted.min(GUARANTEED + bytes) } else { wanted })
-            > self.total.saturating_sub(self.held)
-        {
+        let left_to_total = match share.payer {
+            // A large watch must survive a large transaction.
+            Payer::Account(Account { purpose: Purpose::Watches, .. }) => wanted.min(GUARANTEED + bytes),
+            _ => wanted,
+        };
+        if left_to_total > self.total.saturating_sub(self.held) {
             return Err(Shortage::Total);
         }
-        let Payer::Account(account) = share.payer else { return Ok(()) };
-        let lendable = match is_watch {
-            true => self.total / 2,
-            false => {
-                (self.total / 3).min((self.total / 4 * 3).saturating_sub(self.held_for(Purpose::Watches)))
-            }
-        };
-        let left = lendable.saturating_sub(self.held_for(account.purpose) + bytes);
-        let may_borrow = wanted + MOST_LEFT.min(share.held + bytes) <= left;
-        if wanted <= GUARANTEED || may_borrow { Ok(()) } else { Err(Shortage::Account) }
+        let Payer::Account(Account { purpose, .. }) = share.payer else { return Ok(()) };
+        if wanted <= GUARANTEED || planted(Mutant::AccountsUnlimited) {
+            return Ok(());
+        }
+        let left = self.lendable(purpose).saturating_sub(self.held_for(purpose) + bytes);
+        if wanted + MOST_LEFT.min(share.held + bytes) > left {
+            return Err(Shortage::Account);
+        }
+        Ok(())
+    }
+
+    /// The memory from which all accounts of one purpose borrow.
+    fn lendable(&self, purpose: Purpose) -> usize {
+        let beside_watches = (self.total / 4 * 3).saturating_sub(self.held_for(Purpose::Watches));
+        match purpose {
+            Purpose::Watches => self.total / 2,
+            Purpose::Requests => beside_watches.min(self.total / 3),
+        }
     }
 
     /// Whether a share may have so many bytes more for something optional, such as reading ahead. Its account must then
-    /// still be able to double what it holds.
+    /// still be able to double what it holds, and have no waiters.
     pub fn has_plenty(&self, id: ShareId, bytes: usize) -> bool {
         let wanted = self.held_by_payer(self.shares[id]) + bytes;
-        self.check(id, bytes + wanted).is_ok()
+        self.check(id, bytes + wanted).is_ok() && !self.waiting.contains_key(&self.shares[id].payer)
+    }
+
+    /// Lets a share wait for so many bytes more. It may be [served](Accounts::take_served) at once.
+    pub fn wait(&mut self, share: ShareId, bytes: usize, waker: W) -> Ticket {
+        self.last_ticket.0 += 1;
+        self.waiters.push(Waiter { ticket: self.last_ticket, share, bytes, waker });
+        self.serve();
+        self.last_ticket
+    }
+
+    /// Removes a waiter whose deadline has passed, or whose caller has gone. Returns whether it was still waiting.
+    pub fn cancel(&mut self, ticket: Ticket) -> bool {
+        let Ok(at) = self.waiters.binary_search_by_key(&ticket, |waiter| waiter.ticket) else { return false };
+        self.waiters.remove(at);
+        self.serve();
+        true
+    }
+
+    /// The waiters whose shares have got their bytes since the last call.
+    pub fn take_served(&mut self) -> Vec<W> {
+        std::mem::take(&mut self.served)
+    }
+
+    fn serve(&mut self) {
+        self.waiting.clear();
+        for waiter in std::mem::take(&mut self.waiters) {
+            let Share { payer, held, .. } = self.shares[waiter.share];
+            let is_behind = held == 0 && waiter.bytes > SMALL && self.is_held_up(payer);
+            if is_behind || self.check(waiter.share, waiter.bytes).is_err() {
+                *self.waiting.entry(payer).or_default() |= held == 0;
+                self.waiters.push(waiter);
+            } else {
+                self.add(waiter.share, waiter.bytes);
+                self.served.push(waiter.waker);
+            }
+        }
+        self.full_at = self.levels();
+    }
+
+    fn is_held_up(&self, payer: Payer) -> bool {
+        if planted(Mutant::WaitersHoldUpOtherAccounts) {
+            return !self.waiting.is_empty();
+        }
+        self.waiting.get(&payer) == Some(&true)
+    }
+
+    /// All that [`Accounts::check`] depends on, beside what the payer holds itself.
+    fn levels(&self) -> [usize; 3] {
+        [self.held, self.held_for(Purpose::Requests), self.held_for(Purpose::Watches)]
     }
 
     /// The bytes that count against the payer of a share.
@@ -174,8 +270,20 @@ impl Accounts {
         }
     }
 
-    /// Takes back bytes that a share holds.
+    /// Takes back bytes that a share holds, and serves the waiters that fit now.
     pub fn remove(&mut self, id: ShareId, bytes: usize) {
+        self.subtract(id, bytes);
+        if self.waiters.is_empty() {
+            return;
+        }
+        // A client that only returns what it has just taken must not pay for a look at thousands of waiters.
+        let has_fallen = self.levels().into_iter().zip(self.full_at).any(|(level, full)| level < full);
+        if has_fallen || self.waiting.contains_key(&self.shares[id].payer) {
+            self.serve();
+        }
+    }
+
+    fn subtract(&mut self, id: ShareId, bytes: usize) {
         let share = &mut self.shares[id];
         share.held -= bytes;
         self.held -= bytes;
@@ -212,125 +320,4 @@ impl Accounts {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    const MIB: usize = 1 << 20;
-
-    /// The total of a node with 1 GiB.
-    const TOTAL: usize = 640 * MIB;
-
-    fn of(client: u64, purpose: Purpose) -> Payer {
-        Payer::Account(Account { client, purpose })
-    }
-
-    fn connect(accounts: &mut Accounts, client: u64) -> ShareId {
-        accounts.open(of(client, Purpose::Requests), MAX_CONNECTION_BYTES)
-    }
-
-    /// The shares take turns until none gets any more. Returns what they have together, in MiB.
-    fn fill(accounts: &mut Accounts, shares: &[ShareId]) -> usize {
-        let mut before = usize::MAX;
-        while before != accounts.held() {
-            before = accounts.held();
-            for &id in shares {
-                if accounts.check(id, 20_000).is_ok() {
-                    accounts.add(id, 20_000);
-                }
-            }
-        }
-        shares.iter().map(|id| accounts.held_by(*id)).sum::<usize>() / MIB
-    }
-
-    #[test]
-    fn client_gains_nothing_by_more_connections() {
-        let mut accounts = Accounts::new(TOTAL);
-        let shares = Vec::from_iter((0..220).map(|at| connect(&mut accounts, u64::from(at >= 20))));
-        // Requests end, and new ones arrive.
-        for &id in shares.iter().cycle().take(3 * shares.len()) {
-            accounts.remove(id, accounts.held_by(id));
-            fill(&mut accounts, &shares);
-        }
-        let (few, many) = (fill(&mut accounts, &shares[..20]), fill(&mut accounts, &shares[20..]));
-        assert!(few > 55 && many < 80, "{few} and {many} MiB");
-    }
-
-    #[test]
-    fn greedy_client_leaves_memory_to_others_and_to_its_own_next_connection() {
-        let mut accounts = Accounts::new(TOTAL);
-        let greedy = Vec::from_iter((0..200).map(|_| connect(&mut accounts, 1)));
-        assert_eq!(fill(&mut accounts, &greedy), 106);
-        let (own, other) = (connect(&mut accounts, 1), connect(&mut accounts, 2));
-        assert_eq!(accounts.check(own, 100_000), Ok(()));
-        assert_eq!(accounts.check(own, MIB), Err(Shortage::Account));
-        assert_eq!(accounts.check(other, 32 * MIB), Ok(()));
-        assert_eq!(accounts.check(other, 33 * MIB), Err(Shortage::Share));
-    }
-
-    #[test]
-    fn optional_memory_leaves_most_of_an_account_to_its_requests() {
-        let mut accounts = Accounts::new(TOTAL);
-        for _ in 0..32 {
-            let scan = accounts.open(of(1, Purpose::Requests), usize::MAX);
-            accounts.add(scan, if accounts.has_plenty(scan, 5 * MIB) { 5 * MIB } else { 0 });
-        }
-        assert_eq!(accounts.held() / MIB, 45);
-    }
-
-    #[test]
-    fn client_can_write_the_largest_value_beside_200_greedy_ones() {
-        let mut accounts = Accounts::new(TOTAL);
-        let greedy = Vec::from_iter((0..200).map(|client| connect(&mut accounts, client)));
-        fill(&mut accounts, &greedy);
-        let (modest, node) = (connect(&mut accounts, 200), accounts.open(Payer::Node, TOTAL));
-        assert_eq!(accounts.check(modest, GUARANTEED), Ok(()));
-        assert_eq!(accounts.check(node, TOTAL / 3), Ok(()));
-        assert_eq!(accounts.check(node, TOTAL / 2), Err(Shortage::Total));
-    }
-
-    #[test]
-    fn guarantees_last_for_200_clients_that_stall_one_after_another() {
-        let mut accounts = Accounts::new(TOTAL);
-        for client in 0..=200 {
-            let share = connect(&mut accounts, client);
-            assert_eq!(accounts.check(share, GUARANTEED), Ok(()), "{client}");
-            fill(&mut accounts, &[share]);
-        }
-    }
-
-    #[test]
-    fn large_watch_and_large_transaction_leave_a_connection_its_whole_share() {
-        let mut accounts = Accounts::new(TOTAL);
-        let watch = accounts.open(of(1, Purpose::Watches), TOTAL);
-        assert!(fill(&mut accounts, &[watch]) >= 128);
-        let node = accounts.open(Payer::Node, TOTAL);
-        accounts.add(node, 400 * MIB);
-        let connection = connect(&mut accounts, 1);
-        assert_eq!(accounts.check(connection, 32 * MIB), Ok(()));
-        accounts.remove(watch, MIB);
-        assert_eq!(accounts.check(watch, 1_000), Ok(()));
-    }
-
-    #[test]
-    fn greedy_watches_and_requests_leave_a_quarter() {
-        let mut accounts = Accounts::new(TOTAL);
-        for purpose in [Purpose::Watches, Purpose::Requests] {
-            let greedy = Vec::from_iter((0..50).map(|client| accounts.open(of(client, purpose), TOTAL)));
-            fill(&mut accounts, &greedy);
-        }
-        assert!((TOTAL / 2..TOTAL / 4 * 3).contains(&accounts.held()));
-    }
-
-    #[test]
-    fn share_takes_its_bytes_to_its_next_account_and_empty_accounts_are_forgotten() {
-        let mut accounts = Accounts::new(TOTAL);
-        let id = accounts.open(Payer::Anonymous, TOTAL);
-        accounts.add(id, MIB);
-        accounts.transfer(id, of(1, Purpose::Requests));
-        accounts.transfer(id, of(2, Purpose::Watches));
-        assert_eq!((accounts.held(), accounts.by_purpose, accounts.by_account.len()), (MIB, [0, MIB], 1));
-        accounts.remove(id, MIB);
-        accounts.close(id);
-        assert_eq!((accounts.held(), accounts.by_purpose, accounts.by_account.len()), (0, [0, 0], 0));
-    }
-}
+mod tests;

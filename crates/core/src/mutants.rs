@@ -488,8 +488,8 @@ mutants! {
         FailuresRaiseLimit,
         /// The limit follows the last span alone.
         RateNotAveraged,
-        /// No request begins above the limit, even if its flow is within its share.
-        SharesIgnored,
+        /// No request begins above the limit, even if its flow is within its fair part.
+        FairPartsIgnored,
         /// Each connection gets the turns of a whole client.
         ConnectionsCountAsClients,
         /// After a refusal, a client's next request waits behind all others again.
@@ -520,6 +520,14 @@ mutants! {
         NoAllowance,
         /// A read that has found a large value asks again without waiting for its turn.
         RetriesBeginAtOnce,
+        /// An account may take half of the node's memory.
+        AccountsUnlimited,
+        /// A waiter for memory holds up those of other accounts, too.
+        WaitersHoldUpOtherAccounts,
+        /// A transaction that lacks memory doesn't notice when some is freed.
+        FreedMemoryUnnoticed,
+        /// Transactions wait only in the fair queue and for busy keys.
+        PoolsIgnored,
     }
 
     // Each of these has a scenario of the model, or a test of its own.

@@ -6,12 +6,17 @@
 
 use super::status;
 use parking_lot::Mutex;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::task::{Context, Poll};
 use std::time::Duration;
-use thrifty_core::accounts::{Account, Accounts, Payer, Purpose, ShareId, Shortage};
+use thrifty_core::accounts::{self, Account, Payer, Purpose, ShareId, Shortage, Ticket};
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tonic::Status;
+
+type Accounts = accounts::Accounts<oneshot::Sender<()>>;
 
 /// A number of bytes that several requests share: a whole budget, or a share of one.
 #[derive(Debug)]
@@ -31,6 +36,16 @@ pub struct Budget {
 pub struct Held {
     budget: Arc<Budget>,
     bytes: AtomicUsize,
+}
+
+/// A part of a [`Budget`] that is being waited for. Dropping it leaves the queue.
+#[derive(Debug)]
+pub struct Wanted {
+    budget: Arc<Budget>,
+    ticket: Ticket,
+    /// 0 once they were passed on.
+    bytes: usize,
+    served: oneshot::Receiver<()>,
 }
 
 impl Budget {
@@ -65,7 +80,7 @@ impl Budget {
     /// Charges a share to this account from now on, with all that it holds. A whole budget has no account.
     pub fn charge_to(&self, account: Account) {
         if !self.is_whole {
-            self.accounts.lock().transfer(self.id, Payer::Account(account));
+            self.change(|accounts| accounts.transfer(self.id, Payer::Account(account)));
         }
     }
 
@@ -136,11 +151,24 @@ impl Budget {
         if bytes == 0 {
             return;
         }
+        self.change(|accounts| {
+            accounts.remove(self.id, bytes);
+            if self.held_in(accounts) == 0 {
+                self.freed_ms.store(self.created.elapsed().as_millis() as u64, Ordering::Relaxed);
+            }
+        });
+    }
+
+    /// Changes the accounts, and wakes the waiters that this has served.
+    #[inline]
+    fn change<T>(&self, change: impl FnOnce(&mut Accounts) -> T) -> T {
         let mut accounts = self.accounts.lock();
-        accounts.remove(self.id, bytes);
-        if self.held_in(&accounts) == 0 {
-            self.freed_ms.store(self.created.elapsed().as_millis() as u64, Ordering::Relaxed);
-        }
+        let result = change(&mut accounts);
+        let served = accounts.take_served();
+        drop(accounts);
+        // A waiter that has just gone gives its bytes back itself.
+        served.into_iter().for_each(|waiter| _ = waiter.send(()));
+        result
     }
 }
 
@@ -158,7 +186,29 @@ impl Held {
         Ok(())
     }
 
-    /// Takes more bytes for something optional, if there is [plenty](Accounts::has_plenty). Returns whether it did.
+    /// Waits for a separate part of the same budget, in the queue of the accounts.
+    pub fn wait_for(&self, bytes: usize) -> Wanted {
+        let (budget, (waker, served)) = (self.budget.clone(), oneshot::channel());
+        let ticket = budget.change(|accounts| accounts.wait(budget.id, bytes, waker));
+        Wanted { budget, ticket, bytes, served }
+    }
+
+    /// Takes more bytes as soon as they are free. Fails like [`Held::grow`] if they aren't after this time.
+    pub async fn grow_within(&self, bytes: usize, timeout: Duration) -> Result<(), Status> {
+        match tokio::time::timeout(timeout, self.wait_for(bytes)).await {
+            Ok(part) => self.merge(part),
+            Err(_elapsed) => self.grow(bytes)?,
+        }
+        Ok(())
+    }
+
+    /// Takes over the bytes of another part of the same budget.
+    pub fn merge(&self, mut part: Held) {
+        debug_assert!(Arc::ptr_eq(&self.budget, &part.budget));
+        self.bytes.fetch_add(std::mem::take(part.bytes.get_mut()), Ordering::AcqRel);
+    }
+
+    /// Takes more bytes for something optional, if there is [plenty](accounts::Accounts::has_plenty). Returns whether it did.
     pub fn grow_if_plenty(&self, bytes: usize) -> bool {
         bytes == 0 || {
             let has_plenty = self.budget.accounts.lock().has_plenty(self.budget.id, bytes);
@@ -196,6 +246,11 @@ impl Held {
         }
     }
 
+    /// A separate part of the same budget that holds nothing yet.
+    pub fn empty(&self) -> Held {
+        self.budget.nothing()
+    }
+
     /// Takes a separate part of the same budget.
     pub fn another(&self, bytes: usize) -> Result<Held, Status> {
         self.budget.hold(bytes)
@@ -203,7 +258,7 @@ impl Held {
 
     /// Takes a separate part of the same budget, like [`Held::grow_beyond`].
     pub fn another_beyond(&self, bytes: usize) -> Held {
-        let held = self.budget.nothing();
+        let held = self.empty();
         held.grow_beyond(bytes);
         held
     }
@@ -212,6 +267,31 @@ impl Held {
 impl Drop for Held {
     fn drop(&mut self) {
         self.budget.give_back(*self.bytes.get_mut());
+    }
+}
+
+impl Wanted {
+    /// How many bytes it waits for.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+}
+
+impl Future for Wanted {
+    type Output = Held;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Held> {
+        // The accounts drop its waker only after they have used it.
+        _ = std::task::ready!(Pin::new(&mut self.served).poll(context));
+        Poll::Ready(Held { budget: self.budget.clone(), bytes: std::mem::take(&mut self.bytes).into() })
+    }
+}
+
+impl Drop for Wanted {
+    fn drop(&mut self) {
+        if !self.budget.change(|accounts| accounts.cancel(self.ticket)) {
+            self.budget.give_back(self.bytes);
+        }
     }
 }
 
@@ -271,6 +351,22 @@ mod tests {
         drop(held);
         tokio::time::advance(second).await;
         assert_eq!(budget.idle(), Some(second));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_waiter_gets_memory_at_the_moment_when_it_is_freed_and_keeps_none_if_it_has_gone() {
+        let (budget, began, second) = (Budget::new(10), Instant::now(), Duration::from_secs(1));
+        let (others, held) = (budget.hold(10).unwrap(), budget.nothing());
+        assert!(held.grow_within(1, second).await.is_err());
+        let unpolled = held.wait_for(3);
+        let frees = async {
+            tokio::time::sleep(second).await;
+            drop(others);
+        };
+        tokio::join!(held.grow_within(4, 5 * second), frees).0.unwrap();
+        assert_eq!((began.elapsed(), held.bytes(), budget.held()), (2 * second, 4, 7));
+        drop((unpolled, held));
+        assert!(budget.is_free());
     }
 
     #[test]

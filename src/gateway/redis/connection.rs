@@ -6,16 +6,16 @@
 
 use super::Client;
 use super::host::Host;
-use super::output::{DELIVERY, Output};
-use super::session::{Session, Step, Task};
+use super::input::{Arrival, Facts, Input, Timer, Wait};
+use super::output::Output;
+use super::reservation::Reservation;
+use super::session::{NO_AUTH, Session, Step, Task};
 use crate::core::redis::pipeline::{MANY_KEYS, Pipeline};
 use crate::core::redis::reply::Reply;
 use crate::core::redis::resp::{Parser, Received, Rest};
 use crate::core::redis::script::lacked_command;
 use crate::gateway::offload;
 use crate::store::calls::Stage;
-use crate::wire::arrival::{ARRIVAL, renews_timeout};
-use crate::wire::budget::Held;
 use bytes::{Bytes, BytesMut};
 use futures_util::FutureExt;
 use std::future::poll_fn;
@@ -48,12 +48,6 @@ const LARGE: usize = 16 << 10;
 /// How long the rest of what a client sends is read after its last reply.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// While a command has to wait for memory, the node looks this often whether there is some.
-const MEMORY_CHECK: Duration = Duration::from_millis(10);
-
-/// How long an open `MULTI` waits for memory that other connections use. They may be waiting for its memory, too.
-const MEMORY_TIMEOUT: Duration = Duration::from_secs(2);
-
 /// While the node doesn't read, it looks this often whether the client has gone.
 const PROBE_EVERY: Duration = Duration::from_millis(100);
 
@@ -61,21 +55,19 @@ const TOO_LARGE: &str = "ERR a command has at most 4 MiB and 131072 arguments; n
 
 /// Serves a connection until the client or the node ends it.
 pub(crate) async fn serve(stream: impl AsyncRead + AsyncWrite + Unpin, client: Client) {
-    let (mut stage, Ok(held)) = (client.store.stage.subscribe(), client.budget.hold(0)) else { return };
-    let mut session = Session::new(client.clone());
+    let (mut stage, mut session) = (client.store.stage.subscribe(), Session::new(client.clone()));
     let connection = Box::new(Connection {
         pipeline: Host::pipeline(client.clone(), session.new_access.take()),
-        output: Output::new(held),
+        input: Input::Idle,
+        output: Output::new(),
         received: BytesMut::new(),
         parser: Parser::default(),
         arguments: Vec::new(),
-        arriving: None,
-        discarding: None,
         session,
         lacks_memory: None,
         taken: 0,
-        reads: true,
         has_sent_all: false,
+        now: Instant::now(),
         client,
     });
     let stopping = stage.clone();
@@ -90,51 +82,32 @@ async fn changed(stage: &mut watch::Receiver<Stage>, is_it: impl Fn(Stage) -> bo
     drop(stage.wait_for(|stage| is_it(*stage)).await);
 }
 
+/// Waits for the time of a timer. Fails if the connection has to close then.
+async fn ring(timer: Option<Timer>) -> io::Result<()> {
+    let Some(Timer::Decide(at) | Timer::Close(at)) = timer else { return Ok(()) };
+    sleep_until(at).await;
+    if timer == Some(Timer::Close(at)) { Err(ErrorKind::TimedOut.into()) } else { Ok(()) }
+}
+
 /// The state of a connection, without its socket.
 struct Connection {
+    input: Input,
     output: Output,
     /// What was received and not taken yet.
     received: BytesMut,
     parser: Parser,
     /// The name and the arguments of the command that is being taken.
     arguments: Vec<Bytes>,
-    /// Set while the next command is incomplete.
-    arriving: Option<Arriving>,
-    /// The rest of a command that is too large.
-    discarding: Option<Rest>,
     client: Client,
     session: Session,
     pipeline: Pipeline<Host>,
-    /// Since when the connection has had no memory for its next command.
+    /// Since when its commands have found no memory. Those of one pipeline don't wait one after the other.
     lacks_memory: Option<Instant>,
     /// See [`TAKEN_AT_ONCE`].
     taken: usize,
-    /// Whether further commands are taken.
-    reads: bool,
-    /// Whether the client has shut its sending side.
     has_sent_all: bool,
-}
-
-/// A command that has arrived in part.
-struct Arriving {
-    /// When its timeout has begun.
-    since: Instant,
-    held: Held,
-    /// The bytes in `held`.
-    counted: usize,
-}
-
-impl Arriving {
-    /// Waits until there is memory for `bytes`. The rest of the command stays with the client until then.
-    async fn make_room(&mut self, bytes: usize) {
-        let needed = bytes.saturating_sub(READ_AHEAD);
-        while self.counted < needed {
-            match self.held.grow(needed - self.counted) {
-                Ok(()) => self.counted = needed,
-                Err(_) => sleep(MEMORY_CHECK).await,
-            }
-        }
-    }
+    /// When it last woke up.
+    now: Instant,
 }
 
 impl Connection {
@@ -147,9 +120,11 @@ impl Connection {
         let mut stopping = pin!(changed(&mut stage, |stage| stage != Stage::Open));
         let mut probe = pin!(sleep(PROBE_EVERY));
         loop {
-            let is_waiting;
-            (is_waiting, self) =
-                if self.has_large_change() { self.advance_on_thread().await } else { (self.advance(), self) };
+            if self.has_large_change() {
+                self = self.advance_on_thread().await;
+            } else {
+                self.advance();
+            }
             if std::mem::take(&mut self.session.awaits_time) {
                 self.client.store.requests.confirmed_time().boxed().await;
                 continue;
@@ -159,51 +134,65 @@ impl Connection {
                 self.taken = 0;
                 tokio::task::yield_now().await;
             }
-            if self.has_sent_all && (self.received.is_empty() || self.arriving.is_some()) {
-                (self.reads, self.arriving) = (false, None);
-            }
-            let reads = self.reads
-                && !self.has_sent_all
-                && (self.arriving.is_some() || self.received.len() < READ_AHEAD);
-            let deadline = self.arriving.as_ref().map(|arriving| arriving.since + ARRIVAL);
-            let is_running = self.pipeline.is_running();
+            let facts = self.facts();
+            let Wait { reads, probes, timer } = self.input.wait(facts, self.now);
+            let is_open = !matches!(self.input, Input::Closed);
+            let lacks_memory = matches!(self.input, Input::WaitingForMemory(_));
+            // The rest of a large argument has its memory already.
+            let large = if facts.is_buffer_full { self.parser.announced_bytes() } else { 0 };
             let received = async {
-                let before = self.received.len();
-                // A large argument gets all its memory at once. Otherwise many could each get a part, and none would end.
-                let mut room = READ_BYTES;
-                if let Some(arriving) = self.arriving.as_mut().filter(|_| before + READ_BYTES > READ_AHEAD) {
-                    room += self.parser.announced_bytes().saturating_sub(before);
-                    arriving.make_room(before + room).await;
-                }
-                self.received.reserve(room);
-                let read = reader.read_buf(&mut self.received).await;
-                if let Some(arriving) = &mut self.arriving
-                    && renews_timeout(before, self.received.len())
-                {
-                    arriving.since = Instant::now();
-                }
-                read
+                self.received.reserve(READ_BYTES + large.saturating_sub(self.received.len()));
+                reader.read_buf(&mut self.received).await
             };
             tokio::select! {
                 biased;
-                () = poll_fn(|context| self.pipeline.node.poll_results(context)), if is_running => {}
+                () = poll_fn(|context| self.pipeline.node.poll_results(context)), if facts.is_running || lacks_memory => {}
                 sent = self.output.send(&mut writer), if self.output.is_due() => sent?,
-                () = &mut stopping, if self.reads => self.reads = false,
-                received = received, if reads => self.has_sent_all = received? == 0,
+                () = &mut stopping, if is_open => self.close(),
+                bytes = received, if reads => self.has_received(bytes?),
                 () = async {}, if is_paused => {}
-                () = &mut probe, if !reads && (is_running || is_waiting) => {
+                () = &mut probe, if probes => {
                     probe.as_mut().reset(Instant::now() + PROBE_EVERY);
                     self.output.probe(&mut writer)?;
                 }
-                () = async { sleep(MEMORY_CHECK).await }, if is_waiting && !is_running => {}
-                () = async { sleep_until(deadline.unwrap_or_else(Instant::now)).await },
-                    if reads && deadline.is_some() =>
-                {
-                    return Err(ErrorKind::TimedOut.into());
-                }
+                rung = ring(timer), if timer.is_some() => rung?,
                 else => return self.end(reader.unsplit(writer)).await,
             }
         }
+    }
+
+    fn facts(&self) -> Facts {
+        Facts {
+            is_buffer_full: self.received.len() >= READ_AHEAD,
+            has_sent_all: self.has_sent_all,
+            is_running: self.pipeline.is_running(),
+            is_behind: self.pipeline.is_behind(),
+            stuck_at: self.output.stuck_at(),
+            keeps_memory: self.session.queued_bytes() + self.pipeline.node.reservation.of_next() > 0,
+        }
+    }
+
+    fn has_received(&mut self, bytes: usize) {
+        self.has_sent_all = bytes == 0;
+        self.input.arrival().into_iter().for_each(|arrival| arrival.receive(bytes, Instant::now()));
+    }
+
+    /// Takes no further commands.
+    fn close(&mut self) {
+        self.input = Input::Closed;
+        self.reservation().end_command();
+    }
+
+    /// Its memory, with what the session and the output use now.
+    fn reservation(&mut self) -> &mut Reservation {
+        self.pipeline.node.reservation.count(self.session.queued_bytes() + self.output.bytes());
+        &mut self.pipeline.node.reservation
+    }
+
+    /// Frees the memory that is not used.
+    fn settle(&mut self) {
+        let bytes = self.pipeline.bytes();
+        self.reservation().settle(bytes);
     }
 
     /// Ends the connection after the last reply. What the client still sends is read and discarded. Otherwise it would
@@ -227,20 +216,23 @@ impl Connection {
     }
 
     /// [Advances](Connection::advance) on a blocking thread. The wait for one doesn't count as the client's delay.
-    async fn advance_on_thread(mut self: Box<Self>) -> (bool, Box<Self>) {
+    async fn advance_on_thread(mut self: Box<Self>) -> Box<Self> {
         let asked = Instant::now();
         offload::run(usize::MAX, move || {
-            if let Some(arriving) = &mut self.arriving {
-                arriving.since += asked.elapsed();
-            }
-            (self.advance(), self)
+            self.input.arrival().into_iter().for_each(|arrival| arrival.since += asked.elapsed());
+            self.advance();
+            self
         })
         .await
     }
 
-    /// Delivers the replies that are ready, and begins the commands that have arrived. Returns whether some of them
-    /// have to wait.
-    fn advance(&mut self) -> bool {
+    /// Delivers the replies that are ready, and begins the commands that have arrived.
+    fn advance(&mut self) {
+        self.now = Instant::now();
+        if let Some(arrival) = self.input.arrival().filter(|_| self.pipeline.is_behind()) {
+            arrival.since = self.now;
+        }
+        self.reservation();
         Host::take_results(&mut self.pipeline);
         self.deliver();
         if self.pipeline.is_behind() {
@@ -250,25 +242,25 @@ impl Connection {
             self.pipeline.end_read();
             self.submit();
         }
-        let is_waiting =
-            self.pipeline.is_behind() || (self.reads && !self.received.is_empty() && self.arriving.is_none());
-        if is_waiting {
-            // It is not the client that is slow now.
-            self.arriving = None;
-        } else if self.received.is_empty() {
+        if self.pipeline.is_behind() {
+            return;
+        }
+        if self.received.is_empty() {
             self.lacks_memory = None;
             self.pipeline.forget_sizes();
         }
-        is_waiting
+        if self.has_sent_all && (self.received.is_empty() || self.input.arrival().is_some()) {
+            self.close();
+        }
     }
 
     fn submit(&mut self) {
-        let frees_memory = self.frees_memory();
+        let frees_memory = self.facts().frees_memory(self.now);
         Host::begin(&mut self.pipeline, frees_memory);
         self.deliver();
     }
 
-    /// Moves the replies that are next in order to the output, and frees the memory that is not used.
+    /// Moves the replies that are next in order to the output.
     fn deliver(&mut self) {
         let is_due = self.pipeline.deliver(|reply, version| {
             if let Reply::Error(why) = reply {
@@ -277,44 +269,16 @@ impl Connection {
             self.output.push(reply, version);
         });
         self.output.end_push(is_due);
-        Host::release_unused(&self.pipeline);
-    }
-
-    /// Whether this connection will have more memory soon, because its commands end or the client reads its replies.
-    /// A client can be stuck only if the node has stopped reading what it sends.
-    fn frees_memory(&self) -> bool {
-        let is_stuck = || self.received.len() >= READ_AHEAD && Instant::now() >= self.output.stuck_at();
-        self.pipeline.is_running() || (self.output.is_due() && !is_stuck())
-    }
-
-    /// Whether a command for which there is no memory should wait for it. Otherwise it is refused.
-    fn waits_for_memory(&mut self) -> bool {
-        let is_own = self.client.budget.held() + COMMAND_BYTES > self.client.budget.most();
-        // Others free the memory of their replies within that time.
-        let timeout = if self.session.queued_bytes() > 0 { MEMORY_TIMEOUT } else { DELIVERY };
-        self.frees_memory()
-            || (!is_own && self.lacks_memory.get_or_insert_with(Instant::now).elapsed() < timeout)
+        self.settle();
     }
 
     /// Takes the commands that have arrived, as far as there is memory for them. Returns whether there were any.
     fn take_commands(&mut self) -> bool {
         let mut has_taken = false;
-        while self.reads
-            && !self.received.is_empty()
-            && self.taken < TAKEN_AT_ONCE
-            && !self.session.awaits_time
-        {
-            let has_memory = self.arriving.as_ref().is_some_and(|arriving| arriving.counted > 0);
-            let reserved = if has_memory { Ok(()) } else { self.pipeline.reserve(COMMAND_BYTES) };
-            if reserved.is_ok() {
-                self.lacks_memory = None;
-            } else if has_taken || self.waits_for_memory() {
-                self.arriving = None;
-                break;
-            }
-            let Some((step, bytes)) = self.next_step(reserved) else { break };
-            (has_taken, self.arriving) = (true, None);
-            self.pipeline.node.queued_bytes = self.session.queued_bytes();
+        while !self.received.is_empty() && self.taken < TAKEN_AT_ONCE && !self.session.awaits_time {
+            let Some((step, bytes)) = self.next_step(has_taken) else { break };
+            has_taken = true;
+            self.reservation().end_command();
             self.taken += bytes + if let Step::One(Task::Done(reply)) = &step { reply.bytes() } else { 0 };
             let (name, version) = (self.session.last_command, self.session.version);
             match step {
@@ -322,7 +286,7 @@ impl Connection {
                 Step::All(tasks, watched) => self.pipeline.add_all(tasks, watched, version),
                 Step::Last(reply) => {
                     self.pipeline.add(Task::Done(reply), name, bytes, version);
-                    self.reads = false;
+                    self.close();
                 }
             }
             // This comes last, so that a `MULTI` with a login in it belongs to the user who has begun it.
@@ -337,64 +301,111 @@ impl Connection {
         has_taken
     }
 
-    /// What follows from the next command if it is complete, and the memory that it takes.
-    fn next_step(&mut self, reserved: Result<(), String>) -> Option<(Step, usize)> {
-        loop {
-            let received = match &mut self.discarding {
-                Some(rest) => rest.discard(&mut self.received).map(|all| match all {
-                    true => Received::TooLarge(*rest),
-                    false => Received::Part,
-                }),
-                None => self.parser.command(&mut self.received, &mut self.arguments),
-            };
-            match received {
-                Ok(Received::Part) if self.received.is_empty() && self.discarding.is_none() => return None,
-                Ok(Received::Part) => {
-                    if self
-                        .session
-                        .make_room_for(self.received.len().max(self.parser.announced_bytes()))
-                        .is_some()
-                    {
-                        self.pipeline.node.queued_bytes = self.session.queued_bytes();
-                        self.deliver();
-                    }
-                    // The rest of this command may need that memory, and would wait for it for ever.
-                    if self.received.len() + READ_BYTES > READ_AHEAD {
-                        Host::release_unused(&self.pipeline);
-                    }
-                    let strangers = self.client.strangers.as_ref().filter(|_| !self.session.is_known());
-                    let arriving = || {
-                        let held = strangers.unwrap_or(&self.client.budget).hold(0).ok()?;
-                        Some(Arriving { since: Instant::now(), held, counted: 0 })
-                    };
-                    self.arriving = self.arriving.take().or_else(arriving);
-                    return None;
-                }
-                Ok(Received::TooLarge(rest)) if self.discarding.is_none() => self.discarding = Some(rest),
-                Ok(Received::TooLarge(_)) => {
-                    self.discarding = None;
-                    return Some((self.session.refuse(b"", TOO_LARGE.into()), 0));
-                }
-                Ok(Received::Command(text)) => {
-                    let Some((name, arguments)) = self.arguments.split_first() else { continue };
-                    let is_large = text.len() > LARGE;
-                    let bytes = COMMAND_BYTES + text.len() + ARGUMENT_BYTES * arguments.len();
-                    let step = match reserved {
-                        Ok(()) => self.session.take(name, arguments, text, bytes),
-                        Err(why) => {
-                            let why = self.session.make_room_for(bytes + READ_AHEAD).unwrap_or(&why);
-                            self.session.refuse(name, format!("OOM {why}"))
-                        }
-                    };
-                    if is_large {
-                        (self.parser, self.arguments) = Default::default();
-                        self.received = BytesMut::from(&self.received[..]);
-                    }
-                    return Some((step, bytes));
-                }
+    /// What follows from the next command, and the memory that it takes. `None` if it has to wait. It begins no wait
+    /// while commands that were taken are `unsubmitted`.
+    fn next_step(&mut self, unsubmitted: bool) -> Option<(Step, usize)> {
+        match &mut self.input {
+            Input::Closed => return None,
+            Input::Discarding(_, rest) => match rest.discard(&mut self.received) {
+                Ok(true) => self.input = Input::Idle,
+                Ok(false) => return None,
                 Err(malformed) => return Some((Step::Last(Reply::Error(malformed.to_string())), 0)),
-            }
+            },
+            Input::Idle | Input::Receiving(_) | Input::WaitingForMemory(_) => {}
         }
+        // The memory for a large command, which it has or waits for, covers this.
+        let reservation = &self.pipeline.node.reservation;
+        let is_covered = reservation.of_next() > 0 || reservation.wanted() > COMMAND_BYTES;
+        let reserved =
+            match is_covered || self.received.is_empty() || self.pipeline.reserve(COMMAND_BYTES).is_ok() {
+                true => Ok(()),
+                false if unsubmitted => return None,
+                false => self.await_memory(COMMAND_BYTES)?,
+            };
+        loop {
+            return match self.parser.command(&mut self.received, &mut self.arguments) {
+                Ok(Received::Command(_)) if self.arguments.is_empty() => continue,
+                Ok(Received::Command(text)) => Some(self.take(text, reserved)),
+                Ok(Received::Part) if unsubmitted || self.received.is_empty() => {
+                    self.input = Input::Idle;
+                    self.reservation().end_command();
+                    None
+                }
+                Ok(Received::Part) => self.await_rest(),
+                Ok(Received::TooLarge(rest)) => Some(self.discard(rest, TOO_LARGE.into())),
+                Err(malformed) => Some((Step::Last(Reply::Error(malformed.to_string())), 0)),
+            };
+        }
+    }
+
+    /// Takes a command that is complete, or refuses it if no memory was `reserved`.
+    #[inline]
+    fn take(&mut self, text: Bytes, reserved: Result<(), String>) -> (Step, usize) {
+        let (name, arguments) = (&self.arguments[0], &self.arguments[1..]);
+        let is_large = text.len() > LARGE;
+        let bytes = COMMAND_BYTES + text.len() + ARGUMENT_BYTES * arguments.len();
+        let step = match reserved {
+            Ok(()) => {
+                self.lacks_memory = None;
+                self.session.take(name, arguments, text, bytes)
+            }
+            Err(why) => {
+                let why = self.session.make_room_for(bytes + READ_AHEAD).unwrap_or(&why);
+                self.session.refuse(name, format!("OOM {why}"))
+            }
+        };
+        if is_large {
+            (self.parser, self.arguments) = Default::default();
+            self.received = BytesMut::from(&self.received[..]);
+        }
+        self.input = Input::Idle;
+        (step, bytes)
+    }
+
+    /// Gets the memory for the rest of a command that has arrived in part. Returns its refusal if there is none.
+    fn await_rest(&mut self) -> Option<(Step, usize)> {
+        // A large argument gets all its memory at once. Otherwise many could each get a part, and none would end.
+        let size = self.received.len().max(self.parser.announced_bytes());
+        self.session.make_room_for(size);
+        let refusal = match self.received.len() >= READ_AHEAD {
+            false => None,
+            true if !self.session.is_known() => Some(NO_AUTH.into()),
+            true => self.await_memory(size + READ_BYTES - READ_AHEAD)?.err().map(|why| format!("OOM {why}")),
+        };
+        if let Some(why) = refusal {
+            let rest = self.parser.give_up(&mut self.received, &mut self.arguments);
+            return Some(self.discard(rest, why));
+        }
+        if !matches!(self.input, Input::Receiving(_)) {
+            self.input = Input::Receiving(Arrival::begin(self.now));
+        }
+        self.settle();
+        None
+    }
+
+    /// Refuses a command before it has arrived.
+    fn discard(&mut self, rest: Rest, why: String) -> (Step, usize) {
+        self.input = Input::Discarding(Arrival::begin(self.now), rest);
+        (self.session.refuse(self.arguments.first().map_or(b"", |name| name), why), 0)
+    }
+
+    /// Gets so many bytes for the next command. `None` while it waits for them, and an error once that is in vain.
+    fn await_memory(&mut self, bytes: usize) -> Option<Result<(), String>> {
+        self.settle();
+        let lacking = bytes.saturating_sub(self.reservation().of_next());
+        let is_own = self.client.budget.held() + lacking > self.client.budget.most();
+        let since = *self.lacks_memory.get_or_insert(self.now);
+        let refuse_at = self.facts().refuse_at(since, is_own, self.now);
+        let result = if refuse_at.is_some_and(|at| at <= self.now) {
+            self.reservation().take(bytes)
+        } else if self.reservation().wait_for(bytes) {
+            Ok(())
+        } else {
+            self.input = Input::WaitingForMemory(refuse_at);
+            return None;
+        };
+        self.lacks_memory.take_if(|_| result.is_ok());
+        Some(result)
     }
 }
 

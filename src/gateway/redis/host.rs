@@ -4,6 +4,7 @@
 //! [other threads](offload), within a time limit, and count against the connection's memory as they are made.
 
 use super::listing::Listing;
+use super::reservation::Reservation;
 use super::{Client, TIMEOUT, program};
 use crate::core::coordinator::{Limit, Reply as Stored, Request};
 use crate::core::prefetch::prefetch;
@@ -18,7 +19,6 @@ use crate::location::access::Access;
 use crate::store::calls::{Call, Holding, Recipient, ResultSender, check};
 use crate::store::error::StoreError;
 use crate::store::traffic::Work;
-use crate::wire::budget::Held;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -28,9 +28,6 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::sync::mpsc;
-
-/// Memory is reserved in steps of this size, which is enough for the commands of a usual read.
-const RESERVED_BYTES: usize = 64 << 10;
 
 /// The capacity for results that an idle connection keeps.
 const IDLE_RESULTS: usize = 32;
@@ -62,17 +59,14 @@ pub(super) struct Host {
     /// What has arrived, and the pipeline has not taken yet.
     arrived: Vec<(u64, Result<Box<Stored>, StoreError>)>,
     made: Vec<Made>,
-    /// The memory of the pipeline and the queued commands together.
-    held: Held,
+    pub(super) reservation: Reservation,
     loan: Loan,
-    /// The memory of the watched keys, and of the commands since `MULTI`.
-    pub(super) queued_bytes: usize,
 }
 
 impl Drop for Host {
     fn drop(&mut self) {
-        self.client.memory.places.lock().take_back(&mut self.loan);
-        self.recipient.keep(|| self.held.another_beyond(self.held.bytes().saturating_sub(self.queued_bytes)));
+        self.client.memory.credits.lock().take_back(&mut self.loan);
+        self.recipient.keep(|| self.reservation.of_requests());
     }
 }
 
@@ -80,9 +74,9 @@ impl Host {
     pub(super) fn pipeline(client: Client, access: Option<Access>) -> Pipeline<Host> {
         let ((sender, results), id) =
             (mpsc::unbounded_channel(), client.store.ring.location().sources().random());
-        let (sequence, held) = (client.store.requests.new_sequence(), client.budget.nothing());
-        let (recipient, (calls, local, arrived, made, loan, queued_bytes)) =
-            (Holding::new(sender), Default::default());
+        let (sequence, reservation) =
+            (client.store.requests.new_sequence(), Reservation::new(&client.budget));
+        let (recipient, (calls, local, arrived, made, loan)) = (Holding::new(sender), Default::default());
         let host = Host {
             client,
             access,
@@ -93,9 +87,8 @@ impl Host {
             local,
             arrived,
             made,
-            held,
+            reservation,
             loan,
-            queued_bytes,
         };
         Pipeline::new(host, id)
     }
@@ -110,13 +103,11 @@ impl Host {
         }
     }
 
-    /// Gives back the memory that the pipeline has reserved and doesn't use.
-    pub(super) fn release_unused(pipeline: &Pipeline<Host>) {
-        pipeline.node.held.resize(pipeline.bytes() + pipeline.node.queued_bytes);
-    }
-
-    /// Is ready if there is something for [`Host::take_results`].
+    /// Is ready if there is something for [`Host::take_results`], or the next command has got its memory.
     pub(super) fn poll_results(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        if self.reservation.poll_served(context).is_ready() {
+            return Poll::Ready(());
+        }
         _ = self.results.poll_recv_many(context, &mut self.arrived, REQUESTS_AT_ONCE);
         while let Some(Poll::Ready(made)) = self.local.front_mut().map(|it| it.poll_unpin(context)) {
             self.local.pop_front();
@@ -158,17 +149,12 @@ impl Node for Host {
     type User = Access;
 
     fn reserve(&self, bytes: usize) -> Result<(), String> {
-        let grow =
-            |lacking: usize| self.held.grow(lacking.max(RESERVED_BYTES)).or_else(|_| self.held.grow(lacking));
-        match (bytes + self.queued_bytes).saturating_sub(self.held.bytes()) {
-            0 => Ok(()),
-            lacking => grow(lacking).map_err(|status| status.message().into()),
-        }
+        self.reservation.reserve(bytes)
     }
 
-    fn borrow_places(&mut self, wanted: usize) -> usize {
+    fn borrow_credits(&mut self, wanted: usize) -> usize {
         let client = self.access().client().id;
-        self.client.memory.places.lock().resize(&mut self.loan, client, wanted)
+        self.client.memory.credits.lock().resize(&mut self.loan, client, wanted)
     }
 
     fn has_room_for_listing(&self) -> bool {
@@ -235,7 +221,7 @@ impl Node for Host {
         let work = replies.work(commands.iter().map(|(action, _)| action));
         let output_bytes = if let Replies::Output(output, _) = &replies { output.len() } else { 0 };
         let (held, mut spent) =
-            (self.held.another_beyond(output_bytes.saturating_sub(reserved)), Duration::ZERO);
+            (self.reservation.separate(output_bytes.saturating_sub(reserved)), Duration::ZERO);
         let next = move |(action, version): (Action, Version)| {
             let began =
                 (matches!(replies, Replies::Read(..)) && work > offload::INLINE_WORK).then(processor_time);

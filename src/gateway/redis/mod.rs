@@ -6,6 +6,8 @@
 //! | module | what it does |
 //! | --- | --- |
 //! | `connection` | the loop of one connection |
+//! | `input` | says what that loop waits for |
+//! | `reservation` | holds the memory of the connection |
 //! | `inline` | tells Redis from HTTP |
 //! | `names` | knows which commands there are |
 //! | `session` | knows the user, and answers commands that concern no key |
@@ -22,11 +24,13 @@ mod flush;
 mod host;
 mod info;
 mod inline;
+mod input;
 mod keyspace;
 mod listing;
 mod names;
 mod output;
 mod program;
+mod reservation;
 mod script;
 mod session;
 mod slowlog;
@@ -35,7 +39,7 @@ pub(crate) use connection::serve;
 pub(crate) use inline::is_redis;
 pub(crate) use program::interpreter;
 
-use crate::core::redis::pipeline::Places;
+use crate::core::redis::pipeline::Credits;
 use crate::core::redis::program::MAX_PROGRAM_BYTES;
 use crate::core::redis::resp::MAX_COMMAND_BYTES;
 use crate::core::ring::protocol::TRANSACTIONS;
@@ -67,8 +71,6 @@ pub(crate) struct Client {
     pub(crate) store: Store,
     /// The memory for the requests of its connection.
     pub(crate) budget: Arc<Budget>,
-    /// The same until it has said who it is, if it has to.
-    pub(crate) strangers: Option<Arc<Budget>>,
     /// `None` if everybody may do everything.
     pub(crate) login: Option<Login>,
     pub(crate) memory: Arc<Memory>,
@@ -93,5 +95,5 @@ pub(crate) struct Memory {
     scripts: Scripts,
     statistics: Statistics,
     clients: Clients,
-    places: Mutex<Places>,
+    credits: Mutex<Credits>,
 }

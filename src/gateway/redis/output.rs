@@ -5,7 +5,6 @@
 //! still reads nothing, further commands are refused. Otherwise both ends would wait for each other.
 
 use crate::core::redis::reply::{Reply, Version};
-use crate::wire::budget::Held;
 use bytes::BytesMut;
 use futures_util::FutureExt;
 use std::collections::VecDeque;
@@ -38,7 +37,6 @@ pub(super) struct Output {
     is_due: bool,
     /// Whether the stream may still hold back some of what it has accepted, as TLS does while the network is busy.
     unflushed: bool,
-    held: Held,
     /// When the client has to have read so many of these bytes.
     due: Option<(usize, Instant)>,
     /// When the client last accepted something, or had accepted everything.
@@ -46,15 +44,13 @@ pub(super) struct Output {
 }
 
 impl Output {
-    /// `held` belongs to the memory of the connection.
-    pub(super) fn new(held: Held) -> Self {
+    pub(super) fn new() -> Self {
         Output {
             buffers: VecDeque::new(),
             bytes: 0,
             sent: 0,
             is_due: false,
             unflushed: false,
-            held,
             due: None,
             progress: Instant::now(),
         }
@@ -65,9 +61,14 @@ impl Output {
         self.is_due || self.unflushed
     }
 
-    /// When the client has to have read something, or else it is stuck.
-    pub(super) fn stuck_at(&self) -> Instant {
-        self.progress + STUCK
+    /// The memory of the replies.
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// When the client has to have read something, or else it is stuck. `None` if nothing is due.
+    pub(super) fn stuck_at(&self) -> Option<Instant> {
+        self.is_due().then(|| self.progress + STUCK)
     }
 
     pub(super) fn push(&mut self, reply: &Reply, version: Version) {
@@ -81,7 +82,7 @@ impl Output {
         self.bytes += buffer.len() - before;
     }
 
-    /// Counts the memory of the replies that were pushed. Unless they are due, they may wait for further ones.
+    /// Ends a series of pushes. Unless their replies are due, they may wait for further ones.
     pub(super) fn end_push(&mut self, is_due: bool) {
         if self.bytes == 0 {
             return;
@@ -90,7 +91,6 @@ impl Output {
             self.progress = Instant::now();
         }
         self.is_due |= is_due || self.bytes >= WORTH_SENDING;
-        self.held.resize(self.bytes);
     }
 
     /// Fails if the client has reset the connection. One that has only closed it does so when a reply arrives, so those
@@ -122,7 +122,6 @@ impl Output {
             self.buffers.pop_front();
             self.bytes -= std::mem::take(&mut self.sent);
             self.is_due = self.bytes > 0;
-            self.held.resize(self.bytes);
         }
         Ok(())
     }

@@ -477,7 +477,8 @@ fn without_token(client: &Client) -> Option<Access> {
     access.map(|access| access.at(client.address))
 }
 
-const NO_AUTH: &str = "NOAUTH Authentication required: the password is the token of a user; nothing was done";
+pub(super) const NO_AUTH: &str =
+    "NOAUTH Authentication required: the password is the token of a user; nothing was done";
 
 const WATCHED: &str =
     "EXECABORT Transaction discarded because the WATCH before it was refused; nothing was done";

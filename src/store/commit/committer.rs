@@ -428,12 +428,12 @@ fn enqueue(
     if writes == 1 || bytes < backlog::LARGE {
         return backlog.push(Waiting { job: (batch, (writes, asker)), writes, bytes, arrived });
     }
-    let (nothing, mut numbers) = (asker.held.another_beyond(0), 0..);
+    let (nothing, mut numbers) = (asker.held.empty(), 0..);
     let all = Arc::new(Mutex::new(asker));
     for (at, (_, write, _)) in batch.split(vec![(); writes], |_| numbers.next()).into_iter().enumerate() {
         let all = all.clone();
         let done = Box::new(move |_, answers| (all.lock().done)(at, answers));
-        enqueue(write, arrived, Asker { done, held: nothing.another_beyond(0) }, replica, backlog);
+        enqueue(write, arrived, Asker { done, held: nothing.empty() }, replica, backlog);
     }
 }
 

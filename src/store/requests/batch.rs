@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-/// The most items that a batch has in progress. It keeps a few batches from taking all places in the node's queue.
+/// The most items that a batch has in progress. It keeps a few batches from filling the node's queue.
 const AT_ONCE: usize = 128;
 
 /// The most items in one batch.

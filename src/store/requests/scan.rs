@@ -335,7 +335,7 @@ impl Requests {
         let wanted = Wanted { whole_segments: true, ..Wanted::keys(convert::prefix(prefix)?, deadline) };
         let (from, permit) =
             (Cursor { segment: from, after: Bytes::new() }, self.turn_to_scan(access, deadline).await?);
-        self.spawn_scan(wanted, Start::BySegment(from), at_least, access, permit)
+        self.spawn_scan(wanted, Start::BySegment(from), at_least, access, permit).await
     }
 
     /// Starts a scan of reserved keys, for this node itself.
@@ -402,11 +402,11 @@ impl Requests {
             None => Start::BySegment(convert::page_token(&page_token, layout.segments)?),
         };
         let limit = if request.limit == 0 { u64::MAX } else { request.limit };
-        self.spawn_scan(wanted, from, limit, access, permit)
+        self.spawn_scan(wanted, from, limit, access, permit).await
     }
 
     /// Starts a scan, which keeps its permit until it ends, and its memory until the caller has dropped its results.
-    fn spawn_scan(
+    async fn spawn_scan(
         self: &Arc<Self>,
         wanted: Wanted,
         from: Start,
@@ -415,7 +415,7 @@ impl Requests {
         permit: OwnedSemaphorePermit,
     ) -> Result<Scanning, StoreError> {
         let (requests, access, segments) = (self.clone(), access.clone(), self.ring.layout()?.segments);
-        let memory = Arc::new(ScanMemory::new(self.memory_of(&access))?);
+        let memory = Arc::new(ScanMemory::new(self.memory_of(&access)).await?);
         let ((sender, receiver), of_results) = (mpsc::channel(1), memory.clone());
         tasks::spawn(async move {
             let mut message = Message::new(sender, access, wanted.prefix.clone(), limit);
@@ -704,7 +704,7 @@ mod tests {
                     &wanted,
                     Cursor { segment: Segment(0), after },
                     1,
-                    &ScanMemory::new(requests.budget.nothing()).unwrap(),
+                    &ScanMemory::new(requests.budget.nothing()).await.unwrap(),
                     &mut message,
                 )
                 .await

@@ -156,7 +156,8 @@ impl Driver {
         });
         self.reads.client = payer.unwrap_or(self.reads.client);
         if payer.is_none() {
-            let turn = state.start.as_mut().and_then(Start::give_way);
+            let bytes = state.watch.bytes();
+            let turn = state.start.as_mut().and_then(|start| start.give_way(&self.keys, bytes));
             self.turn = Some(turn.ok_or_else(|| StoreError::exhausted(TOO_MANY_KEYS))?);
             self.replace_watch(&mut state)?;
             self.polls.clear();
@@ -173,7 +174,7 @@ impl Driver {
         for action in actions {
             match action {
                 WatchAction::Poll(owner, number, poll) => {
-                    let answer = self.watches.clone().poll(owner, poll, self.keys.another_beyond(0));
+                    let answer = self.watches.clone().poll(owner, poll, self.keys.empty());
                     self.polls.insert(owner, (number, answer.boxed()));
                 }
                 WatchAction::Read { number, keys, optimistic } => self.reads.begin(number, keys, optimistic),

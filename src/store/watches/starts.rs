@@ -4,14 +4,11 @@
 //! out of memory beside such others drops its keys, and begins again from its client's marker. Those that do so take
 //! turns. So a watch ends for lack of memory only if it doesn't fit alone.
 
+use crate::wire::budget::Held;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use std::sync::Arc;
-use std::time::Duration;
-use tokio::sync::{Mutex, OwnedMutexGuard};
-
-/// The pause before a watch begins again. The others that start may be waiting for slow clients.
-const PAUSE: Duration = Duration::from_millis(100);
+use tokio::sync::{Mutex, OwnedMutexGuard, watch};
 
 /// The right to begin again.
 pub(super) type Turn = OwnedMutexGuard<()>;
@@ -20,33 +17,43 @@ pub(super) type Turn = OwnedMutexGuard<()>;
 #[derive(Default)]
 pub(super) struct Starts {
     turns: Arc<Mutex<()>>,
-    /// Each one that doesn't wait for its turn has a clone.
-    running: Arc<()>,
+    /// Each one that doesn't wait for its turn has a receiver.
+    running: watch::Sender<()>,
 }
 
 /// One watch that is not shared yet.
 pub(super) struct Start {
     all: Arc<Starts>,
-    running: Option<Arc<()>>,
+    running: Option<watch::Receiver<()>>,
     turn: Option<Turn>,
 }
 
 impl Start {
     pub(super) fn new(all: Arc<Starts>) -> Self {
-        Start { running: Some(all.running.clone()), turn: None, all }
+        Start { running: Some(all.running.subscribe()), turn: None, all }
     }
 
-    /// Stops it, and returns the wait for its turn. `None` if no other one runs, so that waiting would not help.
-    pub(super) fn give_way(&mut self) -> Option<BoxFuture<'static, Turn>> {
+    /// Stops it, because it lacks memory for so many `bytes` in `keys`. Returns the wait for its turn, and then for that
+    /// memory or the end of the others. `None` if no other one runs, so that waiting would not help.
+    pub(super) fn give_way(&mut self, keys: &Held, bytes: usize) -> Option<BoxFuture<'static, Turn>> {
         self.running = None;
         self.turn = None;
-        let turns = self.all.turns.clone();
-        let turn = tokio::time::sleep(PAUSE).then(|()| turns.lock_owned());
-        (Arc::strong_count(&self.all.running) > 1).then(|| turn.boxed())
+        let (all, keys) = (self.all.clone(), keys.empty());
+        let turn = async move {
+            let turn = all.turns.clone().lock_owned().await;
+            tokio::select! {
+                biased;
+                () = all.running.closed() => {}
+                // It has not seen all its keys yet. With twice the memory, it begins again only a few times.
+                _free = keys.wait_for(2 * bytes) => {}
+            }
+            turn
+        };
+        (self.all.running.receiver_count() > 0).then(|| turn.boxed())
     }
 
     pub(super) fn resume(&mut self, turn: Turn) {
-        self.running = Some(self.all.running.clone());
+        self.running = Some(self.all.running.subscribe());
         self.turn = Some(turn);
     }
 }

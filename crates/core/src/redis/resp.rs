@@ -44,7 +44,7 @@ pub enum Received {
     TooLarge(Rest),
 }
 
-/// The rest of a command that is too large. It is read and discarded, so that the client can go on.
+/// The rest of a command that is refused before it has arrived. It is read and discarded, so that the client can go on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Rest {
     /// The rest of the present argument.
@@ -114,9 +114,7 @@ impl Parser {
             let Some(length) = argument(received, &mut at)? else { return Ok(Received::Part) };
             let end = at + length;
             if end > MAX_COMMAND_BYTES || self.count > MAX_ARGUMENTS {
-                let rest = Rest { bytes: length + 2, arguments: self.count - self.arguments.len() - 1 };
-                (*self, *received) = (Parser::default(), BytesMut::from(&received[at..]));
-                return Ok(Received::TooLarge(rest));
+                return Ok(Received::TooLarge(self.give_up(received, into)));
             }
             match received.get(end..end + 2) {
                 Some(b"\r\n") => self.arguments.push(at as u32..end as u32),
@@ -132,6 +130,15 @@ impl Parser {
         let whole = received.split_to(std::mem::take(&mut self.at)).freeze();
         into.extend(self.arguments.drain(..).map(|at| whole.slice(at.start as usize..at.end as usize)));
         Ok(Received::Command(whole))
+    }
+
+    /// Drops what has arrived of a list that is not complete, and puts its name into `into` if that is there.
+    pub fn give_up(&mut self, received: &mut BytesMut, into: &mut Vec<Bytes>) -> Rest {
+        let Parser { at, count, arguments, .. } = std::mem::take(self);
+        let name = arguments.first().map(|name| &received[name.start as usize..name.end as usize]);
+        into.extend(name.map(Bytes::copy_from_slice));
+        *received = BytesMut::from(&received[at..]);
+        Rest { bytes: 0, arguments: count - arguments.len() }
     }
 
     /// Takes an inline command. From here on it has the text that a library would have sent.

@@ -1,21 +1,25 @@
 //! Scenes of overload: three nodes whose disks have a limited speed, greedy clients, and modest ones beside them.
 //!
-//! The coordinators and the replicas are the real ones. No node restarts here and no layout changes, so that a scene can
-//! have many thousands of requests. Each scene must keep four rules:
+//! The coordinators, the accounts and the replicas are the real ones. No node restarts here and no layout changes, so
+//! that a scene can have many thousands of requests. Each scene must keep four rules:
 //!
 //! - The greedy clients get most of the work done that the disks can do.
 //! - Hardly any of their writes has an unknown outcome.
 //! - A modest client gets no error, and is served quickly.
 //! - The values of requests and answers take a limited amount of memory.
 
+mod memory;
+
 use crate::env::{MS, Micros};
 use crate::setting;
 use bytes::Bytes;
 use check::rng::Rng;
+use memory::Memory;
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
+use thrifty_core::accounts;
 use thrifty_core::coordinator::{
     Client, Coordinator, Ended, Failure, Frame, Input, Limit, Now, Operation, Request, RequestId, Submitted,
     Ticket, Waiter,
@@ -65,6 +69,8 @@ enum Work {
     Put,
     /// The key has no value until the [judged](JUDGED) part begins.
     Get,
+    /// A transaction with such a get.
+    GetInTransaction,
     Transaction,
     /// It writes the key of the first caller instead.
     ContendedTransaction,
@@ -117,6 +123,8 @@ struct Scene {
     hang: Micros,
     /// If set, the last disk has only this speed. From that time on it is needed, because the first one answers no more.
     straggler: Option<(u64, Micros)>,
+    /// In each period of the second time, others take nearly all memory of each node for the first time.
+    crowded: (Micros, Micros),
     length: Micros,
     callers: &'static [Callers],
     /// The bytes in a second that the greedy callers must get written, and the longest time of a modest write.
@@ -134,6 +142,7 @@ const BULK: Scene = Scene {
     distance: 100,
     hang: 0,
     straggler: None,
+    crowded: (0, SECOND),
     length: 15 * SECOND,
     callers: &[GREEDY],
     least_rate: 4_000_000,
@@ -146,7 +155,7 @@ const SMALL: Callers = Callers { count: 3_000, bytes: 100, pauses: (0, 50 * MS),
 const FLOOD: Scene =
     Scene { name: "a flood of small puts", speed: 1_000_000, callers: &[SMALL], least_rate: 800_000, ..BULK };
 
-const SCENES: [Scene; 18] = [
+const SCENES: [Scene; 21] = [
     Scene { slowest: 200 * MS, ..BULK },
     Scene {
         name: "large writes and slow syncs",
@@ -274,6 +283,41 @@ const SCENES: [Scene; 18] = [
         ..BULK
     },
     Scene {
+        name: "more large writes than fit into memory",
+        callers: &[
+            Callers { count: 3_000, connections: 1_000, ..GREEDY },
+            Callers { bytes: 100_000, ..MODEST },
+        ],
+        least_rate: 3_000_000,
+        // A sixth of each node's memory.
+        memory: 340_000_000,
+        ..BULK
+    },
+    Scene {
+        name: "transactions that wait for memory",
+        speed: 50_000_000,
+        crowded: (3 * SECOND, 4 * SECOND),
+        length: 24 * SECOND,
+        callers: &[
+            Callers { work: Work::Transaction, count: 4, timeout: 20 * SECOND, ..GREEDY },
+            Callers { work: Work::Transaction, bytes: 250_000, timeout: 20 * SECOND, ..MODEST },
+        ],
+        least_rate: 3_000_000,
+        slowest: 3_300 * MS,
+        ..BULK
+    },
+    Scene {
+        name: "transactions whose values become large",
+        speed: 50_000_000,
+        distance: 15 * MS,
+        length: 11 * SECOND,
+        callers: &[Callers { work: Work::GetInTransaction, count: 1_500, timeout: 10 * SECOND, ..GREEDY }],
+        least_rate: 25_000_000,
+        // Each of the three nodes reads 256 values at once.
+        memory: 192_000_000,
+        ..BULK
+    },
+    Scene {
         name: "minutes of overload, in which every write waits for all before it",
         speed: 2_000_000,
         group: 1,
@@ -307,6 +351,8 @@ type Asked = (usize, Ticket, Question);
 enum Event {
     Call(usize),
     Abandon(usize, Rc<Cell<bool>>),
+    /// A request of this caller has waited for memory for half of its timeout.
+    Refuse(usize, accounts::Ticket, usize),
     /// The keys that are read get their values.
     Fill,
     Input(usize, Input<Caller>),
@@ -316,6 +362,7 @@ enum Event {
 
 struct Node {
     coordinator: Coordinator<Caller>,
+    memory: Memory<(usize, Input<Caller>)>,
     replica: Replica<MemoryEngine>,
     speed: u64,
     backlog: Backlog<Asked>,
@@ -378,6 +425,7 @@ impl World {
             let slower = scene.straggler.filter(|_| at == NODES - 1).map(|(speed, _)| speed);
             Node {
                 coordinator: Coordinator::new(id_of(at), layout.clone(), seed),
+                memory: Memory::new(),
                 replica,
                 speed: slower.unwrap_or(scene.speed) * rng.range(95, 111) / 100,
                 backlog: Backlog::new(scene.group),
@@ -416,6 +464,12 @@ impl World {
                     is_gone.set(true);
                     self.call(caller);
                 }
+                Event::Refuse(node, ticket, caller) => {
+                    if self.nodes[node].memory.accounts.cancel(ticket) {
+                        self.answered(caller, Micros::MAX, Err(&Failure::Overloaded));
+                        self.begin_served(node);
+                    }
+                }
                 Event::Fill => self.fill(),
                 Event::Input(node, input) => self.step(node, input),
                 Event::Ask(node, asked) => self.ask(node, asked),
@@ -453,6 +507,9 @@ impl World {
         let operation = match work {
             Work::Put => Operation::Change(change),
             Work::Get => Operation::Get,
+            Work::GetInTransaction => {
+                Operation::Transact(Arc::new(Transaction::of(vec![(key.clone(), Item::Get)])))
+            }
             Work::Transaction | Work::ContendedTransaction => {
                 Operation::Transact(Arc::new(Transaction::of(vec![(key.clone(), Item::Change(change))])))
             }
@@ -461,19 +518,28 @@ impl World {
         if let Some(patience) = patience {
             self.after(patience, Event::Abandon(caller, is_gone.clone()));
         }
-        self.requested += callers.sent_bytes();
-        self.tally.memory = self.tally.memory.max(self.requested);
         let (request, waiter) = (
             Request::new(key, operation, Consistency::Quorum),
             Caller::Own(client, caller, self.now, is_gone),
         );
         let node = self.rng.below(NODES as u64) as usize;
-        self.step(node, World::submit(request, waiter, Moment::from_micros(self.now + timeout)));
+        let input = World::submit(request, waiter, Moment::from_micros(self.now + timeout));
+        let ticket = self.nodes[node].memory.wait(client, callers.sent_bytes(), (caller, input));
+        self.after(timeout / 2, Event::Refuse(node, ticket, caller));
+        self.begin_served(node);
+    }
+
+    /// Gives a coordinator the requests that have got their memory.
+    fn begin_served(&mut self, node: usize) {
+        for (caller, input) in self.nodes[node].memory.accounts.take_served() {
+            self.requested += self.callers[caller].0.sent_bytes();
+            self.tally.memory = self.tally.memory.max(self.requested);
+            self.step(node, input);
+        }
     }
 
     fn fill(&mut self) {
-        for (caller, (.., value)) in self.callers.iter().enumerate().filter(|(_, it)| it.0.work == Work::Get)
-        {
+        for (caller, (.., value)) in self.callers.iter().enumerate().filter(|(_, it)| it.0.reads()) {
             let record = Record::value(Version { hlc: at_ms(self.start_ms), node: 1 }, value.clone());
             let write = [Question::new(self.layout.epoch, key_of(caller), Ask::Write(record.into()))];
             self.nodes.iter().for_each(|node| _ = node.replica.handle(&write).expect("memory doesn't fail"));
@@ -483,6 +549,9 @@ impl World {
     fn step(&mut self, node: usize, input: Input<Caller>) {
         if matches!(input, Input::Tick) {
             self.after(TICK, Event::Input(node, Input::Tick));
+            let (Node { coordinator, memory, .. }, (crowded, period)) =
+                (&mut self.nodes[node], self.scene.crowded);
+            coordinator.limit_memory(memory.count(coordinator.bytes(), self.now % period < crowded));
         }
         let (Node { coordinator, replica, .. }, now_ms) =
             (&mut self.nodes[node], self.start_ms + self.now / MS);
@@ -518,6 +587,7 @@ impl World {
             }
         }
         out.ended.into_iter().for_each(|ended| self.ended(node, ended));
+        self.begin_served(node);
     }
 
     fn ask(&mut self, node: usize, asked: Asked) {
@@ -591,13 +661,19 @@ impl World {
                 );
             }
         };
-        let callers @ Callers { role, bytes, pauses, patience, .. } = self.callers[caller].0;
+        let (callers, client, _) = self.callers[caller];
         self.requested -= callers.sent_bytes();
+        self.nodes[node].memory.release(client, callers.sent_bytes());
+        self.answered(caller, self.now - since, result.as_ref().map(drop));
+    }
+
+    fn answered(&mut self, caller: usize, took: Micros, result: Result<(), &Failure>) {
+        let Callers { role, bytes, pauses, patience, .. } = self.callers[caller].0;
         if patience.is_none() {
-            let is_answered = matches!(result, Ok(_) | Err(Failure::NotFound));
+            let is_answered = matches!(result, Ok(()) | Err(Failure::NotFound));
             self.after(if is_answered { pauses.0 } else { pauses.1 }, Event::Call(caller));
         }
-        let (tally, is_unknown) = (&mut self.tally, result.as_ref().is_err_and(|why| why.is_unknown()));
+        let (tally, is_unknown) = (&mut self.tally, result.is_err_and(Failure::is_unknown));
         match role {
             _ if self.now + JUDGED < self.scene.length => {}
             Role::Greedy => {
@@ -607,7 +683,7 @@ impl World {
             }
             Role::Modest => {
                 *(if result.is_ok() { &mut tally.modest_served } else { &mut tally.modest_failed }) += 1;
-                tally.modest_slowest = tally.modest_slowest.max(self.now - since);
+                tally.modest_slowest = tally.modest_slowest.max(took);
             }
             Role::Rival | Role::Hanging | Role::Failing => {}
         }
@@ -615,8 +691,12 @@ impl World {
 }
 
 impl Callers {
+    fn reads(&self) -> bool {
+        matches!(self.work, Work::Get | Work::GetInTransaction)
+    }
+
     fn sent_bytes(&self) -> u64 {
-        if self.work == Work::Get { 0 } else { self.bytes as u64 }
+        if self.reads() { 0 } else { self.bytes as u64 }
     }
 }
 

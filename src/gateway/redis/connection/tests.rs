@@ -1,4 +1,5 @@
 use super::super::interpreter;
+use super::super::output::DELIVERY;
 use super::*;
 use crate::core::redis::pipeline::{Loan, REQUESTS_AT_ONCE};
 use crate::core::ring::layout::Kind;
@@ -11,6 +12,7 @@ use crate::storage::engine::memory::MemoryEngine;
 use crate::storage::vault::MemoryVault;
 use crate::store::Store;
 use crate::store::tests::member_of;
+use crate::wire::arrival::ARRIVAL;
 use crate::wire::budget::Budget;
 use futures_util::FutureExt;
 use std::sync::Arc;
@@ -34,7 +36,7 @@ async fn store() -> Store {
 async fn client(budget: usize) -> Client {
     let (budget, memory) = (Budget::new(budget), Arc::default());
     let store = store().await;
-    Client { store, budget, strangers: None, login: None, memory, address: None }
+    Client { store, budget, login: None, memory, address: None }
 }
 
 #[tokio::test(start_paused = true)]
@@ -56,7 +58,7 @@ async fn a_client_that_has_sent_its_whole_pipeline_may_read_slowly() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn deep_pipelines_of_many_connections_share_the_places_of_their_node_and_return_them() {
+async fn deep_pipelines_of_many_connections_share_the_credits_of_their_node_and_return_them() {
     // The other owners never answer.
     let client = Client { store: member_of(ring_of(3, 3, 4)).await, ..client(1 << 30).await };
     let mut connections = JoinSet::new();
@@ -70,8 +72,8 @@ async fn deep_pipelines_of_many_connections_share_the_places_of_their_node_and_r
     let in_flight = client.store.requests.in_flight();
     assert!((4_000..6_000).contains(&in_flight), "{in_flight}");
     connections.shutdown().await;
-    let (places, id) = (&client.memory.places, Access::FULL.client().id);
-    assert_eq!(places.lock().resize(&mut Loan::default(), id, REQUESTS_AT_ONCE), REQUESTS_AT_ONCE);
+    let (credits, id) = (&client.memory.credits, Access::FULL.client().id);
+    assert_eq!(credits.lock().resize(&mut Loan::default(), id, REQUESTS_AT_ONCE), REQUESTS_AT_ONCE);
 }
 
 /// The replies to these commands, of which each word is an argument. They are sent before the first reply is read.
@@ -146,6 +148,41 @@ async fn commands_wait_for_memory_that_other_connections_use() {
     assert_eq!(ours.read_u8().await.unwrap(), b'+');
 }
 
+fn set(bytes: usize) -> String {
+    format!("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n${bytes}\r\n{}\r\n", "x".repeat(bytes))
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_large_command_waits_for_the_memory_of_others_and_is_answered_even_if_none_comes() {
+    for (kept_for, word) in [(DELIVERY / 2, "+OK"), (2 * DELIVERY, "-OOM")] {
+        let (all, client) = (Budget::new(4 << 20), client(0).await);
+        let others = all.hold(all.most() - 200_000).unwrap();
+        tokio::spawn(sleep(kept_for).map(|()| drop(others)));
+        let (mut ours, theirs) = tokio::io::duplex(1 << 14);
+        tokio::spawn(serve(theirs, Client { budget: all.share(2 << 20), ..client }));
+        let (began, mut replies) = (Instant::now(), String::new());
+        ours.write_all(format!("{}PING\r\nQUIT\r\n", set(500_000)).as_bytes()).await.unwrap();
+        assert_eq!(began.elapsed(), kept_for.min(DELIVERY));
+        ours.read_to_string(&mut replies).await.unwrap();
+        assert!(replies.starts_with(word) && replies.ends_with("\r\n+PONG\r\n+OK\r\n"), "{replies}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_large_command_gets_a_reply_although_unread_replies_have_all_the_memory() {
+    let echo = format!("ECHO {}", "x".repeat(300_000));
+    let all = replies(1 << 20, &[&[&echo[..]; 10][..], &["QUIT"]].concat()).await;
+    let (served, refused) = (all.matches("$300000").count(), all.matches("-OOM ").count());
+    assert!(served >= 3 && refused > 0 && served + refused == 10, "{served} and {refused}");
+}
+
+#[tokio::test]
+async fn a_transaction_after_a_watch_that_is_too_large_is_not_carried_out() {
+    let watch = format!("WATCH {}", "x".repeat(5 << 20));
+    let all = replies(32 << 20, &[&watch, "MULTI", "SET n 1", "EXEC", "GET n", "QUIT"]).await;
+    assert!(all.starts_with("-ERR a command has at most") && all.ends_with("$-1\r\n+OK\r\n"), "{all}");
+}
+
 #[tokio::test]
 async fn a_transaction_without_one_of_its_commands_is_not_carried_out() {
     let commands = [&["MULTI"][..], &["INCR n"; 20], &["EXEC", "GET n", "QUIT"]].concat();
@@ -159,7 +196,7 @@ async fn a_transaction_without_one_of_its_commands_is_not_carried_out() {
 
 #[tokio::test(start_paused = true)]
 async fn a_transaction_that_exceeds_the_memory_of_its_connection_hears_the_limit() {
-    // The limit is reached at many places of a command that is still arriving.
+    // The limit is reached at many points of a command that is still arriving.
     let large = (0..8).map(|step| (300_000 + 700 * step, 5));
     for (size, count) in large.chain([(1, 2000)]) {
         let set = format!("SET k {}", "x".repeat(size));
@@ -175,7 +212,7 @@ async fn a_client_is_not_too_slow_because_its_connection_waits_for_a_thread() {
     let threads = offload::THREADS.free.acquire_many(offload::cores() as u32).await.unwrap();
     let (mut ours, theirs) = tokio::io::duplex(1 << 20);
     tokio::spawn(serve(theirs, client(4 << 20).await));
-    let set = format!("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$300000\r\n{}\r\n", "x".repeat(300_000));
+    let set = set(300_000);
     ours.write_all(format!("MULTI\r\n{set}*1\r\n$4\r\nQU").as_bytes()).await.unwrap();
     sleep(2 * ARRIVAL).await;
     drop(threads);

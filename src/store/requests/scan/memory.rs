@@ -22,9 +22,8 @@ const AHEAD_BYTES: u32 = 2 << 20;
 /// So many values are in the messages that the client has not read yet.
 const UNREAD_VALUES: usize = 3;
 
-/// A scan that lacks memory looks so often whether there is some, and this many times.
-const MEMORY_CHECK: Duration = Duration::from_millis(10);
-const MEMORY_CHECKS: usize = 200;
+/// How long a scan waits for memory.
+const MEMORY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// See the module's documentation.
 pub(super) struct ScanMemory {
@@ -37,14 +36,14 @@ pub(super) struct ScanMemory {
 
 impl ScanMemory {
     /// Reserves the memory of a new scan in `held`.
-    pub(super) fn new(held: Held) -> Result<Self, StoreError> {
-        held.grow(BASE_BYTES)?;
+    pub(super) async fn new(held: Held) -> Result<Self, StoreError> {
+        held.grow_within(BASE_BYTES, MEMORY_TIMEOUT).await?;
         Ok(ScanMemory { held, largest: AtomicU32::new(0), ahead: Semaphore::new(AHEAD_BYTES as usize) })
     }
 
     /// A separate part of the same account, which holds nothing yet.
     pub(super) fn another(&self) -> Held {
-        self.held.another_beyond(0)
+        self.held.empty()
     }
 
     /// Reads items, `at_once` at a time, and returns the results in their order. `read` gets an item and an allowance,
@@ -92,12 +91,9 @@ impl ScanMemory {
 
     /// Makes sure that the scan has memory for a value of this size from now on.
     async fn reserve(&self, size: u32) -> Result<(), StoreError> {
-        let mut checks = 1..MEMORY_CHECKS;
-        while !self.can_read_ahead(size)
-            && let Err(lacking) = self.held.grow(self.lacking(size as usize))
-        {
-            checks.next().ok_or(lacking)?;
-            tokio::time::sleep(MEMORY_CHECK).await;
+        let lacking = if self.can_read_ahead(size) { 0 } else { self.lacking(size as usize) };
+        if lacking > 0 {
+            self.held.grow_within(lacking, MEMORY_TIMEOUT).await?;
         }
         self.largest.fetch_max(size, Ordering::Relaxed);
         Ok(())
@@ -115,7 +111,7 @@ mod tests {
 
     /// Reads values of these sizes. Returns the results, and the most bytes that were read and not yet taken.
     async fn read_all(budget: usize, sizes: Vec<u32>) -> (Vec<Option<u32>>, u32) {
-        let memory = ScanMemory::new(Budget::new(budget).hold(0).unwrap()).unwrap();
+        let memory = ScanMemory::new(Budget::new(budget).hold(0).unwrap()).await.unwrap();
         let (ahead, mut peak, mut results) = (&Cell::new(0), 0, Vec::new());
         let read = |size: u32, allowance: Option<u32>| async move {
             // Small values overtake large ones.

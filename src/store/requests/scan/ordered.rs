@@ -180,7 +180,7 @@ mod tests {
         let mut message = Message::new(sender, Access::FULL, Bytes::new(), u64::MAX);
         message.begun -= MESSAGE_AFTER;
 
-        let memory = ScanMemory::new(store.requests.budget.nothing()).unwrap();
+        let memory = ScanMemory::new(store.requests.budget.nothing()).await.unwrap();
         store.requests.scan_ordered(&wanted, merge, &memory, &mut message).await.unwrap();
 
         let tokens: Vec<_> = std::iter::from_fn(|| Some(parts.try_recv().ok()?.unwrap().next)).collect();

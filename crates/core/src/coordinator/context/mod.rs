@@ -26,7 +26,7 @@ pub use memory::{LEAST_ALLOWANCE, MemoryLimits};
 pub(crate) use pending::{Pending, Place, ReplyTo};
 pub(crate) use stall::STALL;
 
-use super::{Failure, Limit, Now, Outputs, Reply, Request, RequestId, RoundId, Waiter};
+use super::{Failure, LeadId, Limit, Now, Outputs, Reply, Request, RequestId, RoundId, Waiter};
 use crate::mutants::{Mutant, planted};
 use crate::record::clock::at_ms;
 use crate::repeat::{Window, WriteId, after_upload};
@@ -40,7 +40,7 @@ use crate::ring::token::{Segment, Token};
 use failure_detector::FailureDetector;
 use grace::GracePeriod;
 use rankings::Rankings;
-use slotmap::SlotMap;
+use slotmap::{SecondaryMap, SlotMap};
 use stall::Stall;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -77,6 +77,8 @@ pub(crate) struct Context<W> {
     pub(crate) memory: MemoryLimits,
     /// The bytes of the values that all leads have.
     pub(crate) led_bytes: usize,
+    /// The part of each lead in these.
+    pub(crate) bytes_by_lead: SecondaryMap<LeadId, usize>,
     pub(crate) due: VecDeque<Due>,
     pub(crate) out: Outputs<W>,
     rankings: Rankings,
@@ -98,6 +100,7 @@ impl<W> Context<W> {
             grace: GracePeriod::default(),
             memory: MemoryLimits::default(),
             led_bytes: 0,
+            bytes_by_lead: SecondaryMap::new(),
             due: VecDeque::new(),
             out: Outputs::default(),
             rankings: Rankings::default(),

@@ -10,11 +10,11 @@
 //!   wait in a circle, and each becomes the oldest in the end.
 //! - Nothing is written under a lock that a [collection](crate::replica::collection) may have removed.
 
-use super::Executor;
 use super::latches::LatchMode;
 use super::results::{done, ended, expired, looked};
 use super::rounds::{Round, Task};
-use crate::coordinator::context::{Context, Event, ReplyTo};
+use super::{Executor, ExecutorPlace};
+use crate::coordinator::context::{Context, Event, Place, ReplyTo};
 use crate::coordinator::{Excess, Failure, Now, Operation, Reply, Request, RequestId, RequestKind, Waiter};
 use crate::mutants::{Mutant, planted};
 use crate::record::database::is_internal;
@@ -101,6 +101,8 @@ struct Lease {
     held: BTreeSet<Token>,
     /// The bytes of its holds.
     bytes: usize,
+    /// The bytes that it needed on this node when it was refused memory.
+    needed: Option<usize>,
     /// The held keys for which other requests have waited.
     contested: BTreeSet<Token>,
     /// The positions of the keys that it has lost. The reply to its next `Keep` has them.
@@ -141,10 +143,26 @@ impl Holds {
         self.leases.entry(attempt).or_default().bytes += bytes;
     }
 
-    /// Whether an attempt may hold so many bytes more.
-    fn has_room<W>(&self, attempt: AttemptId, bytes: usize, cx: &Context<W>) -> bool {
+    /// Whether the node has so many bytes free for transactions.
+    pub(super) fn has_free<W>(&self, bytes: usize, cx: &Context<W>) -> bool {
         self.bytes + cx.led_bytes + bytes <= cx.memory.total
-            || cx.memory.are_few(self.leases.get(&attempt).map_or(0, |lease| lease.bytes) + bytes)
+    }
+
+    /// Whether an attempt may hold so many bytes more for this step. If not, its lease remembers what it needed.
+    fn admit<W>(&mut self, attempt: AttemptId, step: RequestId, bytes: usize, cx: &Context<W>) -> bool {
+        if self.has_free(bytes, cx) {
+            return true;
+        }
+        let lease = self.leases.entry(attempt).or_default();
+        if cx.memory.are_few(lease.bytes + bytes) {
+            return true;
+        }
+        let led = match cx.requests[step].reply_to {
+            ReplyTo::Lead { lead, .. } => cx.bytes_by_lead.get(lead).copied().unwrap_or(0),
+            _ => 0,
+        };
+        (lease.needed, lease.lingers) = (lease.needed.max(Some(lease.bytes + led + bytes)), true);
+        false
     }
 
     fn is_aborted(&self, attempt: AttemptId) -> bool {
@@ -199,7 +217,7 @@ fn replacement(content: &Record) -> Record {
 }
 
 /// The reply to a step.
-fn stepped<W>(version: Version, cx: &Context<W>) -> Reply {
+pub(super) fn stepped<W>(version: Version, cx: &Context<W>) -> Reply {
     Reply::new(RequestKind::Step, version, Consistency::Quorum, cx.layout.epoch)
 }
 
@@ -271,7 +289,7 @@ impl Executor {
             epoch: cx.layout.epoch,
             writing: None,
         };
-        let fits = self.holds.has_room(attempt, hold.bytes(), cx);
+        let fits = self.holds.admit(attempt, id, hold.bytes(), cx);
         self.holds.count(attempt, hold.bytes());
         self.holds.keys.insert(token, hold);
         let failure = match self.holds.is_aborted(attempt) {
@@ -297,7 +315,7 @@ impl Executor {
             return;
         };
         let (token, attempt) = (*token, *attempt);
-        if matches!(&**step, Step::Propose(new) if !self.holds.has_room(attempt, new.value_bytes(), cx)) {
+        if matches!(&**step, Step::Propose(new) if !self.holds.admit(attempt, id, new.value_bytes(), cx)) {
             return cx.end(id, Err(Failure::TooLarge(Excess::Held)));
         }
         let is_ours = |hold: &&mut Hold| hold.attempt == attempt && hold.key == key && hold.writing.is_none();
@@ -369,12 +387,17 @@ impl Executor {
         }
     }
 
-    /// Carries out a [`Step::Abort`].
+    /// Carries out a [`Step::Abort`]. If the attempt has lacked memory here, the reply waits until that is free.
     fn abort(&mut self, id: RequestId, attempt: AttemptId, cx: &mut Context<impl Waiter>, now: &Now<'_>) {
         let lease = self.holds.renew(attempt, now.moment);
         (lease.lingers, lease.is_aborted) = (true, true);
+        let needed = lease.needed;
         self.next_to_end(attempt, cx).into_iter().for_each(|token| self.give_up(token, cx, now));
-        cx.end(id, Ok(Box::new(stepped(Version::ABSENT, cx))));
+        match needed {
+            // Its whole need is not known. An eighth more lets each attempt get clearly further than the last.
+            Some(bytes) => cx.requests[id].place = Place::Executor(ExecutorPlace::Memory(bytes + bytes / 8)),
+            None => cx.end(id, Ok(Box::new(stepped(Version::ABSENT, cx)))),
+        }
     }
 
     /// Ends the holds of the attempts that are aborted, or whose leases are over.

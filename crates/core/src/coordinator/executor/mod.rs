@@ -25,6 +25,7 @@ mod rounds;
 use super::context::{Context, Due, Pending, Place};
 use super::{Cause, Failure, Now, RequestId, RoundId, Waiter};
 use crate::mutants::{Mutant, planted};
+use crate::record::Version;
 use crate::repeat::fate::History;
 use crate::request::machine::{Action, Outcome};
 use crate::ring::layout::Layout;
@@ -76,6 +77,8 @@ pub(crate) enum ExecutorPlace {
     Latch,
     /// The end of its round.
     Round,
+    /// So many free bytes, for the next attempt of the transaction that it aborts.
+    Memory(usize),
 }
 
 impl ExecutorPlace {
@@ -83,7 +86,7 @@ impl ExecutorPlace {
     pub(crate) fn cause(self) -> Option<Cause> {
         match self {
             ExecutorPlace::Time => Some(Cause::Ring),
-            ExecutorPlace::Deferred => Some(Cause::Queue),
+            ExecutorPlace::Deferred | ExecutorPlace::Memory(_) => Some(Cause::Queue),
             ExecutorPlace::Latch => Some(Cause::Key),
             ExecutorPlace::Round => None,
         }
@@ -138,7 +141,7 @@ impl Executor {
     }
 
     /// Whether a request has waited at this place for long enough.
-    pub(crate) fn is_overdue<W>(
+    pub(crate) fn is_overdue<W: Waiter>(
         &self,
         place: ExecutorPlace,
         pending: &Pending<W>,
@@ -152,12 +155,19 @@ impl Executor {
                 && !(request.reads() || pending.is_repeat())
                 && self.waits_for_transactions(request, cx)
         };
-        now >= *deadline || (place == ExecutorPlace::Latch && gives_up_latch())
+        match place {
+            _ if now >= *deadline => true,
+            ExecutorPlace::Latch => gives_up_latch(),
+            ExecutorPlace::Memory(_) if planted(Mutant::FreedMemoryUnnoticed) => false,
+            ExecutorPlace::Memory(bytes) => self.holds.has_free(bytes, cx) || pending.is_waiter_gone(),
+            ExecutorPlace::Time | ExecutorPlace::Deferred | ExecutorPlace::Round => false,
+        }
     }
 
     /// Ends a request that is overdue.
     pub(crate) fn time_out<W>(&mut self, id: RequestId, place: ExecutorPlace, cx: &mut Context<W>) {
         let failure = match place {
+            ExecutorPlace::Memory(_) => return cx.end(id, Ok(Box::new(holds::stepped(Version::ABSENT, cx)))),
             ExecutorPlace::Time | ExecutorPlace::Deferred => Failure::Late,
             ExecutorPlace::Latch => self.waited_in_vain(id, cx),
             ExecutorPlace::Round if planted(Mutant::RunningCalledUndone) => Failure::KeyBusy,

@@ -81,6 +81,8 @@ pub(super) struct Attempt {
     keep_at: Moment,
     /// The first failure of this stage. In [`Stage::Verify`], it is that of the commit.
     failure: Option<Failed>,
+    /// The first node that has refused a step for lack of memory.
+    without_memory: Option<NodeId>,
     /// Whether [`Stage::Verify`] has shown that the commit will never take effect.
     is_refuted: bool,
     /// The keys whose intents may not have been replaced.
@@ -147,6 +149,7 @@ impl Attempt {
             nodes: BTreeMap::new(),
             keep_at: now + FIRST_KEEP,
             failure: None,
+            without_memory: None,
             is_refuted: false,
             unsettled: Vec::new(),
         }
@@ -301,11 +304,16 @@ impl Attempt {
     }
 
     fn abort(&mut self, Failed { at, why }: Failed, out: &mut Vec<Next>) {
+        if let (Failure::TooLarge(Excess::Held), Some(node)) = (&why, self.without_memory) {
+            self.nodes.remove(&node);
+            return out.extend(
+                self.aborts().chain([Next::AwaitMemory(node, self.step(KEEP, Step::Abort)), Next::End]),
+            );
+        }
         out.extend(self.aborts());
         let condition = self.transaction.keys().get(at).and_then(|key| key.condition);
         let is_passing = match &why {
             Failure::NotHeld | Failure::Unsent | Failure::KeyBusy | Failure::Late => true,
-            Failure::TooLarge(Excess::Held) => true,
             // Pauses of this node or of the key's coordinator have used up a step's timeout. The client's may be longer.
             Failure::NoOwnerReached => self.stage != Stage::Lock,
             // The next decision may have other owners.
@@ -447,6 +455,9 @@ impl Plan for Attempt {
         }
         self.requests.end(&part.result);
         let Part { number: at, from, result, .. } = part;
+        if matches!(result, Err(Failure::TooLarge(Excess::Held))) {
+            self.without_memory.get_or_insert(from);
+        }
         let failure = match (self.stage, result) {
             (Stage::Lock, Ok(reply)) => {
                 let Reply { version, epoch, value_bytes, .. } = reply;

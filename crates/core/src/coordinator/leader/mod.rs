@@ -11,6 +11,7 @@
 //! | `sweep` | finishes a transaction whose leader has died after its commit |
 //! | `page` | keeps intents and decisions out of scans |
 //! | `pools` | limits how many transactions run at once |
+//! | `memory_wait` | waits until a node has the memory that an attempt has lacked |
 //! | `drain` | waits for the requests that a transaction with large values has left running |
 //!
 //! An attempt that has lost a lock, or has found no memory on a node, has done nothing. So the transaction begins again
@@ -19,6 +20,7 @@
 mod attempt;
 mod draft;
 mod drain;
+mod memory_wait;
 mod page;
 mod plan;
 mod pools;
@@ -36,6 +38,7 @@ use crate::ring::token::Token;
 use crate::transaction::{MAX_KEYS, Ran, STEP_TIMEOUT};
 use attempt::Attempt;
 use drain::Drain;
+use memory_wait::MemoryWait;
 use page::Page;
 use plan::{FIRST_IN_FLIGHT, MOST_IN_FLIGHT, Next, Part, Plan, Times};
 use pools::{Pools, Weight};
@@ -54,9 +57,6 @@ const MOST_ATTEMPTS: u32 = 10;
 
 /// The pause before the second attempt, and the longest one. It doubles with each further attempt.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(4), Duration::from_millis(250));
-
-/// The same if a node lacks memory. Such an attempt has read large values, and others may keep the memory for seconds.
-const MEMORY_PAUSES: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(8));
 
 /// How many ids a node tries to find a decision whose owners are up, and that it coordinates itself to save two hops.
 const IDS_TRIED: usize = 32;
@@ -120,8 +120,6 @@ struct Lead {
     weight: Weight,
     /// See [`Leader::is_small`].
     is_small: bool,
-    /// Its part of [`Context::led_bytes`].
-    bytes: usize,
     /// Whether it is in the queue of what is due.
     is_due: bool,
     /// What shows its requests that its plan has not ended. Each of them has one weak reference.
@@ -299,10 +297,10 @@ impl Leader {
     /// Lets a lead advance, and carries out what it asks for.
     pub(crate) fn advance<W>(&mut self, id: LeadId, cx: &mut Context<W>, now: &Now<'_>) {
         let Some(lead) = self.leads.get_mut(id) else { return };
-        let (mut all, mut has_ended) = (Vec::new(), false);
+        let (mut all, mut has_ended, mut waits) = (Vec::new(), false, None);
         lead.is_due = false;
         let bytes = lead.plan.bytes();
-        cx.led_bytes = cx.led_bytes + bytes - std::mem::replace(&mut lead.bytes, bytes);
+        cx.led_bytes = cx.led_bytes + bytes - cx.bytes_by_lead.insert(id, bytes).unwrap_or(0);
         if !self.pools.grow(&mut lead.weight, bytes, &cx.memory) && lead.plan.cancel(&mut all) {
             lead.request.take().into_iter().for_each(|id| queue_as_oversized(id, cx));
         } else {
@@ -338,18 +336,48 @@ impl Leader {
                         back_off(id, why, cx, now.moment);
                     }
                 }
+                Next::AwaitMemory(node, abort) => match lead.request.take() {
+                    Some(id) => waits = Some((id, node, abort)),
+                    None => cx.ask(abort, ReplyTo::Nobody, Some(node), now.moment + STEP_TIMEOUT),
+                },
                 Next::End => has_ended = true,
             }
         }
         if has_ended {
             self.end(id, cx, now.moment);
         }
+        if let Some((id, node, abort)) = waits {
+            self.await_memory(id, node, abort, cx, now.moment);
+        }
+    }
+
+    /// Lets a transaction wait for the memory of a node. After half of its remaining time it tries again anyway,
+    /// because that node may expect it to need more than it does.
+    fn await_memory<W>(
+        &mut self,
+        id: RequestId,
+        node: NodeId,
+        abort: Request,
+        cx: &mut Context<W>,
+        now: Moment,
+    ) {
+        let pending = &cx.requests[id];
+        let end = match pending.limit {
+            Limit::Deadline(deadline) => deadline,
+            Limit::Backpressure(_) => pending.since + LONGEST,
+        };
+        let time = end.saturating_sub(now) / 2;
+        if time < PAUSES.1 {
+            cx.ask(abort, ReplyTo::Nobody, Some(node), now + STEP_TIMEOUT);
+            return cx.end(id, Err(Failure::TooLarge(Excess::Held)));
+        }
+        self.begin(id, Box::new(MemoryWait::start(node, abort, now + time)), Weight::default(), cx);
     }
 
     /// Removes a lead whose plan has ended, or lets it [drain] first.
     fn end<W>(&mut self, id: LeadId, cx: &mut Context<W>, now: Moment) {
         let lead = &mut self.leads[id];
-        let (bytes, running) = (std::mem::take(&mut lead.bytes), Arc::weak_count(&lead.alive));
+        let (bytes, running) = (cx.bytes_by_lead.remove(id).unwrap_or(0), Arc::weak_count(&lead.alive));
         cx.led_bytes -= bytes;
         if running == 0 || cx.memory.are_few(bytes) {
             self.pools.release(lead.weight);
@@ -364,7 +392,7 @@ impl Leader {
     pub(crate) fn check<W>(&self, cx: &Context<W>) -> Result<(), &'static str> {
         use crate::testing::ensure;
         ensure(self.pools.count(self.leads.values().map(|lead| lead.weight)), "the pools count the leads")?;
-        let bytes: usize = self.leads.values().map(|lead| lead.bytes).sum();
+        let bytes: usize = self.leads.keys().filter_map(|id| cx.bytes_by_lead.get(id)).sum();
         ensure(cx.led_bytes == bytes, "the bytes of the leads are counted")
     }
 
@@ -374,17 +402,7 @@ impl Leader {
         self.pools.take(weight);
         let is_small = pending.request.keys().nth(FIRST_IN_FLIGHT).is_none();
         let (trace, deadline, alive) = (pending.request.trace, pending.deadline, Arc::new(()));
-        let lead = Lead {
-            plan,
-            request: Some(id),
-            trace,
-            deadline,
-            weight,
-            is_small,
-            bytes: 0,
-            is_due: true,
-            alive,
-        };
+        let lead = Lead { plan, request: Some(id), trace, deadline, weight, is_small, is_due: true, alive };
         cx.due.push_back(Due::Lead(self.leads.insert(lead)));
     }
 
@@ -449,11 +467,11 @@ fn queue_as_oversized<W>(id: RequestId, cx: &mut Context<W>) {
 fn back_off<W>(id: RequestId, why: Failure, cx: &mut Context<W>, now: Moment) {
     let pending = &mut cx.requests[id];
     let count = pending.leader.tries.as_ref().map_or(1, |tries| tries.count);
-    let (first, longest) = if why == Failure::TooLarge(Excess::Held) { MEMORY_PAUSES } else { PAUSES };
-    let pause = (first * (1 << (count.min(8) - 1))).min(longest);
+    let pause = (PAUSES.0 * (1 << (count.min(8) - 1))).min(PAUSES.1);
+    let has_attempts = count < MOST_ATTEMPTS || why == Failure::TooLarge(Excess::Held);
     let has_time = match pending.limit {
         Limit::Deadline(_) => now + 2 * pause < pending.deadline,
-        Limit::Backpressure(_) => count < MOST_ATTEMPTS && now < pending.since + LONGEST,
+        Limit::Backpressure(_) => has_attempts && now < pending.since + LONGEST,
     };
     if has_time {
         pending.place = Place::Leader(LeaderPlace::Backoff(now + pause));

@@ -74,6 +74,8 @@ pub(super) enum Next {
     },
     /// Nothing was done, for this reason. Begin the transaction again.
     Again(Failure),
+    /// Nothing was done, because this node lacks memory. Send it this abort, and begin again after its reply.
+    AwaitMemory(NodeId, Request),
     /// The plan has ended.
     End,
 }

@@ -4,11 +4,14 @@
 //! first keys before it knows their sizes. So a pool lets only so many run that values like its recent ones would fit
 //! into the budget, and even the largest ones into [memory](MemoryLimits::reads). The others wait, and begin
 //! round-robin by client.
+//!
+//! The fair queue can't do this: it learns the size of values only from transactions that have ended.
 
 use super::plan::{FIRST_EXPECTED, FIRST_IN_FLIGHT, MOST_IN_FLIGHT};
 use crate::coordinator::context::MOST_REQUESTS;
 use crate::coordinator::round_robin::RoundRobin;
 use crate::coordinator::{MemoryLimits, RequestId};
+use crate::mutants::{Mutant, planted};
 use crate::ring::node::Moment;
 use crate::transaction::Transaction;
 use std::time::Duration;
@@ -43,7 +46,8 @@ enum Class {
     Internal,
     /// It has more keys than it asks for at once.
     Large,
-    /// Its values didn't fit into the [budget](MemoryLimits::budget).
+    /// Its values didn't fit into the [budget](MemoryLimits::budget). This pool prevents a deadlock: its one transaction
+    /// may always grow, while those in the budget could each wait for the memory of the others.
     Oversized,
 }
 
@@ -78,6 +82,7 @@ impl Pool {
         self.waiting.pop_if(|(_, weight)| {
             let requests = self.taken + weight.requests;
             self.taken == 0
+                || planted(Mutant::PoolsIgnored)
                 || (requests <= POOL.min(limits.reads) && requests * self.average <= limits.budget)
         })
     }

@@ -109,7 +109,7 @@ fn a_transaction_waits_for_memory_without_locks() {
         assert_eq!((rig.coordinator.context.led_bytes, rig.coordinator.executor.held_bytes()), (0, 0));
         assert!(rig.run(get("0/0")).is_ok());
         rig.coordinator.context.memory.total = 4 * BYTES;
-        rig.pass(8_000);
+        rig.pass(100);
         assert_eq!(rig.ok(0).replies.len(), KEYS);
     }
 }

@@ -36,6 +36,8 @@ pub(super) struct Group {
     /// That of its [key](Group::key), from the end of its read on.
     pub(super) token: Token,
     pub(super) sum: Sum,
+    /// How many values the commands before its first one may return.
+    pub(super) values_before: usize,
     pub(super) state: State,
     /// The memory that its request has reserved.
     pub(super) reserved: usize,
@@ -110,7 +112,16 @@ impl Sum {
 impl Group {
     pub(super) fn new(name: &'static str) -> Self {
         let (parts, sum) = Default::default();
-        Group { parts, name, token: Token(0), sum, state: State::Queued, reserved: 0, locking: None }
+        Group {
+            parts,
+            name,
+            token: Token(0),
+            sum,
+            values_before: 0,
+            state: State::Queued,
+            reserved: 0,
+            locking: None,
+        }
     }
 
     pub(super) fn of_transaction(name: &'static str, exec: Option<Exec>) -> Self {

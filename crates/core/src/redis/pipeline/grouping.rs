@@ -1,8 +1,12 @@
 //! Decides which commands share a request.
 //!
 //! The commands of one read for the same key do, as far as they fit into it. So a popular key costs few round trips.
+//!
+//! A value that is read before its turn waits in memory for the replies before it. So a command that returns one joins
+//! no group that is many values ahead of it. Otherwise such values could leave no memory for those replies.
 
 use super::group::{Exec, Group};
+use super::limits::FIRST_VALUES;
 use super::numbered::{IDLE_CAPACITY, Numbered};
 use crate::quick::Quick;
 use crate::redis::commands::Part;
@@ -29,8 +33,8 @@ pub(super) struct Grouping {
     /// The groups that further commands can join, with the hashes of their keys.
     open: HashTable<(u64, u64)>,
     hasher: Quick,
-    /// The group of the last script. A later read joins no group before it: its value would wait in memory for the script.
-    last_script: u64,
+    /// How many values all commands so far may return.
+    values: usize,
 }
 
 impl Grouping {
@@ -49,7 +53,7 @@ impl Grouping {
     }
 
     /// Adds a script that is expected to use only the keys that it declares. Later commands for other keys may still
-    /// join earlier groups, unless they return values.
+    /// join earlier groups.
     pub(super) fn add_script(&mut self, slot: u64, part: Box<Part>, name: &'static str) {
         for (key, _) in part.keys() {
             let hash = self.hasher.hash_one(&key[..]);
@@ -59,8 +63,8 @@ impl Grouping {
         }
         let group =
             if part.needs_transaction() { Group::of_transaction(name, None) } else { Group::new(name) };
-        self.last_script = self.groups.push(group);
-        self.groups[self.last_script].add(slot, part, name);
+        let number = self.groups.push(group);
+        self.add_to(number, slot, part, name);
     }
 
     /// Begins the transaction of an `EXEC` after `WATCH`. It has a request even if it gets no commands.
@@ -78,7 +82,7 @@ impl Grouping {
         name: &'static str,
         may_write: impl FnOnce(&[u8]) -> bool,
     ) {
-        let Grouping { groups, sharing, open, hasher, last_script } = self;
+        let Grouping { groups, sharing, open, hasher, values } = self;
         let number = if let Sharing::Transaction(group) = sharing {
             *group.get_or_insert_with(|| groups.push(Group::of_transaction(name, None)))
         } else {
@@ -90,15 +94,27 @@ impl Grouping {
                 // The refusal of a write would be that of the other commands in its request, too. Some need no space.
                 let writes = !part.action.only_reads();
                 let is_mixed = group.sum.writes != writes || (writes && group.name != name);
-                group.has_room_for(&part) && (!is_mixed || may_write(&part.key))
+                let is_too_early =
+                    *values - group.values_before >= FIRST_VALUES && part.action.returns_value();
+                !is_too_early && group.has_room_for(&part) && (!is_mixed || may_write(&part.key))
             };
-            let reads_early = *number < *last_script && part.action.returns_value();
-            if *number == new || reads_early || (*sharing == Sharing::IfTheyFit && !fits(&groups[*number])) {
+            if *number == new || (*sharing == Sharing::IfTheyFit && !fits(&groups[*number])) {
                 *number = groups.push(Group::new(name));
             }
             *number
         };
-        groups[number].add(slot, part, name);
+        self.add_to(number, slot, part, name);
+    }
+
+    #[inline]
+    fn add_to(&mut self, number: u64, slot: u64, part: Box<Part>, name: &'static str) {
+        let group = &mut self.groups[number];
+        if group.parts.is_empty() {
+            group.values_before = self.values;
+        }
+        let before = group.sum.values;
+        group.add(slot, part, name);
+        self.values += group.sum.values - before;
     }
 
     /// Frees the first groups, as far as they have ended and their replies lie before this slot. An earlier script may

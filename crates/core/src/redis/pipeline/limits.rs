@@ -3,9 +3,9 @@
 //! The size of a value is known only after it has arrived. So a request reserves memory for values like the last ones.
 //! A connection that lacks this memory then waits for its own replies to leave, instead of refusing the next values.
 
-use super::places::OWN_PLACES;
+use super::credits::OWN_CREDITS;
 
-/// The most requests in flight. Beside other busy connections, there are places for fewer.
+/// The most requests in flight. Beside other busy connections, there are credits for fewer.
 pub const REQUESTS_AT_ONCE: usize = 512;
 
 /// The most values that are asked for at the same time.
@@ -19,7 +19,7 @@ pub(super) const FIRST_VALUES: usize = 24;
 #[derive(Default)]
 pub(super) struct Limits {
     pub(super) running: usize,
-    /// The places that the connection has besides its own.
+    /// The credits that the connection has besides its own.
     pub(super) borrowed: usize,
     /// The values that the requests may return.
     values: usize,
@@ -39,8 +39,8 @@ impl Limits {
         reserve: impl FnOnce(usize) -> bool,
     ) -> Option<usize> {
         let most = if self.expected.is_some() { VALUES_AT_ONCE } else { FIRST_VALUES };
-        let has_place = self.running < OWN_PLACES + self.borrowed;
-        if !has_place || (values > 0 && self.values > 0 && self.values + values > most) {
+        let has_credit = self.running < OWN_CREDITS + self.borrowed;
+        if !has_credit || (values > 0 && self.values > 0 && self.values + values > most) {
             return None;
         }
         let size = self.expected.unwrap_or(0);

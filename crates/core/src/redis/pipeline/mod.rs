@@ -10,7 +10,7 @@
 //! | `grouping` | which commands share a request |
 //! | `group` | which request they become |
 //! | `limits` | when it may begin |
-//! | `places` | how many requests all connections of a node have in progress |
+//! | `credits` | how many requests all connections of a node have in progress |
 //! | `results` | which replies follow from its result |
 //! | `reruns` | whether it runs again, because a script has missed keys |
 //! | `order` | when a reply may leave |
@@ -18,17 +18,17 @@
 //! Requests begin in the order of their first commands. They wait only for the limits, for a login or a listing, and
 //! for scripts whose keys are not known.
 
+mod credits;
 mod group;
 mod grouping;
 mod limits;
 mod numbered;
 mod order;
-mod places;
 mod reruns;
 mod results;
 
+pub use credits::{Credits, Loan};
 pub use limits::REQUESTS_AT_ONCE;
-pub use places::{Loan, Places};
 pub use results::{Outcome, Replies};
 
 use super::action::{Action, Watched};
@@ -41,11 +41,11 @@ use crate::record::wall::Time;
 use crate::request::quorum::Consistency;
 use crate::ring::token::Token;
 use bytes::Bytes;
+use credits::OWN_CREDITS;
 use group::{Exec, State};
 use grouping::{Grouping, Sharing};
 use limits::Limits;
 use order::{ReplyQueue, Slot};
-use places::OWN_PLACES;
 use std::collections::VecDeque;
 
 /// A command or a `MULTI` with more keys is *large*: it is too much work for a thread that serves other connections.
@@ -60,8 +60,8 @@ pub trait Node {
     /// Lets the pipeline use so much memory in all.
     fn reserve(&self, bytes: usize) -> Result<(), String>;
 
-    /// Changes the connection's [`Loan`]. See [`Places::resize`].
-    fn borrow_places(&mut self, wanted: usize) -> usize;
+    /// Changes the connection's [`Loan`]. See [`Credits::resize`].
+    fn borrow_credits(&mut self, wanted: usize) -> usize;
 
     /// Whether half of the connection's memory is free. The reply to a listing may need that.
     fn has_room_for_listing(&self) -> bool;
@@ -332,7 +332,8 @@ impl<N: Node> Pipeline<N> {
     /// Begins what the limits allow. `frees_memory` says whether the connection will have more memory soon.
     pub fn begin(&mut self, frees_memory: bool) {
         self.borrow_for_next();
-        if let Some(&first) = self.blocking.first().filter(|first| self.grouping.groups[**first].is_queued())
+        while let Some(&first) =
+            self.blocking.first().filter(|first| self.grouping.groups[**first].is_queued())
         {
             self.begin_request(first);
         }
@@ -347,17 +348,17 @@ impl<N: Node> Pipeline<N> {
         }
     }
 
-    /// Borrows places for the requests before the next barrier. Those after it may be another client's.
+    /// Borrows credits for the requests before the next barrier. Those after it may be another client's.
     fn borrow_for_next(&mut self) {
         let end = self.barriers.front().map_or(self.grouping.groups.end(), |(next, _)| *next);
         self.borrow_for(self.limits.running + (end - self.begun) as usize);
     }
 
-    /// Borrows or returns places to match this number of `requests`. The node may lend fewer.
+    /// Borrows or returns credits to match this number of `requests`. The node may lend fewer.
     fn borrow_for(&mut self, requests: usize) {
-        let wanted = requests.min(REQUESTS_AT_ONCE).saturating_sub(OWN_PLACES);
+        let wanted = requests.min(REQUESTS_AT_ONCE).saturating_sub(OWN_CREDITS);
         if wanted != self.limits.borrowed {
-            self.limits.borrowed = self.node.borrow_places(wanted);
+            self.limits.borrowed = self.node.borrow_credits(wanted);
         }
     }
 

@@ -3,8 +3,9 @@
 use super::numbered::Numbered;
 use crate::redis::commands::Gathered;
 use crate::redis::reply::{Reply, Version};
+use std::collections::BTreeSet;
 
-/// The place for one reply: that of a command, or of one of its keys.
+/// Takes one reply: that of a command, or of one of its keys.
 #[derive(Default)]
 pub(super) struct Slot {
     pub(super) reply: Option<Reply>,
@@ -29,6 +30,8 @@ pub(super) struct ReplyQueue {
     filled: u64,
     /// The memory of all slots.
     pub(super) bytes: usize,
+    /// The slots with large replies of commands that have changed nothing.
+    pub(super) evictable: BTreeSet<u64>,
 }
 
 impl ReplyQueue {
@@ -51,6 +54,17 @@ impl ReplyQueue {
         self.slots[slot].reply = Some(reply);
     }
 
+    /// Replaces the last evictable reply after this slot by an error. Returns whether there was one.
+    pub(super) fn evict_after(&mut self, slot: u64, error: &Reply) -> bool {
+        let Some(&last) = self.evictable.range(slot..).next_back() else { return false };
+        self.evictable.remove(&last);
+        let freed = self.slots[last].reply.take().map_or(0, |reply| reply.bytes());
+        self.slots[last].bytes -= freed;
+        self.bytes -= freed;
+        self.fill(last, error.clone());
+        true
+    }
+
     /// Sends the replies that are next in order. Returns whether they complete those of a read.
     pub(super) fn deliver(&mut self, mut send: impl FnMut(&Reply, Version)) -> bool {
         while self.slots.get(self.filled).is_some_and(|slot| slot.reply.is_some()) {
@@ -71,6 +85,9 @@ impl ReplyQueue {
             }
         }
         self.slots.drop_before(next);
+        while self.evictable.first().is_some_and(|first| *first < next) {
+            self.evictable.pop_first();
+        }
         ends_read
     }
 }

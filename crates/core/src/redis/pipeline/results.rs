@@ -201,22 +201,31 @@ impl<N: Node> Pipeline<N> {
             self.replies.fill(exec.header, Reply::ListOf(exec.items));
         }
         for at in 0..count {
-            let (slot, part) = &self.grouping.groups[number].parts[at];
+            let (slot, ref part) = self.grouping.groups[number].parts[at];
             let reply = reply(&part.action);
             if values > 0 {
                 self.limits.observe(reply.bytes());
             }
             // A command that has changed something must get its reply.
-            let reply = if self.replies.slots[*slot].writes { reply } else { self.if_it_fits(*slot, reply) };
-            self.replies.fill(*slot, reply);
+            let reply = if self.replies.slots[slot].writes { reply } else { self.if_it_fits(slot, reply) };
+            self.replies.fill(slot, reply);
         }
     }
 
-    /// This reply, or an error if there is no memory for it.
+    /// This reply, or an error if there is no memory for it. Later replies give way to it.
     #[inline]
-    fn if_it_fits(&self, slot: u64, reply: Reply) -> Reply {
+    fn if_it_fits(&mut self, slot: u64, reply: Reply) -> Reply {
         let bytes = reply.bytes();
-        let reserved = if bytes > self.replies.slots[slot].bytes { self.reserve(bytes) } else { Ok(()) };
-        reserved.map_or_else(|why| Reply::Error(format!("OOM {why}")), |()| reply)
+        if bytes <= self.replies.slots[slot].bytes {
+            return reply;
+        }
+        while let Err(why) = self.reserve(bytes) {
+            let error = Reply::Error(format!("OOM {why}"));
+            if !self.replies.evict_after(slot, &error) {
+                return error;
+            }
+        }
+        self.replies.evictable.insert(slot);
+        reply
     }
 }

@@ -198,17 +198,17 @@ struct Simulated {
     /// The most bytes of the pipeline.
     memory: Option<usize>,
     is_full: bool,
-    places: Places,
+    credits: Credits,
     loan: Loan,
     borrowed: usize,
 }
 
 impl Simulated {
-    /// Lets other clients borrow until no place is left.
-    fn lend_all_places(&mut self) -> Vec<Loan> {
+    /// Lets other clients borrow until no credit is left.
+    fn lend_all_credits(&mut self) -> Vec<Loan> {
         let borrow = |client| {
             let mut loan = Loan::default();
-            (self.places.resize(&mut loan, client, REQUESTS_AT_ONCE) > 0).then_some(loan)
+            (self.credits.resize(&mut loan, client, REQUESTS_AT_ONCE) > 0).then_some(loan)
         };
         (1..).map_while(borrow).collect()
     }
@@ -226,8 +226,8 @@ impl Node for Simulated {
         }
     }
 
-    fn borrow_places(&mut self, wanted: usize) -> usize {
-        self.borrowed = self.places.resize(&mut self.loan, 0, wanted);
+    fn borrow_credits(&mut self, wanted: usize) -> usize {
+        self.borrowed = self.credits.resize(&mut self.loan, 0, wanted);
         self.borrowed
     }
 
@@ -249,7 +249,7 @@ impl Node for Simulated {
 
     fn log_in(&mut self, user: &'static str) {
         assert!(self.work.is_empty(), "a login waits for all earlier requests");
-        assert_eq!(self.borrowed, 0, "places belong to the user who has borrowed them");
+        assert_eq!(self.borrowed, 0, "credits belong to the user who has borrowed them");
         self.user = user;
     }
 
@@ -444,7 +444,7 @@ proptest! {
     ) {
         let (mut connection, mut unread) = (Connection::new(), VecDeque::from(all.clone()));
         connection.pipeline.node.is_full = is_full;
-        let _others = is_crowded.then(|| connection.pipeline.node.lend_all_places());
+        let _others = is_crowded.then(|| connection.pipeline.node.lend_all_credits());
         for &(commands, choice, lacks_memory) in choices.iter().cycle() {
             let may_read = !unread.is_empty() && !connection.pipeline.is_behind();
             match connection.pipeline.is_running() {
@@ -489,25 +489,25 @@ fn commands_share_a_request_across_scripts_that_declare_other_keys() {
     };
     assert_eq!(requests("INCR a", "b", true), 11);
     assert_eq!([requests("INCR a", "a", true), requests("INCR a", "b", false)], [20, 20]);
-    assert_eq!(requests("GET a", "b", true), 20, "a value is not read long before it can leave");
+    assert_eq!(requests("GET a", "b", true), 12, "a value is not read long before it can leave");
 }
 
 #[test]
-fn beside_busy_connections_a_pipeline_begins_few_requests_until_there_are_places() {
+fn beside_busy_connections_a_pipeline_begins_few_requests_until_there_are_credits() {
     let mut connection = Connection::new();
-    let others = connection.pipeline.node.lend_all_places();
+    let others = connection.pipeline.node.lend_all_credits();
     connection.read(commands("INCR #", 1000));
     connection.begin(false);
-    assert_eq!((connection.requests(), connection.pipeline.is_behind()), (OWN_PLACES, true));
+    assert_eq!((connection.requests(), connection.pipeline.is_behind()), (OWN_CREDITS, true));
     for mut loan in others {
-        connection.pipeline.node.places.take_back(&mut loan);
+        connection.pipeline.node.credits.take_back(&mut loan);
     }
     connection.begin(false);
     assert_eq!(connection.requests(), REQUESTS_AT_ONCE);
 }
 
 #[test]
-fn places_for_the_commands_after_a_login_are_borrowed_after_it() {
+fn credits_for_the_commands_after_a_login_are_borrowed_after_it() {
     let mut connection = Connection::new();
     connection.read([Sent::LogIn("first")].into_iter().chain(commands("INCR #", 100)));
     connection.begin(false);
@@ -560,25 +560,43 @@ fn reads_wait_until_the_size_of_their_values_is_known_and_there_is_memory_for_th
     assert_eq!(connection.requests(), VALUES_AT_ONCE);
 }
 
-#[test]
-fn later_reads_leave_memory_to_those_that_began_before_the_size_was_known() {
+/// Which of these reads get their values from a connection with 32 MiB, if later requests always end first.
+fn served(sizes: &[usize], reads: impl Iterator<Item = Sent>) -> Vec<bool> {
     let mut connection = Connection::new();
-    let value = Record::value(RecordVersion { hlc: 1, node: 1 }, vec![0; 500_000]);
-    connection
-        .pipeline
-        .node
-        .store
-        .records
-        .extend((0..120).map(|key| (key.to_string().into(), value.clone())));
+    let value = |size| Record::value(RecordVersion { hlc: 1, node: 1 }, vec![0; size]);
+    let records = sizes.iter().enumerate().map(|(key, size)| (key.to_string().into(), value(*size)));
+    connection.pipeline.node.store.records.extend(records);
     connection.pipeline.node.memory = Some(32 << 20);
-    connection.read(commands("GET #", 120));
+    connection.read(reads);
     connection.begin(false);
-    while connection.pipeline.is_running() {
-        connection.work(connection.requests() - 1);
+    while connection.pipeline.is_running() || connection.pipeline.is_behind() {
+        if connection.pipeline.is_running() {
+            connection.work(connection.requests() - 1);
+        }
+        // The replies that have left free their memory, so the next reads can wait for that.
+        connection.pipeline.deliver(|reply, _| connection.replies.push_back(reply.clone()));
         connection.begin(false);
     }
-    let values = connection.replies.iter().filter(|reply| matches!(reply, Reply::Text(_)));
-    assert_eq!(values.count(), 120);
+    connection.replies.iter().map(|reply| matches!(reply, Reply::Text(_))).collect()
+}
+
+#[test]
+fn later_reads_leave_memory_to_those_that_began_before_the_size_was_known() {
+    assert_eq!(served(&[500_000; 120], commands("GET #", 120)), [true; 120]);
+}
+
+#[test]
+fn values_that_are_read_twice_do_not_wait_in_memory_for_their_second_turn() {
+    let twice = commands("GET #", 40).chain(commands("GET #", 40));
+    assert_eq!(served(&[1_000_000; 40], twice), [true; 80]);
+}
+
+#[test]
+fn later_replies_give_way_to_older_ones_that_are_larger_than_expected() {
+    // The first ones to arrive are small, so all the others begin. Then the last ones arrive.
+    let sizes = [[1_000_000; FIRST_VALUES - 1].as_slice(), &[1], &[1_000_000; 60]].concat();
+    let served = served(&sizes, commands("GET #", sizes.len()));
+    assert!(served[..32].iter().all(|it| *it) && served.contains(&false), "{served:?}");
 }
 
 #[test]

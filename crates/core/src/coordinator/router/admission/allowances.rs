@@ -4,7 +4,7 @@
 //! holds no latch and costs nothing. It waits for a turn with the cost of that size, and asks again. So a wrong estimate
 //! costs a round trip instead of memory.
 //!
-//! The read keeps its permit and its place in its sequence meanwhile. The later requests of that sequence may fill the
+//! The read keeps its permit and its position in its sequence meanwhile. The later requests of that sequence may fill the
 //! limit while they wait for it. Therefore some retries [may always run](super::policy).
 
 use super::cost::{self, Class};

@@ -45,7 +45,7 @@ use std::collections::BTreeSet;
 use std::ops::{AddAssign, SubAssign};
 use throttle::{Sample, Throttle};
 
-/// The last so many of a node's [places](MOST_REQUESTS) are only for flows that have few requests waiting.
+/// So many of the [most requests](MOST_REQUESTS) of a node are reserved for flows that have few requests waiting.
 pub(crate) const RESERVED: usize = MOST_REQUESTS / 4;
 
 /// The most requests of one class that begin in their turn. Several nodes may forward theirs to one coordinator.

@@ -71,7 +71,7 @@ impl Counts {
         let has_fair_cost = flow.cost + cost <= limit.cost / parts || self.all.cost < limit.cost;
         let is_fair = has_fair_cost && flow.requests < limit.requests / parts;
         let ceiling = if flow.requests == 0 { IDLE_FLOW_CEILING } else { BUSY_FLOW_CEILING };
-        if is_fair && is_below(ceiling) && !planted(Mutant::SharesIgnored) {
+        if is_fair && is_below(ceiling) && !planted(Mutant::FairPartsIgnored) {
             return Some(Grant::Regular);
         }
         let is_extra = may_be_extra && self.extra < MOST_EXTRA as u64 && is_below(EXTRA_CEILING);

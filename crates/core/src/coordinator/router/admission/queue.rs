@@ -145,7 +145,7 @@ impl<W> Queue<W> {
         }
     }
 
-    /// Queues a request while so many others are in progress. Returns it if the node has no place for it.
+    /// Queues a request while so many others are in progress. Returns it if the node has no room for it.
     pub(super) fn push(
         &mut self,
         client: Client,
@@ -158,7 +158,7 @@ impl<W> Queue<W> {
         let request = Waiting { pending, sequence, arrived: now, class, known };
         let id = self.flow(FlowName { client, stream: request.stream() });
         self.count_in(id, class);
-        if !request.has_backpressure() && !self.has_place(id, class, in_progress) {
+        if !request.has_backpressure() && !self.has_room(id, class, in_progress) {
             self.count_out(id, class);
             return Some(request.pending);
         }
@@ -305,7 +305,7 @@ impl<W> Queue<W> {
         self.backpressured -= usize::from(request.has_backpressure());
     }
 
-    fn has_place(&self, id: FlowId, class: Class, in_progress: usize) -> bool {
+    fn has_room(&self, id: FlowId, class: Class, in_progress: usize) -> bool {
         let taken = in_progress + self.waiting - self.backpressured;
         let has_few = || (self.flows[id].waiting.len() as u64) < RESERVED as u64 / self.parts(id, class);
         taken < MOST_REQUESTS - RESERVED || (taken < MOST_REQUESTS && has_few())

@@ -1,0 +1,194 @@
+use super::*;
+
+type Accounts = super::Accounts<&'static str>;
+
+const MIB: usize = 1 << 20;
+
+/// The total of a node with 1 GiB.
+const TOTAL: usize = 640 * MIB;
+
+fn of(client: u64, purpose: Purpose) -> Payer {
+    Payer::Account(Account { client, purpose })
+}
+
+fn connect(accounts: &mut Accounts, client: u64) -> ShareId {
+    accounts.open(of(client, Purpose::Requests), MAX_CONNECTION_BYTES)
+}
+
+/// The shares take turns until none gets any more. Returns what they have together, in MiB.
+fn fill(accounts: &mut Accounts, shares: &[ShareId]) -> usize {
+    let mut before = usize::MAX;
+    while before != accounts.held() {
+        before = accounts.held();
+        for &id in shares {
+            if accounts.check(id, 20_000).is_ok() {
+                accounts.add(id, 20_000);
+            }
+        }
+    }
+    shares.iter().map(|id| accounts.held_by(*id)).sum::<usize>() / MIB
+}
+
+#[test]
+fn client_gains_nothing_by_more_connections() {
+    let mut accounts = Accounts::new(TOTAL);
+    let shares = Vec::from_iter((0..220).map(|at| connect(&mut accounts, u64::from(at >= 20))));
+    // Requests end, and new ones arrive.
+    for &id in shares.iter().cycle().take(3 * shares.len()) {
+        accounts.remove(id, accounts.held_by(id));
+        fill(&mut accounts, &shares);
+    }
+    let (few, many) = (fill(&mut accounts, &shares[..20]), fill(&mut accounts, &shares[20..]));
+    assert!(few > 55 && many < 80, "{few} and {many} MiB");
+}
+
+#[test]
+fn greedy_client_leaves_memory_to_others_and_to_its_own_next_connection() {
+    let mut accounts = Accounts::new(TOTAL);
+    let greedy = Vec::from_iter((0..200).map(|_| connect(&mut accounts, 1)));
+    assert_eq!(fill(&mut accounts, &greedy), 106);
+    let (own, other) = (connect(&mut accounts, 1), connect(&mut accounts, 2));
+    assert_eq!(accounts.check(own, 100_000), Ok(()));
+    assert_eq!(accounts.check(own, MIB), Err(Shortage::Account));
+    assert_eq!(accounts.check(other, 32 * MIB), Ok(()));
+    assert_eq!(accounts.check(other, 33 * MIB), Err(Shortage::Share));
+}
+
+#[test]
+fn optional_memory_leaves_most_of_an_account_to_its_requests() {
+    let mut accounts = Accounts::new(TOTAL);
+    for _ in 0..32 {
+        let scan = accounts.open(of(1, Purpose::Requests), usize::MAX);
+        accounts.add(scan, if accounts.has_plenty(scan, 5 * MIB) { 5 * MIB } else { 0 });
+    }
+    assert_eq!(accounts.held() / MIB, 45);
+}
+
+#[test]
+fn client_can_write_the_largest_value_beside_200_greedy_ones() {
+    let mut accounts = Accounts::new(TOTAL);
+    let greedy = Vec::from_iter((0..200).map(|client| connect(&mut accounts, client)));
+    fill(&mut accounts, &greedy);
+    let (modest, node) = (connect(&mut accounts, 200), accounts.open(Payer::Node, TOTAL));
+    assert_eq!(accounts.check(modest, GUARANTEED), Ok(()));
+    assert_eq!(accounts.check(node, TOTAL / 3), Ok(()));
+    assert_eq!(accounts.check(node, TOTAL / 2), Err(Shortage::Total));
+}
+
+#[test]
+fn guarantees_last_for_200_clients_that_stall_one_after_another() {
+    let mut accounts = Accounts::new(TOTAL);
+    for client in 0..=200 {
+        let share = connect(&mut accounts, client);
+        assert_eq!(accounts.check(share, GUARANTEED), Ok(()), "{client}");
+        fill(&mut accounts, &[share]);
+    }
+}
+
+#[test]
+fn large_watch_and_large_transaction_leave_a_connection_its_whole_share() {
+    let mut accounts = Accounts::new(TOTAL);
+    let watch = accounts.open(of(1, Purpose::Watches), TOTAL);
+    assert!(fill(&mut accounts, &[watch]) >= 128);
+    let node = accounts.open(Payer::Node, TOTAL);
+    accounts.add(node, 400 * MIB);
+    let connection = connect(&mut accounts, 1);
+    assert_eq!(accounts.check(connection, 32 * MIB), Ok(()));
+    accounts.remove(watch, MIB);
+    assert_eq!(accounts.check(watch, 1_000), Ok(()));
+}
+
+#[test]
+fn greedy_watches_and_requests_leave_a_quarter() {
+    let mut accounts = Accounts::new(TOTAL);
+    for purpose in [Purpose::Watches, Purpose::Requests] {
+        let greedy = Vec::from_iter((0..50).map(|client| accounts.open(of(client, purpose), TOTAL)));
+        fill(&mut accounts, &greedy);
+    }
+    assert!((TOTAL / 2..TOTAL / 4 * 3).contains(&accounts.held()));
+}
+
+#[test]
+fn share_takes_its_bytes_to_its_next_account_and_empty_accounts_are_forgotten() {
+    let mut accounts = Accounts::new(TOTAL);
+    let id = accounts.open(Payer::Anonymous, TOTAL);
+    accounts.add(id, MIB);
+    accounts.transfer(id, of(1, Purpose::Requests));
+    accounts.transfer(id, of(2, Purpose::Watches));
+    assert_eq!((accounts.held(), accounts.by_purpose, accounts.by_account.len()), (MIB, [0, MIB], 1));
+    accounts.remove(id, MIB);
+    accounts.close(id);
+    assert_eq!((accounts.held(), accounts.by_purpose, accounts.by_account.len()), (0, [0, 0], 0));
+}
+
+/// A node on which only so many bytes are free, and the share that holds the rest.
+fn with_free(bytes: usize) -> (Accounts, ShareId) {
+    let mut accounts = Accounts::new(TOTAL);
+    let node = accounts.open(Payer::Node, TOTAL);
+    accounts.add(node, TOTAL - bytes);
+    (accounts, node)
+}
+
+/// Lets a new connection of this client wait.
+fn wait(accounts: &mut Accounts, client: u64, bytes: usize, name: &'static str) -> Ticket {
+    let share = connect(accounts, client);
+    accounts.wait(share, bytes, name)
+}
+
+#[test]
+fn waiters_of_one_account_are_served_in_order() {
+    let (mut accounts, node) = with_free(MIB / 2);
+    wait(&mut accounts, 1, MIB, "first");
+    wait(&mut accounts, 1, MIB / 4, "second");
+    assert!(accounts.take_served().is_empty());
+    accounts.remove(node, 2 * MIB);
+    assert_eq!(accounts.take_served(), ["first", "second"]);
+    assert_eq!(accounts.held(), TOTAL - MIB - MIB / 4);
+}
+
+#[test]
+fn waiter_holds_up_no_other_account_nothing_small_and_nothing_that_must_grow() {
+    let (mut accounts, _) = with_free(MIB);
+    let growing = connect(&mut accounts, 1);
+    accounts.add(growing, 1);
+    wait(&mut accounts, 1, 2 * MIB, "large");
+    wait(&mut accounts, 2, MIB / 4, "other");
+    wait(&mut accounts, 1, SMALL, "small");
+    accounts.wait(growing, MIB / 4, "growing");
+    assert_eq!(accounts.take_served(), ["other", "small", "growing"]);
+    assert!(!accounts.has_plenty(growing, 1), "what is optional gives way");
+}
+
+#[test]
+fn connection_that_waits_for_its_own_memory_holds_up_no_other() {
+    let mut accounts = Accounts::new(TOTAL);
+    let full = connect(&mut accounts, 1);
+    accounts.add(full, MAX_CONNECTION_BYTES);
+    accounts.wait(full, MIB, "full");
+    wait(&mut accounts, 1, MIB, "other");
+    assert_eq!(accounts.take_served(), ["other"]);
+    accounts.remove(full, MIB);
+    assert_eq!(accounts.take_served(), ["full"], "although the node has no more than when it began to wait");
+}
+
+#[test]
+fn waiter_that_gives_up_lets_the_next_one_through() {
+    let (mut accounts, _) = with_free(MIB / 2);
+    let first = wait(&mut accounts, 1, MIB, "first");
+    let second = wait(&mut accounts, 1, MIB / 4, "second");
+    assert!(accounts.cancel(first));
+    assert_eq!(accounts.take_served(), ["second"]);
+    assert!(!accounts.cancel(second), "it has its bytes");
+}
+
+#[test]
+fn waiter_is_served_when_other_accounts_free_memory_although_the_node_has_taken_more() {
+    let mut accounts = Accounts::new(TOTAL);
+    let (other, node) = (connect(&mut accounts, 2), accounts.open(Payer::Node, TOTAL));
+    accounts.add(other, TOTAL / 3);
+    wait(&mut accounts, 1, 3 * MIB, "borrows");
+    accounts.add(node, 30 * MIB);
+    assert!(accounts.take_served().is_empty());
+    accounts.remove(other, 20 * MIB);
+    assert_eq!(accounts.take_served(), ["borrows"]);
+}
