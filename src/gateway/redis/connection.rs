@@ -101,7 +101,7 @@ struct Connection {
     client: Client,
     session: Session,
     pipeline: Pipeline<Host>,
-    /// Since when its commands have found no memory. Those of one pipeline don't wait one after the other.
+    /// Since when its commands have waited for others. Those of one pipeline don't wait one after the other.
     lacks_memory: Option<Instant>,
     /// See [`TAKEN_AT_ONCE`].
     taken: usize,
@@ -394,8 +394,11 @@ impl Connection {
         self.settle();
         let lacking = bytes.saturating_sub(self.reservation().of_next());
         let is_own = self.client.budget.held() + lacking > self.client.budget.most();
-        let since = *self.lacks_memory.get_or_insert(self.now);
+        let since = self.lacks_memory.unwrap_or(self.now);
         let refuse_at = self.facts().refuse_at(since, is_own, self.now);
+        if refuse_at.is_some() {
+            self.lacks_memory = Some(since);
+        }
         let result = if refuse_at.is_some_and(|at| at <= self.now) {
             self.reservation().take(bytes)
         } else if self.reservation().wait_for(bytes) {

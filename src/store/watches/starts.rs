@@ -33,21 +33,20 @@ impl Start {
         Start { running: Some(all.running.subscribe()), turn: None, all }
     }
 
-    /// Stops it, because it lacks memory for so many `bytes` in `keys`. Returns the wait for its turn, and then for that
-    /// memory or the end of the others. `None` if no other one runs, so that waiting would not help.
+    /// Stops it, because it lacks memory for so many `bytes` in `keys`. Returns the wait for that memory or the end of
+    /// the others, and then for its turn. `None` if no other one runs, so that waiting would not help.
     pub(super) fn give_way(&mut self, keys: &Held, bytes: usize) -> Option<BoxFuture<'static, Turn>> {
         self.running = None;
         self.turn = None;
         let (all, keys) = (self.all.clone(), keys.empty());
         let turn = async move {
-            let turn = all.turns.clone().lock_owned().await;
             tokio::select! {
                 biased;
                 () = all.running.closed() => {}
                 // It has not seen all its keys yet. With twice the memory, it begins again only a few times.
                 _free = keys.wait_for(2 * bytes) => {}
             }
-            turn
+            all.turns.clone().lock_owned().await
         };
         (self.all.running.receiver_count() > 0).then(|| turn.boxed())
     }

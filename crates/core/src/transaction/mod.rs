@@ -28,7 +28,7 @@ mod number;
 mod step;
 
 pub use number::{Number, Verdict};
-pub(crate) use step::{LEASE, STEP_TIMEOUT};
+pub(crate) use step::{HAS_WAITED, LEASE, STEP_TIMEOUT};
 pub use step::{LockStep, Step};
 
 use crate::record::database::is_internal;

@@ -11,6 +11,9 @@ pub(crate) const LEASE: Duration = Duration::from_millis(150);
 /// The timeout of a step or a write that no client's deadline limits.
 pub(crate) const STEP_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The value in the reply to a [`Step::Abort`] that has waited for the memory which its attempt has lacked.
+pub(crate) const HAS_WAITED: &[u8] = &[1];
+
 /// One step of an attempt. `Lock` is routed like any request. The others go to the node that has answered it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Step {
@@ -31,7 +34,8 @@ pub enum Step {
         /// has lost here. Otherwise it names those for which requests wait, whose intents are replaced first.
         yields: bool,
     },
-    /// The attempt will never commit: restore all its keys on the node.
+    /// The attempt will never commit: restore all its keys on the node. If it has lacked memory there, the reply waits
+    /// until that is free.
     Abort,
 }
 

@@ -1467,7 +1467,7 @@ pub struct Stepped {
     #[prost(uint64, tag = "3")]
     pub epoch: u64,
     /// The numbers of keys, 4 bytes each: those that were given up if `keep` was true, and otherwise those for which
-    /// requests wait.
+    /// requests wait. For `abort` it has the byte 1 if the reply has waited for memory that the attempt has lacked.
     #[prost(bytes = "bytes", tag = "4")]
     pub yielded: ::prost::bytes::Bytes,
     /// The size of the value that was read or written.

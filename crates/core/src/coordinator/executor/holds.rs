@@ -28,7 +28,7 @@ use crate::request::quorum::Consistency;
 use crate::request::write::Write;
 use crate::ring::node::{Moment, RingId};
 use crate::ring::token::{Epoch, Token};
-use crate::transaction::{LEASE, LockStep, STEP_TIMEOUT, Step};
+use crate::transaction::{HAS_WAITED, LEASE, LockStep, STEP_TIMEOUT, Step};
 use bytes::Bytes;
 use foldhash::fast::FixedState;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -217,8 +217,13 @@ fn replacement(content: &Record) -> Record {
 }
 
 /// The reply to a step.
-pub(super) fn stepped<W>(version: Version, cx: &Context<W>) -> Reply {
+fn stepped<W>(version: Version, cx: &Context<W>) -> Reply {
     Reply::new(RequestKind::Step, version, Consistency::Quorum, cx.layout.epoch)
+}
+
+/// Answers an abort that has waited for memory.
+pub(super) fn end_wait_for_memory<W>(abort: RequestId, cx: &mut Context<W>) {
+    cx.end(abort, Ok(Box::new(Reply { value: HAS_WAITED.into(), ..stepped(Version::ABSENT, cx) })));
 }
 
 impl Executor {
@@ -391,7 +396,7 @@ impl Executor {
     fn abort(&mut self, id: RequestId, attempt: AttemptId, cx: &mut Context<impl Waiter>, now: &Now<'_>) {
         let lease = self.holds.renew(attempt, now.moment);
         (lease.lingers, lease.is_aborted) = (true, true);
-        let needed = lease.needed;
+        let needed = lease.needed.filter(|_| !matches!(cx.requests[id].reply_to, ReplyTo::Nobody));
         self.next_to_end(attempt, cx).into_iter().for_each(|token| self.give_up(token, cx, now));
         match needed {
             // Its whole need is not known. An eighth more lets each attempt get clearly further than the last.

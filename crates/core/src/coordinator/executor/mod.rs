@@ -25,7 +25,6 @@ mod rounds;
 use super::context::{Context, Due, Pending, Place};
 use super::{Cause, Failure, Now, RequestId, RoundId, Waiter};
 use crate::mutants::{Mutant, planted};
-use crate::record::Version;
 use crate::repeat::fate::History;
 use crate::request::machine::{Action, Outcome};
 use crate::ring::layout::Layout;
@@ -167,7 +166,7 @@ impl Executor {
     /// Ends a request that is overdue.
     pub(crate) fn time_out<W>(&mut self, id: RequestId, place: ExecutorPlace, cx: &mut Context<W>) {
         let failure = match place {
-            ExecutorPlace::Memory(_) => return cx.end(id, Ok(Box::new(holds::stepped(Version::ABSENT, cx)))),
+            ExecutorPlace::Memory(_) => return holds::end_wait_for_memory(id, cx),
             ExecutorPlace::Time | ExecutorPlace::Deferred => Failure::Late,
             ExecutorPlace::Latch => self.waited_in_vain(id, cx),
             ExecutorPlace::Round if planted(Mutant::RunningCalledUndone) => Failure::KeyBusy,

@@ -1,35 +1,45 @@
 //! A transaction for which a node has had no memory waits without locks, and without room in a [pool](super::pools).
 //!
-//! That node answers the abort of the attempt only when the memory is free. A node up to version 0.6.0 answers at once.
+//! That node answers the abort of the attempt only when the memory is free, and says so with [`HAS_WAITED`].
 
 use super::attempt::KEEP;
 use super::plan::{Next, Part, Plan, Times};
 use crate::coordinator::{Excess, Failure, Request};
 use crate::ring::node::{Moment, NodeId};
+use crate::transaction::HAS_WAITED;
+use std::time::Duration;
+
+/// The wait if the abort fails, or a node up to version 0.6.0 answers it at once. Each attempt reads large values.
+const PAUSE: Duration = Duration::from_secs(2);
 
 /// See the module's documentation.
 #[derive(Debug)]
 pub(super) struct MemoryWait {
     abort: Option<Next>,
     is_answered: bool,
+    not_before: Moment,
 }
 
 impl MemoryWait {
-    pub(super) fn start(node: NodeId, abort: Request, deadline: Moment) -> Self {
-        let abort = Next::Ask { number: KEEP, request: abort, to: Some(node), deadline };
-        MemoryWait { abort: Some(abort), is_answered: false }
+    /// It ends after `time` at the latest.
+    pub(super) fn start(node: NodeId, abort: Request, now: Moment, time: Duration) -> Self {
+        let abort = Next::Ask { number: KEEP, request: abort, to: Some(node), deadline: now + time };
+        MemoryWait { abort: Some(abort), is_answered: false, not_before: now + time.min(PAUSE) }
     }
 }
 
 impl Plan for MemoryWait {
-    fn advance(&mut self, _: Times, out: &mut Vec<Next>) {
+    fn advance(&mut self, times: Times, out: &mut Vec<Next>) {
         out.extend(self.abort.take());
-        if self.is_answered {
+        if self.is_answered && times.now >= self.not_before {
             out.extend([Next::Again(Failure::TooLarge(Excess::Held)), Next::End]);
         }
     }
 
-    fn ended(&mut self, _: Part) {
+    fn ended(&mut self, part: Part) {
         self.is_answered = true;
+        if part.result.is_ok_and(|reply| reply.value == HAS_WAITED) {
+            self.not_before = Moment::ZERO;
+        }
     }
 }

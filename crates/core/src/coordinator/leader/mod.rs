@@ -361,7 +361,9 @@ impl Leader {
         cx: &mut Context<W>,
         now: Moment,
     ) {
-        let pending = &cx.requests[id];
+        let pending = &mut cx.requests[id];
+        // The limit on attempts and their pauses are for conflicts.
+        pending.leader.tries.iter_mut().for_each(|tries| tries.count = 1);
         let end = match pending.limit {
             Limit::Deadline(deadline) => deadline,
             Limit::Backpressure(_) => pending.since + LONGEST,
@@ -371,7 +373,7 @@ impl Leader {
             cx.ask(abort, ReplyTo::Nobody, Some(node), now + STEP_TIMEOUT);
             return cx.end(id, Err(Failure::TooLarge(Excess::Held)));
         }
-        self.begin(id, Box::new(MemoryWait::start(node, abort, now + time)), Weight::default(), cx);
+        self.begin(id, Box::new(MemoryWait::start(node, abort, now, time)), Weight::default(), cx);
     }
 
     /// Removes a lead whose plan has ended, or lets it [drain] first.
@@ -468,10 +470,9 @@ fn back_off<W>(id: RequestId, why: Failure, cx: &mut Context<W>, now: Moment) {
     let pending = &mut cx.requests[id];
     let count = pending.leader.tries.as_ref().map_or(1, |tries| tries.count);
     let pause = (PAUSES.0 * (1 << (count.min(8) - 1))).min(PAUSES.1);
-    let has_attempts = count < MOST_ATTEMPTS || why == Failure::TooLarge(Excess::Held);
     let has_time = match pending.limit {
         Limit::Deadline(_) => now + 2 * pause < pending.deadline,
-        Limit::Backpressure(_) => has_attempts && now < pending.since + LONGEST,
+        Limit::Backpressure(_) => count < MOST_ATTEMPTS && now < pending.since + LONGEST,
     };
     if has_time {
         pending.place = Place::Leader(LeaderPlace::Backoff(now + pause));

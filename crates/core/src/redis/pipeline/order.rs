@@ -54,15 +54,27 @@ impl ReplyQueue {
         self.slots[slot].reply = Some(reply);
     }
 
-    /// Replaces the last evictable reply after this slot by an error. Returns whether there was one.
-    pub(super) fn evict_after(&mut self, slot: u64, error: &Reply) -> bool {
-        let Some(&last) = self.evictable.range(slot..).next_back() else { return false };
-        self.evictable.remove(&last);
-        let freed = self.slots[last].reply.take().map_or(0, |reply| reply.bytes());
-        self.slots[last].bytes -= freed;
+    /// The last evictable replies after this slot that have so many bytes together, or else all of them. Returns their
+    /// slots and their bytes.
+    pub(super) fn evictable_after(&self, slot: u64, wanted: usize) -> (Vec<u64>, usize) {
+        let (mut slots, mut bytes) = (Vec::new(), 0);
+        for &later in self.evictable.range(slot..).rev() {
+            if bytes >= wanted {
+                break;
+            }
+            bytes += self.slots[later].reply.as_ref().map_or(0, Reply::bytes);
+            slots.push(later);
+        }
+        (slots, bytes)
+    }
+
+    /// Replaces an evictable reply by an error.
+    pub(super) fn evict(&mut self, slot: u64, error: Reply) {
+        self.evictable.remove(&slot);
+        let freed = self.slots[slot].reply.take().map_or(0, |reply| reply.bytes());
+        self.slots[slot].bytes -= freed;
         self.bytes -= freed;
-        self.fill(last, error.clone());
-        true
+        self.fill(slot, error);
     }
 
     /// Sends the replies that are next in order. Returns whether they complete those of a read.

@@ -219,11 +219,13 @@ impl<N: Node> Pipeline<N> {
         if bytes <= self.replies.slots[slot].bytes {
             return reply;
         }
-        while let Err(why) = self.reserve(bytes) {
+        if let Err(why) = self.reserve(bytes) {
             let error = Reply::Error(format!("OOM {why}"));
-            if !self.replies.evict_after(slot, &error) {
+            let (later, freed) = self.replies.evictable_after(slot, bytes);
+            if self.node.reserve(self.bytes() + bytes - freed).is_err() {
                 return error;
             }
+            later.into_iter().for_each(|later| self.replies.evict(later, error.clone()));
         }
         self.replies.evictable.insert(slot);
         reply

@@ -600,6 +600,11 @@ fn later_replies_give_way_to_older_ones_that_are_larger_than_expected() {
 }
 
 #[test]
+fn later_replies_do_not_give_way_in_vain() {
+    assert_eq!(served(&[33 << 20, 5_000, 5_000], commands("GET #", 3)), [false, true, true]);
+}
+
+#[test]
 fn without_memory_a_read_fails_and_a_change_still_gets_its_reply() {
     let mut connection = Connection::new();
     for (text, is_refused) in [("SETRANGE a 1500 x", false), ("GET a", true), ("SET a b GET", false)] {
