@@ -2,7 +2,7 @@
 //!
 //! One request may be ten thousand times as large as another, so a limit on their number is not enough. The bytes are
 //! counted too: while a request arrives, while the node works on it, and while its answer is sent. The core's
-//! [accounts](thrifty_core::accounts) decide who may have how much.
+//! [accounts] decide who may have how much.
 
 use super::status;
 use parking_lot::Mutex;

@@ -177,6 +177,20 @@ async fn each_large_command_gets_a_reply_although_unread_replies_have_all_the_me
 }
 
 #[tokio::test]
+async fn a_large_command_gets_no_memory_before_a_login() {
+    let login: super::super::Login = Arc::new(|_| Err(tonic::Status::unauthenticated("no token")));
+    let client = Client { login: Some(login), ..client(4 << 20).await };
+    let (mut ours, theirs) = tokio::io::duplex(1 << 14);
+    tokio::spawn(serve(theirs, client.clone()));
+    let (set, mut replies) = (set(1_000_000), String::new());
+    ours.write_all(&set.as_bytes()[..500_000]).await.unwrap();
+    assert!(client.budget.held() < READ_AHEAD);
+    ours.write_all(format!("{}QUIT\r\n", &set[500_000..]).as_bytes()).await.unwrap();
+    ours.read_to_string(&mut replies).await.unwrap();
+    assert_eq!(replies, format!("-{NO_AUTH}\r\n+OK\r\n"));
+}
+
+#[tokio::test]
 async fn a_transaction_after_a_watch_that_is_too_large_is_not_carried_out() {
     let watch = format!("WATCH {}", "x".repeat(5 << 20));
     let all = replies(32 << 20, &[&watch, "MULTI", "SET n 1", "EXEC", "GET n", "QUIT"]).await;

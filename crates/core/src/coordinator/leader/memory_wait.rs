@@ -43,3 +43,31 @@ impl Plan for MemoryWait {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::coordinator::{Operation, Reply, RequestKind};
+    use crate::record::Version;
+    use crate::record::wall::Time;
+    use crate::request::quorum::Consistency;
+
+    #[test]
+    fn transaction_pauses_only_if_the_node_has_not_waited_for_it() {
+        let reply = Reply::new(RequestKind::Step, Version::ABSENT, Consistency::Quorum, 1);
+        let waited = Reply { value: HAS_WAITED.into(), ..reply.clone() };
+        for (result, pause) in
+            [(Ok(waited), Duration::ZERO), (Ok(reply), PAUSE), (Err(Failure::Unsent), PAUSE)]
+        {
+            let abort = Request::new("k".into(), Operation::Get, Consistency::Quorum);
+            let mut wait = MemoryWait::start(NodeId(1), abort, Moment::ZERO, 10 * PAUSE);
+            wait.ended(Part { number: KEEP, key: "k".into(), from: NodeId(1), is_silent: false, result });
+            let ends = |now: &Moment| {
+                let (ring, round_trip, mut out) = (Time::default(), Duration::ZERO, Vec::new());
+                wait.advance(Times { now: *now, ring, deadline: Moment::MAX, round_trip }, &mut out);
+                matches!(out.last(), Some(Next::End))
+            };
+            assert_eq!((0..10).map(Duration::from_secs).find(ends), Some(pause));
+        }
+    }
+}
