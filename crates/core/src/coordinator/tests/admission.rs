@@ -240,6 +240,23 @@ fn gets_of_a_known_moderate_size_ask_again_together_on_an_idle_node() {
 }
 
 #[test]
+fn gets_that_are_queued_when_values_turn_out_larger_do_not_wait_for_the_cold_start() {
+    let mut rig = Rig::at(A);
+    rig.run(put_of(4_000)).unwrap();
+    rig.submit_as([get("k")], from(1, 0));
+    rig.submit(many(30, put_of(20_000)));
+    rig.settle();
+    let before = rig.results.len();
+    rig.submit_as(gets(30), from(1, 0));
+    assert!(rig.coordinator.router.queued() > 0);
+    while rig.coordinator.router.queued() > 0 {
+        assert!(rig.deliver());
+    }
+    assert!(rig.results[before..].iter().all(Option::is_none));
+    rig.settle();
+}
+
+#[test]
 fn get_that_asks_again_keeps_its_place_in_its_sequence() {
     let mut rig = Rig::at(A);
     rig.run(put_of(100_000)).unwrap();

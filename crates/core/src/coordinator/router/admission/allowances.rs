@@ -29,6 +29,8 @@ impl<W> Admission<W> {
     ) {
         permit.known = cost::of_value(size as usize);
         self.queue.observe(permit.flow, Class::Read, permit.known);
+        let flow = &mut self.queue.flows[permit.flow];
+        flow.underestimated_until = flow.waiting.back().map(|last| last.arrived);
         self.charge(permit, 0, Grant::Retry);
         let finish = self.queue.turn_for_retry(permit.flow, permit.known);
         self.retries.extend(finish.map(|finish| (finish, id, permit.known)));

@@ -9,7 +9,7 @@ use crate::mutants::{Mutant, planted};
 use std::ops::{Index, IndexMut};
 
 /// The cost of a key beside its bytes. A node needs about as long for a request as for so many bytes.
-const PER_KEY: usize = 1 << 10;
+pub(super) const PER_KEY: usize = 1 << 10;
 
 /// The most that a request costs. A large transaction has only a part of its values on their way at a time.
 const MOST: usize = 2 << 20;

@@ -222,6 +222,7 @@ impl<W> Admission<W> {
                 may_be_extra: arrived == now
                     && throttle.is_keeping_up()
                     && self.queue.is_only_small(id, class, known),
+                was_underestimated: class == Class::Read && Some(arrived) <= flow.underestimated_until,
             };
             let limit = Load { requests: most[class] as u64, cost: throttle.limit() };
             if let Some(grant) = self.counts[class].grant(limit, request) {

@@ -6,8 +6,10 @@
 //! | within its flow's fair part of the limits | up to a ceiling | requests that hang keep no other flow out |
 //! | that is small, new, and its client's only one | the ring keeps up, up to a ceiling | each of hundreds of clients is served, although its part is less than one request |
 //! | that reads again, with a known size | all such reads have at most one largest value | a cold queue and the later requests of its sequence don't hold it up |
+//! | that was queued when its flow's reads turned out larger | it would fit with a small value, and all reads have at most one largest value | it isn't refused by a cold queue |
 
 use super::MOST_EXTRA;
+use super::cost::PER_KEY;
 use crate::mutants::{Mutant, planted};
 use crate::record::MAX_VALUE_BYTES;
 
@@ -54,6 +56,8 @@ pub(super) struct Candidate {
     pub(super) parts: u64,
     /// Whether it is small, has just arrived, and is its client's only request, while the ring keeps up.
     pub(super) may_be_extra: bool,
+    /// Whether it is a read that was waiting when another one of its flow exceeded its allowance.
+    pub(super) was_underestimated: bool,
 }
 
 impl Counts {
@@ -65,13 +69,17 @@ impl Counts {
 
     /// Whether a request may begin before its turn.
     pub(super) fn grant(&self, limit: Load, request: Candidate) -> Option<Grant> {
-        let Candidate { cost, flow, parts, may_be_extra } = request;
+        let Candidate { cost, flow, parts, may_be_extra, was_underestimated } = request;
         let is_below = |eighths| self.all.requests < limit.requests * eighths / 8;
         // Requests that wait for keys cost nothing. They may fill the limit of the number, and leave that of the cost.
         let has_fair_cost = flow.cost + cost <= limit.cost / parts || self.all.cost < limit.cost;
         let is_fair = has_fair_cost && flow.requests < limit.requests / parts;
         let ceiling = if flow.requests == 0 { IDLE_FLOW_CEILING } else { BUSY_FLOW_CEILING };
         if is_fair && is_below(ceiling) && !planted(Mutant::FairPartsIgnored) {
+            return Some(Grant::Regular);
+        }
+        let fits_if_small = self.all.requests < limit.requests.min(limit.cost / PER_KEY as u64);
+        if was_underestimated && fits_if_small && self.all.cost + cost <= MAX_VALUE_BYTES as u64 {
             return Some(Grant::Regular);
         }
         let is_extra = may_be_extra && self.extra < MOST_EXTRA as u64 && is_below(EXTRA_CEILING);
@@ -112,9 +120,21 @@ mod tests {
             let counts =
                 Counts { all: Load { requests: class.0, cost: class.1 }, extra: class.2, retried: 0 };
             let flow = Load { requests: flow.0, cost: flow.1 };
-            let request = Candidate { cost: 100, flow, parts: 4, may_be_extra };
+            let request = Candidate { cost: 100, flow, parts: 4, may_be_extra, was_underestimated: false };
             assert_eq!(counts.grant(LIMIT, request), expected, "{case}");
         }
+    }
+
+    #[test]
+    fn underestimated_read_begins_while_its_key_fits_the_limit_and_its_value_the_ceiling() {
+        let begins = |requests, cost, was_underestimated| {
+            let (all, limit) = (Load { requests, cost }, Load { requests: 80, cost: 32 << 10 });
+            let request =
+                Candidate { cost: 20_000, flow: all, parts: 1, may_be_extra: false, was_underestimated };
+            Counts { all, ..Counts::default() }.grant(limit, request).is_some()
+        };
+        assert!(begins(31, 620_000, true) && !begins(31, 620_000, false));
+        assert!(!begins(32, 640_000, true) && !begins(2, 1_040_000, true));
     }
 
     #[test]

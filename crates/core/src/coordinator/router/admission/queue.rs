@@ -69,6 +69,8 @@ pub(super) struct Flow<W> {
     pub(super) requests: [u32; CLASSES],
     pub(super) running: [Load; CLASSES],
     pub(super) estimates: [Estimate; CLASSES],
+    /// The arrival of the last request that was waiting when a read exceeded its allowance.
+    pub(super) underestimated_until: Option<Moment>,
     /// Whether a request has arrived since the last [interval](FORGET_EVERY) began.
     is_recent: bool,
 }
@@ -281,6 +283,7 @@ impl<W> Queue<W> {
                 requests: [0; CLASSES],
                 running: Default::default(),
                 estimates: client.estimates,
+                underestimated_until: None,
                 is_recent: true,
             })
         });
