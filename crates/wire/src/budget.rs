@@ -208,7 +208,8 @@ impl Held {
         self.bytes.fetch_add(std::mem::take(part.bytes.get_mut()), Ordering::AcqRel);
     }
 
-    /// Takes more bytes for something optional, if there is [plenty](accounts::Accounts::has_plenty). Returns whether it did.
+    /// Takes more bytes for something optional, if there is [plenty](accounts::Accounts::has_plenty). Returns whether
+    /// it did.
     pub fn grow_if_plenty(&self, bytes: usize) -> bool {
         bytes == 0 || {
             let has_plenty = self.budget.accounts.lock().has_plenty(self.budget.id, bytes);

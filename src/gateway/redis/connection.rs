@@ -83,7 +83,7 @@ async fn changed(stage: &mut watch::Receiver<Stage>, is_it: impl Fn(Stage) -> bo
 }
 
 /// Waits for the time of a timer. Fails if the connection has to close then.
-async fn ring(timer: Option<Timer>) -> io::Result<()> {
+async fn wait_for_timer(timer: Option<Timer>) -> io::Result<()> {
     let Some(Timer::Decide(at) | Timer::Close(at)) = timer else { return Ok(()) };
     sleep_until(at).await;
     if timer == Some(Timer::Close(at)) { Err(ErrorKind::TimedOut.into()) } else { Ok(()) }
@@ -155,7 +155,7 @@ impl Connection {
                     probe.as_mut().reset(Instant::now() + PROBE_EVERY);
                     self.output.probe(&mut writer)?;
                 }
-                rung = ring(timer), if timer.is_some() => rung?,
+                due = wait_for_timer(timer), if timer.is_some() => due?,
                 else => return self.end(reader.unsplit(writer)).await,
             }
         }
@@ -232,6 +232,7 @@ impl Connection {
         if let Some(arrival) = self.input.arrival().filter(|_| self.pipeline.is_behind()) {
             arrival.since = self.now;
         }
+        // The results may need the memory of replies that were sent since the last turn.
         self.reservation();
         Host::take_results(&mut self.pipeline);
         self.deliver();

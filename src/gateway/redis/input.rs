@@ -116,7 +116,7 @@ impl Facts {
         self.is_running || self.stuck_at.is_some_and(|at| now < at || !self.is_buffer_full)
     }
 
-    /// When a command is refused that has lacked memory `since` then. `None` while waiting costs nobody anything.
+    /// When to refuse a command that has lacked memory `since` then. `None` while the connection frees memory itself.
     /// `is_own` says whether the connection's own limit is in the way.
     pub(super) fn refuse_at(self, since: Instant, is_own: bool, now: Instant) -> Option<Instant> {
         if self.frees_memory(now) {

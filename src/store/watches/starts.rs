@@ -33,7 +33,7 @@ impl Start {
         Start { running: Some(all.running.subscribe()), turn: None, all }
     }
 
-    /// Stops it, because it lacks memory for so many `bytes` in `keys`. Returns the wait for that memory or the end of
+    /// Stops it, because `keys` can't grow to `bytes`. Returns the wait for that memory or the end of
     /// the others, and then for its turn. `None` if no other one runs, so that waiting would not help.
     pub(super) fn give_way(&mut self, keys: &Held, bytes: usize) -> Option<BoxFuture<'static, Turn>> {
         self.running = None;

@@ -23,7 +23,7 @@ use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
 use std::mem::take;
 
-/// The most writes that wait for a key. More would only take the places of requests for other keys.
+/// The most writes that wait for a key. More would only crowd out the requests for other keys.
 const MOST_WRITES: usize = MOST_REQUESTS / 2;
 
 /// What a round does with its key.

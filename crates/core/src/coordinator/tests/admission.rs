@@ -118,7 +118,7 @@ fn internal_keys_never_wait() {
 }
 
 #[test]
-fn a_flood_leaves_places_for_other_clients_and_for_requests_under_backpressure() {
+fn a_flood_leaves_room_for_other_clients_and_for_requests_under_backpressure() {
     let mut rig = Rig::hanging();
     rig.submit_as(gets(MOST_REQUESTS), from(1, 0));
     rig.submit_as(gets(100), from(2, 0));

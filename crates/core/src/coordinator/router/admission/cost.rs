@@ -8,7 +8,7 @@ use crate::coordinator::{MemoryLimits, Operation, Reply, Request};
 use crate::mutants::{Mutant, planted};
 use std::ops::{Index, IndexMut};
 
-/// The cost of a key beside its bytes. A node needs about as long for a request as for so many bytes.
+/// The cost of a key beside its bytes. A node needs about as long for a request as for 1 KiB of values.
 pub(super) const PER_KEY: usize = 1 << 10;
 
 /// The most that a request costs. A large transaction has only a part of its values on their way at a time.
@@ -101,7 +101,7 @@ impl Estimate {
     pub(super) const FIRST: [Estimate; CLASSES] =
         [Estimate(0), Estimate(0), Estimate(5 << 10), Estimate(5 << 10)];
 
-    /// The newest request counts as one of so many.
+    /// The number of recent requests that the average reflects.
     const WEIGHT: u32 = 4;
 
     pub(super) fn bytes(self) -> u32 {
