@@ -578,6 +578,8 @@ mutants! {
         EarlyExpiryAcknowledged,
         /// A repeat succeeds although the time to live of the first attempt has started too early.
         RepeatIgnoresEarlyExpiry,
+        /// A put succeeds although another write has found its value expired, long before its time.
+        ReplacedEarlyExpiryAcknowledged,
         /// A node joins although no member has called it.
         JoinerNotCalled,
         /// Any node that answers at the address of a new one counts for that.

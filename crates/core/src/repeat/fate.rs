@@ -108,6 +108,10 @@ impl History {
 struct Known {
     is_labelled: bool,
     base: Option<Version>,
+    /// See [`Labelled::lacked_value`].
+    lacked_value: bool,
+    /// Whether a receipt shows that it differs from its base.
+    changes: bool,
     /// The owners that have accepted it with its label, and those that have stored it in any way.
     accepted: Owners,
     stored: Owners,
@@ -136,12 +140,24 @@ impl Evidence {
         for (version, label) in notes {
             let known = self.records.entry(version).or_default();
             known.stored.push(owner);
-            if let Some(Labelled { base, receipts }) = Labelled::read(label, version) {
-                (known.is_labelled, known.base) = (true, base);
+            if let Some(Labelled { base, lacked_value, receipts }) = Labelled::read(label, version) {
+                (known.is_labelled, known.base, known.lacked_value) = (true, base, lacked_value);
+                known.changes =
+                    receipts.iter().any(|(_, effect)| effect.as_ref().is_some_and(Effect::changes));
                 known.accepted.push(owner);
                 self.receipts.extend(receipts.into_iter().map(|(id, effect)| ((id, version), effect)));
             }
         }
+    }
+
+    /// Whether a later write has found that the value of this record had expired.
+    pub(crate) fn was_found_expired(&self, version: Version) -> bool {
+        let mut same_value = vec![version];
+        self.records.range(version..).any(|(next, known)| {
+            let follows = known.base.is_some_and(|base| same_value.contains(&base));
+            same_value.extend((follows && !known.changes).then_some(next));
+            follows && known.lacked_value
+        })
     }
 
     /// Finds the fates of writes whose round has found the record of version `base` under the lock. Thousands may share

@@ -1,8 +1,9 @@
 //! Labels: what a coordinator says about a record that it has made.
 //!
 //! Owners keep a label as it is, and nodes of other versions read it. So its format must not change. Numbers are
-//! big-endian. It begins with the byte 0, or with the byte 1 and the version of the record's base (16). Each receipt
-//! then has the id of its write (8), its kind (1), and a body:
+//! big-endian. It begins with the byte 0, or with another byte and the version of the record's base (16). That byte is 2
+//! if the base had no value when it was judged; versions up to 0.6.0 always write 1. Each receipt then has the id of its
+//! write (8), its kind (1), and a body:
 //!
 //! | kind | body |
 //! |---|---|
@@ -19,6 +20,8 @@ use crate::request::change::Unmet;
 use crate::request::judge::Effect;
 use bytes::{Buf, Bytes};
 use smallvec::SmallVec;
+
+const BASE_WITHOUT_VALUE: u8 = 2;
 
 const PLAIN: u8 = 0;
 const CHANGED: u8 = 1;
@@ -52,6 +55,14 @@ impl Label {
             }
         }
         label
+    }
+
+    /// Says whether the base had a value when it was judged.
+    pub(crate) fn with_value_found(mut self, has_found: bool) -> Self {
+        if !has_found && self.0[0] != 0 {
+            self.0[0] = BASE_WITHOUT_VALUE;
+        }
+        self
     }
 
     /// Adds the receipt of a write whose change has made the record.
@@ -107,6 +118,8 @@ impl Label {
 pub struct Labelled {
     /// The record that its own directly follows, if that is known.
     pub base: Option<Version>,
+    /// Whether that record was deleted or had expired when it was judged.
+    pub(crate) lacked_value: bool,
     /// The writes that were judged for its record, each with its result if that was kept.
     pub receipts: Vec<(WriteId, Option<Effect>)>,
 }
@@ -114,7 +127,8 @@ pub struct Labelled {
 impl Labelled {
     /// Reads the label of the record of this version; `None` if it is empty or invalid.
     pub fn read(mut label: Bytes, version: Version) -> Option<Self> {
-        let base = if label.try_get_u8().ok()? == 0 { None } else { Some(take_version(&mut label)?) };
+        let first = label.try_get_u8().ok()?;
+        let base = if first == 0 { None } else { Some(take_version(&mut label)?) };
         let mut receipts = Vec::new();
         while !label.is_empty() {
             let id = label.try_get_u64().ok()?;
@@ -137,7 +151,7 @@ impl Labelled {
             };
             receipts.push((id, effect));
         }
-        Some(Labelled { base, receipts })
+        Some(Labelled { base, lacked_value: first == BASE_WITHOUT_VALUE, receipts })
     }
 }
 
@@ -173,7 +187,10 @@ mod tests {
         let mut label = Label::after(BASE);
         kept.iter().chain([&large]).zip(1..).for_each(|(effect, id)| label.add(id, effect));
         let receipts = (1..).zip(kept.map(Some).into_iter().chain([None])).collect();
-        assert_eq!(read(label.as_bytes()), Some(Labelled { base: Some(BASE), receipts }));
+        assert_eq!(
+            read(label.as_bytes()),
+            Some(Labelled { base: Some(BASE), lacked_value: false, receipts })
+        );
         assert_eq!(read(&label.as_bytes()[..label.0.len() - 1]), None, "it is cut off");
     }
 

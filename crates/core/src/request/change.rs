@@ -85,6 +85,12 @@ impl Change {
         }
     }
 
+    /// The time to live of a put without a condition, if that starts at the time of its coordinator.
+    pub(crate) fn started_ttl(&self) -> Option<Ttl> {
+        let Change { condition: None, edit: Edit::Put { ttl, .. } } = self else { return None };
+        ttl.filter(|ttl| ttl.ends_at_ms().is_none())
+    }
+
     /// The record that replaces this one.
     pub fn apply(&self, record: Option<&Record>, version: Version, time: Time) -> Result<Record, Unmet> {
         if let Some(why) = self.unmet(record, time.now_ms) {

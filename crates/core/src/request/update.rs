@@ -41,6 +41,7 @@ use crate::mutants::{Mutant, planted};
 use crate::record::clock::{Stamp, at_ms};
 use crate::record::wall::Time;
 use crate::record::{Record, Version};
+use crate::repeat::label::Label;
 use crate::request::judge::{Effect, Judged, Judging, Mutation};
 use crate::request::machine::{Action, Locks, Machine, Outcome, Terms};
 use crate::request::question::{Answer, Ask};
@@ -112,6 +113,7 @@ enum Step {
     Judge {
         version: Version,
         base: Version,
+        has_value: bool,
         silent: Owners,
     },
     Write {
@@ -292,15 +294,16 @@ impl Update {
         let has_committed = prepare.decision.is_some_and(|(_, decided)| decided == Some(true));
         let meaning = |base: Record| base.intent().map_or(base, |intent| intent.meaning(has_committed));
         let (version, base) = (prepare.version, prepare.base.take().map(meaning));
-        self.step =
-            Step::Judge { version, base: base.as_ref().map_or(Version::ABSENT, |base| base.version), silent };
+        let has_value = base.as_ref().is_some_and(|base| base.visible(time.now_ms).is_some());
+        let base_version = base.as_ref().map_or(Version::ABSENT, |base| base.version);
+        self.step = Step::Judge { version, base: base_version, has_value, silent };
         let time = if planted(Mutant::JudgedByEarlyTime) { self.time } else { time };
         Some(Judging { key, mutations, base, version, time })
     }
 
     /// Writes the result of [`Update::judging`].
     pub fn judged(&mut self, judged: Judged, now: Moment, out: &mut Vec<Action>) {
-        let Step::Judge { version, base, silent } = &self.step else { return };
+        let Step::Judge { version, base, has_value, silent } = &self.step else { return };
         if self.outcome.is_some() || judged.record.version != *version {
             return;
         }
@@ -315,7 +318,9 @@ impl Update {
         let (layout, record) = (self.layout.clone(), judged.record.clone());
         let mut write =
             Write::under_lock(self.me, layout, self.segment, record, judged.renews(), self.terms, out)
-                .labelled(self.windows.label(*base, &judged.effects));
+                .labelled(
+                    self.windows.label(Label::after(*base).with_value_found(*has_value), &judged.effects),
+                );
         write.observe(&|id| self.liveness(id));
         self.step = Step::Write { write, judged, base: *base, silent: silent.clone() };
     }

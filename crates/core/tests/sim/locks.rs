@@ -17,6 +17,7 @@ use check::rng::Rng;
 use std::collections::BTreeMap;
 use thrifty_core::record::ttl::Ttl;
 use thrifty_core::record::wall::Sent;
+use thrifty_core::replica::engine::Engine;
 use thrifty_core::request::quorum::Consistency;
 use thrifty_core::ring::layout::Replicas;
 use thrifty_core::ring::node::Moment;
@@ -128,8 +129,9 @@ impl Cluster {
     }
 
     /// A value gets a time to live just after one machine was paused. If that machine `dies` during the put, the client
-    /// is at another node. Fails if the value was acknowledged, and is gone early.
-    fn put_after_a_pause(&mut self, dies: bool, luck: &mut Rng) -> Result<(), String> {
+    /// is at another node. Another client wants the key, during the put if it `races`. Fails if the value was
+    /// acknowledged, and is gone early.
+    fn put_after_a_pause(&mut self, dies: bool, races: bool, luck: &mut Rng) -> Result<(), String> {
         self.env.replies_have_time = true;
         self.pass(2 * SECOND)?;
         let paused = luck.below(self.env.plan.nodes as u64) as Index;
@@ -139,16 +141,27 @@ impl Cluster {
         let command =
             Command { number, key, wish: Wish::Put, ttl, consistency, fallback: false, patience: SECOND };
         self.submit((paused + usize::from(dies)) % self.env.plan.nodes, command);
+        self.pass(luck.range(1, 10 * MS))?;
         if dies {
-            self.pass(luck.range(1, 10 * MS))?;
             self.crash(paused);
         }
+        self.pass(if races { 1 } else { SECOND })?;
+        let taker = self.want_lock(key, 60_000);
         self.pass(SECOND)?;
-        let taker = self.want_lock(key, 1_000);
-        self.pass(SECOND)?;
-        match [number, taker.number].map(|it| self.ended.get(&it)) {
-            [Some(Reply::Done), Some(Reply::Done)] => Err("a value of 60 s was gone after a second".into()),
-            _ => Ok(()),
+        let is_done = |number| self.ended.get(&number) == Some(&Reply::Done);
+        if !is_done(number) || !is_done(taker.number) {
+            return Ok(());
+        }
+        // Then the taker must have been first, and the put must have replaced its value.
+        let holds_value = |index: Index| {
+            let (process, key) = (self.seats[index].process.as_ref()?, &self.env.plan.keys[key]);
+            let slot = process.layout().slot(process.id, process.layout().segment(key))?;
+            let record = process.disk.engine.get(slot, key).ok()??;
+            Some((record.version, record.value? == number.to_string()))
+        };
+        match self.running().into_iter().filter_map(holds_value).max() {
+            Some((_, true)) if races => Ok(()),
+            _ => Err("a value of 60 s was gone at once".into()),
         }
     }
 
@@ -270,8 +283,10 @@ fn run(trouble: Trouble, first: u64, many: u64) -> (usize, Option<(u64, String)>
             continue;
         }
         let returned = match trouble {
-            Trouble::Pauses => [false, true].into_iter().try_for_each(|dies| {
-                Cluster::new(&schedule, false).put_after_a_pause(dies, &mut Rng::new(seed))
+            // A race has to hit a few milliseconds, so it gets several tries.
+            Trouble::Pauses => (0..12).try_for_each(|case| {
+                let luck = &mut Rng::new(seed << 4 | case);
+                Cluster::new(&schedule, false).put_after_a_pause(case % 2 == 1, case >= 2, luck)
             }),
             Trouble::Faults => Cluster::new(&schedule, false).return_to_one_node(&mut Rng::new(seed)),
             Trouble::Suspensions => Ok(()),
@@ -315,9 +330,13 @@ fn every_mutant_of_clocks_is_caught() {
     // Here a late message is soon followed by newer ones, so only the model finds the bugs with those.
     let of_clocks = Mutant::CLOCKS.into_iter().filter(|mutant| *mutant != Mutant::LateClocksBelieved);
     let all = of_clocks.map(|mutant| (mutant, Trouble::Faults));
-    let of_pauses =
-        [Mutant::PauseUnnoticed, Mutant::EarlyExpiryAcknowledged, Mutant::RepeatIgnoresEarlyExpiry]
-            .map(|it| (it, Trouble::Pauses));
+    let of_pauses = [
+        Mutant::PauseUnnoticed,
+        Mutant::EarlyExpiryAcknowledged,
+        Mutant::RepeatIgnoresEarlyExpiry,
+        Mutant::ReplacedEarlyExpiryAcknowledged,
+    ]
+    .map(|it| (it, Trouble::Pauses));
     for (mutant, trouble) in all.chain([(Mutant::SuspensionUnnoticed, Trouble::Suspensions)]).chain(of_pauses)
     {
         plant(Some(mutant));

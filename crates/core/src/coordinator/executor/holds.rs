@@ -67,6 +67,8 @@ struct Hold {
     old: Record,
     /// The version that this content had before.
     base: Version,
+    /// Whether that content was a value that had not expired.
+    had_value: bool,
     /// The content that its intent proposes, once that was sent.
     new: Option<Record>,
     /// The ring and the epoch at which the key was locked.
@@ -289,6 +291,7 @@ impl Executor {
             lock,
             old: renewed(base.as_ref(), *version),
             base: base.as_ref().map_or(Version::ABSENT, |base| base.version),
+            had_value: base.as_ref().is_some_and(|base| base.visible(now_ms).is_some()),
             new: None,
             ring: cx.layout.ring,
             epoch: cx.layout.epoch,
@@ -494,10 +497,11 @@ impl Executor {
         let terms = cx.measure(Terms::new(Consistency::Quorum, false, now.moment, deadline), token, now);
         // Owners accept a tombstone as a plain write even when they have no space for a write-back.
         let write_back = !adds_value && record.value.is_some();
+        let label = Label::after(hold.base).with_value_found(hold.had_value);
         let label = match writing {
-            Writing::Intent | Writing::Last => Label::after(hold.base),
-            Writing::Commit if planted(Mutant::CommitLeavesNoReceipt) => Label::after(hold.base),
-            Writing::Commit => Label::after(hold.base).with_change(hold.attempt.commit()),
+            Writing::Intent | Writing::Last => label,
+            Writing::Commit if planted(Mutant::CommitLeavesNoReceipt) => label,
+            Writing::Commit => label.with_change(hold.attempt.commit()),
         };
         let mut write =
             Write::under_lock(cx.me, layout, segment, record, write_back, terms, &mut self.actions)

@@ -8,13 +8,10 @@ use crate::mutants::{Mutant, planted};
 use crate::record::Version;
 use crate::record::clock::Stamp;
 use crate::record::ttl::Ttl;
-use crate::request::change::{Change, Edit};
+use crate::repeat::REPEAT_WITHIN_MS;
 use crate::request::judge::Effect;
 use crate::request::update::Updated;
 use crate::ring::node::{Liveness, Moment};
-
-/// A repeat arrives within so many milliseconds of the first attempt, unless its client waits longer than by default.
-const REPEAT_WITHIN_MS: u64 = 2_000;
 
 /// The stamps that the windows of some writes allow.
 #[derive(Clone, Copy, Debug)]
@@ -58,14 +55,10 @@ impl<W> Pending<W> {
         now < self.deadline
     }
 
-    /// The time to live of a put without a condition, if that starts at the time of its coordinator.
+    /// See [`Change::started_ttl`](crate::request::change::Change::started_ttl).
     pub(super) fn started_ttl(&self) -> Option<Ttl> {
-        let Operation::Change(Change { condition: None, edit: Edit::Put { ttl, .. } }) =
-            &self.request.operation
-        else {
-            return None;
-        };
-        ttl.filter(|ttl| ttl.ends_at_ms().is_none() && !planted(Mutant::EarlyExpiryAcknowledged))
+        let Operation::Change(change) = &self.request.operation else { return None };
+        change.started_ttl().filter(|_| !planted(Mutant::EarlyExpiryAcknowledged))
     }
 
     /// Whether a repeat has found its put done, but by a coordinator whose time may have been behind.
@@ -74,6 +67,10 @@ impl<W> Pending<W> {
     /// stays unknown.
     pub(super) fn may_expire_early(&self, effect: &Effect, updated: &Updated, now: Moment) -> bool {
         let Effect::Earlier(Some(earlier)) = effect else { return false };
+        // The write that has replaced the record may have found it expired.
+        if self.executor.expires_early && !planted(Mutant::ReplacedEarlyExpiryAcknowledged) {
+            return true;
+        }
         let (Effect::Changed(version, _), Some(ttl)) = (&**earlier, self.started_ttl()) else { return false };
         let record = updated.record.as_ref().filter(|record| record.shown_version() == *version);
         let Some(record) = record else { return false };

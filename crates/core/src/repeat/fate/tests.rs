@@ -112,3 +112,18 @@ fn an_owner_that_has_changed_its_slot_makes_no_record_certain() {
     let accepted = |next| fate_in(&[dual.clone(), next], 12, &[1, 2, 4].map(|id| (id, 0, &notes[..])));
     assert_eq!([dual.read_new(), dual.with_slots(NodeId(4), 1)].map(accepted), [done(), Fate::Unknown]);
 }
+
+#[test]
+fn a_value_was_found_expired_if_its_successor_or_that_of_its_renewal_found_none() {
+    let label = |hlc, label: Label| (at(hlc), Bytes::copy_from_slice(label.as_bytes()));
+    let taken = |hlc, base| label(hlc, Label::after(at(base)).with_value_found(false).with_change(1));
+    let was_found_expired = |later: &[Note]| {
+        let mut evidence = Evidence::default();
+        evidence.add(NodeId(1), Excerpt { horizon: FLOOR, notes: [&[attempt()], later].concat() });
+        evidence.was_found_expired(at(11))
+    };
+    assert!(was_found_expired(&[taken(12, 11)]));
+    assert!(was_found_expired(&[label(12, Label::after(at(11))), taken(13, 12)]));
+    assert!(!was_found_expired(&[note(12, 11, 2)]));
+    assert!(!was_found_expired(&[note(12, 11, 2), taken(13, 12)]), "it was deleted");
+}

@@ -4,9 +4,9 @@ use super::prepare::Prepare;
 use crate::mutants::{Mutant, planted};
 use crate::record::Version;
 use crate::record::clock::Stamp;
-use crate::repeat::Window;
 use crate::repeat::fate::{Fate, History};
 use crate::repeat::label::Label;
+use crate::repeat::{REPEAT_WITHIN_MS, Window};
 use crate::request::judge::{Effect, Mutation};
 use crate::ring::layout::Layout;
 use crate::ring::token::Segment;
@@ -72,15 +72,17 @@ impl Windows {
         let to_judge = |mutation: &Mutation| match fates.next() {
             None | Some(Fate::Never) => mutation.clone(),
             Some(_) if is_rewritten => mutation.clone(),
+            Some(Fate::Done(effect)) if has_expired_early(mutation, &effect, prepare) => {
+                Mutation::Earlier(None)
+            }
             Some(Fate::Done(effect)) => Mutation::Earlier(Some(Box::new(effect))),
             Some(Fate::Unknown) => Mutation::Earlier(None),
         };
         mutations.iter().map(to_judge).collect()
     }
 
-    /// The label of the record that these effects have made of its base.
-    pub(super) fn label(&self, base: Version, effects: &[Effect]) -> Label {
-        let mut label = Label::after(base);
+    /// Adds the receipts for these effects to the label of their record.
+    pub(super) fn label(&self, mut label: Label, effects: &[Effect]) -> Label {
         for (window, effect) in self.all.iter().zip(effects) {
             let is_judged_repeat = |window: &Window| {
                 window.is_repeat
@@ -93,4 +95,12 @@ impl Windows {
         }
         label
     }
+}
+
+/// Whether the value of a put has expired sooner than its time to live allows, because its coordinator's time was behind.
+fn has_expired_early(mutation: &Mutation, effect: &Effect, prepare: &Prepare) -> bool {
+    let (Mutation::Change(change), Effect::Changed(version, _)) = (mutation, effect) else { return false };
+    change.started_ttl().is_some_and(|ttl| ttl.as_ms() > REPEAT_WITHIN_MS)
+        && prepare.evidence.was_found_expired(*version)
+        && !planted(Mutant::ReplacedEarlyExpiryAcknowledged)
 }
