@@ -67,7 +67,7 @@ struct Reading {
     ahead_ms: i64,
     /// The first of the latest readings that agree with each other; `None` if there was none since a suspension.
     latest: Option<(Moment, i64)>,
-    /// Whether it may date from before a suspension.
+    /// Whether it may date from before a suspension, or is the first one and may come from a late message.
     is_stale: bool,
 }
 
@@ -135,6 +135,7 @@ impl RingClock {
     /// The clock of another member shows `wall_ms`. `asked` is set if that is the answer to a question.
     pub(super) fn heard(&mut self, member: NodeId, wall_ms: i64, asked: Option<Moment>, now: Moment) {
         let ahead_ms = wall_ms.saturating_sub(steady_ms(now));
+        let may_be_late = !self.others.contains_key(&member) && self.may_be_late(ahead_ms, asked, now);
         let reading =
             self.others.entry(member).or_insert(Reading { ahead_ms, latest: None, is_stale: false });
         reading.latest.take_if(|(_, latest_ms)| ahead_ms.abs_diff(*latest_ms) > MESSAGE_MS.unsigned_abs());
@@ -155,8 +156,15 @@ impl RingClock {
             // One of the two clocks may have gone wrong meanwhile.
             self.upper_ms = self.upper_ms.map(|upper| upper.saturating_add(own_ms.max(gained_ms)));
         }
-        reading.is_stale &= !is_news;
+        reading.is_stale = may_be_late || reading.is_stale && !is_news;
         self.sort();
+    }
+
+    /// Whether a clock seems to be behind the upper bound, and the delay of its message can explain that.
+    fn may_be_late(&self, ahead_ms: i64, asked: Option<Moment>, now: Moment) -> bool {
+        let delay_ms = asked.map_or(i64::MAX, |asked| steady_ms(now.saturating_sub(asked)));
+        let behind_ms = self.upper_ms.map_or(0, |upper| upper.saturating_sub(ahead_ms));
+        (1..=delay_ms).contains(&behind_ms.saturating_sub(MESSAGE_MS)) && !planted(Mutant::LateClocksBelieved)
     }
 
     /// This node's wall clock has jumped ahead of its steady clock, so the machine may have been suspended.

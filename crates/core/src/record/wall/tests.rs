@@ -289,6 +289,17 @@ fn a_late_message_does_not_make_a_clock_look_slow() {
 }
 
 #[test]
+fn nor_does_the_first_message_of_a_member() {
+    let mut ring = Ring::started(&[0, 0]);
+    ring.ring_off();
+    let old = ring.wall(1);
+    ring.now += Moment::from_secs(600);
+    let (now, wall) = (ring.now, ring.wall(0));
+    (2..6).for_each(|peer| ring.nodes[0].0.heard(NodeId(peer), gossip(old), wall, now));
+    assert_eq!(ring.nodes[0].0.time(wall, now, false).latest_ms, wall);
+}
+
+#[test]
 fn after_a_suspension_a_time_to_live_starts_at_the_new_time() {
     for slept in [MINUTE, DAY] {
         let check = |off: &[i64], answering: &[usize]| {
