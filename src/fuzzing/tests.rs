@@ -243,10 +243,12 @@ fn store_seeds() -> Vec<Seed> {
         ttl_ms: Some(30_000),
         expires_at_ms: Some(1_800_000_000_000),
         condition: None,
+        ..Default::default()
     };
     let ask = |number, ask| sp::Question { number, ask: Some(ask), ..Default::default() };
     let forwarded = |request| {
         question::Ask::Forward(Box::new(sp::ForwardedRequest {
+            turn: None,
             allowance: None,
             window: None,
             withdraw: false,
@@ -335,6 +337,7 @@ fn store_seeds() -> Vec<Seed> {
         consistency: 2,
         epoch: 5,
         expires_at_ms: Some(99),
+        ..Default::default()
     };
     let confirm = sp::ConfirmGarbageRequest {
         epoch: 5,
@@ -361,7 +364,7 @@ fn store_seeds() -> Vec<Seed> {
         local: true,
         options,
     };
-    let get = || sp::GetRequest { key: key(), options, local: true };
+    let get = || sp::GetRequest { key: key(), options, local: true, ..Default::default() };
     let items = [batch_item::Item::Put(put.clone()), batch_item::Item::Get(get())];
     let items = items.map(|item| sp::BatchItem { item: Some(item) }).into();
     let pipelined = [
@@ -385,7 +388,7 @@ fn store_seeds() -> Vec<Seed> {
     let (flat_requests, flat_answers) = flat_buffers(put.clone());
     let all = [
         ("put", told(0, &put)),
-        ("get", told(1, &sp::GetRequest { key: key(), options, local: false })),
+        ("get", told(1, &sp::GetRequest { key: key(), options, ..Default::default() })),
         ("delete", told(2, &sp::DeleteRequest { key: key(), options, condition: None })),
         ("questions", told(3, &questions)),
         ("answers", told(4, &sp::LinkResponse { answers: answers.collect(), ..Default::default() })),

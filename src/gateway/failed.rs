@@ -3,6 +3,7 @@
 use crate::client::ClientError;
 use crate::core::record::Version;
 use crate::store::error::{Class, Retry, StoreError};
+use crate::wire::status::TICKET;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use tonic::Status;
@@ -18,12 +19,14 @@ pub(super) struct Failed {
     pub(super) again: bool,
     /// If a condition was not met: the version of the current value.
     pub(super) current: Option<Version>,
+    /// The ticket of a put that has waited in vain.
+    pub(super) ticket: Option<u64>,
 }
 
 impl Failed {
     /// A failure that a retry would not solve.
     pub(super) fn new(code: StatusCode, message: impl Into<String>) -> Self {
-        Failed { code, message: message.into(), again: false, current: None }
+        Failed { code, message: message.into(), again: false, current: None, ticket: None }
     }
 
     /// The request is invalid.
@@ -46,6 +49,9 @@ impl Failed {
         if let Some(etag) = etag {
             response.headers_mut().insert(header::ETAG, etag);
         }
+        if let Some(ticket) = self.ticket {
+            response.headers_mut().insert(TICKET, ticket.into());
+        }
         response
     }
 }
@@ -54,7 +60,8 @@ impl From<StoreError> for Failed {
     fn from(error: StoreError) -> Self {
         let Class { http: code, retry, .. } = error.class();
         let current = if let StoreError::ConditionNotMet(current) = error { current } else { None };
-        Failed { code, message: error.to_string(), again: retry == Retry::Safe, current }
+        let ticket = if let StoreError::NotYet { ticket, .. } = error { Some(ticket) } else { None };
+        Failed { code, message: error.to_string(), again: retry == Retry::Safe, current, ticket }
     }
 }
 

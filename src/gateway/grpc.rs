@@ -145,7 +145,14 @@ impl Service {
 #[tonic::async_trait]
 impl StoreService for Service {
     async fn put(&self, request: Request<pb::PutRequest>) -> Result<Response<pb::PutResponse>, Status> {
-        self.carry_out(request).await
+        if request.get_ref().wait_ms == 0 {
+            return self.carry_out(request).await;
+        }
+        let timeout = asked_timeout(&request);
+        let (_, extensions, put) = request.into_parts();
+        // Boxed, because each other put would otherwise have its size.
+        let put = Box::pin(self.store.requests.wait_and_put(put.into_request()?, timeout, &extensions));
+        Ok(Response::new(put.await?.into()))
     }
 
     async fn get(&self, request: Request<pb::GetRequest>) -> Result<Response<pb::GetResponse>, Status> {
@@ -196,6 +203,11 @@ impl StoreService for Service {
     async fn batch(&self, request: Request<pb::BatchRequest>) -> Result<Response<pb::BatchResponse>, Status> {
         let (timeout, held, access) = (timeout(&request), held(&request), Access::of(request.extensions())?);
         let items = request.into_inner().items.into_iter().enumerate().map(|(at, item)| match item.item {
+            Some(Item::Put(put)) if put.wait_ms > 0 || put.ticket > 0 || put.wants_ticket => {
+                Err(StoreError::Invalid(format!(
+                    "item {at} of the batch can't wait: send it alone; nothing was done"
+                )))
+            }
             Some(Item::Put(put)) => Ok(put.into_request()),
             Some(Item::Get(get)) => Ok(get.into_request()),
             Some(Item::Delete(delete)) => Ok(delete.into_request()),

@@ -16,8 +16,7 @@ use super::delivery::{Delivery, Leaving};
 use super::protocols::is_grpc;
 use crate::core::accounts::Purpose;
 use crate::storage::memory_limit::{OPEN_BYTES, PEER_BYTES};
-use crate::wire::budget::{Budget, Held};
-use crate::wire::status;
+use crate::wire::budget::{Budget, Held, LongCalls};
 use crate::wire::trace::{TRACEPARENT, Trace};
 use crate::wire::{MAX_CONNECTION_BYTES, MAX_STREAMS, REQUEST_BYTES};
 use base64::Engine;
@@ -29,7 +28,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::time::Instant;
 use tonic::body::Body;
-use tonic::codegen::http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header};
+use tonic::codegen::http::{HeaderMap, HeaderValue, Request, Response, StatusCode, Version, header};
 use tonic::{Code, Status};
 use tower::{Layer, Service};
 
@@ -52,7 +51,7 @@ const PIPELINES_PER_CONNECTION: usize = 8;
 /// The most calls on one connection. A client queues further ones without an error.
 pub(super) const STREAMS_PER_CONNECTION: u32 = 2 * MAX_STREAMS;
 
-/// The most calls of [`WATCH_PATHS`] on one connection. They never end, so with all streams they would block it.
+/// The most calls of [`WATCH_PATHS`] and waiting puts on one connection. With all streams they would block it.
 const WATCHES_PER_CONNECTION: usize = STREAMS_PER_CONNECTION as usize - 64;
 
 const WATCH_PATHS: [&str; 5] = [
@@ -62,6 +61,8 @@ const WATCH_PATHS: [&str; 5] = [
     "/grpc.health.v1.Health/Watch",
     WORK_PATH,
 ];
+
+const PUT_PATH: &str = "/thrifty.store.v1.StoreService/Put";
 
 /// The path of the call that opens a link. A link stays open as long as both nodes run, so it has no deadline here. The
 /// store limits how long it may take until the caller says who it is.
@@ -84,8 +85,7 @@ pub(super) struct Budgets {
     links: Arc<Budget>,
     /// The number of pipelines, not bytes.
     pipelines: Arc<Budget>,
-    /// The number of watches, not bytes.
-    watches: Arc<Budget>,
+    watches: LongCalls,
     /// The answers to a connection's requests, some of which are complete.
     answers: Mutex<Vec<Weak<Delivery>>>,
 }
@@ -133,7 +133,7 @@ impl Budgets {
         pipelines: usize,
     ) -> Arc<Self> {
         let (links, pipelines) = (Budget::new(links), Budget::new(pipelines));
-        let watches = Budget::new(WATCHES_PER_CONNECTION);
+        let watches = LongCalls(Budget::new(WATCHES_PER_CONNECTION));
         Arc::new(Budgets { clients, peers, open, links, pipelines, watches, answers: Mutex::default() })
     }
 
@@ -187,12 +187,7 @@ impl Budgets {
 
     /// Takes the place of a watch on its connection, if the request is one.
     fn take_watch(&self, path: &str) -> Result<Option<Held>, Status> {
-        WATCH_PATHS.contains(&path).then(|| self.watches.hold(1)).transpose().map_err(|_full| {
-            status::exhausted(format!(
-                "this connection has {WATCHES_PER_CONNECTION} watches and workers, and more would block its other \
-                 calls: watch a prefix, or open another connection"
-            ))
-        })
+        WATCH_PATHS.contains(&path).then(|| self.watches.take()).transpose()
     }
 
     /// Takes the budget that a request holds while it is in progress, in addition to its message.
@@ -290,6 +285,15 @@ where
         access.map(|access| request.extensions_mut().insert(access));
         if is_link || pipeline.is_some() {
             request.extensions_mut().insert(arriving.upload());
+        }
+        // Only its service sees whether a put waits.
+        let may_wait = if is_grpc(&request) {
+            request.uri().path() == PUT_PATH
+        } else {
+            request.uri().query().is_some()
+        };
+        if may_wait && request.version() == Version::HTTP_2 {
+            request.extensions_mut().insert(budgets.watches.clone());
         }
         *request.body_mut() = Body::new(arriving);
         request.extensions_mut().insert(own.clone());

@@ -1,10 +1,11 @@
 //! What front ends and the other parts give to the node's coordinator, and how they get its results.
 
 use super::error::StoreError;
-use crate::core::coordinator::{Client, Input, Limit, Operation, Reply, Request, Waiter};
-use crate::core::request::change::{Change, Edit};
+use crate::core::coordinator::{Client, Failure, Input, Limit, Operation, Reply, Request, Wait, Waiter};
+use crate::core::request::change::{Change, Condition, Edit};
 use crate::core::request::judge::{Judged, Judging};
 use crate::core::request::quorum::Consistency;
+use crate::core::ring::users::Level;
 use crate::core::transaction::{Item, Program, Ran, Transaction};
 use crate::location::access::Access;
 use crate::wire::answers::{Answering, Frame};
@@ -101,6 +102,11 @@ impl<R> Holding<R> {
         Arc::new(Holding { recipient, held: OnceLock::new() })
     }
 
+    /// One that has its memory from the start.
+    pub(super) fn with(recipient: R, held: Held) -> Arc<Self> {
+        Arc::new(Holding { recipient, held: held.into() })
+    }
+
     /// Takes over the memory from a caller that is gone, if anything else still refers to this.
     pub(crate) fn keep(self: &Arc<Self>, held: impl FnOnce() -> Held) {
         if Arc::strong_count(self) > 1 {
@@ -116,6 +122,16 @@ impl<R: Recipient> Recipient for Holding<R> {
 
     fn is_gone(&self, number: u64) -> bool {
         self.recipient.is_gone(number)
+    }
+}
+
+impl Recipient for Arc<dyn Recipient> {
+    fn receive(&self, number: u64, result: Result<Box<Reply>, StoreError>) {
+        (**self).receive(number, result);
+    }
+
+    fn is_gone(&self, number: u64) -> bool {
+        (**self).is_gone(number)
     }
 }
 
@@ -141,6 +157,14 @@ impl Waiter for Caller {
 
     fn client(&self) -> Option<Client> {
         self.client
+    }
+
+    fn check(&self, put: &Request) -> Result<(), Failure> {
+        self.access.check(Level::Write, &put.key).map_err(|denied| Failure::Reported {
+            code: denied.code().into(),
+            message: denied.message().into(),
+            is_unknown: false,
+        })
     }
 }
 
@@ -208,6 +232,40 @@ pub(crate) fn checked(
     check(&request).map(|()| request)
 }
 
+/// The operation of a get with these options.
+pub(crate) fn get(is_local: bool, counts_waiters: bool) -> Result<Operation, StoreError> {
+    match (is_local, counts_waiters) {
+        (false, false) => Ok(Operation::Get),
+        (true, false) => Ok(Operation::GetLocal),
+        (false, true) => Ok(Operation::GetWithWaiters),
+        (true, true) => Err(StoreError::Invalid("a local get can't count waiters; nothing was done".into())),
+    }
+}
+
+/// Lets a put wait for its key, if it is one that may.
+pub(crate) fn waiting(put: Request, wait: Wait) -> Result<Request, StoreError> {
+    let why = match &put.operation {
+        Operation::Change(Change { condition: Some(Condition::Absent), edit: Edit::Put { ttl, .. } }) => {
+            match ttl {
+                // All waiters of a key need the same coordinator, which the nodes choose.
+                Some(ttl) if ttl.ends_at_ms().is_none() => {
+                    return Ok(Request { wait: Some(Box::new(wait)), coordinate_here: false, ..put });
+                }
+                Some(_) => {
+                    "a put that waits can't have expires_at_ms, because its time to live starts at its turn"
+                }
+                None => {
+                    "a put that waits needs a time to live, so that a dead holder blocks nobody for ever: add a ttl"
+                }
+            }
+        }
+        _ => {
+            "only a put on the condition that its key has no value can wait: add `If-None-Match: *`, or `exists: false`"
+        }
+    };
+    Err(StoreError::Invalid(format!("{why}; nothing was done")))
+}
+
 /// Checks a transaction of these items.
 pub(crate) fn transaction(items: Vec<(Bytes, Item)>) -> Result<Request, StoreError> {
     checked_transaction(Transaction::of(items))
@@ -234,4 +292,10 @@ pub(crate) fn deadline_of<F: Frame>(
 /// gives up.
 pub(crate) fn time_limit(timeout: Option<Duration>) -> Duration {
     timeout.unwrap_or(DEFAULT_TIMEOUT).min(MAX_TIMEOUT) / 20 * 19
+}
+
+/// The same for a put that may wait so long. Only a timeout that its client has set includes that time.
+pub(crate) fn time_limit_after(wait: Duration, timeout: Option<Duration>) -> Duration {
+    let longest = wait + time_limit(timeout);
+    timeout.map_or(longest, |timeout| longest.min(timeout / 20 * 19))
 }

@@ -60,6 +60,7 @@ impl Ending {
                 StoreError::NotFound
                 | StoreError::ConditionNotMet(_)
                 | StoreError::ConditionNotMetAt { .. }
+                | StoreError::NotYet { .. }
                 | StoreError::Impossible(_)
                 | StoreError::IsStructure
                 | StoreError::OverAllowance(_)

@@ -48,6 +48,16 @@ pub enum StoreError {
         /// The version of the key's value, if it has one.
         current: Option<Version>,
     },
+    /// A put has waited in vain for its key. Nothing was done.
+    #[error(
+        "the key has a value, or earlier puts wait for it: ask again with the ticket {ticket}; nothing was done"
+    )]
+    NotYet {
+        /// Its place in the queue.
+        ticket: u64,
+        /// Whether that value has no time to live.
+        never_expires: bool,
+    },
     /// The ring can't do this before its upgrade is finished. Nothing was done.
     #[error("{0}")]
     Unsupported(String),
@@ -145,7 +155,7 @@ impl StoreError {
             Denied(_) => (Code::PermissionDenied, Http::FORBIDDEN, "NOPERM", Useless),
             NotFound | Missing(_) => (Code::NotFound, Http::NOT_FOUND, "ERR", Useless),
             ValueLost(_) => (Code::DataLoss, Http::CONFLICT, "LOST", Useless),
-            ConditionNotMet(_) | ConditionNotMetAt { .. } => {
+            ConditionNotMet(_) | ConditionNotMetAt { .. } | NotYet { .. } => {
                 (Code::FailedPrecondition, Http::PRECONDITION_FAILED, "ERR", Useless)
             }
             Impossible(_) | IsStructure | SumOutOfRange => {

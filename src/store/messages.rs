@@ -4,9 +4,9 @@ mod transactions;
 
 pub(crate) use transactions::memory_of_items;
 
-use super::calls::checked;
+use super::calls::{checked, get, waiting};
 use super::error::StoreError;
-use crate::core::coordinator::{Declined, Operation, Request};
+use crate::core::coordinator::{Declined, Operation, Request, Wait};
 use crate::core::request::change::{Change, Edit};
 use crate::wire::budget::Held;
 use crate::wire::convert;
@@ -20,6 +20,7 @@ use crate::wire::{status, texts};
 use bytes::Bytes;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio_stream::{Stream, StreamExt};
 use tonic::{Code, Response, Status};
 
@@ -49,13 +50,19 @@ impl IntoRequest for PutRequest {
     fn into_request(self) -> Result<Request, StoreError> {
         let (ttl, condition) = (convert::ttl_of(&self)?, convert::condition(self.condition)?);
         let edit = Edit::Put { value: self.value, content_type: self.content_type, ttl };
-        request(self.key, Operation::Change(Change { condition, edit }), self.options)
+        let put = request(self.key, Operation::Change(Change { condition, edit }), self.options)?;
+        let wait = Wait {
+            time: Duration::from_millis(self.wait_ms),
+            ticket: self.ticket,
+            wants_ticket: self.wants_ticket,
+        };
+        if wait == Wait::default() { Ok(put) } else { waiting(put, wait) }
     }
 }
 
 impl IntoRequest for GetRequest {
     fn into_request(self) -> Result<Request, StoreError> {
-        let operation = if self.local { Operation::GetLocal } else { Operation::Get };
+        let operation = get(self.local, self.count_waiters)?;
         request(self.key, operation, self.options)
     }
 }
@@ -106,8 +113,10 @@ pub(crate) fn request_to(request: &Request) -> Forwarded {
     });
     let key = request.key.clone();
     let Operation::Change(Change { condition, edit }) = &request.operation else {
-        return Forwarded::Get(GetRequest { key, options, local: false });
+        let count_waiters = request.operation == Operation::GetWithWaiters;
+        return Forwarded::Get(GetRequest { key, options, local: false, count_waiters });
     };
+    let wait = request.wait.as_deref().copied().unwrap_or_default();
     let condition = condition.map(convert::condition_to);
     match edit {
         Edit::Put { value, content_type, ttl } => Forwarded::Put(PutRequest {
@@ -118,6 +127,9 @@ pub(crate) fn request_to(request: &Request) -> Forwarded {
             ttl_ms: ttl.map(|ttl| ttl.as_ms()),
             expires_at_ms: ttl.and_then(|ttl| ttl.ends_at_ms()),
             condition,
+            wait_ms: wait.time.as_millis() as u64,
+            ticket: wait.ticket,
+            wants_ticket: wait.wants_ticket,
         }),
         Edit::Delete => Forwarded::Delete(DeleteRequest { key, options, condition }),
         Edit::Increment { by, ttl } => {
@@ -128,7 +140,7 @@ pub(crate) fn request_to(request: &Request) -> Forwarded {
             let ttl_ms = ttl.map(|ttl| ttl.as_ms());
             Forwarded::Touch(TouchRequest { key, ttl_ms, condition, options })
         }
-        Edit::Nothing => Forwarded::Get(GetRequest { key, options, local: false }),
+        Edit::Nothing => Forwarded::Get(GetRequest { key, options, ..GetRequest::default() }),
     }
 }
 
@@ -143,6 +155,7 @@ impl From<StoreError> for Failure {
         let (condition_not_met, current, position) = match error {
             StoreError::ConditionNotMet(current) => (true, current, None),
             StoreError::ConditionNotMetAt { position, current, .. } => (true, current, Some(position as u32)),
+            StoreError::NotYet { .. } => (true, None, None),
             _ => (false, None, None),
         };
         let reason = match error {
@@ -151,6 +164,7 @@ impl From<StoreError> for Failure {
             StoreError::IsStructure => Reason::IsStructure,
             StoreError::SumOutOfRange => Reason::SumOutOfRange,
             StoreError::Declined(Declined::AboveCeiling(_) | Declined::Window) => Reason::WindowRefused,
+            StoreError::NotYet { never_expires: true, .. } => Reason::NeverExpires,
             _ => Reason::Unspecified,
         };
         Failure {
@@ -162,6 +176,7 @@ impl From<StoreError> for Failure {
             current: current.map(convert::version_to),
             node_stops: false,
             position,
+            ticket: if let StoreError::NotYet { ticket, .. } = error { ticket } else { 0 },
         }
     }
 }
@@ -173,7 +188,7 @@ impl From<Failure> for StoreError {
             Reason::NoMemory => return StoreError::NoMemory,
             Reason::IsStructure => return StoreError::IsStructure,
             Reason::SumOutOfRange => return StoreError::SumOutOfRange,
-            Reason::Unspecified | Reason::WindowRefused => {}
+            Reason::Unspecified | Reason::WindowRefused | Reason::NeverExpires => {}
         }
         let Failure { message, outcome_unknown, condition_not_met, current, .. } = failure;
         match Code::from_i32(failure.code) {

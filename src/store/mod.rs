@@ -176,6 +176,7 @@ impl Store {
     /// streams have ended.
     pub(crate) async fn drain(&self) {
         self.stage.send_replace(Stage::Stopping);
+        self.requests.stop_waiting();
         self.stage.closed().await;
         while self.requests.in_flight() > 0 {
             tokio::time::sleep(Duration::from_millis(5)).await;

@@ -175,7 +175,8 @@ fn server_refuses_oversized_messages_and_unknown_consistencies() {
             client.put(PutRequest { key: "k".into(), options, ..PutRequest::default() }).await.unwrap_err();
         assert_eq!(refused.code(), Code::InvalidArgument, "{refused}");
         assert!(refused.message().contains("consistency"), "{refused}");
-        let refused = client.get(GetRequest { key: "k".into(), options, local: false }).await.unwrap_err();
+        let refused =
+            client.get(GetRequest { key: "k".into(), options, ..Default::default() }).await.unwrap_err();
         assert_eq!(refused.code(), Code::InvalidArgument, "{refused}");
         assert_eq!(
             client.get(GetRequest { key: "k".into(), ..GetRequest::default() }).await.unwrap_err().code(),
@@ -432,6 +433,7 @@ fn samples(layout: &thrifty::core::ring::layout::Layout, rng: &mut StdRng) -> Ve
             ttl_ms: Some(30_000),
             expires_at_ms: Some(1),
             condition: None,
+            ..Default::default()
         }),
     ]
 }

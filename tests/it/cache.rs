@@ -82,7 +82,7 @@ impl<'r> Asker<'r> {
     /// The value that the node returns, if there is one.
     fn get(&self, key: &str, consistency: Consistency) -> Option<String> {
         let (key, options) = (key.to_owned().into(), Self::options(consistency));
-        let get = GetRequest { key, options, local: false };
+        let get = GetRequest { key, options, ..Default::default() };
         match self.ask(async |mut store| store.get(Self::request(get)).await) {
             Ok(found) => {
                 assert_eq!(found.consistency, convert::consistency_to(consistency));
@@ -176,7 +176,7 @@ fn cache_of_the_coordinating_node_shows_its_writes_at_once() {
         // The same holds in a batch, which runs the requests for one key in order.
         let put = PutRequest { key: key.clone().into(), value: "5".into(), ..PutRequest::default() };
         let options = Asker::options(Consistency::One);
-        let get = GetRequest { key: key.clone().into(), options, local: false };
+        let get = GetRequest { key: key.clone().into(), options, ..Default::default() };
         let items = [batch_item::Item::Put(put), batch_item::Item::Get(get)];
         let items = items.map(|item| BatchItem { item: Some(item) }).into();
         let batch = Asker::request(BatchRequest { items });

@@ -29,6 +29,7 @@ mod healing;
 mod http;
 mod joining;
 mod library;
+mod locks;
 mod logs;
 mod metrics;
 mod multicall;

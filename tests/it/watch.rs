@@ -5,7 +5,6 @@ use crate::rig::{LONGEST, Node, Rig, Signal, addresses, keys_of, until};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
-use std::sync::Arc;
 use thrifty::client::{ClientError, Event, Scope, Watch, WatchOptions};
 use thrifty::{ClientConfig, Condition, PutOptions, Tls};
 
@@ -195,19 +194,6 @@ fn storectl_prints_changes_or_runs_a_command() {
     rig.wait(client.delete("c/a")).unwrap();
     assert_eq!(printed.next().unwrap(), "delete c/a  ");
     assert!(tool.wait().unwrap().success());
-}
-
-#[test]
-#[ignore = "gate"]
-fn client_that_waits_for_a_lock_watches_it() {
-    let rig = Rig::new();
-    let node = rig.ring_of(1).remove(0);
-    let (client, ttl) = (Arc::new(rig.client(&[node.address()])), "1h".parse().unwrap());
-    let first = rig.wait(client.lock("job", ttl)).unwrap();
-    let (token, second) = (first.token(), rig.runtime().spawn(async move { client.lock("job", ttl).await }));
-    watches(&rig, &node, 1);
-    rig.wait(first.release());
-    assert!(rig.wait(second).unwrap().unwrap().token() > token);
 }
 
 #[test]

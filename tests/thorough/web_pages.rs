@@ -320,6 +320,11 @@ fn the_holder_of_a_lock_is_unknown_while_the_node_hangs() {
     let holders =
         "[keys.querySelector('small').textContent, facts.textContent.match('Lock of(.*)Owners')?.[1]]";
     browser.until(holders, json!(["Ann", "Ann"]));
+    let client = Arc::new(rig.client(std::slice::from_ref(&at)));
+    let waiter = rig.runtime().spawn(async move { client.lock("job", "1h".parse().unwrap()).await });
+    browser.until(holders, json!(["Ann · 1 waiting", "Ann"]));
+    waiter.abort();
+    browser.until(holders, json!(["Ann", "Ann"]));
     nodes[0].signal(Signal::STOP);
     browser.until(holders, json!(["unknown", "unknown"]));
     nodes[0].signal(Signal::CONT);

@@ -11,8 +11,8 @@
 //!   busy accounts get equal parts. These are the dynamic thresholds of Choudhury and Hahne (1998).
 //! - Each share also leaves as much as it holds to the other shares of its account.
 //!
-//! Watches borrow from one half in the same way, and requests give way to them. So at least a quarter is left for the
-//! guarantees, for transactions, and for what other nodes ask.
+//! Watches borrow from one half in the same way, and waiting puts from an eighth. Requests give way to them. So at least
+//! a quarter is left for the guarantees, for transactions, and for what other nodes ask.
 //!
 //! **Waiters** get their bytes as soon as these are free, in the order of their arrival. One holds up only the later
 //! large ones of its own account. Shares that hold something already are outside that order: they may have to grow to
@@ -46,13 +46,16 @@ pub struct Account {
     pub purpose: Purpose,
 }
 
-/// Watches keep their memory for days. They are counted apart, so that they neither block requests nor end in a flood.
+/// Watches and waiting puts keep their memory for long. They are counted apart, so that they neither block requests nor end in
+/// a flood.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Purpose {
     /// Requests and their replies.
     Requests,
     /// The keys that watches remember.
     Watches,
+    /// The puts that wait for their keys.
+    Waiting,
 }
 
 /// The party that is charged for a share.
@@ -92,7 +95,7 @@ pub struct Accounts<W> {
     total: usize,
     held: usize,
     /// The bytes of all accounts, by their purpose.
-    by_purpose: [usize; 2],
+    by_purpose: [usize; 3],
     /// The bytes of each account that has any.
     by_account: QuickMap<Account, usize>,
     shares: SlotMap<ShareId, Share>,
@@ -101,7 +104,7 @@ pub struct Accounts<W> {
     /// The payers that have waiters, and whether one of these holds up the later ones.
     waiting: QuickMap<Payer, bool>,
     /// The [levels](Accounts::levels) at which the waiters were last found not to fit.
-    full_at: [usize; 3],
+    full_at: [usize; 4],
     served: Vec<W>,
 }
 
@@ -126,13 +129,13 @@ impl<W> Accounts<W> {
         Accounts {
             total,
             held: 0,
-            by_purpose: [0; 2],
+            by_purpose: [0; 3],
             by_account: QuickMap::default(),
             shares: SlotMap::with_key(),
             waiters: Vec::new(),
             last_ticket: Ticket(0),
             waiting: QuickMap::default(),
-            full_at: [0; 3],
+            full_at: [0; 4],
             served: Vec::new(),
         }
     }
@@ -187,10 +190,11 @@ impl<W> Accounts<W> {
 
     /// The memory from which all accounts of one purpose borrow.
     fn lendable(&self, purpose: Purpose) -> usize {
-        let beside_watches = (self.total / 4 * 3).saturating_sub(self.held_for(Purpose::Watches));
+        let lasting = self.held_for(Purpose::Watches) + self.held_for(Purpose::Waiting);
         match purpose {
             Purpose::Watches => self.total / 2,
-            Purpose::Requests => beside_watches.min(self.total / 3),
+            Purpose::Waiting => self.total / 8,
+            Purpose::Requests => (self.total / 4 * 3).saturating_sub(lasting).min(self.total / 3),
         }
     }
 
@@ -246,8 +250,9 @@ impl<W> Accounts<W> {
     }
 
     /// All that [`Accounts::check`] depends on, beside what the payer holds itself.
-    fn levels(&self) -> [usize; 3] {
-        [self.held, self.held_for(Purpose::Requests), self.held_for(Purpose::Watches)]
+    fn levels(&self) -> [usize; 4] {
+        let [requests, watches, waiting] = self.by_purpose;
+        [self.held, requests, watches, waiting]
     }
 
     /// The bytes that count against the payer of a share.

@@ -531,6 +531,31 @@ mutants! {
     }
 
     // Each of these has a scenario of the model, or a test of its own.
+    /// The bugs that the simulated waiters of locks have to find.
+    WAITERS {
+        /// A waiter that asks again gets a new ticket.
+        TicketIgnored,
+        /// A waiter loses its place between two of its requests.
+        PlaceNotKept,
+        /// A free key is kept for each waiter that has been answered, however many come.
+        AbsentWaitersAddUp,
+        /// A turn lasts until its put arrives.
+        TurnNeverEnds,
+        /// A queue never reads its key.
+        FreedKeyUnnoticed,
+        /// After a queue was lost, the first waiter that returns has its turn.
+        NewQueueOpensAtOnce,
+        /// A put that doesn't wait takes the key during the turn of a waiter.
+        NewcomerGoesFirst,
+        /// The time that a put has waited includes its round.
+        WaitOverstated,
+        /// A waiter keeps its place after its client has gone.
+        GoneWaiterStays,
+        /// A wait stays at its node although the key has another coordinator.
+        WaitStaysAtFormerCoordinator,
+        /// A call waits for longer than the time to live of its put.
+        WaitOutlastsTtl,
+    }
     _ {
         /// A subscriber gets the result of a read that began before it joined.
         ReadFromBeforeJoining,

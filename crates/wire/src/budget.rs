@@ -31,6 +31,23 @@ pub struct Budget {
     created: Instant,
 }
 
+/// The calls of one HTTP/2 connection that may stay open for long, as a number and not in bytes.
+#[derive(Clone, Debug)]
+pub struct LongCalls(pub Arc<Budget>);
+
+impl LongCalls {
+    /// Counts one more, unless that could block the other calls of the connection.
+    pub fn take(&self) -> Result<Held, Status> {
+        self.0.hold(1).map_err(|_full| {
+            status::exhausted(format!(
+                "this connection has {} watches, workers and waiting puts, and more would block its other calls: \
+                 watch a prefix, or open another connection",
+                self.0.most
+            ))
+        })
+    }
+}
+
 /// A part of a [`Budget`], until it is dropped.
 #[derive(Debug)]
 pub struct Held {

@@ -37,6 +37,12 @@ const VERSION: &str = "version";
 /// The metadata of [`CONDITION_NOT_MET`] that says which condition or operation of a transaction has failed.
 const POSITION: &str = "position";
 
+/// The trailer or header with the ticket of a put that has waited in vain.
+pub const TICKET: &str = "thrifty-ticket";
+
+/// The trailer that comes with a ticket if the key's value has no time to live.
+const NEVER_EXPIRES: &str = "thrifty-never-expires";
+
 /// How long a client should wait before it retries.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
@@ -138,10 +144,25 @@ pub fn not_met(status: &Status) -> Option<Option<Version>> {
     Some(info.metadata.get(VERSION).and_then(|version| version.parse().ok()))
 }
 
+/// The ticket of a put that has waited in vain, and whether the key's value never expires.
+pub fn ticket(status: &Status) -> Option<(u64, bool)> {
+    let trailers = status.metadata();
+    Some((trailers.get(TICKET)?.to_str().ok()?.parse().ok()?, trailers.contains_key(NEVER_EXPIRES)))
+}
+
 /// The status of a failure that is part of an answer.
 pub fn of_failure(failure: Failure) -> Status {
     let code = Code::from_i32(failure.code);
     match code {
+        _ if failure.condition_not_met && failure.ticket > 0 => {
+            let never_expires = failure.reason() == Reason::NeverExpires;
+            let mut status = not_met_at(None, None, failure.message);
+            status.metadata_mut().insert(TICKET, failure.ticket.into());
+            if never_expires {
+                status.metadata_mut().insert(NEVER_EXPIRES, 1.into());
+            }
+            status
+        }
         _ if failure.condition_not_met => {
             let current = failure.current.map(|version| convert::version(Some(version)));
             not_met_at(failure.position, current, failure.message)

@@ -180,6 +180,10 @@ async fn start_all(
             };
             match timed {
                 Ok((held, (request, deadline))) => {
+                    if request.wait.is_some() && !request.longest_wait().is_zero() {
+                        // The store charges it to another account.
+                        held.iter().for_each(|held| held.resize(1));
+                    }
                     serving.add(number, held)?;
                     calls.push(store.requests.call(number, request, deadline));
                 }
@@ -202,6 +206,13 @@ async fn timed(
     let PipelinedRequest { timeout_ms, deadline_us, request, window, .. } = request;
     let timeout = if timeout_ms == 0 { DEFAULT_TIMEOUT } else { Duration::from_millis(timeout_ms.into()) };
     let request = Request { window: window.map(convert::window), ..checked(request).await? };
+    if request.window.is_some()
+        && request.wait.as_ref().is_some_and(|wait| !wait.wants_ticket || wait.ticket > 0)
+    {
+        return Err(StoreError::Invalid(
+            "a put that waits can't be repeated: leave out its window; nothing was done".into(),
+        ));
+    }
     let late = || StoreError::unavailable("the write arrived too late for its timeout; nothing was done");
     let deadline = deadline_of(&request, pipe, (timeout, deadline_us), arrived).ok_or_else(late)?;
     Ok((request, deadline))

@@ -77,12 +77,14 @@ pub(super) async fn batch(
     holds: Holds,
     request: Request,
 ) -> Result<Response, Failed> {
-    let (consistency, fallback_to_one) =
-        Query::of(request.uri(), &["consistency", "fallback"])?.consistency()?;
+    let query = Query::of(request.uri(), &["consistency", "fallback", "waiters"])?;
+    let ((consistency, fallback_to_one), counts_waiters) = (query.consistency()?, query.flag("waiters")?);
     let access = Access::of(request.extensions())?;
     let text = items::text_of("batch", request, &holds).await?;
     let items = offload::run(text.len(), move || batch_of(&text)).await?;
     let requests = items.into_iter().map(|(key, operation)| {
+        let operation =
+            if counts_waiters && operation == Operation::Get { Operation::GetWithWaiters } else { operation };
         Ok(StoreRequest { fallback_to_one, ..checked(key, operation, consistency)? })
     });
     let ended = store.requests.batch(requests.collect(), TIMEOUT, held(&holds), &access).await?;

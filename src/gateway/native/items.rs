@@ -233,6 +233,8 @@ pub(super) struct Told<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     sum: Option<i64>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    waiters: Option<u16>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     error: Option<String>,
 }
 
@@ -260,6 +262,7 @@ impl<'a> Told<'a> {
             value_base64,
             content_type: &reply.content_type,
             sum,
+            waiters: reply.waiters,
             error: None,
         }
     }

@@ -4,7 +4,7 @@ use super::super::body::{ENCODED, IS_FORM, body};
 use super::super::failed::Failed;
 use super::query::{Query, has, key};
 use super::{CONSISTENCY, Holds, TIMEOUT, achieved, conditions, held, hold, text, watch};
-use crate::core::coordinator::{Operation, Reply, Request as StoreRequest, RequestKind};
+use crate::core::coordinator::{Operation, Reply, Request as StoreRequest, RequestKind, Wait};
 use crate::core::record::structure::Kind;
 use crate::core::record::ttl::Ttl;
 use crate::core::record::{MAX_VALUE_BYTES, Version};
@@ -15,7 +15,7 @@ use crate::gateway::json::structures::{self, readable};
 use crate::gateway::offload;
 use crate::location::access::Access;
 use crate::store::Store;
-use crate::store::calls::checked;
+use crate::store::calls::{checked, waiting};
 use crate::store::error::StoreError;
 use crate::store::watches::WatchRequest;
 use crate::wire::convert;
@@ -30,6 +30,9 @@ use tokio::time::{Instant, timeout_at};
 
 /// The header that says when a value expires, in milliseconds since 1970.
 const EXPIRES_AT_MS: HeaderName = HeaderName::from_static("thrifty-expires-at-ms");
+
+/// The header that says how long a put has waited before its time to live began, in milliseconds.
+const WAITED_MS: HeaderName = HeaderName::from_static("thrifty-waited-ms");
 
 /// The largest JSON of a hash. It leaves room for quotes, spaces and base64.
 const MAX_HASH_JSON_BYTES: usize = 2 * MAX_VALUE_BYTES;
@@ -126,12 +129,29 @@ pub(crate) fn found(found: Reply) -> Response {
 }
 
 pub(super) async fn write(State(store): State<Store>, request: Request) -> Result<Response, Failed> {
-    let known = ["consistency", "fallback", "ttl", "expires_at_ms", "increment", "touch", "hash", "key"];
+    let known = [
+        "consistency",
+        "fallback",
+        "ttl",
+        "expires_at_ms",
+        "increment",
+        "touch",
+        "hash",
+        "key",
+        "wait",
+        "ticket",
+    ];
     let query = Query::of(request.uri(), &known)?;
     let (options, ttl) = (query.consistency()?, query.ttl()?);
     let (key, access) = (key(request.uri(), &query)?, Access::of(request.extensions())?);
     let condition = conditions::of_write(request.headers())?;
     let (by, touch) = (query.signed("increment")?, query.touch()?);
+    let wait = match (query.wait()?, query.number("ticket", 1..=u64::MAX)?) {
+        (None, Some(_)) => return Err(Failed::bad("ticket needs wait; nothing was done")),
+        (time, ticket) => time.map(|time| {
+            (Wait { time, ticket: ticket.unwrap_or(0), wants_ticket: false }, request.extensions().clone())
+        }),
+    };
     let is_bare_post = request.method() == Method::POST && request.body().is_end_stream();
     let edit = match (by, touch) {
         (None, None) if query.flag("hash")? => {
@@ -168,6 +188,10 @@ pub(super) async fn write(State(store): State<Store>, request: Request) -> Resul
         }
     };
     let write = asked(key, Operation::Change(Change { condition, edit }), options)?;
+    if let Some((wait, extensions)) = wait {
+        let written = Box::pin(store.requests.wait_and_put(waiting(write, wait)?, None, &extensions)).await?;
+        return Ok(([(WAITED_MS, written.waited_ms)], changed(written)).into_response());
+    }
     match store.requests.carry_out(write, TIMEOUT, &access).await {
         Ok(written) => Ok(changed(written)),
         Err(StoreError::ConditionNotMet(None)) if touch.is_some() && condition.is_none() => {

@@ -2,6 +2,7 @@
 
 use super::super::failed::Failed;
 use super::super::percent::{decoded, decoded_field};
+use crate::core::coordinator::LONGEST_WAIT;
 use crate::core::record::ttl::{BadTtl, Ttl};
 use crate::core::request::quorum::Consistency;
 use crate::wire::convert;
@@ -15,9 +16,6 @@ const KEYS: [&str; 2] = ["/v1/kv/", "/v1/locate/"];
 
 /// The most characters of a parameter's name that an error repeats.
 const SHOWN: usize = 40;
-
-/// The longest wait of a read. It sends nothing meanwhile, so the node may not notice that its client is gone.
-const LONGEST_WAIT: Duration = Duration::from_secs(3600);
 
 /// Whether a request has this parameter.
 pub(super) fn has(uri: &Uri, name: &str) -> bool {
@@ -127,7 +125,7 @@ impl Query {
         }
     }
 
-    /// How long a read waits for another value.
+    /// How long a read waits for another value, or a put for none.
     pub(super) fn wait(&self) -> Result<Option<Duration>, Failed> {
         let wait = self.text("wait").map(|text| {
             let time = text.parse().ok().map(|time: Ttl| Duration::from_millis(time.as_ms()));

@@ -167,7 +167,11 @@ pub(crate) fn result_to(
 ) -> Option<impl FnOnce(&mut Vec<u8>)> {
     let reply = match result {
         Err(StoreError::NotFound) => None,
-        Ok(reply) if reply.record.is_none() && is_small(reply.value.len(), &reply.content_type) => {
+        Ok(reply)
+            if reply.record.is_none()
+                && reply.waiters.is_none()
+                && is_small(reply.value.len(), &reply.content_type) =>
+        {
             Some(([number_in(&REPLIES, &reply.kind)?, number_in(&CONSISTENCIES, &reply.consistency)?], reply))
         }
         _ => return None,

@@ -2,7 +2,7 @@
 
 use super::older::Features;
 use super::{Forward, Said, steps};
-use crate::core::coordinator::{Declined, Excess, Failure, Operation, Reply, Request, RequestKind};
+use crate::core::coordinator::{Declined, Excess, Failure, Operation, Reply, Request, RequestKind, Wait};
 use crate::core::record::clock::Stamp;
 use crate::core::record::{Record, Version};
 use crate::core::request::change::Unmet;
@@ -17,6 +17,7 @@ use crate::wire::store::answer::Answer as Wire;
 use crate::wire::store::{self as pb};
 use crate::wire::texts;
 use bytes::Bytes;
+use std::time::Duration;
 use tonic::Code;
 
 /// The answer of another node's replica. An invalid one becomes [`Answer::Silence`], also if it has a stamp later than
@@ -116,6 +117,11 @@ pub(super) fn forward_to(
         window: window.map(convert::window_to),
         allowance: *allowance,
         withdraw: request.operation == Operation::Cancel,
+        turn: request
+            .wait
+            .as_ref()
+            .filter(|_| request.reads())
+            .map(|wait| pb::Turn { ticket: wait.ticket, wait_us: wait.time.as_micros() as u64 }),
         request: Some(request_to(request)),
         whole_record: matches!(request.operation, Operation::GetRecord { .. }),
         program: if let Operation::Run(program) = &request.operation { Some(program.clone()) } else { None },
@@ -133,8 +139,14 @@ pub(in crate::store) fn forward(forward: pb::ForwardedRequest) -> Result<Forward
         request.operation = Operation::Unlock;
     } else if forward.withdraw {
         request.operation = Operation::Cancel;
+    } else if forward.turn.is_some() {
+        request.operation = Operation::Wait;
     } else if forward.whole_record {
         request.operation = Operation::GetRecord { optimistic: false };
+    }
+    if let Some(pb::Turn { ticket, wait_us }) = forward.turn {
+        request.wait =
+            Some(Box::new(Wait { time: Duration::from_micros(wait_us), ticket, wants_ticket: false }));
     }
     let (window, timeout_ms, deadline_us) =
         (forward.window.map(convert::window), forward.timeout_ms, forward.deadline_us);
@@ -208,8 +220,9 @@ fn reply(wire: Wire) -> Result<Option<Reply>, Failure> {
 
 fn reported(failure: pb::Failure) -> Failure {
     let (reason, current) = (texts::reason(&failure), failure.current.map(|it| convert::version(Some(it))));
-    let pb::Failure { code, message, outcome_unknown, condition_not_met, .. } = failure;
+    let pb::Failure { code, message, outcome_unknown, condition_not_met, ticket, .. } = failure;
     match (reason, Code::from_i32(code)) {
+        _ if ticket > 0 => Failure::NotYet { ticket, never_expires: reason == pb::Reason::NeverExpires },
         _ if condition_not_met => Failure::Unmet(Unmet::Condition, current),
         (pb::Reason::Overloaded, _) => Failure::CoordinatorOverloaded,
         (pb::Reason::NoMemory, _) => Failure::TooLarge(Excess::Held),

@@ -71,6 +71,11 @@ fn operation(TransactOperation { operation }: TransactOperation) -> Result<(Byte
 }
 
 fn check_options(request: &Request) -> Result<(), StoreError> {
+    if request.wait.is_some() || request.operation == Operation::GetWithWaiters {
+        return Err(StoreError::Invalid(
+            "a transaction neither waits nor counts waiters; nothing was done".into(),
+        ));
+    }
     if request.consistency == Consistency::Quorum && request.operation != Operation::GetLocal {
         return Ok(());
     }

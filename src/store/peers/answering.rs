@@ -2,7 +2,7 @@
 
 use super::Peers;
 use super::inbound_links::InboundLink;
-use crate::core::coordinator::{Client, Declined, Reply};
+use crate::core::coordinator::{Client, Declined, Operation, Reply};
 use crate::core::record::clock::Stamp;
 use crate::core::replica::batch::{Batch, Kind, Questions};
 use crate::core::request::question::{Answer, Question};
@@ -172,8 +172,22 @@ impl Peers {
             }
         }
         batches.extend(translated.into_batches());
+        // A wait would keep the memory of the other requests for seconds.
+        self.begin(
+            client,
+            calls.extract_if(.., |call| call.request.operation == Operation::Wait).collect(),
+            answers,
+        );
+        self.begin(client, calls, answers);
+        self.ask_replica(from, batches, latest, answers).await;
+        Ok(())
+    }
+
+    fn begin(&self, client: Option<Client>, calls: Vec<Call>, answers: &AnswerSender) {
+        if calls.is_empty() {
+            return;
+        }
         match self.requests.budget.hold(calls.iter().map(|call| call.request.expected_bytes()).sum()) {
-            Ok(_) if calls.is_empty() => {}
             Ok(_held) => self.requests.begin_forwarded(
                 client,
                 calls,
@@ -181,8 +195,6 @@ impl Peers {
             ),
             Err(full) => calls.iter().for_each(|call| answers.result(call.number, Err(full.clone().into()))),
         }
-        self.ask_replica(from, batches, latest, answers).await;
-        Ok(())
     }
 
     /// Gives a forwarded request its deadline. Its window must not move the clock beyond `latest`.

@@ -55,6 +55,10 @@ impl Requests {
                 "too few owners are up: the one that answered has no value, and the others may have one",
             ),
             Failure::Unmet(Unmet::Condition, current) => StoreError::ConditionNotMet(current),
+            Failure::NotYet { ticket, never_expires } => StoreError::NotYet { ticket, never_expires },
+            Failure::TooManyWaiters => {
+                StoreError::exhausted("a node has as many waiting puts as it takes: let fewer wait; nothing was done")
+            }
             Failure::Unmet(Unmet::NotANumber, _) => StoreError::Impossible(NOT_A_NUMBER.into()),
             Failure::Unmet(Unmet::Structure, _) => StoreError::IsStructure,
             Failure::Unmet(Unmet::Overflow, _) => StoreError::SumOutOfRange,

@@ -31,7 +31,7 @@ use crate::core::transaction::Item;
 use crate::location::access::Access;
 use crate::storage::memory_limit::shares;
 use crate::wire::REQUEST_BYTES;
-use crate::wire::budget::{Budget, Held};
+use crate::wire::budget::{Budget, Held, LongCalls};
 use crate::wire::convert;
 use crate::wire::trace::Trace;
 use bytes::Bytes;
@@ -41,6 +41,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
+use tonic::Extensions;
 
 /// See the module's documentation.
 pub(crate) struct Requests {
@@ -173,11 +174,44 @@ impl Requests {
                 (_, Ok(layout)) if self.may_be_cached(call, layout) => {
                     self.get_cached(call.clone(), access.client(), to)
                 }
+                _ if request.wait.is_some() && !request.longest_wait().is_zero() => {
+                    self.begin_waiting(call.clone(), access, to)
+                }
                 _ => return true,
             }
             false
         });
         self.begin_for(access, Some(access.client()), calls, false, to);
+    }
+
+    /// Begins a put that may wait for long. Its memory has an account of its own, so that it blocks no renewal.
+    fn begin_waiting(&self, call: Call, access: &Access, to: &Arc<dyn Recipient>) {
+        let held = self.budget.charged_to(access.account(Purpose::Waiting));
+        match held.grow(REQUEST_BYTES + call.request.bytes()) {
+            Ok(()) => self.begin_for(access, Some(access.client()), vec![call], false, &(Holding::with(to.clone(), held) as _)),
+            Err(_full) => to.receive(call.number, Err(StoreError::exhausted(
+                "the waiting puts of this client use all the memory that they may: let fewer wait; nothing was done",
+            ))),
+        }
+    }
+
+    /// Carries out a put that may wait, and is a call of its own. `extensions` are those of that call.
+    pub(crate) async fn wait_and_put(
+        self: &Arc<Self>,
+        put: Request,
+        timeout: Option<Duration>,
+        extensions: &Extensions,
+    ) -> Result<Reply, StoreError> {
+        let _stream = extensions.get::<LongCalls>().map(LongCalls::take).transpose()?;
+        // Its connection keeps a byte, because it is not idle.
+        extensions.get::<Arc<Held>>().into_iter().for_each(|held| held.resize(1));
+        let timeout = calls::time_limit_after(put.longest_wait(), timeout);
+        self.carry_out(put, timeout, &Access::of(extensions)?).await
+    }
+
+    /// Ends the waits of puts, because this node stops.
+    pub(super) fn stop_waiting(&self) {
+        self.inbox.send(Input::Stopping);
     }
 
     /// Begins requests that another node has forwarded. If it has not admitted them, they wait as those of `client`.
@@ -262,7 +296,7 @@ impl Requests {
         timeout: Duration,
         access: &Access,
     ) -> Result<Reply, StoreError> {
-        let arrived = Instant::now();
+        let (arrived, waits) = (Instant::now(), request.longest_wait().min(timeout));
         let (sender, result) = oneshot::channel::<Result<Box<Reply>, StoreError>>();
         let to = Holding::new(Mutex::new(Some(sender)));
         let awaiting = Awaiting { to, requests: self, access, bytes: REQUEST_BYTES + request.bytes() };
@@ -270,7 +304,7 @@ impl Requests {
         let result = result.await.map_err(|_dropped| stopped())?.map(|reply| *reply);
         if matches!(result, Err(StoreError::Overloaded)) {
             // Boxed, because each request in progress would otherwise have the timer's size.
-            Box::pin(tokio::time::sleep_until(arrived + timeout / 2)).await;
+            Box::pin(tokio::time::sleep_until(arrived + (timeout - waits) / 2)).await;
         }
         result
     }

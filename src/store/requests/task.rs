@@ -224,7 +224,7 @@ impl Task {
             Input::Judged(_, judged) => {
                 self.items += judged.record.value.as_ref().map_or(0, |value| value.len() / ITEM_BYTES)
             }
-            Input::Ran(..) | Input::Tick => {}
+            Input::Ran(..) | Input::Stopping | Input::Tick => {}
         }
         self.inputs.push(input);
     }
@@ -321,8 +321,10 @@ impl Task {
             requests.owner.note_wait(self.now);
         }
         let mut result = result.map_err(|failure| requests.explain(failure, &request, &self.layout));
-        let is_own = matches!(request.operation, Operation::GetLocal | Operation::Unlock | Operation::Cancel)
-            || request.kind() == RequestKind::Step
+        let is_own = matches!(
+            request.operation,
+            Operation::GetLocal | Operation::Unlock | Operation::Cancel | Operation::Wait
+        ) || request.kind() == RequestKind::Step
             || request.keys().all(|(key, ..)| is_internal(key));
         let ending = Ending::of(&request, &result);
         if let Some(took) = took.filter(|_| !is_own) {

@@ -107,9 +107,11 @@ impl Client {
             Item::Put(key, value, options) => {
                 (key.clone(), Op::Write, batch_item::Item::Put(self.put_request(key, value, options)))
             }
-            Item::Get(key) => {
-                (key.clone(), Op::Read, batch_item::Item::Get(GetRequest { key, options, local: false }))
-            }
+            Item::Get(key) => (
+                key.clone(),
+                Op::Read,
+                batch_item::Item::Get(GetRequest { key, options, ..Default::default() }),
+            ),
             Item::Delete(key, condition) => {
                 let condition = condition.map(convert::condition_to);
                 (key.clone(), Op::Write, batch_item::Item::Delete(DeleteRequest { key, options, condition }))

@@ -36,6 +36,9 @@ const LONGEST_PAUSE: Duration = Duration::from_millis(200);
 /// A request that has less time left than this is not sent, because its answer would come too late.
 pub(super) const LEAST_TIME: Duration = Duration::from_millis(5);
 
+/// How much longer than the timeout a put may take that waits for its turn. So a node that hangs is soon left.
+const WAIT: Duration = Duration::from_secs(2);
+
 /// Larger requests for single keys are not sent, because they would not fit into a message with others. The node would
 /// refuse them anyway, and some smaller ones.
 const LARGEST: usize = 2 * MAX_VALUE_BYTES;
@@ -190,6 +193,11 @@ pub(super) trait Routed: Message + Clone {
         false
     }
 
+    /// Whether it is a put that waits for its turn. It takes no capacity, and its time says nothing about its node.
+    fn waits(&self) -> bool {
+        false
+    }
+
     /// The stamp of the version in the answer for a single key.
     fn stamp(_answer: &Self::Answer) -> Option<u64> {
         None
@@ -214,7 +222,7 @@ fn is_quorum(options: &Options) -> bool {
 }
 
 macro_rules! pipelined {
-    ($($message:ty => $answer:ty, $kind:ident: $is_conditional:expr $(; renews: $is_renewal:expr)?),*) => {$(
+    ($($message:ty => $answer:ty, $kind:ident: $is_conditional:expr $(; renews: $is_renewal:expr)? $(=> waits: $waits:expr)?),*) => {$(
         impl Routed for $message {
             type Answer = $answer;
 
@@ -228,12 +236,17 @@ macro_rules! pipelined {
             }
 
             fn is_quick(&self) -> bool {
-                true
+                !self.waits()
             }
 
             fn takes_window(&self) -> bool {
-                self.options.as_ref().is_none_or(is_quorum)
+                self.options.as_ref().is_none_or(is_quorum) && !self.waits()
             }
+
+            $(fn waits(&self) -> bool {
+                let waits: fn(&Self) -> bool = $waits;
+                waits(self)
+            })?
 
             $(fn is_renewal(&self) -> bool {
                 let is_renewal: fn(&Self) -> bool = $is_renewal;
@@ -268,7 +281,7 @@ macro_rules! pipelined {
 }
 
 pipelined! {
-    PutRequest => PutResponse, Put: |put| put.condition.is_some(),
+    PutRequest => PutResponse, Put: |put| put.condition.is_some() => waits: |put| put.ticket > 0,
     GetRequest => GetResponse, Get: |_| false,
     DeleteRequest => DeleteResponse, Delete: |delete| delete.condition.is_some(),
     IncrementRequest => IncrementResponse, Increment: |_| true,
@@ -350,7 +363,9 @@ impl Client {
     /// time.
     pub(super) async fn call<Q: Routed>(&self, key: &[u8], op: Op, message: Q) -> Result<Q::Answer, Status> {
         message.check()?;
-        let deadline = Instant::now() + self.config.timeout;
+        let timeout = self.config.timeout
+            + if message.waits() { self.config.timeout.min(WAIT) } else { Duration::ZERO };
+        let deadline = Instant::now() + timeout;
         if message.is_conditional() {
             self.all_know_conditions(deadline).await?;
         }
@@ -367,7 +382,7 @@ impl Client {
         // has refused the request by then.
         let time_limit = match op {
             Op::Read => self.config.timeout * 3 / 4,
-            Op::Write => self.config.timeout,
+            Op::Write => timeout,
         };
         let call = Call { key, op, message, deadline };
         match self.ask(&call, &first, bypasses, time_limit).await {
@@ -495,7 +510,7 @@ impl Client {
             is_unsent: true,
         };
         let mut waiting = std::pin::pin!(node.permit(call.message.size(), call.op == Op::Read));
-        let (connection, _permit) = if call.message.is_renewal() {
+        let (connection, _permit) = if call.message.is_renewal() || call.message.waits() {
             (node.for_renewals(), None)
         } else if let Poll::Ready(capacity) = futures_util::poll!(&mut waiting) {
             capacity
@@ -543,7 +558,7 @@ impl Client {
             if is_quick {
                 node.took(now_ms - sent_ms, now_ms);
             }
-            if now_ms - sent_ms > SLOW_MS {
+            if now_ms - sent_ms > SLOW_MS && !call.message.waits() {
                 self.refresher.look_again(&self.ring);
             }
             if op == Op::Read {

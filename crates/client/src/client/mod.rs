@@ -59,7 +59,7 @@ pub use group::{
     CleanupError, Group, GroupOptions, GroupSummary, GroupTable, Hold, NotMine, Owner, Router, Shard,
     WorkError, Worker, WorkerState,
 };
-pub use lock::{Lock, LockHolder};
+pub use lock::{Lock, LockHolder, LockOptions};
 pub use scan::{Scan, ScanOptions, Scanned};
 pub use thrifty_core::request::ordered::Order;
 pub use thrifty_core::watch::hint::Scope;
@@ -396,7 +396,7 @@ impl Client {
     }
 
     async fn read(&self, key: Bytes, options: Option<Options>) -> Result<Option<Found>, ClientError> {
-        let request = GetRequest { key: key.clone(), options, local: false };
+        let request = GetRequest { key: key.clone(), options, ..GetRequest::default() };
         let result = self.call(&key, Op::Read, request).await;
         self.got(result)
     }
@@ -407,7 +407,7 @@ impl Client {
         node: &Address,
         key: impl Into<Bytes>,
     ) -> Result<Option<Found>, ClientError> {
-        let request = GetRequest { key: key.into(), options: None, local: true };
+        let request = GetRequest { key: key.into(), local: true, ..GetRequest::default() };
         let request = self.request(request, self.config.timeout);
         let answer = channel::within(self.config.timeout, self.store_at(node).get(request)).await;
         self.got(answer.map(tonic::Response::into_inner))
@@ -519,7 +519,16 @@ impl Client {
         let condition = condition.map(convert::condition_to);
         let expires_at_ms = ttl.and_then(Ttl::ends_at_ms);
         let ttl_ms = ttl.map(Ttl::as_ms);
-        PutRequest { key, value, options, content_type, ttl_ms, condition, expires_at_ms }
+        PutRequest {
+            key,
+            value,
+            options,
+            content_type,
+            ttl_ms,
+            condition,
+            expires_at_ms,
+            ..PutRequest::default()
+        }
     }
 
     fn options(&self) -> Option<Options> {

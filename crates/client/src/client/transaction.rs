@@ -249,7 +249,7 @@ impl KeyCondition {
 fn operation(key: Bytes, Change { condition, edit }: Change) -> Operation {
     let (condition, options) = (condition.map(convert::condition_to), None);
     match edit {
-        Edit::Nothing => Operation::Get(pb::GetRequest { key, options, local: false }),
+        Edit::Nothing => Operation::Get(pb::GetRequest { key, options, ..Default::default() }),
         Edit::Put { value, content_type, ttl } => {
             let (ttl_ms, expires_at_ms) = (ttl.map(Ttl::as_ms), ttl.and_then(Ttl::ends_at_ms));
             Operation::Put(pb::PutRequest {
@@ -260,6 +260,7 @@ fn operation(key: Bytes, Change { condition, edit }: Change) -> Operation {
                 ttl_ms,
                 condition,
                 expires_at_ms,
+                ..Default::default()
             })
         }
         Edit::Delete => Operation::Delete(pb::DeleteRequest { key, options, condition }),

@@ -115,10 +115,10 @@ fn share_takes_its_bytes_to_its_next_account_and_empty_accounts_are_forgotten() 
     accounts.add(id, MIB);
     accounts.transfer(id, of(1, Purpose::Requests));
     accounts.transfer(id, of(2, Purpose::Watches));
-    assert_eq!((accounts.held(), accounts.by_purpose, accounts.by_account.len()), (MIB, [0, MIB], 1));
+    assert_eq!((accounts.held(), accounts.by_purpose, accounts.by_account.len()), (MIB, [0, MIB, 0], 1));
     accounts.remove(id, MIB);
     accounts.close(id);
-    assert_eq!((accounts.held(), accounts.by_purpose, accounts.by_account.len()), (0, [0, 0], 0));
+    assert_eq!((accounts.held(), accounts.by_purpose, accounts.by_account.len()), (0, [0, 0, 0], 0));
 }
 
 /// A node on which only so many bytes are free, and the share that holds the rest.

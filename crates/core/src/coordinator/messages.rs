@@ -36,6 +36,11 @@ pub trait Waiter {
 
     /// In whose name its request waits in the queue. `None` if it is upkeep, or another node has admitted it.
     fn client(&self) -> Option<Client>;
+
+    /// Checks that it may still make a request that has waited.
+    fn check(&self, _: &Request) -> Result<(), Failure> {
+        Ok(())
+    }
 }
 
 /// Where a request comes from.
@@ -100,6 +105,8 @@ pub enum Input<W> {
     Ran(LeadId, Ran),
     /// The node has tried to get what [`Outputs::needs`] asked for.
     Provided(Need),
+    /// The node stops. From now on, no put waits here.
+    Stopping,
     /// Time has passed, see [`Coordinator::tick_every`](super::Coordinator::tick_every).
     Tick,
 }

@@ -23,6 +23,9 @@
 //! moves it on. Then it shares frames with the other requests of that step. Once it may begin, it waits no longer than
 //! until its deadline. `waits` finds out where the time of a slow request has gone.
 //!
+//! A put may also [`Wait`] for a key without a value. The router splits it into short requests, and the executor keeps
+//! their order.
+//!
 //! `invariants` says what holds after each step.
 //!
 //! A new kind of request is an [`Operation`]. If it asks the owners in a new way, it also gets a kind of round.
@@ -44,7 +47,9 @@ pub use messages::{
     Client, Ended, Forwarded, Frame, Input, LeadId, Limit, Need, Now, Outputs, RequestId, RoundId, Submitted,
     Ticket, Traced, Waiter,
 };
-pub use request::{Declined, Excess, Failure, Operation, Reply, Request, RequestKind, Scanning};
+pub use request::{
+    Declined, Excess, Failure, LONGEST_WAIT, Operation, Reply, Request, RequestKind, Scanning, Wait,
+};
 pub use waits::{Cause, SLOW, Waits};
 
 use crate::request::question::Answer;
@@ -114,12 +119,17 @@ impl<W: Waiter> Coordinator<W> {
 
     /// The longest time until the next [`Input::Tick`]. A much longer time without a step counts as a suspension.
     pub fn tick_every(&self) -> Duration {
-        if self.is_idle() { router::BEAT } else { TICK }
+        if self.is_busy() { TICK } else { router::BEAT }
     }
 
     /// Whether it has nothing to do, not even for requests that have ended.
     pub fn is_idle(&self) -> bool {
-        self.in_flight() == 0 && self.executor.is_idle() && self.leader.is_idle()
+        !self.is_busy() && self.in_flight() == 0 && !self.executor.has_queues()
+    }
+
+    /// Whether it has more to do than to let puts wait, which may go on for days.
+    fn is_busy(&self) -> bool {
+        self.in_flight() > self.context.waits || !self.executor.is_idle() || !self.leader.is_idle()
     }
 
     /// How many requests have been submitted and have not ended.
@@ -176,6 +186,7 @@ impl<W: Waiter> Coordinator<W> {
             Input::Judged(round, judged) => self.executor.judged(round, judged, &mut self.context, now),
             Input::Ran(lead, ran) => self.leader.ran(lead, ran, &mut self.context),
             Input::Provided(need) => self.provided(need, now),
+            Input::Stopping => self.router.stop(),
             Input::Tick => self.tick(now),
         }
     }
@@ -256,11 +267,22 @@ impl<W: Waiter> Coordinator<W> {
         // Rounds first: at the deadline of a request, its round knows better whether anything was done.
         self.executor.tick_rounds(&mut self.context, now);
         self.handle_events(now);
+        for id in self.router.outdated_waits(&self.context, now) {
+            let (router, local) = &mut self.split();
+            router.interrupt_wait(id, local, now);
+            self.handle_events(now);
+        }
+        self.executor.tick_queues(&mut self.context, now);
+        self.handle_events(now);
         for id in self.context.select(|pending| self.is_overdue(pending, now)) {
+            // The end of one waiter may have begun the turn of another.
+            if !self.context.requests.get(id).is_some_and(|pending| self.is_overdue(pending, now)) {
+                continue;
+            }
             let (router, local) = &mut self.split();
             match local.cx.requests[id].place {
                 Place::Router(place) => router.time_out(id, place, local, now),
-                Place::Executor(place) => local.executor.time_out(id, place, local.cx),
+                Place::Executor(place) => local.executor.time_out(id, place, local.cx, now),
                 Place::Leader(place) => place.time_out(id, local.cx),
                 Place::Event => {}
             }

@@ -3,6 +3,7 @@
 //! A request has this form from the moment at which a node has checked it, whatever protocol brought it.
 
 use super::LEAST_ALLOWANCE;
+use crate::mutants::{Mutant, planted};
 use crate::record::clock::Stamp;
 use crate::record::database::is_internal;
 use crate::record::intent::AttemptId;
@@ -19,6 +20,7 @@ use crate::ring::users::Level;
 use crate::transaction::{LockStep, Step, Transaction};
 use bytes::Bytes;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// What a client wants to do with a key.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -32,6 +34,8 @@ pub enum Operation {
         /// Whether another owner may try it first, as for a get. That is in vain while the key is being written.
         optimistic: bool,
     },
+    /// Read it at its coordinator, which also says how many puts wait for it.
+    GetWithWaiters,
     /// Put, delete, increment or touch it.
     Change(Change),
     /// Run a [program](Mutation::Program) on it.
@@ -46,10 +50,29 @@ pub enum Operation {
     Step(AttemptId, Box<Step>),
     /// Finish the transaction of which it is the decision.
     Sweep,
-    /// Don't begin the write with the same [window](Request::window), because its client has gone.
+    /// Wait for the turn of a [ticket](Request::wait). It ends with [`Failure::NotFound`] then.
+    Wait,
+    /// Don't begin the write with the same [window](Request::window), or drop this [ticket](Request::wait), because its
+    /// client has gone.
     Cancel,
     /// Read a part of a segment. The request has no key.
     Scan(Box<Scanning>),
+}
+
+/// The longest time for which one call waits. It sends nothing meanwhile, so the node may not notice that its client is
+/// gone.
+pub const LONGEST_WAIT: Duration = Duration::from_secs(3600);
+
+/// Lets a put wait until its key has no value, in the order of arrival. Such a put has that condition, and a time to
+/// live.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Wait {
+    /// How long its client wants to wait. The call may [end earlier](Request::longest_wait).
+    pub time: Duration,
+    /// Its place in the queue, which an earlier call has got; 0 for the first call.
+    pub ticket: u64,
+    /// Whether the call ends with its ticket instead of waiting.
+    pub wants_ticket: bool,
 }
 
 /// One step of a scan.
@@ -145,6 +168,8 @@ pub struct Request {
     /// The largest value or page that a read may return. A larger one fails it with [`Failure::OverAllowance`]. Without
     /// one, the node that has the client chooses an allowance for a get, and asks again itself.
     pub allowance: Option<u32>,
+    /// Set for a put that may wait, and for the requests that its origin makes for it.
+    pub wait: Option<Box<Wait>>,
 }
 
 impl Request {
@@ -174,7 +199,21 @@ impl Request {
             trace: None,
             window: None,
             allowance: None,
+            wait: None,
         }
+    }
+
+    /// How long a put waits in one call at most. Its time to live bounds that, so that dead waiters don't add up.
+    pub fn longest_wait(&self) -> Duration {
+        let (Some(wait), Operation::Change(Change { edit: Edit::Put { ttl: Some(ttl), .. }, .. })) =
+            (self.wait.as_deref().filter(|wait| !wait.wants_ticket), &self.operation)
+        else {
+            return Duration::ZERO;
+        };
+        if planted(Mutant::WaitOutlastsTtl) {
+            return wait.time;
+        }
+        wait.time.min(Duration::from_millis(ttl.as_ms())).min(LONGEST_WAIT)
     }
 
     /// Its kind. A program counts as a put.
@@ -231,6 +270,7 @@ impl Request {
             Operation::Change(_) | Operation::Run(_) | Operation::Unlock => true,
             Operation::Transact(_) | Operation::Step(..) | Operation::Sweep => true,
             Operation::Get | Operation::GetLocal | Operation::GetRecord { .. } => false,
+            Operation::GetWithWaiters | Operation::Wait => false,
             Operation::Look(_) | Operation::Cancel | Operation::Scan(_) => false,
         }
     }
@@ -295,6 +335,10 @@ pub struct Reply {
     /// The size of the value that a step or a write under a lock has read or written, even if the reply leaves it out.
     /// Writes that share a round divide it.
     pub value_bytes: usize,
+    /// How long a put has waited before it began, in milliseconds. Its time to live has started later.
+    pub waited_ms: u32,
+    /// What [`Operation::GetWithWaiters`] has counted. A coordinator up to version 0.6.0 doesn't.
+    pub waiters: Option<u16>,
     /// What [`Operation::GetRecord`] has found. A coordinator of version 0.1.0 replies as to a get instead.
     pub record: Option<Box<Record>>,
     /// What [`Operation::Scan`] has found, with deleted and expired records.
@@ -318,6 +362,8 @@ impl Reply {
             now_ms: 0,
             sum: 0,
             value_bytes: 0,
+            waited_ms: 0,
+            waiters: None,
             record: None,
             page: None,
             replies: Vec::new(),
@@ -362,6 +408,15 @@ pub enum Failure {
     Unmet(Unmet, Option<Version>),
     /// The same for the item at this position of a transaction.
     UnmetAt(usize, Unmet, Option<Version>),
+    /// A put that may wait has not had its turn, or the key has had a value then.
+    NotYet {
+        /// Its place in the queue.
+        ticket: u64,
+        /// Whether that value has no time to live.
+        never_expires: bool,
+    },
+    /// The node has too many waiting puts.
+    TooManyWaiters,
     /// A transaction has failed for this reason, which is about this key. Nothing was done, whatever the reason says.
     Undone(Bytes, Box<Failure>),
     /// The commit of a transaction, a write of this key, has failed for this reason. It may have been done.

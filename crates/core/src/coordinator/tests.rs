@@ -1,7 +1,7 @@
 //! One coordinator with real replicas. A test decides which questions arrive, and plays the other coordinators.
 
 use super::context::MOST_REQUESTS;
-use super::router::{MOST_EXTRA, PER_KEY, RESERVED};
+use super::router::{MOST_EXTRA, MOST_WAITS, PER_KEY, RESERVED};
 use super::*;
 use crate::mutants::Mutant;
 use crate::record::clock::{Clock, at_ms};
@@ -36,6 +36,9 @@ const START_MS: u64 = 1_000_000;
 const TIMEOUT_MS: u64 = 2_000;
 const TIMED_OUT: Failure = Failure::Owners(Outcome::TimedOut, Vec::new());
 
+/// A client loses its permission while it waits to put this value.
+const REVOKED: &str = "revoked";
+
 /// The number of a request, whether all clients have gone away, and its client if it passes the queue.
 struct Caller(usize, Rc<Cell<bool>>, Option<Client>);
 
@@ -46,6 +49,11 @@ impl Waiter for Caller {
 
     fn client(&self) -> Option<Client> {
         self.2
+    }
+
+    fn check(&self, request: &Request) -> Result<(), Failure> {
+        let is_revoked = matches!(&request.operation, Operation::Change(Change { edit: Edit::Put { value, .. }, .. }) if value == REVOKED);
+        if is_revoked { Err(Failure::Late) } else { Ok(()) }
     }
 }
 
@@ -332,4 +340,5 @@ mod repeats;
 mod routing;
 mod time;
 mod transactions;
+mod waiting;
 mod waits;

@@ -119,7 +119,9 @@ impl Sampler {
             return;
         }
         self.looked_at = now;
-        let needs_look = |pending: &Pending<W>| pending.waits.is_some() || now >= pending.since + FIRST_LOOK;
+        let needs_look = |pending: &Pending<W>| {
+            (pending.waits.is_some() || now >= pending.since + FIRST_LOOK) && !pending.is_wait
+        };
         let (mut found, mut led) = (Vec::<(RequestId, Cause)>::new(), Vec::new());
         for (id, pending) in cx.requests.iter().filter(|(_, pending)| needs_look(pending)) {
             let cause = match pending.place {
@@ -137,7 +139,7 @@ impl Sampler {
             let payer = match cx.requests[id].reply_to {
                 ReplyTo::Waiter(_) => Some(id),
                 ReplyTo::Lead { lead, .. } => leader.request_of(lead),
-                ReplyTo::Round { .. } | ReplyTo::Nobody => None,
+                ReplyTo::Round { .. } | ReplyTo::Queue | ReplyTo::Nobody => None,
             };
             let Some(pending) = payer.and_then(|id| cx.requests.get_mut(id)) else { continue };
             let is_late = now >= due.max(pending.since) + LATE;

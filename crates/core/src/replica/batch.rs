@@ -374,6 +374,10 @@ impl<T> Default for Questions<T> {
 }
 
 impl<T> Questions<T> {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.tags.is_empty() && self.full.is_empty()
+    }
+
     /// Adds a question, with its [annex](Question::annex).
     pub fn push(
         &mut self,

@@ -15,7 +15,9 @@ use crate::stragglers::Straggler;
 use crate::transactions;
 use bytes::Bytes;
 use futures_channel::oneshot;
+use std::cell::Cell;
 use std::collections::BTreeMap;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 use thrifty_core::coordinator::{
@@ -60,6 +62,8 @@ pub(crate) enum Caller {
     Upkeep(oneshot::Sender<()>),
     /// A client that has sent the [deal](crate::transactions) with this number.
     Deal(u64),
+    /// A [contender](crate::contenders) with the number of its call, and whether it has closed its connection.
+    Contender(u64, Rc<Cell<bool>>),
 }
 
 impl Caller {
@@ -76,9 +80,9 @@ impl Caller {
 }
 
 impl Waiter for Caller {
-    /// No caller says that it has given up, so requests begin as late as they can.
+    /// Only contenders say that they have given up, so other requests begin as late as they can.
     fn is_gone(&self) -> bool {
-        false
+        matches!(self, Caller::Contender(_, is_closed) if is_closed.get())
     }
 
     fn client(&self) -> Option<Client> {
@@ -450,6 +454,7 @@ impl Process {
                 env.send(self.index, from, Packet::Done { ask_id, result });
             }
             Caller::Scan(scan) => self.continue_scan(scan, result, env),
+            Caller::Contender(call, _) => _ = env.lock_answers.insert(call, result),
             Caller::Deal(id) => transactions::hears(id, &request, &result, env),
             Caller::Upkeep(done) => {
                 drop(done);

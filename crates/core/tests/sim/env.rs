@@ -284,6 +284,8 @@ pub(crate) struct Env {
     pub(crate) one_has: BTreeSet<Version>,
     /// The running reads of a watch, whether they are optimistic, and what they have found.
     pub(crate) watched: BTreeMap<u64, (bool, Option<Record>)>,
+    /// The results that [contenders](crate::contenders) have not seen yet, by the numbers of their calls.
+    pub(crate) lock_answers: BTreeMap<u64, Outcome>,
     pub(crate) counts: Counts,
     pub(crate) trace: Trace,
     /// Set when the healing phase begins. No faults happen from then on.
@@ -348,6 +350,7 @@ impl Env {
             vitals: BTreeMap::new(),
             one_has: BTreeSet::new(),
             watched: BTreeMap::new(),
+            lock_answers: BTreeMap::new(),
             counts: Counts::default(),
             trace: Trace {
                 on: traced,

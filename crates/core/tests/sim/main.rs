@@ -29,6 +29,7 @@
 //! | `long_lived` | what users rely on in a ring that lives for days |
 //! | `no_data` | rings that keep no data, and lose members for good |
 //! | `locks` | keys as locks while one clock is wrong |
+//! | `contenders`, `waiters` | clients that wait for a lock, and their order |
 //! | `renewals` | values that are renewed and read in their last moment |
 //! | `watches` | clients that watch keys, and what they must get |
 //! | `transactions`, `serial` | transactions beside plain requests, and the one order that they must have |
@@ -47,6 +48,7 @@ mod checker;
 mod client;
 mod cluster;
 mod collection;
+mod contenders;
 mod coordinator;
 mod counts;
 mod disk;
@@ -83,6 +85,7 @@ mod transactions;
 mod trouble;
 mod unnoticed;
 mod upkeep;
+mod waiters;
 mod watches;
 
 use cluster::Cluster;

@@ -35,7 +35,8 @@ pub struct Connect {
     #[arg(long, value_name = "DIR", env = "THRIFTY_TLS", global = true, value_parser = path())]
     tls: Option<PathBuf>,
 
-    /// How long a request may take: seconds, or a number and a unit as in 500ms [default: 5s]
+    /// How long a request may take: seconds, or a number and a unit as in 500ms. It doesn't limit the wait for a
+    /// lock: see `storectl lock --wait` [default: 5s]
     #[arg(long = "timeout", value_name = "TIME", value_parser = seconds, global = true)]
     pub asked_timeout: Option<Duration>,
 

@@ -9,6 +9,7 @@ use super::data::import::Import;
 use super::group::GroupCommand;
 use super::keys::change::{Del, Incr, Prime, Touch};
 use super::keys::lock::Lock;
+use super::keys::locks::{Locks, Unlock};
 use super::keys::ls::Ls;
 use super::keys::transact::Transact;
 use super::ring::compare::{Repair, Verify};
@@ -49,7 +50,7 @@ or a check found a problem, or keys were left out, 5 outcome unknown.";
 /// The help lists only the commands that are named here.
 pub(crate) const HEADINGS: &Headings = &[
     ("Keys", &["get", "put", "del", "ls", "touch", "incr", "transact", "watch"]),
-    ("Work", &["lock", "group"]),
+    ("Work", &["lock", "locks", "unlock", "group"]),
     ("The state of the ring", &["status", "doctor", "top", "slow", "ring", "locate"]),
     ("Nodes", &["leave", "shutdown", "remove", "replicas", "finish-upgrade"]),
     ("Data", &["backup", "restore", "export", "import", "verify", "repair", "scrub"]),
@@ -125,6 +126,10 @@ Examples:
     Transact(Transact),
     /// Run a command while holding a lock, so that it never runs twice at the same time
     Lock(Lock),
+    /// List the locks that are held, with their holders and waiters
+    Locks(Locks),
+    /// Take a lock from its holder; the next one gets it when that has stopped
+    Unlock(Unlock),
     /// Divide work among workers, so that each key has exactly one; show groups and their workers
     #[command(subcommand)]
     Group(GroupCommand),

@@ -52,6 +52,8 @@ async fn control(Cli { mut target, command }: Cli) -> Result<(), Failure> {
         Command::Incr(incr) => incr.run(&target).boxed_local().await,
         Command::Transact(transact) => transact.run(&target).boxed_local().await,
         Command::Lock(lock) => lock.run(&target).boxed_local().await,
+        Command::Locks(locks) => locks.run(&target).boxed_local().await,
+        Command::Unlock(unlock) => unlock.run(&target).boxed_local().await,
         Command::Group(group) => group.run(&target).boxed_local().await,
         Command::Prime(prime) => prime.run(&target).boxed_local().await,
         Command::Verify(verify) => verify.run(&target).boxed_local().await,

@@ -13,13 +13,13 @@ impl From<Reply> for PutResponse {
     fn from(reply: Reply) -> Self {
         let (version, consistency) =
             (Some(convert::version_to(reply.version)), convert::consistency_to(reply.consistency));
-        PutResponse { version, consistency, epoch: reply.epoch }
+        PutResponse { version, consistency, epoch: reply.epoch, waited_ms: reply.waited_ms }
     }
 }
 
 impl From<Reply> for DeleteResponse {
     fn from(reply: Reply) -> Self {
-        let PutResponse { version, consistency, epoch } = reply.into();
+        let PutResponse { version, consistency, epoch, .. } = reply.into();
         DeleteResponse { version, consistency, epoch }
     }
 }
@@ -33,6 +33,7 @@ impl From<Reply> for GetResponse {
             consistency: convert::consistency_to(reply.consistency),
             epoch: reply.epoch,
             expires_at_ms: reply.expires_at_ms,
+            waiters: reply.waiters.map(u32::from),
         }
     }
 }
@@ -70,8 +71,15 @@ impl From<DeleteResponse> for Reply {
 
 impl From<GetResponse> for Reply {
     fn from(get: GetResponse) -> Self {
-        let GetResponse { value, version, content_type, consistency, epoch, expires_at_ms } = get;
-        Reply { value, content_type, expires_at_ms, ..reply(RequestKind::Get, version, consistency, epoch) }
+        let GetResponse { value, version, content_type, consistency, epoch, expires_at_ms, waiters } = get;
+        let waiters = waiters.map(|count| count.try_into().unwrap_or(u16::MAX));
+        Reply {
+            value,
+            content_type,
+            expires_at_ms,
+            waiters,
+            ..reply(RequestKind::Get, version, consistency, epoch)
+        }
     }
 }
 

@@ -82,6 +82,21 @@ pub struct PutRequest {
     /// know.
     #[prost(uint64, optional, tag = "7")]
     pub expires_at_ms: ::core::option::Option<u64>,
+    /// For how many milliseconds the put may wait until the key has no value. It needs that condition and `ttl_ms`, and is
+    /// not for batches and transactions. Waiting puts are carried out in the order of their arrival.
+    ///
+    /// One call waits for `ttl_ms` and for an hour at most. If that would leave less than a second of its timeout, it waits
+    /// for half of that. It also ends if its node stops. It then fails with "condition not met" and a ticket: send it again
+    /// at once with that. A failure without a ticket means that nothing has waited, as on nodes up to version 0.6.0.
+    #[prost(uint64, tag = "8")]
+    pub wait_ms: u64,
+    /// The ticket of an earlier call, which keeps the put's place; 0 for the first call.
+    #[prost(uint64, tag = "9")]
+    pub ticket: u64,
+    /// For the first call: fail with a ticket instead of waiting. So the client has one if its node dies. Of the puts with
+    /// `wait_ms`, only such a one may have a `Window`.
+    #[prost(bool, tag = "10")]
+    pub wants_ticket: bool,
 }
 /// See StoreService.Put.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -95,6 +110,9 @@ pub struct PutResponse {
     /// The epoch of the node's layout. If the client has an older layout, it should fetch the new one.
     #[prost(uint64, tag = "3")]
     pub epoch: u64,
+    /// The time to live has started at least so many milliseconds after the request was sent, because the put has waited.
+    #[prost(uint32, tag = "4")]
+    pub waited_ms: u32,
 }
 /// See StoreService.Get.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -109,6 +127,9 @@ pub struct GetRequest {
     /// an owner. The consistency is ONE.
     #[prost(bool, tag = "3")]
     pub local: bool,
+    /// Also returns how many puts wait for the key. Not with `local`, and not in transactions.
+    #[prost(bool, tag = "4")]
+    pub count_waiters: bool,
 }
 /// See StoreService.Get.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -131,6 +152,9 @@ pub struct GetResponse {
     /// When the value expires, in milliseconds since 1970; absent = never.
     #[prost(uint64, optional, tag = "6")]
     pub expires_at_ms: ::core::option::Option<u64>,
+    /// With `count_waiters`: that number. Nodes up to version 0.6.0 leave it out.
+    #[prost(uint32, optional, tag = "7")]
+    pub waiters: ::core::option::Option<u32>,
 }
 /// See StoreService.Delete.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -735,6 +759,9 @@ pub struct Failure {
     /// Tells apart errors that have the same code. Nodes before version 0.4.0 leave it out.
     #[prost(enumeration = "Reason", tag = "8")]
     pub reason: i32,
+    /// With `condition_not_met`, for a put that may wait: its ticket. `current` is then absent.
+    #[prost(uint64, tag = "9")]
+    pub ticket: u64,
 }
 /// See StoreService.Traffic.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1371,6 +1398,10 @@ pub struct ForwardedRequest {
     /// The largest value that a get may return, in bytes; absent = any. Nodes up to version 0.5.0 ignore it.
     #[prost(uint32, optional, tag = "14")]
     pub allowance: ::core::option::Option<u32>,
+    /// Wait for a turn in the queue of the key of `get`, or leave it with `withdraw`. NOT_FOUND says that the turn has come.
+    /// Nodes up to version 0.6.0 answer the get instead.
+    #[prost(message, optional, tag = "15")]
+    pub turn: ::core::option::Option<Turn>,
     /// The request.
     #[prost(oneof = "forwarded_request::Request", tags = "2, 3, 4, 5, 6")]
     pub request: ::core::option::Option<forwarded_request::Request>,
@@ -1396,6 +1427,16 @@ pub mod forwarded_request {
         #[prost(message, tag = "6")]
         Touch(super::TouchRequest),
     }
+}
+/// See ForwardedRequest.turn, and crates/core/src/coordinator/executor/queues.rs.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Turn {
+    /// The ticket of the waiter.
+    #[prost(uint64, tag = "1")]
+    pub ticket: u64,
+    /// How many microseconds to wait.
+    #[prost(uint64, tag = "2")]
+    pub wait_us: u64,
 }
 /// What the leader of a transaction asks of the coordinator of a key. See crates/core/src/transaction/step.rs.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1926,6 +1967,8 @@ pub enum Reason {
     WindowRefused = 4,
     /// With RESOURCE_EXHAUSTED: other requests use the memory that a transaction needs on a node.
     NoMemory = 5,
+    /// With a ticket: the key's value has no time to live. A call of its own has the trailer `thrifty-never-expires`.
+    NeverExpires = 6,
 }
 impl Reason {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -1940,6 +1983,7 @@ impl Reason {
             Self::SumOutOfRange => "REASON_SUM_OUT_OF_RANGE",
             Self::WindowRefused => "REASON_WINDOW_REFUSED",
             Self::NoMemory => "REASON_NO_MEMORY",
+            Self::NeverExpires => "REASON_NEVER_EXPIRES",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -1951,6 +1995,7 @@ impl Reason {
             "REASON_SUM_OUT_OF_RANGE" => Some(Self::SumOutOfRange),
             "REASON_WINDOW_REFUSED" => Some(Self::WindowRefused),
             "REASON_NO_MEMORY" => Some(Self::NoMemory),
+            "REASON_NEVER_EXPIRES" => Some(Self::NeverExpires),
             _ => None,
         }
     }

@@ -181,6 +181,9 @@ function markShownKey() {
   rowOf(place().key)?.firstChild.setAttribute("aria-current", "true");
 }
 
+// The holder of a lock that was read with its waiters, and their number.
+const stateOf = (item) => holderOf(item) && holderOf(item) + (item.waiters ? ` · ${item.waiters} waiting` : "");
+
 // The listed locks: the `item` of each, and the element for its `holder`.
 let listedLocks = [];
 
@@ -188,9 +191,9 @@ let listedLocks = [];
 async function checkLocks() {
   for (let at = 0; at < listedLocks.length && !document.hidden; at += PAGE_KEYS) {
     const [some, signal] = [listedLocks.slice(at, at + PAGE_KEYS), AbortSignal.timeout(CHECK_TIMEOUT_MS)];
-    const results = await getAll(some.map(({ item }) => item), signal).catch(() => []);
+    const results = await getAll(some.map(({ item }) => item), signal, true).catch(() => []);
     for (const [index, { holder }] of some.entries()) {
-      const now = results[index]?.status === 404 ? "free" : holderOf(results[index]) || "unknown";
+      const now = results[index]?.status === 404 ? "free" : stateOf(results[index]) || "unknown";
       // Replacing a text ends its selection.
       if (holder.textContent !== now) holder.textContent = now;
     }
@@ -206,8 +209,8 @@ async function addLocks(prefix, after, signal) {
     const expiring = items.filter((item) => item.expires_at_ms);
     for (let at = 0; at < expiring.length; at += PAGE_KEYS) {
       const some = expiring.slice(at, at + PAGE_KEYS);
-      for (const [index, result] of (await getAll(some, signal)).entries()) {
-        const [key, holder] = [keyOf(some[index]), holderOf(result)];
+      for (const [index, result] of (await getAll(some, signal, true)).entries()) {
+        const [key, holder] = [keyOf(some[index]), stateOf(result)];
         if (!holder) continue;
         listedLocks.push({ item: some[index], holder: element("small", holder) });
         link(readable(key), address({ key }), listedLocks.at(-1).holder);
@@ -221,9 +224,10 @@ async function addLocks(prefix, after, signal) {
 }
 
 // The results of gets for these items. A value that doesn't fit into the answer has the status 413.
-async function getAll(items, signal) {
+async function getAll(items, signal, countsWaiters = false) {
   const body = JSON.stringify({ items: items.map(({ key, key_base64 }) => ({ get: { key, key_base64 } })) });
-  const { results } = await (await ask("v1/batch", { method: "POST", body, signal })).json();
+  const path = countsWaiters ? "v1/batch?waiters=true" : "v1/batch";
+  const { results } = await (await ask(path, { method: "POST", body, signal })).json();
   const failed = results.find(({ status }) => ![200, 404, 413].includes(status));
   if (failed) throw new Error(failed.error);
   return results;

@@ -26,7 +26,9 @@ pub use memory::{LEAST_ALLOWANCE, MemoryLimits};
 pub(crate) use pending::{Pending, Place, ReplyTo};
 pub(crate) use stall::STALL;
 
-use super::{Failure, LeadId, Limit, Now, Outputs, Reply, Request, RequestId, RoundId, Waiter};
+use super::{
+    Failure, Frame, LeadId, Limit, Now, Operation, Outputs, Reply, Request, RequestId, RoundId, Waiter,
+};
 use crate::mutants::{Mutant, planted};
 use crate::record::clock::at_ms;
 use crate::repeat::{Window, WriteId, after_upload};
@@ -69,6 +71,8 @@ pub(crate) struct Context<W> {
     /// The requests in progress. Each tick looks at all slots, and these never become fewer. Boxes keep that cheap after
     /// an overload.
     pub(crate) requests: SlotMap<RequestId, Box<Pending<W>>>,
+    /// How many of them are waits for a turn. These have a limit of their own.
+    pub(crate) waits: usize,
     /// The writes that other nodes have cancelled, with their deadlines.
     pub(crate) cancelled: BTreeMap<WriteId, Moment>,
     pub(crate) detector: FailureDetector,
@@ -94,6 +98,7 @@ impl<W> Context<W> {
             can_lock: layout.speaks(CONDITIONAL_WRITES),
             layout,
             requests: SlotMap::with_key(),
+            waits: 0,
             cancelled: BTreeMap::new(),
             detector: FailureDetector::default(),
             stall: Stall::default(),
@@ -128,7 +133,12 @@ impl<W> Context<W> {
 
     /// Notes what this node waits for from now on, and returns the outputs of the step.
     pub(crate) fn end_step(&mut self, now: Moment) -> &mut Outputs<W> {
-        for frame in self.out.frames.iter().filter(|frame| frame.to != self.me) {
+        // The answer to a wait is meant to be late.
+        let is_answered_soon = |frame: &Frame| {
+            !frame.questions.is_empty()
+                || frame.forwards.iter().any(|it| it.request.operation != Operation::Wait)
+        };
+        for frame in self.out.frames.iter().filter(|frame| frame.to != self.me && is_answered_soon(frame)) {
             self.detector.awaits(frame.to, now);
         }
         self.stall.stepped(&self.out, now);
@@ -179,8 +189,13 @@ impl<W> Context<W> {
         deadline: Moment,
     ) {
         let pending = Pending::new(request.into(), reply_to, Limit::Deadline(deadline), Moment::ZERO);
-        let id = self.requests.insert(Box::new(Pending { pinned_to: to, ..pending }));
+        let id = self.requests.insert(Box::new(Pending { pinned_to: to.map(Box::new), ..pending }));
         self.due.push_back(Due::Start(id));
+    }
+
+    /// How many requests count towards [`MOST_REQUESTS`].
+    pub(crate) fn in_progress(&self) -> usize {
+        self.requests.len() - self.waits
     }
 
     /// The ids of the requests that meet a condition.
@@ -283,7 +298,7 @@ impl<W: Waiter> Context<W> {
         match reply_to {
             ReplyTo::Waiter(waiter) => waiter.is_gone() || window.is_some_and(is_cancelled),
             ReplyTo::Lead { alive, .. } | ReplyTo::Round { alive, .. } => alive.strong_count() == 0,
-            ReplyTo::Nobody => false,
+            ReplyTo::Queue | ReplyTo::Nobody => false,
         }
     }
 }

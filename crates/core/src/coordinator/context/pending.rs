@@ -21,7 +21,7 @@ pub(crate) struct Pending<W> {
     /// See [`Submitted::is_routed`](crate::coordinator::Submitted::is_routed).
     pub(crate) is_routed: bool,
     /// The only node that may get the request, because it holds the key.
-    pub(crate) pinned_to: Option<NodeId>,
+    pub(crate) pinned_to: Option<Box<NodeId>>,
     /// The epoch at which the router chose its coordinator.
     pub(crate) routed_at: Epoch,
     pub(crate) limit: Limit,
@@ -37,6 +37,8 @@ pub(crate) struct Pending<W> {
     pub(crate) has_asked_time: bool,
     /// Whether it is a transaction that is expected to be small, and the only one of its client.
     pub(crate) is_lone: bool,
+    /// Whether it is an [`Operation::Wait`]. Each tick skips thousands of these, without a look at their requests.
+    pub(crate) is_wait: bool,
     pub(crate) waits: Option<Box<Waits>>,
     pub(crate) router: RouterState,
     pub(crate) executor: ExecutorState,
@@ -60,6 +62,8 @@ pub(crate) enum ReplyTo<W> {
         lock: Version,
         alive: Weak<()>,
     },
+    /// The queue of its key, which wants to know whether that is free.
+    Queue,
     Nobody,
 }
 
@@ -102,6 +106,7 @@ impl<W> Pending<W> {
         Pending {
             window: request.window,
             allowance: request.allowance,
+            is_wait: matches!(request.operation, Operation::Wait),
             request,
             reply_to,
             is_routed: false,

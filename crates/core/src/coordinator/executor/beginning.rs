@@ -2,6 +2,7 @@
 //! share one.
 
 use super::latches::LatchMode;
+use super::queues::Passage;
 use super::{Executor, ExecutorPlace};
 use crate::coordinator::context::{Context, Due, Event, Pending, Place};
 use crate::coordinator::{Declined, Failure, Need, Now, Operation, RequestId, Waiter};
@@ -70,6 +71,9 @@ impl Executor {
         if !keeps(id, cx, now) {
             return;
         }
+        if cx.requests[id].is_wait {
+            return self.wait_for_turn(id, cx, now);
+        }
         // No other node gets this window, so its width doesn't matter.
         cx.open_window(id, 0, now);
         let pending = &mut cx.requests[id];
@@ -88,9 +92,16 @@ impl Executor {
 
     /// Begins a request if its key is free. Otherwise it waits, and a write goes before those that are younger.
     fn acquire_latch(&mut self, id: RequestId, cx: &mut Context<impl Waiter>, now: &Now<'_>) {
+        let may_queue = self.has_queues() || cx.requests[id].request.wait.is_some();
+        let passage = if may_queue { self.pass_queue(id, cx, now) } else { Passage::Free };
         let pending = &mut cx.requests[id];
         let (token, mode) = (pending.request.token, pending.latch_mode());
-        if self.latches.is_free_for(token, mode) {
+        match passage {
+            Passage::Free => {}
+            Passage::Shared => cx.due.push_back(Due::Latch(token)),
+            Passage::Stopped => return,
+        }
+        if passage == Passage::Free && self.latches.is_free_for(token, mode) {
             self.latches.acquire(token, mode);
             match mode {
                 LatchMode::Read => self.begin_read(id, cx, now),
@@ -136,7 +147,7 @@ impl Executor {
 
     /// Takes the first writes, as far as they can share a round.
     fn next_writes(
-        &self,
+        &mut self,
         waiting: &mut VecDeque<RequestId>,
         cx: &mut Context<impl Waiter>,
         now: &Now<'_>,
@@ -158,7 +169,9 @@ impl Executor {
                 }
             }
             waiting.pop_front();
-            writes.extend(self.may_begin(id, cx, now).then_some(id));
+            // A delete may have overtaken it.
+            let is_held_back = self.has_queues() && self.holds_back(id, cx);
+            writes.extend((!is_held_back && self.may_begin(id, cx, now)).then_some(id));
         }
         writes
     }

@@ -8,9 +8,10 @@
 //! | `repeats` | how a round treats a write that may have been done before |
 //! | `optimistic_reads` | whether another owner than the coordinator can answer a get |
 //! | `holds` | how long a key stays locked between the steps of a [transaction](crate::transaction) |
+//! | `queues` | which of the puts that wait for a key without a value tries next |
 //! | `cleanup` | when the writes begin that follow the reply to a transaction |
 //!
-//! The executor ends no request, and forwards none. It emits an [`Event`](super::context::Event), and the router does
+//! The executor ends no request, and forwards none. It emits an [`Event`], and the router does
 //! that.
 
 mod beginning;
@@ -18,11 +19,12 @@ mod cleanup;
 mod holds;
 mod latches;
 mod optimistic_reads;
+mod queues;
 mod repeats;
 mod results;
 mod rounds;
 
-use super::context::{Context, Due, Pending, Place};
+use super::context::{Context, Due, Event, Pending, Place};
 use super::{Cause, Failure, Now, RequestId, RoundId, Waiter};
 use crate::mutants::{Mutant, planted};
 use crate::repeat::fate::History;
@@ -35,6 +37,7 @@ use foldhash::fast::FixedState;
 use holds::Holds;
 use latches::Latches;
 use optimistic_reads::OptimisticReads;
+use queues::Queues;
 use rounds::Round;
 use slotmap::SlotMap;
 use std::sync::Arc;
@@ -45,6 +48,7 @@ pub(crate) struct Executor {
     rounds: SlotMap<RoundId, Box<Round>>,
     latches: Latches,
     holds: Holds,
+    queues: Queues,
     cleanup: Cleanup,
     optimistic_reads: OptimisticReads,
     history: History,
@@ -63,6 +67,10 @@ pub(crate) struct ExecutorState {
     is_alone: bool,
     /// Whether its time to live has started too early. The ceiling of its window is then the stamp of its record.
     expires_early: bool,
+    /// Whether it is a put that has let waiters go first for half of its time.
+    has_given_way: bool,
+    /// The ticket of a waiting put, or of its wait.
+    ticket: u64,
 }
 
 /// What a request waits for in the executor.
@@ -72,6 +80,10 @@ pub(crate) enum ExecutorPlace {
     Time,
     /// Another write, whose sync it can share.
     Deferred,
+    /// Its turn in the queue of its key.
+    Queue,
+    /// The end of another put's turn.
+    Turn,
     /// The latch of its key.
     Latch,
     /// The end of its round.
@@ -86,7 +98,7 @@ impl ExecutorPlace {
         match self {
             ExecutorPlace::Time => Some(Cause::Ring),
             ExecutorPlace::Deferred | ExecutorPlace::Memory(_) => Some(Cause::Queue),
-            ExecutorPlace::Latch => Some(Cause::Key),
+            ExecutorPlace::Queue | ExecutorPlace::Turn | ExecutorPlace::Latch => Some(Cause::Key),
             ExecutorPlace::Round => None,
         }
     }
@@ -98,6 +110,7 @@ impl Executor {
             rounds: SlotMap::with_key(),
             latches: Latches::new(hasher),
             holds: Holds::new(hasher),
+            queues: Queues::default(),
             cleanup: Cleanup::default(),
             optimistic_reads: OptimisticReads::default(),
             history: History::new(layout),
@@ -107,6 +120,10 @@ impl Executor {
 
     pub(crate) fn is_idle(&self) -> bool {
         self.rounds.is_empty() && self.holds.is_empty()
+    }
+
+    pub(crate) fn has_queues(&self) -> bool {
+        !self.queues.is_empty()
     }
 
     /// The size of the values that it holds for transactions.
@@ -129,13 +146,15 @@ impl Executor {
         }
     }
 
-    /// Takes a request out of the queue of its latch, if it waits there.
+    /// Takes a request out of the queue of its latch or of its key, if it waits there.
     #[inline]
-    pub(crate) fn dequeue<W>(&mut self, id: RequestId, cx: &mut Context<W>) {
+    pub(crate) fn dequeue<W>(&mut self, id: RequestId, cx: &mut Context<W>, now: &Now<'_>) {
         let pending = &cx.requests[id];
         if pending.place == Place::Executor(ExecutorPlace::Latch) {
             self.latches.leave(pending.request.token, id);
             cx.due.push_back(Due::Latch(pending.request.token));
+        } else if pending.place == Place::Executor(ExecutorPlace::Queue) {
+            self.end_wait(id, cx, now);
         }
     }
 
@@ -159,20 +178,34 @@ impl Executor {
             ExecutorPlace::Latch => gives_up_latch(),
             ExecutorPlace::Memory(_) if planted(Mutant::FreedMemoryUnnoticed) => false,
             ExecutorPlace::Memory(bytes) => self.holds.has_free(bytes, cx) || pending.is_waiter_gone(),
-            ExecutorPlace::Time | ExecutorPlace::Deferred | ExecutorPlace::Round => false,
+            ExecutorPlace::Turn => now >= *since + deadline.saturating_sub(*since) / 2,
+            ExecutorPlace::Time | ExecutorPlace::Deferred | ExecutorPlace::Queue | ExecutorPlace::Round => {
+                false
+            }
         }
     }
 
     /// Ends a request that is overdue.
-    pub(crate) fn time_out<W>(&mut self, id: RequestId, place: ExecutorPlace, cx: &mut Context<W>) {
+    pub(crate) fn time_out<W>(
+        &mut self,
+        id: RequestId,
+        place: ExecutorPlace,
+        cx: &mut Context<W>,
+        now: &Now<'_>,
+    ) {
         let failure = match place {
+            ExecutorPlace::Turn => {
+                cx.requests[id].executor.has_given_way = true;
+                return cx.emit(Event::Route(id));
+            }
+            ExecutorPlace::Queue => self.end_wait(id, cx, now),
             ExecutorPlace::Memory(_) => return holds::end_wait_for_memory(id, cx),
             ExecutorPlace::Time | ExecutorPlace::Deferred => Failure::Late,
             ExecutorPlace::Latch => self.waited_in_vain(id, cx),
             ExecutorPlace::Round if planted(Mutant::RunningCalledUndone) => Failure::KeyBusy,
             ExecutorPlace::Round => Failure::Owners(Outcome::TimedOut, Vec::new()),
         };
-        self.dequeue(id, cx);
+        self.dequeue(id, cx, now);
         cx.end(id, Err(failure));
     }
 
@@ -202,6 +235,8 @@ impl Executor {
             self.rounds.values().flat_map(|round| &round.requests).copied().collect();
         let has_round = |(id, _)| in_rounds.contains(&id);
         ensure(at(ExecutorPlace::Round).all(has_round), "a request that waits for its round has one")?;
+
+        self.queues.check(at(ExecutorPlace::Queue).map(|(id, _)| id).collect())?;
 
         let writes = self.rounds.values().filter(|round| matches!(round.task, rounds::Task::Held(_)));
         self.holds.check(writes.map(|round| round.token).collect())?;

@@ -114,10 +114,10 @@ impl Executor {
                 if planted(Mutant::ReadByLateTime) {
                     *time_ms = Some(now.time.now_ms);
                 }
-                has_read(first, &round.traces, read, *time_ms, cx, now);
+                self.has_read(first, &round.traces, read, *time_ms, cx, now);
             }
             Task::OptimisticRead(read) if self.optimistic_reads.ended(read, now) => {
-                has_read(first, &round.traces, read, Some(now.time.now_ms), cx, now);
+                self.has_read(first, &round.traces, read, Some(now.time.now_ms), cx, now);
             }
             Task::OptimisticRead(_) => {
                 cx.out.trace(&round.traces, || Traced::OptimisticReadFailed);
@@ -129,6 +129,7 @@ impl Executor {
                     outcome: outcome.clone().map(|()| None),
                     now_ms: 0,
                 });
+                self.queues.written(&round.key, false, cx, now);
                 let Some(id) = first else { return };
                 let pending = &mut cx.requests[id];
                 let kind = pending.request.kind();
@@ -166,6 +167,7 @@ impl Executor {
                     cx.grace.wrote(now.moment.saturating_sub(round.since), now.moment);
                 }
                 self.has_written_held(round.token, first, write, cx, now);
+                self.queues.written(&round.key, false, cx, now);
             }
             Task::Update(_) => self.has_updated(&round, cx, now),
             Task::Unstamped => {}
@@ -215,6 +217,9 @@ impl Executor {
             Traced::Ended { outcome: outcome.as_ref().map(|updated| updated.record.clone()), now_ms }
         });
         let (result, mut again) = (done(outcome, update.without_space()), VecDeque::new());
+        if let Ok((updated, _)) = &result {
+            self.queues.learn(&round.key, updated.record.as_ref(), now);
+        }
         for (at, &id) in round.requests.iter().enumerate() {
             let waits = cx.requests.contains_key(id)
                 && match &result {
@@ -224,6 +229,7 @@ impl Executor {
             again.extend(waits.then_some(id));
         }
         self.wait_again(round.token, again, cx);
+        self.queues.written(&round.key, result.is_ok(), cx, now);
     }
 
     /// Ends the request at this position of a round that has succeeded. Returns whether it needs another round instead.
@@ -257,11 +263,64 @@ impl Executor {
             let expired_at_ms =
                 expired(updated.record.as_ref(), updated.now_ms).filter(|_| !effect.changes());
             let value_bytes = updated.record.as_ref().map_or(0, Record::value_bytes) / updated.effects.len();
-            let result = changed(pending.request.kind(), effect, epoch);
+            let result = match (changed(pending.request.kind(), effect, epoch), &pending.request.wait) {
+                (Err(Failure::Unmet(..)), Some(wait)) => {
+                    let ticket = pending.executor.ticket.max(wait.ticket);
+                    Err(self.queues.refused(&pending.request.key, ticket, updated.record.as_ref(), now))
+                }
+                (result, _) => result,
+            };
             let result = result.map(|reply| Box::new(Reply { value_bytes, ..reply }));
             cx.emit(Event::Ended { id, result, expired_at_ms });
         }
         false
+    }
+
+    /// Ends the request of a read, unless it has ended already, or needs more than that read has found.
+    fn has_read<W>(
+        &self,
+        request: Option<RequestId>,
+        traces: &[TraceId],
+        read: &mut Read,
+        time_ms: Option<u64>,
+        cx: &mut Context<W>,
+        now: &Now<'_>,
+    ) {
+        let (outcome, now_ms) = (read.outcome().unwrap_or(Outcome::TimedOut), time_ms.unwrap_or(0));
+        cx.out.trace(traces, || Traced::Ended { outcome: outcome.clone().map(Option::<&_>::cloned), now_ms });
+        let Some(id) = request else { return };
+        let has_time = now.moment < cx.requests[id].deadline;
+        let may_move = || has_time && cx.requests[id].request.operation != Operation::GetLocal;
+        if matches!(outcome, Outcome::TimedOut) && may_move() && !keeps(id, cx, now) {
+            return;
+        }
+        if matches!(outcome, Outcome::Locked) && has_time {
+            return cx.emit(Event::Unlock(id));
+        }
+        let achieved = match done(&outcome, read.without_space()) {
+            Ok((_, achieved)) => achieved,
+            Err(failure) => return cx.end(id, Err(failure)),
+        };
+        let record = read.take_record();
+        let record = match record.as_deref().and_then(Record::intent) {
+            None => record,
+            // At ONE, the old content is as good as any other that is stale.
+            Some(intent) if achieved == Consistency::One => Some(Box::new(intent.old)),
+            Some(intent) if planted(Mutant::IntentReadAsOld) => Some(Box::new(intent.old)),
+            Some(_) => return cx.emit(Event::Unlock(id)),
+        };
+        let pending = &mut cx.requests[id];
+        if time_ms.is_none() && record.as_ref().is_some_and(|record| record.expires_at_ms.is_some()) {
+            // This read needs the time after all, and must have it before it asks.
+            pending.place = Place::Executor(ExecutorPlace::Time);
+            return cx.out.need(Need::Time);
+        }
+        let expired_at_ms = expired(record.as_deref(), now_ms);
+        let mut result = found(&pending.request, record, achieved, read.epoch(), now_ms);
+        if let (Ok(reply), Operation::GetWithWaiters) = (&mut result, &pending.request.operation) {
+            reply.waiters = Some(self.queues.waiters(&pending.request.key).try_into().unwrap_or(u16::MAX));
+        }
+        cx.emit(Event::Ended { id, result, expired_at_ms });
     }
 }
 
@@ -301,47 +360,4 @@ fn has_failed<W>(
         cx.end(id, Err(failure));
     }
     waits
-}
-
-/// Ends the request of a read, unless it has ended already, or needs more than that read has found.
-fn has_read<W>(
-    request: Option<RequestId>,
-    traces: &[TraceId],
-    read: &mut Read,
-    time_ms: Option<u64>,
-    cx: &mut Context<W>,
-    now: &Now<'_>,
-) {
-    let (outcome, now_ms) = (read.outcome().unwrap_or(Outcome::TimedOut), time_ms.unwrap_or(0));
-    cx.out.trace(traces, || Traced::Ended { outcome: outcome.clone().map(Option::<&_>::cloned), now_ms });
-    let Some(id) = request else { return };
-    let has_time = now.moment < cx.requests[id].deadline;
-    let may_move = || has_time && cx.requests[id].request.operation != Operation::GetLocal;
-    if matches!(outcome, Outcome::TimedOut) && may_move() && !keeps(id, cx, now) {
-        return;
-    }
-    if matches!(outcome, Outcome::Locked) && has_time {
-        return cx.emit(Event::Unlock(id));
-    }
-    let achieved = match done(&outcome, read.without_space()) {
-        Ok((_, achieved)) => achieved,
-        Err(failure) => return cx.end(id, Err(failure)),
-    };
-    let record = read.take_record();
-    let record = match record.as_deref().and_then(Record::intent) {
-        None => record,
-        // At ONE, the old content is as good as any other that is stale.
-        Some(intent) if achieved == Consistency::One => Some(Box::new(intent.old)),
-        Some(intent) if planted(Mutant::IntentReadAsOld) => Some(Box::new(intent.old)),
-        Some(_) => return cx.emit(Event::Unlock(id)),
-    };
-    let pending = &mut cx.requests[id];
-    if time_ms.is_none() && record.as_ref().is_some_and(|record| record.expires_at_ms.is_some()) {
-        // This read needs the time after all, and must have it before it asks.
-        pending.place = Place::Executor(ExecutorPlace::Time);
-        return cx.out.need(Need::Time);
-    }
-    let expired_at_ms = expired(record.as_deref(), now_ms);
-    let result = found(&pending.request, record, achieved, read.epoch(), now_ms);
-    cx.emit(Event::Ended { id, result, expired_at_ms });
 }

@@ -261,7 +261,7 @@ fn a_silent_leader_loses_a_key_for_which_a_write_waits() {
 fn a_write_that_times_out_leaves_the_queue_of_its_latch() {
     let mut rig = Rig::new();
     let [first, second] = [put("a"), put("b")].map(|it| rig.execute(it));
-    rig.call(|executor, cx, _| executor.time_out(second, ExecutorPlace::Latch, cx));
+    rig.call(|executor, cx, now| executor.time_out(second, ExecutorPlace::Latch, cx, now));
     assert_eq!(
         take(&mut rig.events),
         [Event::Ended { id: second, result: Err(Failure::KeyBusy), expired_at_ms: None }]

@@ -43,6 +43,10 @@ impl<W: Waiter> Router<W> {
     pub(super) fn take_cancellation(&mut self, id: RequestId, local: &mut Local<'_, W>, now: &Now<'_>) {
         let cx = &mut *local.cx;
         let Pending { window, deadline, .. } = *cx.requests[id];
+        let request = cx.requests[id].request.clone();
+        if let Some(wait) = &request.wait {
+            local.executor.leave_queue(&request.key, wait.ticket, cx, now);
+        }
         if cx.cancelled.len() < MOST_REQUESTS {
             cx.cancelled.extend(window.map(|window| (window.id, deadline)));
         }

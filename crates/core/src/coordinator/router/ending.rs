@@ -1,6 +1,6 @@
 //! Ending: what the router does with the result of a request.
 //!
-//! Usually it gives the result to the request's recipient. In five cases the request goes on instead:
+//! Usually it gives the result to the request's recipient. In six cases the request goes on instead:
 //!
 //! - The result shows that a value has expired, and the node has to save the ring's time first. So the value stays
 //!   expired after a restart, even if clocks are set back meanwhile. One save is enough for all values that have expired
@@ -9,6 +9,7 @@
 //! - It is under [backpressure](Limit::Backpressure), and has only waited for others.
 //! - It is a get whose value exceeds the allowance that this node has chosen.
 //! - It is a read at ONE that has [missed a write](super::own_writes).
+//! - It is a part of a [waiting put](super::waiting).
 
 use super::admission::MARGIN;
 use super::routing::Route;
@@ -77,7 +78,7 @@ impl<W: Waiter> Router<W> {
         now: &Now<'_>,
     ) {
         // Another node may have a result while the request also waits here.
-        local.executor.dequeue(id, local.cx);
+        local.executor.dequeue(id, local.cx, now);
         let pending = &mut local.cx.requests[id];
         let Some(result) = repeats::unless_in_doubt(pending, result, now.moment) else { return };
         if let Err(Failure::OverAllowance(size)) = result
@@ -98,6 +99,7 @@ impl<W: Waiter> Router<W> {
             return self.renew(id, local.cx);
         };
         let Some(mut pending) = local.cx.requests.remove(id) else { return };
+        local.cx.waits -= usize::from(pending.is_wait);
         let other_node = pending.other_node();
         if let Some(permit) = &pending.router.permit {
             self.admission.end(permit, result.as_deref(), other_node.is_some(), now);
@@ -110,6 +112,10 @@ impl<W: Waiter> Router<W> {
             // The coordinator has found that the value has not expired, and that counts.
             reply.now_ms =
                 now.time.now_ms.min(reply.expires_at_ms.map_or(u64::MAX, |at| at.saturating_sub(1)));
+        }
+        if pending.router.waiting.is_some() {
+            let Some(last) = self.continue_waiting(pending, &mut result, local, now) else { return };
+            pending = last;
         }
         let Pending { request, reply_to, limit, since, waits, router, .. } = *pending;
         match reply_to {
@@ -135,6 +141,11 @@ impl<W: Waiter> Router<W> {
             ReplyTo::Round { round, lock, .. } => {
                 let decision = Decision { round, lock, key: request.key.clone(), result };
                 local.cx.due.push_back(Due::Decided(Box::new(decision)));
+            }
+            ReplyTo::Queue => {
+                if let Ok(reply) = result {
+                    local.executor.found(&request.key, reply.record.as_deref(), local.cx, now);
+                }
             }
             ReplyTo::Nobody => {}
         }

@@ -15,6 +15,7 @@
 //! | `cancellations` | when the router cancels a forwarded write, because its client has gone |
 //! | `own_writes` | whether a read at ONE has missed what was written through this node |
 //! | `ending` | whether the router delivers a result, or the request goes on |
+//! | `waiting` | which request a put that waits for its key makes next |
 
 mod admission;
 mod cancellations;
@@ -26,10 +27,11 @@ mod routing;
 mod sequences;
 mod suspension;
 mod timeouts;
+mod waiting;
 
 pub(crate) use suspension::BEAT;
 #[cfg(test)]
-pub(crate) use {admission::MOST_EXTRA, admission::RESERVED, contention::PER_KEY};
+pub(crate) use {admission::MOST_EXTRA, admission::RESERVED, contention::PER_KEY, waiting::MOST_WAITS};
 
 use super::context::{Context, MOST_REQUESTS, Pending, Place, ReplyTo};
 use super::executor::Executor;
@@ -49,6 +51,7 @@ use routing::Route;
 use sequences::{Position, Sequences};
 use std::time::Duration;
 use suspension::{Pauses, Reading};
+use waiting::WaitingPut;
 
 /// After this process was suspended, a write waits this long before it begins. If its client has given up, the
 /// connection shows it by then.
@@ -65,6 +68,9 @@ pub(crate) struct Router<W> {
     clock_allowance: ClockAllowance,
     /// When the router last looked for writes to cancel.
     cancelled_at: Moment,
+    /// When it last looked for waits to end.
+    waits_checked_at: Moment,
+    is_stopping: bool,
 }
 
 /// The other roles of this node, which the router calls, and their context.
@@ -84,6 +90,7 @@ pub(crate) struct RouterState {
     /// The result, while the request waits at [`RouterPlace::SavedTime`] or [`RouterPlace::Doubt`].
     held: Option<Box<Result<Box<Reply>, Failure>>>,
     reread: Option<Box<Reread>>,
+    waiting: Option<Box<WaitingPut>>,
 }
 
 /// What a request waits for in the router.
@@ -129,6 +136,8 @@ impl<W: Waiter> Router<W> {
             own_writes: OwnWrites::new(hasher),
             clock_allowance: ClockAllowance::default(),
             cancelled_at: Moment::ZERO,
+            waits_checked_at: Moment::ZERO,
+            is_stopping: false,
         }
     }
 
@@ -147,13 +156,43 @@ impl<W: Waiter> Router<W> {
         self.pauses.beat(Reading { steady: now.moment, wall_ms: now.wall_ms });
     }
 
+    /// Ends the waits on this node soon, and all later ones.
+    pub(crate) fn stop(&mut self) {
+        self.is_stopping = true;
+    }
+
     /// Takes a request that has arrived.
     pub(crate) fn submit(&mut self, submitted: Submitted<W>, local: &mut Local<'_, W>, now: &Now<'_>) {
-        let Submitted { request, waiter, is_routed, sequence, limit } = submitted;
-        let client = waiter.client().filter(|_| !admission::never_waits(&request));
+        let Submitted { mut request, waiter, is_routed, sequence, mut limit } = submitted;
+        let mut waiting = None;
+        if request.wait.is_some() && !is_routed {
+            waiting = WaitingPut::of(&request, limit, now.moment);
+            waiting.iter_mut().for_each(|waiting| (request, limit) = waiting.first(local.cx, now));
+        }
         let mut pending = boxed(Pending::new(request, ReplyTo::Waiter(waiter), limit, now.moment));
-        pending.is_routed = is_routed;
-        let (request, in_progress) = (&pending.request, local.cx.requests.len());
+        (pending.is_routed, pending.router.waiting) = (is_routed, waiting);
+        self.enter(pending, sequence, local, now);
+    }
+
+    /// Begins a new request of a client or a node, queues it, or refuses it.
+    #[inline]
+    fn enter(
+        &mut self,
+        pending: Box<Pending<W>>,
+        sequence: Option<u64>,
+        local: &mut Local<'_, W>,
+        now: &Now<'_>,
+    ) {
+        if pending.is_wait {
+            if local.cx.waits >= waiting::MOST_WAITS {
+                return refuse(*pending, Failure::TooManyWaiters, local.cx);
+            }
+            local.cx.waits += 1;
+            return self.accept(pending, None, local, now);
+        }
+        let (request, in_progress) = (&pending.request, local.cx.in_progress());
+        let client = if let ReplyTo::Waiter(waiter) = &pending.reply_to { waiter.client() } else { None };
+        let client = client.filter(|_| !admission::never_waits(request));
         // Scans have a limit of their own.
         let is_exempt = || matches!(request.operation, Operation::Scan(_)) || request.continues();
         let refused = match client {
@@ -180,7 +219,7 @@ impl<W: Waiter> Router<W> {
             }
             return true;
         }
-        let next = (local.cx.requests.len() < MOST_REQUESTS)
+        let next = (local.cx.in_progress() < MOST_REQUESTS)
             .then(|| self.admission.pop(&local.cx.memory, now))
             .flatten();
         let Some((Waiting { mut pending, sequence, arrived, .. }, permit)) = next else { return false };
@@ -205,7 +244,7 @@ impl<W: Waiter> Router<W> {
     ) {
         let is_get = matches!(
             pending.request.operation,
-            Operation::Get | Operation::GetLocal | Operation::GetRecord { .. }
+            Operation::Get | Operation::GetLocal | Operation::GetRecord { .. } | Operation::GetWithWaiters
         );
         if is_get && pending.allowance.is_none() && !planted(Mutant::NoAllowance) {
             let chosen = pending.router.permit.as_ref().zip(local.cx.memory.least_allowance);
@@ -287,7 +326,13 @@ impl<W> Router<W> {
 }
 
 /// Ends a request that has not begun.
-fn refuse<W>(Pending { request, reply_to, waits, .. }: Pending<W>, why: Failure, cx: &mut Context<W>) {
+fn refuse<W>(
+    Pending { request, reply_to, waits, router, .. }: Pending<W>,
+    why: Failure,
+    cx: &mut Context<W>,
+) {
+    let (request, why) =
+        if let Some(waiting) = router.waiting { waiting.refused(why) } else { (request, why) };
     if let ReplyTo::Waiter(waiter) = reply_to {
         let (result, has_waited) = (Err(why), waits.is_some());
         cx.out.ended.push(Ended { request, waiter, result, took: None, waits, has_waited });

@@ -83,7 +83,7 @@ impl<W: Waiter> Router<W> {
         let pending = &mut local.cx.requests[id];
         let mut has_receipt = match &result {
             Ok(reply) => !was_first || reply.version != Version::ABSENT,
-            Err(why) => !was_first && matches!(why, Failure::Unmet(..)),
+            Err(why) => !was_first && matches!(why, Failure::Unmet(..) | Failure::NotYet { .. }),
         };
         if planted(Mutant::FirstAttemptBelieved) {
             has_receipt = matches!(result, Ok(_) | Err(Failure::Unmet(..)));
@@ -108,7 +108,9 @@ pub(super) fn unless_in_doubt<W>(
     now: Moment,
 ) -> Option<Result<Box<Reply>, Failure>> {
     let unknown = match result {
-        Ok(_) | Err(Failure::Unmet(..) | Failure::UnmetAt(..)) => return Some(result),
+        Ok(_) | Err(Failure::Unmet(..) | Failure::UnmetAt(..) | Failure::NotYet { .. }) => {
+            return Some(result);
+        }
         _ if !pending.is_repeat() => return Some(result),
         _ if planted(Mutant::RepeatSaysNothingDone) => return Some(result),
         Err(Failure::PassedBack(_) | Failure::Declined(_)) => Failure::Declined(Declined::Unfinished),

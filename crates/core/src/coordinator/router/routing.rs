@@ -59,7 +59,7 @@ impl<W> Pending<W> {
 
     /// The node that has the request, or the only one that may get it. `None` is this node.
     pub(super) fn other_node(&self) -> Option<NodeId> {
-        self.away_at().or(self.pinned_to)
+        self.away_at().or(self.pinned_to.as_deref().copied())
     }
 }
 
@@ -71,7 +71,7 @@ impl<W: Waiter> Router<W> {
             return self.end(id, Err(Failure::Late), local, now);
         }
         cx.requests[id].routed_at = cx.layout.epoch;
-        let Pending { ref request, is_routed, pinned_to, place, .. } = *cx.requests[id];
+        let Pending { ref request, is_routed, ref pinned_to, place, .. } = *cx.requests[id];
         match request.operation {
             Operation::Transact(_) if !cx.layout.speaks(TRANSACTIONS) => {
                 return self.end(id, Err(Failure::NoTransactions), local, now);
@@ -85,7 +85,7 @@ impl<W: Waiter> Router<W> {
             Operation::Cancel if is_routed => return self.take_cancellation(id, local, now),
             _ => {}
         }
-        if let Some(node) = pinned_to {
+        if let Some(&node) = pinned_to.as_deref() {
             return self.send(id, node, local, now);
         }
         if request.is_conditional() && !cx.can_lock {

@@ -18,7 +18,9 @@ pub(super) fn watch_nodes<W>(cx: &mut Context<W>, now: &Now<'_>) {
     // Any answer of a node ends the wait for it, although it may have further requests.
     for pending in cx.requests.values() {
         let sent_at = pending.router.route.sent_at();
-        if let Some(node) = pending.away_at().filter(|_| now.moment >= sent_at + PING_AFTER) {
+        if let Some(node) =
+            pending.away_at().filter(|_| now.moment >= sent_at + PING_AFTER && !pending.is_wait)
+        {
             cx.detector.awaits(node, sent_at);
         }
     }
@@ -51,7 +53,7 @@ impl RouterPlace {
             RouterPlace::Layout => {
                 pending.is_early(cx.layout.epoch) && now.moment >= *since + cx.stall.time_to_fetch()
             }
-            RouterPlace::Away(node) => leaves(pending, node, leader, cx, now),
+            RouterPlace::Away(node) => !pending.is_wait && leaves(pending, node, leader, cx, now),
             RouterPlace::SavedTime(_) => {
                 let is_bound_here = matches!(
                     request.operation,

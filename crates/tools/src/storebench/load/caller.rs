@@ -156,7 +156,8 @@ impl Unary {
     }
 
     async fn get(&mut self, key: Bytes) -> Result<bool, ClientError> {
-        let request = self.request(GetRequest { key: key.clone(), options: self.options, local: false });
+        let request =
+            self.request(GetRequest { key: key.clone(), options: self.options, ..Default::default() });
         match self.store(&key).get(request).await {
             Ok(_) => Ok(true),
             Err(status) if Status::code(&status) == Code::NotFound => Ok(false),

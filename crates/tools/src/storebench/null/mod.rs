@@ -79,7 +79,12 @@ struct NullStore {
 }
 
 fn put() -> PutResponse {
-    PutResponse { version: Some(VERSION), consistency: Consistency::All.into(), epoch: EPOCH }
+    PutResponse {
+        version: Some(VERSION),
+        consistency: Consistency::All.into(),
+        epoch: EPOCH,
+        ..Default::default()
+    }
 }
 
 fn found(value: &Bytes) -> GetResponse {
@@ -90,6 +95,7 @@ fn found(value: &Bytes) -> GetResponse {
         consistency: Consistency::All.into(),
         epoch: EPOCH,
         expires_at_ms: None,
+        ..Default::default()
     }
 }
 

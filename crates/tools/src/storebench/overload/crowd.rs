@@ -124,7 +124,7 @@ fn message(load: &Load, ask: Call) -> (&'static str, Vec<u8>) {
     let options = Some(Options { consistency, ..Options::default() });
     let Call { kind, key, value } = ask;
     if kind == CallKind::Get {
-        let get = GetRequest { key, options, local: false };
+        let get = GetRequest { key, options, ..Default::default() };
         return ("/thrifty.store.v1.StoreService/Get", get.encode_to_vec());
     }
     let put = PutRequest { key, value, options, ..PutRequest::default() };

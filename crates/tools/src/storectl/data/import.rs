@@ -13,12 +13,12 @@ mod from;
 mod lines;
 mod sending;
 
-use super::clock::RingClock;
 use super::note::{self, START_AGAIN};
 use crate::cli::options::{Care, Level};
 use crate::cli::setting::path;
 use crate::cli::{self, Exit, Failure};
 use crate::storectl::TOOL;
+use crate::storectl::shared::clock::RingClock;
 use crate::storectl::shared::progress::Progress;
 use crate::storectl::shared::target::Target;
 use bytes::Bytes;
@@ -213,7 +213,7 @@ impl Import {
             }
         };
         let length = source.as_ref().and_then(|source| source.file.metadata().ok()).map(|file| file.len());
-        let clock = RingClock::read(&client).await?;
+        let clock = RingClock::read(&client, "nothing was stored").await?;
         self.store(&client, clock, input, &mut state, source.as_ref(), length).await;
         self.report(state, source.as_ref())
     }

@@ -2,7 +2,6 @@
 
 pub(crate) mod backup;
 mod batch;
-mod clock;
 pub(crate) mod export;
 pub(crate) mod import;
 mod line;

@@ -3,6 +3,7 @@
 pub(crate) mod change;
 mod del_prefix;
 pub(crate) mod lock;
+pub(crate) mod locks;
 pub(crate) mod ls;
 pub(crate) mod transact;
 pub(crate) mod watch;

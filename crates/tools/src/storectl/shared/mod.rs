@@ -2,6 +2,7 @@
 
 pub(crate) mod agreement;
 pub(crate) mod child;
+pub(crate) mod clock;
 mod family;
 pub(crate) mod guard;
 pub(crate) mod keyboard;

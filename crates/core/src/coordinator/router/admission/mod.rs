@@ -147,8 +147,11 @@ impl<W> Admission<W> {
     ) {
         let Permit { flow: id, class, began_us, known, stepped, .. } = *permit;
         self.count(permit, u64::sub_assign);
-        let mut is_answered =
-            matches!(result, Ok(_) | Err(Failure::NotFound | Failure::Unmet(..) | Failure::UnmetAt(..)));
+        let mut is_answered = matches!(
+            result,
+            Ok(_)
+                | Err(Failure::NotFound | Failure::Unmet(..) | Failure::UnmetAt(..) | Failure::NotYet { .. })
+        );
         if planted(Mutant::FailuresRaiseLimit) {
             is_answered = true;
         }

@@ -7,12 +7,12 @@ use crate::cli::{self, Exit, Failure, notice};
 use crate::storectl::TOOL;
 use crate::storectl::access::user;
 use crate::storectl::data::batch::{self, Trouble};
-use crate::storectl::data::clock::RingClock;
 use crate::storectl::data::export::next;
 use crate::storectl::data::import::{Import, Tally};
 use crate::storectl::data::line::{self, Line};
 use crate::storectl::data::lost;
 use crate::storectl::data::restores;
+use crate::storectl::shared::clock::RingClock;
 use crate::storectl::shared::progress::Progress;
 use crate::storectl::shared::target::Target;
 use bytes::Bytes;
@@ -144,7 +144,7 @@ impl Restore {
             true => Mode::Exactly { is_named: target.connect.ring.is_some() },
             false => Mode::Merge,
         };
-        let (clock, stored) = (RingClock::read(client).await?, Tally::default());
+        let (clock, stored) = (RingClock::read(client, "nothing was stored").await?, Tally::default());
         let mut restoring =
             Restoring { command: self, client, clock, index: &index, checked: &checked, what, stored };
         let outcome = restore::run(&mut restoring, &client.layout(), &checked.origin, mode).await?;

@@ -4,9 +4,9 @@ use super::RETRY_FOR;
 use super::folder::{Folder, Writer};
 use crate::cli::{Exit, Failure, notice};
 use crate::storectl::TOOL;
-use crate::storectl::data::clock::RingClock;
 use crate::storectl::data::export::next;
 use crate::storectl::data::restores;
+use crate::storectl::shared::clock::RingClock;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
@@ -186,7 +186,8 @@ impl Tool for Snapshotting<'_> {
         folder().begin_again();
         let warning = "this backup is not of one moment, so it may have a part of a transaction";
         notice(TOOL, &format!("warning: {warning}: {}", of_step(why)));
-        let (layout, time_ms) = (self.client.layout(), RingClock::read(self.client).await?.now_ms());
+        let (layout, time_ms) =
+            (self.client.layout(), RingClock::read(self.client, "nothing was stored").await?.now_ms());
         let mut scan = self.client.scan(ScanOptions::default()).include_lost().all_databases();
         let mut ahead = None;
         for part in 0..backup::parts(layout.segments) {

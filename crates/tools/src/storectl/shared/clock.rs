@@ -12,24 +12,21 @@ use thrifty_wire::text::{now_ms, of_step};
 
 /// The ring's time. It follows the steady clock, so it doesn't matter if someone sets this machine's clock later.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct RingClock {
+pub(crate) struct RingClock {
     read_at: Instant,
     /// The ring's time at that moment, in milliseconds since 1970.
     read_ms: u64,
     /// How far the slowest clock of a member was behind the fastest one, or behind that of this machine.
-    pub(super) lag_ms: u64,
+    pub(crate) lag_ms: u64,
 }
 
 impl RingClock {
-    /// Asks the ring for the clocks of its members. Nodes of all versions report them.
-    pub(super) async fn read(client: &Client) -> Result<Self, Failure> {
+    /// Asks the ring for the clocks of its members. Nodes of all versions report them. An error ends with `undone`.
+    pub(crate) async fn read(client: &Client, undone: &str) -> Result<Self, Failure> {
         let asked = Instant::now();
         let status = client.status().await.map_err(|error| {
             let Failure { exit, message } = error.into();
-            Failure::new(
-                exit,
-                format!("can't read the ring's time: {}; nothing was stored", of_step(message)),
-            )
+            Failure::new(exit, format!("can't read the ring's time: {}; {undone}", of_step(message)))
         })?;
         let (read_at, own_ms) = (Instant::now(), now_ms());
         let took_ms = (read_at - asked).as_millis() as u64;
@@ -44,12 +41,12 @@ impl RingClock {
     }
 
     /// In milliseconds since 1970.
-    pub(super) fn now_ms(self) -> u64 {
+    pub(crate) fn now_ms(self) -> u64 {
         self.read_ms.saturating_add(self.read_at.elapsed().as_millis() as u64)
     }
 
     /// The ring's time when this machine's clock shows `own_ms`.
-    pub(super) fn at_own(self, own_ms: u64) -> u64 {
+    pub(crate) fn at_own(self, own_ms: u64) -> u64 {
         own_ms.saturating_add(self.now_ms()).saturating_sub(now_ms())
     }
 }
