@@ -26,6 +26,19 @@ const situations = {
     } while (!(await lines.next()).done);
   },
 
+  async lock() {
+    async function hold(name, holders) {
+      const lock = await client.lock("lock", { ttlMs: 3_600_000, text: name, holders: Number(holders) });
+      console.log(name, "holds");
+      while (lock.isHeld) await sleep(10);
+      console.log(name, "stops");
+      await lock.release();
+    }
+    const callers = [];
+    for await (const line of input()) callers.push(hold(...line.split(" ")));
+    await Promise.all(callers);
+  },
+
   async save() {
     const [allStarted, started] = countdown(SHARDS);
     async function run(shard) {

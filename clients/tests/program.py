@@ -8,7 +8,7 @@ from contextlib import suppress
 
 from freezegun import freeze_time
 
-from thrifty import AsyncClient, CleanupError, InvalidError
+from thrifty import AsyncClient, CleanupError, InvalidError, LockLostError
 
 SHARDS = 256
 
@@ -22,6 +22,20 @@ async def transact(client):
         print("done", flush=True)
         if not await asyncio.to_thread(sys.stdin.readline):
             return
+
+
+async def lock(client):
+    async def hold(name, holders):
+        with suppress(LockLostError):
+            async with client.lock("lock", ttl=3600, text=name, holders=int(holders)) as held:
+                print(name, "holds", flush=True)
+                await held.lost()
+                print(name, "stops", flush=True)
+
+    callers = []
+    while line := await asyncio.to_thread(sys.stdin.readline):
+        callers.append(asyncio.create_task(hold(*line.split())))
+    await asyncio.gather(*callers)
 
 
 async def save(client):

@@ -5,10 +5,10 @@
 use anyhow::{Result, bail};
 use std::sync::Arc;
 use std::time::Duration;
-use thrifty::client::{ClientConfig, Group, GroupOptions, Shard, Transaction};
+use thrifty::client::{ClientConfig, Group, GroupOptions, LockOptions, Shard, Transaction};
 use thrifty::{Client, TransactError};
 use tokio::sync::{Mutex, Semaphore};
-use tokio::task::spawn_blocking;
+use tokio::task::{JoinSet, spawn_blocking};
 
 const SHARDS: u32 = 256;
 
@@ -19,6 +19,7 @@ async fn main() -> Result<()> {
     let client = Arc::new(Client::connect(vec![std::env::var("THRIFTY_PEER")?.parse()?], config).await?);
     match std::env::args().nth(1).unwrap_or_default().as_str() {
         "transact" => transact(&client).await,
+        "lock" => lock(&client).await,
         "save" => save(&client).await,
         "fail" => fail(&client).await,
         "resign" => resign(&client).await,
@@ -34,6 +35,24 @@ async fn transact(client: &Client) -> Result<()> {
             return Ok(());
         }
     }
+}
+
+async fn lock(client: &Arc<Client>) -> Result<()> {
+    async fn hold(client: Arc<Client>, line: String) -> Result<()> {
+        let Some((name, holders)) = line.split_once(' ') else { bail!("{line} has no number of holders") };
+        let options = LockOptions::default().text(name).holders(holders.parse()?);
+        let Some(lock) = client.lock_with("lock", "1h".parse()?, options).await? else { bail!("it gave up") };
+        println!("{name} holds");
+        lock.lost().await;
+        println!("{name} stops");
+        lock.release().await;
+        Ok(())
+    }
+    let mut callers = JoinSet::new();
+    while let Some(line) = spawn_blocking(|| std::io::stdin().lines().next()).await? {
+        callers.spawn(hold(client.clone(), line?));
+    }
+    callers.join_all().await.into_iter().collect()
 }
 
 async fn save(client: &Arc<Client>) -> Result<()> {

@@ -13,7 +13,7 @@ from subprocess import PIPE
 
 import pytest
 from proxy import Proxy
-from rings import PROGRAMS, TIMEOUT, value, wait_until
+from rings import PROGRAMS, TIMEOUT, storectl, value, wait_until
 
 HERE = Path(__file__).parent
 COMMANDS = {
@@ -92,6 +92,63 @@ def test_first_transaction_after_a_suspension_is_not_sent_into_a_forgotten_conne
         program.send_signal(signal.SIGCONT)
         assert finish(program) == "done"
         assert value(ring.client(), "count") == b"2"
+
+
+class Callers:
+    """The callers of one program, each of which holds the lock until it is broken."""
+
+    def __init__(self, start, node):
+        self.program, self.peer = start("lock", node.address), f"--peer={node.address}"
+
+    def add(self, name, holders=1):
+        print(name, holders, file=self.program.stdin, flush=True)
+
+    def says(self, *lines):
+        assert [self.program.stdout.readline().strip() for _ in lines] == list(lines)
+
+    def has_waiters(self, key, count):
+        def locks():
+            return map(json.loads, storectl(self.peer, "locks", "--json").stdout.splitlines())
+
+        wait_until(lambda: any((lock["key"], lock["waiters"]) == (key, count) for lock in locks()))
+
+    def unlock(self, key):
+        storectl(self.peer, "unlock", key)
+
+
+def test_waiters_outlast_an_outage_and_get_a_broken_lock_in_order_when_its_holder_has_stopped(start, ring, tmp_path):
+    node = ring.start(data=tmp_path / "data")
+    callers = Callers(start, node)
+    for count, name in enumerate("abcd"):
+        callers.add(name)
+        callers.has_waiters("lock", count)
+    callers.says("a holds")
+    node.kill()
+    time.sleep(1)  # The length of the outage.
+    ring.start(listen=node.address, data=tmp_path / "data")
+    callers.has_waiters("lock", 3)
+    for first, second in ("ab", "bc", "cd"):
+        callers.unlock("lock")
+        callers.says(f"{first} stops", f"{second} holds")
+    callers.unlock("lock")
+    assert finish(callers.program) == "d stops"
+    assert ring.client().get("lock") is None
+
+
+def test_semaphore_gives_the_lock_that_is_free_to_its_first_waiter(start, ring):
+    callers = Callers(start, ring.start())
+    for name, waits_at in (("a", ("lock", 0)), ("b", ("lock#2", 0)), ("c", ("lock#2", 1)), ("d", ("lock#queue", 1))):
+        callers.add(name, holders=2)
+        callers.has_waiters(*waits_at)
+    callers.says("a holds", "b holds")
+    for key, first, second in (("lock#2", "b", "c"), ("lock", "a", "d")):
+        callers.unlock(key)
+        callers.says(f"{first} stops", f"{second} holds")
+    for key, name in (("lock#2", "c"), ("lock", "d")):
+        callers.unlock(key)
+        callers.says(f"{name} stops")
+    finish(callers.program)
+    assert list(ring.client().scan("lock")) == []
 
 
 @except_rust

@@ -129,15 +129,15 @@ export class Client {
     return watch(this.#ring, request, check.signal(options.signal));
   }
 
-  /** Waits until this lock is free, and takes it. */
+  /** Waits for this lock, and takes it. Clients get it in the order of their arrival. */
   async lock(key: api.Bytes, options: api.LockOptions = {}): Promise<api.Lock> {
-    const { signal } = check.options(options, ["ttlMs", "text", "signal"]);
-    return this.#locker.lock(claim(key, options), check.signal(signal));
+    const { signal } = check.options(options, ["ttlMs", "text", "holders", "signal"]);
+    return this.#locker.lock(claim(key, options), holders(options), check.signal(signal));
   }
 
   /** Takes this lock if it is free, and otherwise returns `undefined`. */
   async tryLock(key: api.Bytes, options: api.TryLockOptions = {}): Promise<api.Lock | undefined> {
-    return this.#locker.tryLock(claim(key, check.options(options, ["ttlMs", "text"])));
+    return this.#locker.tryLock(claim(key, check.options(options, ["ttlMs", "text", "holders"])), holders(options));
   }
 
   /** Returns the text and expiry of a lock; `undefined` if it is free. */
@@ -198,4 +198,8 @@ export class Client {
 function claim(key: api.Bytes, { ttlMs = locks.DEFAULT_TTL_MS, text = "" }: api.TryLockOptions): locks.Claim {
   check.bytes("text", check.string("text", text), 0, locks.MAX_TEXT_BYTES);
   return { key: check.key(key), ttlMs: check.integer("ttlMs", ttlMs, locks.MIN_TTL_MS, locks.MAX_TTL_MS), text };
+}
+
+function holders(options: api.TryLockOptions): number {
+  return check.integer("holders", options.holders ?? 1, 1, locks.MAX_HOLDERS);
 }

@@ -2,7 +2,8 @@
 //
 // The holder stores a random id under the key, on the condition that the key has no value. This value expires unless
 // the holder renews it in time. The holder counts that time from before each request, so it gives up first.
-// If the lock has a text, a space and the text follow the id.
+// If the lock has a text, a space and the text follow the id. A broken lock has a marker instead, whose id has the
+// first half of its holder's id and then zeros.
 
 import { randomBytes } from "node:crypto";
 import * as check from "./check";
@@ -16,13 +17,13 @@ import {
 } from "./errors";
 import * as requests from "./requests";
 import { got, written } from "./results";
-import { send } from "./ring/attempts";
+import { Attempts, send } from "./ring/attempts";
 import type { Ring } from "./ring/ring";
 import { watch } from "./streams";
 import { clearTimeout, performance, setTimeout, sleep } from "./timers";
 import type { Bytes, Found, Lock, LockHolder, ValueOptions, Version, Written } from "./types";
 import * as pb from "./wire/protocol";
-import { UnmetError } from "./wire/status";
+import { NotYetError, UnmetError } from "./wire/status";
 
 export const DEFAULT_TTL_MS = 10_000;
 
@@ -42,14 +43,36 @@ const RETRY_AFTER = 1 / 20;
 /** The most writes to take or release a lock, if their outcome is unknown. On a full ring, all of them may fail. */
 const MAX_WRITES = 3;
 
-/** How often a client tries to take a lock that another one holds, if it can't watch the key. */
+/** The pause after a failure, and between attempts to take a lock whose key can't be watched. */
 export const POLL_MS = 100;
+
+/** How much longer than the client's timeout a put may take that waits for its turn. */
+const WAIT_MS = 2000;
+
+/** How often a holder reads its key between two renewals, because it may have been deleted or replaced. */
+const CHECK_MS = 1000;
+
+/** The first waiter of a semaphore has a request for each holder. */
+export const MAX_HOLDERS = 100;
 
 /** The lock that a caller asks for. */
 export interface Claim {
   readonly key: Buffer;
   readonly ttlMs: number;
   readonly text: string;
+}
+
+/** A caller that waits for a lock. The nodes keep the queue, so it only asks again with its ticket. */
+export class Waiter {
+  ticket: string | undefined;
+  /** Whether it has found the lock held. */
+  isWaiting = false;
+  /** Whether the key's coordinator seems to have a queue. Nodes up to version 0.6.0 have none. */
+  hasQueue = true;
+  /** The values of its puts that may have taken effect. */
+  inDoubt: Buffer[] = [];
+
+  constructor(readonly signal: AbortSignal) {}
 }
 
 /** What a client has stored under the key of a lock. */
@@ -70,36 +93,62 @@ export interface Fence {
 }
 
 /** Takes a lock, unless it has another holder. */
-export async function take(ring: Ring, claim: Claim, isWaiting: boolean): Promise<Lock | undefined> {
+export async function take(ring: Ring, claim: Claim, waiter?: Waiter): Promise<HeldLock | undefined> {
   const { key, ttlMs, text } = claim;
-  const values: Buffer[] = [];
+  const values = waiter ? (waiter.inDoubt = waiter.inDoubt.slice(-MAX_WRITES)) : [];
   let version: Version | undefined; // Of a value that one of these writes has stored.
   let failure: Error | undefined;
-  while (values.length < MAX_WRITES) {
+  for (let writes = 0; writes < MAX_WRITES && (version || !waiter?.signal.aborted); writes++) {
     // Each write has an id of its own. So a late copy of an earlier one is never taken for this one.
     const value = Buffer.from(randomBytes(16).toString("hex") + (text && ` ${text}`));
     values.push(value);
-    const since = performance.now();
+    let since = performance.now();
+    const leastLeftMs = version ? 0 : ttlMs * RENEW_AFTER;
     const put = requests.put(key, value, version ? { ttlMs, ifVersion: version } : { ttlMs, ifAbsent: true });
     try {
-      version = written(await send(ring, put, { isOfLock: true })).version;
+      const response: pb.PutResponse = await sendPut(ring, put, version ? undefined : waiter);
+      version = pb.formatVersion(response.version!);
+      since += response.waitedMs;
     } catch (error) {
       if (!(error instanceof ConditionNotMetError || error instanceof OutcomeUnknownError)) throw error;
+      if (error instanceof ConditionNotMetError) values.pop();
+      if (error instanceof NotYetError && values.length === 0) return undefined;
       const found = await read(ring, key).catch((unread) => {
         // A waiter needs the error of the read, which shows whether this is an outage.
-        throw error instanceof OutcomeUnknownError && !isWaiting ? error : unread;
+        throw error instanceof OutcomeUnknownError && !waiter?.isWaiting ? error : unread;
       });
       if (found && found.expiresAtMs === undefined) throw noLock(key);
-      if (found && !values.some((own) => own.equals(found.value))) return undefined;
+      if (found ? !values.some((own) => own.equals(found.value)) : error instanceof NotYetError) {
+        if (error instanceof ConditionNotMetError) values.length = 0;
+        return undefined;
+      }
       version = found?.version;
       failure = error;
       if (!version || !found?.value.equals(value)) continue;
     }
-    if (performance.now() < since + ttlMs) return new HeldLock(ring, { ...claim, value, version, since });
+    if (performance.now() + leastLeftMs < since + ttlMs) return new HeldLock(ring, { ...claim, value, version, since });
     failure = new UnavailableError(`the lock "${key}" expired before the ring answered: use a longer ttlMs`);
   }
-  if (failure instanceof ConditionNotMetError) return undefined; // The holder has released the lock since.
+  // The caller has given up, or the holder has released the lock since.
+  if (waiter?.signal.aborted || failure instanceof ConditionNotMetError) return undefined;
   throw failure;
+}
+
+async function sendPut(ring: Ring, put: pb.Request<"put">, waiter: Waiter | undefined): Promise<pb.PutResponse> {
+  if (!waiter) return (await send(ring, put, { isOfLock: true })).put!;
+  const { ticket, signal } = waiter;
+  const waitMs = pb.MAX_TTL_MS;
+  try {
+    if (!ticket) return (await send(ring, { ...put, waitMs, wantsTicket: true }, { isOfLock: true })).put!;
+    const { node } = await new Attempts(ring, put.key, { signal }).next();
+    const { timeoutMs } = ring.settings;
+    return await node.putInTurn({ ...put, waitMs, ticket }, timeoutMs + Math.min(timeoutMs, WAIT_MS), signal);
+  } catch (error) {
+    if (error instanceof NotYetError && error.neverExpires) throw noLock(put.key);
+    if (error instanceof NotYetError) waiter.ticket = error.ticket;
+    if (error instanceof ConditionNotMetError) waiter.hasQueue = error instanceof NotYetError;
+    throw error;
+  }
 }
 
 /** Waits until it is worth trying to take a lock again, or until the signal aborts. */
@@ -156,14 +205,17 @@ export class HeldLock implements Lock, Fence {
   readonly token: bigint;
   readonly #ring: Ring;
   readonly #lease: Lease;
-  readonly #keeping: Promise<void>;
+  /** Resolves when it has ended, and its value is deleted if that is possible. */
+  readonly ended: Promise<void>;
+  /** Whether its key may have its marker, which stays until its holder has stopped. */
+  #mayBeBroken = false;
   #expiry: NodeJS.Timeout | undefined;
 
   constructor(ring: Ring, lease: Lease) {
     this.token = BigInt(pb.parseVersion(lease.version)!.hlc);
     this.#ring = ring;
     this.#lease = lease;
-    this.#keeping = this.#keep();
+    this.ended = this.#keep();
   }
 
   get isHeld(): boolean {
@@ -191,12 +243,14 @@ export class HeldLock implements Lock, Fence {
 
   /** Ends the lock, because the ring no longer has this holder's value. */
   lose(): void {
+    this.#mayBeBroken = true;
     this.#end("is lost, because its key has expired, or was deleted or overwritten");
   }
 
-  release(): Promise<void> {
+  async release(): Promise<void> {
     this.#end("was released");
-    return this.#keeping;
+    await this.ended;
+    if (this.#mayBeBroken) await this.#deleteMarker().catch(() => {}); // Then it expires.
   }
 
   [Symbol.asyncDispose](): Promise<void> {
@@ -217,7 +271,12 @@ export class HeldLock implements Lock, Fence {
       clearTimeout(this.#expiry);
       this.#expiry = setTimeout(expire, this.#msUntil(1)).unref();
       try {
-        await sleep(Math.max(this.#msUntil(RENEW_AFTER), ttlMs * RETRY_AFTER), undefined, { signal, ref: false });
+        const pauseMs = Math.max(this.#msUntil(RENEW_AFTER), detail ? ttlMs * RETRY_AFTER : 0);
+        await sleep(Math.min(pauseMs, CHECK_MS), undefined, { signal, ref: false });
+        if (this.#msUntil(RENEW_AFTER) > 0 && pauseMs > CHECK_MS) {
+          this.#check();
+          continue;
+        }
         const since = performance.now();
         await this.#change((ifVersion) => requests.touch(key, { ttlMs, ifVersion }));
         if (this.isHeld) this.#lease.since = since;
@@ -236,6 +295,24 @@ export class HeldLock implements Lock, Fence {
         if (!(error instanceof OutcomeUnknownError)) return;
       }
     }
+  }
+
+  /** Reads the key in the background, so that no renewal waits for that. */
+  #check(): void {
+    const { key, value } = this.#lease;
+    const checked = (found: Found | undefined) => this.isHeld && !found?.value.equals(value) && this.lose();
+    send(this.#ring, requests.get(key)).then(
+      (response) => checked(got(key, response)),
+      () => {},
+    );
+  }
+
+  async #deleteMarker(): Promise<void> {
+    const { key, value } = this.#lease;
+    const found = await read(this.#ring, key);
+    this.#mayBeBroken = false;
+    if (found?.value.toString("latin1", 0, 32) !== value.toString("latin1", 0, 16).padEnd(32, "0")) return;
+    await send(this.#ring, requests.remove(key, { ifVersion: found.version }), { isOfLock: true });
   }
 
   /** Writes the key, on the condition that it still has the id of this holder. */

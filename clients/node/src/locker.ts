@@ -1,46 +1,56 @@
 // The locks that one client holds or waits for.
 //
-// Each caller makes its first attempt at once, so that it learns of errors. If the lock is held, the caller joins the
-// queue for that key. Only the first in the queue watches the key and tries again.
+// Each caller makes its first attempt at once, so that it learns of errors. If the lock is held, it waits in the queue
+// of the key's coordinator. If that has none, the callers of this client take turns to watch the key.
+//
+// A semaphore consists of the locks `KEY`, `KEY#2`, `KEY#3` and so on. Its waiters queue for the lock `KEY#queue`, so
+// only the first of them waits for those.
 
+import { setMaxListeners } from "node:events";
 import { UnavailableError } from "./errors";
-import { type Claim, POLL_MS, released, take } from "./lock";
+import { type Claim, type HeldLock, holder, POLL_MS, released, take, Waiter } from "./lock";
 import type { Ring } from "./ring/ring";
-import { sleep } from "./timers";
+import { clearTimeout, setTimeout, sleep } from "./timers";
 import type { Lock } from "./types";
+
+/** How long a waiter watches a lock before it asks again. Its coordinator may have a queue by then. */
+const LONGEST_WATCH_MS = 5000;
 
 export class Locker {
   readonly #ring: Ring;
   readonly #closing = new AbortController();
   /** The attempts that are in progress, or whose lock is not yet released. They never reject. */
   readonly #attempts = new Set<Promise<Lock | undefined>>();
-  /** The functions that wake the waiters, in order, by key in hex. */
+  /** The functions that wake the callers which take turns to watch a key, in order, by key in hex. */
   readonly #queues = new Map<string, Set<() => void>>();
 
   constructor(ring: Ring) {
     this.#ring = ring;
+    setMaxListeners(0, this.#closing.signal);
   }
 
-  async lock(claim: Claim, signal?: AbortSignal): Promise<Lock> {
-    signal?.throwIfAborted();
-    const lock =
-      (await this.tryLock(claim)) ?? (await this.#inQueue(claim.key, signal, () => this.#wait(claim, signal)));
-    if (signal?.aborted) await lock.release();
-    signal?.throwIfAborted();
-    return lock;
+  async lock(claim: Claim, holders: number, signal?: AbortSignal): Promise<Lock> {
+    return withSignal([this.#closing.signal, signal], async ({ signal: ending }) => {
+      if (holders === 1) return this.#wait(claim, new Waiter(ending));
+      const first = await this.#wait(named(claim, "queue"), new Waiter(ending));
+      try {
+        const lock = (await this.tryLock(claim, holders)) ?? (await this.#waitForAny(all(claim, holders), ending));
+        return await unlessAborted(lock, ending);
+      } finally {
+        void first.release();
+      }
+    });
   }
 
-  async tryLock(claim: Claim, { isWaiting = false } = {}): Promise<Lock | undefined> {
-    this.#closing.signal.throwIfAborted();
-    const taking = take(this.#ring, claim, isWaiting);
-    const attempt = taking.catch(() => undefined);
-    const forget = () => this.#attempts.delete(attempt);
-    this.#attempts.add(attempt);
-    const lock = await attempt;
-    if (lock) lock.signal.addEventListener("abort", () => void lock.release().then(forget));
-    else forget();
-    this.#closing.signal.throwIfAborted();
-    return taking;
+  async tryLock(claim: Claim, holders: number): Promise<Lock | undefined> {
+    if (holders === 1) return this.#attempt(claim);
+    const claims = all(claim, holders);
+    const found = await Promise.all(claims.map(({ key }) => holder(this.#ring, key)));
+    for (const free of claims.filter((_, at) => !found[at])) {
+      const lock = await this.#attempt(free);
+      if (lock) return lock;
+    }
+    return undefined;
   }
 
   /** Releases all locks. Waiters and later callers fail with `reason`. */
@@ -49,39 +59,105 @@ export class Locker {
     await Promise.all([...this.#attempts].map(async (attempt) => (await attempt)?.release()));
   }
 
-  /** Calls `wait` when all earlier waiters have left the queue, or the signal aborts. */
-  async #inQueue(key: Buffer, signal: AbortSignal | undefined, wait: () => Promise<Lock>): Promise<Lock> {
-    signal?.throwIfAborted();
+  async #attempt(claim: Claim, waiter?: Waiter): Promise<HeldLock | undefined> {
+    this.#closing.signal.throwIfAborted();
+    const taking = take(this.#ring, claim, waiter);
+    const attempt = taking.catch(() => undefined);
+    const forget = () => this.#attempts.delete(attempt);
+    this.#attempts.add(attempt);
+    const lock = await attempt;
+    if (lock) void lock.ended.then(forget);
+    else forget();
+    this.#closing.signal.throwIfAborted();
+    return taking;
+  }
+
+  async #wait(claim: Claim, waiter: Waiter): Promise<Lock> {
+    const { signal } = waiter;
+    const attempt = () => this.#attempt(claim, waiter);
+    for (; ; waiter.isWaiting = true) {
+      signal.throwIfAborted();
+      try {
+        const lock = await (waiter.hasQueue ? attempt() : this.#afterWatching(claim.key, signal, attempt));
+        if (lock) return await unlessAborted(lock, signal);
+      } catch (error) {
+        signal.throwIfAborted();
+        if (!(error instanceof UnavailableError && waiter.isWaiting)) throw error;
+        await sleep(POLL_MS);
+      }
+    }
+  }
+
+  /** Takes the first of these locks that is free. A second one that it gets meanwhile is released. */
+  #waitForAny(claims: Claim[], signal: AbortSignal): Promise<Lock> {
+    return withSignal([signal], (race) => {
+      const wait = async (claim: Claim) => {
+        const waiter = Object.assign(new Waiter(race.signal), { isWaiting: true });
+        const lock = await this.#wait(claim, waiter);
+        if (race.signal.aborted) return unlessAborted(lock, race.signal);
+        race.abort();
+        return lock;
+      };
+      // The winner returns before the others have seen its abort.
+      return Promise.race(claims.map(wait)).finally(() => race.abort());
+    });
+  }
+
+  /** Calls `attempt` when all earlier callers have left the queue, and the key seems to be free. */
+  async #afterWatching<T>(key: Buffer, signal: AbortSignal, attempt: () => Promise<T>): Promise<T> {
     const name = key.toString("hex");
     const queue = this.#queues.get(name) ?? new Set();
     let wake!: () => void;
     const woken = new Promise<void>((resolve) => (wake = resolve));
     this.#queues.set(name, queue.add(wake));
-    signal?.addEventListener("abort", wake);
+    signal.addEventListener("abort", wake);
     try {
       if (queue.size > 1) await woken;
-      return await wait();
+      await withSignal([signal], async (watching) => {
+        const timer = setTimeout(() => watching.abort(), LONGEST_WATCH_MS);
+        await released(this.#ring, key, watching.signal).finally(() => clearTimeout(timer));
+      });
+      signal.throwIfAborted();
+      return await attempt();
     } finally {
-      signal?.removeEventListener("abort", wake);
+      signal.removeEventListener("abort", wake);
       queue.delete(wake);
       const [wakeFirst] = queue;
       if (wakeFirst) wakeFirst();
       else this.#queues.delete(name);
     }
   }
+}
 
-  async #wait(claim: Claim, signal?: AbortSignal): Promise<Lock> {
-    for (;;) {
-      this.#closing.signal.throwIfAborted();
-      await released(this.#ring, claim.key, signal);
-      signal?.throwIfAborted();
-      try {
-        const lock = await this.tryLock(claim, { isWaiting: true });
-        if (lock) return lock;
-      } catch (error) {
-        if (!(error instanceof UnavailableError)) throw error;
-        await sleep(POLL_MS);
-      }
-    }
+function named(claim: Claim, name: string | number): Claim {
+  return { ...claim, key: Buffer.concat([claim.key, Buffer.from(`#${name}`)]) };
+}
+
+/** The locks of a semaphore. */
+function all(claim: Claim, holders: number): Claim[] {
+  return Array.from({ length: holders }, (_, at) => (at === 0 ? claim : named(claim, at + 1)));
+}
+
+/** Releases a lock whose caller has given up. */
+async function unlessAborted(lock: Lock, signal: AbortSignal): Promise<Lock> {
+  if (signal.aborted) await lock.release();
+  signal.throwIfAborted();
+  return lock;
+}
+
+/** Runs `work` with a controller that aborts with the first of these signals. */
+async function withSignal<T>(
+  signals: (AbortSignal | undefined)[],
+  work: (controller: AbortController) => Promise<T>,
+): Promise<T> {
+  const controller = new AbortController();
+  setMaxListeners(0, controller.signal);
+  const abort = () => controller.abort(signals.find((signal) => signal?.aborted)?.reason);
+  for (const signal of signals) signal?.throwIfAborted();
+  for (const signal of signals) signal?.addEventListener("abort", abort);
+  try {
+    return await work(controller);
+  } finally {
+    for (const signal of signals) signal?.removeEventListener("abort", abort);
   }
 }

@@ -99,6 +99,8 @@ export interface TryLockOptions {
   ttlMs?: number | undefined;
   /** A text that others can read with `lockHolder`, such as the name of this host. */
   text?: string | undefined;
+  /** How many clients may hold the lock at once: 1 to 100. The default is 1. */
+  holders?: number | undefined;
 }
 
 export interface LockOptions extends TryLockOptions {
@@ -216,7 +218,7 @@ export interface Lock {
   put(key: Bytes, value: Bytes, options?: ValueOptions): Promise<Written>;
   /** Deletes a key only if this lock is held at that moment. Otherwise it fails with `LockLostError`. */
   delete(key: Bytes): Promise<Written>;
-  /** Gives the lock back. This never fails: if the ring can't be reached, the lock expires. */
+  /** Gives the lock back, also one that was broken. This never fails: without the ring, the lock expires. */
   release(): Promise<void>;
   /** Releases the lock at the end of the scope of `await using`. */
   [Symbol.asyncDispose](): Promise<void>;

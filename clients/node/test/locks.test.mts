@@ -8,6 +8,7 @@ import { behindRelay, range, Ring, until } from "./support.mjs";
 const require = createRequire(import.meta.url);
 const attempts = require("./node_modules/thrifty-kv/dist/ring/attempts.js");
 const streams = require("./node_modules/thrifty-kv/dist/streams.js");
+const { Node } = require("./node_modules/thrifty-kv/dist/ring/node.js");
 
 const ttlMs = 600_000;
 
@@ -46,18 +47,30 @@ test("locks", async (t) => {
     assert.equal(await client.get("second"), undefined);
   });
 
-  await t.test("watches grow linearly with the waiters", async (t) => {
+  await t.test("waiters need no watches", async (t) => {
+    const watches = t.mock.method(streams, "watch").mock;
+    await Promise.all(range(600, async () => (await client.lock("busy", { ttlMs })).release()));
+    assert.equal(watches.callCount(), 0);
+  });
+
+  await t.test("without queues, watches grow linearly with the waiters", async (t) => {
+    const { send } = attempts;
+    // Nodes up to version 0.6.0 ignore these fields.
+    t.mock.method(attempts, "send", (ring: unknown, request: object, options: unknown) =>
+      send(ring, { ...request, waitMs: 0, wantsTicket: false }, options),
+    );
     const watches = t.mock.method(streams, "watch").mock;
     await Promise.all(range(30, async () => (await client.lock("busy", { ttlMs })).release()));
-    assert.ok(watches.callCount() <= 2 * 30); // Each first attempt may also overtake one waiter.
+    // Each first attempt may also overtake one waiter.
+    assert.ok(watches.callCount() > 0 && watches.callCount() <= 2 * 30);
   });
 
   await t.test("a signal and close end waits in the queue, and leave no lock behind", async (t) => {
-    const watches = t.mock.method(streams, "watch").mock;
+    const waits = t.mock.method(Node.prototype, "putInTurn").mock;
     const other = ring.client();
     await other.lock("queue", { ttlMs });
     const waiters = range(3, () => assert.rejects(other.lock("queue", { ttlMs }), /closed/));
-    await until(() => watches.callCount());
+    await until(() => waits.callCount());
     await assert.rejects(other.lock("queue", { signal: AbortSignal.timeout(200) }), { name: "TimeoutError" });
     await Promise.all([...waiters, assert.rejects(other.tryLock("late", { ttlMs }), /closed/), other.close()]);
     assert.deepEqual([await client.get("queue"), await client.get("late")], [undefined, undefined]);
@@ -73,16 +86,15 @@ test("locks", async (t) => {
 });
 
 test("a waiter outlasts an outage, but a first attempt fails", async (t) => {
-  const watches = t.mock.method(streams, "watch").mock;
+  const waits = t.mock.method(Node.prototype, "putInTurn").mock;
   const ring = new Ring(t);
   const relay = await behindRelay(t, ring);
   const [client, holder] = [ring.client({ peers: relay.address, timeoutMs: 3000 }), ring.client()];
   const held = await holder.lock("a", { ttlMs });
   const waiter = client.lock("a");
-  await until(() => watches.callCount());
+  await until(() => waits.callCount());
   relay.target = undefined;
   relay.cut();
-  await Promise.race([waiter, until(() => watches.callCount() > 1)]);
   await assert.rejects(client.lock("a"), UnavailableError);
   relay.target = ring.address;
   relay.cut();

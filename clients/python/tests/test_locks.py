@@ -20,6 +20,7 @@ from thrifty import (
     ThriftyError,
 )
 from thrifty._core import calls, streams
+from thrifty._core.waits import put_in_turn
 from thrifty._requests import Touch
 
 
@@ -42,6 +43,25 @@ def watches(monkeypatch: pytest.MonkeyPatch) -> Mock:
     spy = Mock(wraps=streams.watch)
     monkeypatch.setattr("thrifty._core.lease.watch", spy)
     return spy
+
+
+@pytest.fixture
+def waits(monkeypatch: pytest.MonkeyPatch) -> Mock:
+    """Counts the puts that wait for their turn."""
+    spy = Mock(wraps=put_in_turn)
+    monkeypatch.setattr("thrifty._core.lease.put_in_turn", spy)
+    return spy
+
+
+def without_queues(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The nodes ignore that a put may wait, like those up to version 0.6.0."""
+
+    async def call(ring: Any, request: Any, timeout: float | None = None) -> Any:
+        if isinstance(request, Put):
+            request.message.put.wait_ms, request.message.put.wants_ticket = 0, False
+        return await calls.call(ring, request, timeout)
+
+    monkeypatch.setattr("thrifty._core.lease.call", call)
 
 
 def take(client: Client, key: str, wait: float = TIMEOUT) -> None:
@@ -83,25 +103,32 @@ def test_release_is_repeated_a_few_times(
     assert bool(client.get(key)) == remains
 
 
-def test_watches_grow_linearly_with_the_waiters(shared: Ring, key: str, watches: Mock) -> None:
+@pytest.mark.parametrize(("has_queues", "callers"), [(True, 600), (False, 30)])
+def test_waiters_need_watches_only_without_queues(
+    shared: Ring, key: str, watches: Mock, monkeypatch: pytest.MonkeyPatch, has_queues: bool, callers: int
+) -> None:
+    if not has_queues:
+        without_queues(monkeypatch)
+
     async def hold(client: AsyncClient) -> None:
         async with client.lock(key, ttl=3600):
             await client.increment(key + "count")
 
     async def main() -> None:
         async with AsyncClient(shared.peers, timeout=TIMEOUT) as client:
-            await asyncio.gather(*(hold(client) for _ in range(30)))
+            await asyncio.gather(*(hold(client) for _ in range(callers)))
 
     asyncio.run(main())
-    assert watches.call_count <= 2 * 30  # Each first attempt may also overtake one waiter.
+    assert watches.called != has_queues
+    assert watches.call_count <= 2 * callers  # Each first attempt may also overtake one waiter.
 
 
-def test_close_releases_locks_and_ends_waits(shared: Ring, client: Client, key: str, watches: Mock) -> None:
+def test_close_releases_locks_and_ends_waits(shared: Ring, client: Client, key: str, waits: Mock) -> None:
     block = client.lock(key, ttl=3600)
     block.__enter__()
     with ThreadPoolExecutor() as pool:
         waiters = [pool.submit(take, client, key) for _ in range(3)]
-        wait_until(lambda: watches.called)
+        wait_until(lambda: waits.called)
         with pytest.raises(ConditionNotMetError):
             take(client, key, wait=0.2)
         client.close()
@@ -111,15 +138,15 @@ def test_close_releases_locks_and_ends_waits(shared: Ring, client: Client, key: 
         block.__exit__(None, None, None)
 
 
-def test_waiter_outlasts_an_outage(ring: Ring, tmp_path: Path, watches: Mock) -> None:
+def test_waiter_outlasts_an_outage(ring: Ring, tmp_path: Path, waits: Mock) -> None:
     node, client = ring.start(data=tmp_path / "data"), ring.client()
     client.put("a", "holder", ttl=3600)
     client._ring.timeout = 3
     with ThreadPoolExecutor() as pool:
         waiter = pool.submit(take, client, "a")
-        wait_until(lambda: watches.called)
+        wait_until(lambda: waits.called)
         node.kill()
-        wait_until(lambda: watches.call_count > 1 or waiter.done())
+        wait_until(lambda: waits.call_count > 1 or waiter.done())
         with pytest.raises(ThriftyError, match="no node"):
             take(client, "a")
         ring.start(listen=node.address, data=tmp_path / "data")

@@ -1,5 +1,6 @@
 import type { Connection, Opened, StreamMethod } from "../wire/connection";
 import { Pipeline } from "../wire/pipeline";
+import type * as pb from "../wire/protocol";
 import { Backoff } from "./backoff";
 
 /** The most streams on one connection. A node takes 256 calls, but ended ones count for a moment. */
@@ -21,7 +22,7 @@ export class Node {
     if (this.#isClosed) this.close();
   });
   readonly #open: () => Promise<Connection>;
-  /** The connections for scans, watches and groups. A node closes one that is not read, which must not break writes. */
+  /** The connections for long calls. A node closes one that is not read, which must not break writes. */
   readonly #shared = new Set<Shared>();
   #pipeline: Pipeline | undefined;
   #forLocks: Pipeline | undefined;
@@ -62,6 +63,14 @@ export class Node {
 
   duplex<Q, A>(method: StreamMethod<Q, A>, opened: Opened<Q>, signal: AbortSignal): AsyncGenerator<A> {
     return this.#onShared((connection) => connection.duplex(method, opened, signal), signal);
+  }
+
+  /** A put that waits is a call of its own, because a pipeline takes a late answer for a hang. */
+  async putInTurn(put: pb.Request<"put">, timeoutMs: number, signal: AbortSignal): Promise<pb.PutResponse> {
+    const responses = this.#onShared((connection) => connection.putInTurn(put, timeoutMs, signal), signal);
+    const { value } = await responses.next();
+    await responses.return(undefined);
+    return value;
   }
 
   close(): void {

@@ -6,13 +6,13 @@
 import * as grpc from "@grpc/grpc-js";
 import { setMaxListeners } from "node:events";
 import type { Socket } from "node:net";
-import { type ThriftyError, UnavailableError } from "../errors";
+import { ConditionNotMetError, type ThriftyError, UnavailableError } from "../errors";
 import { clearInterval, clearTimeout, setImmediate, setInterval, setTimeout } from "../timers";
 import * as clock from "./clock";
 import * as names from "./names";
 import { probe } from "./probe";
 import * as pb from "./protocol";
-import { CallError, type CallStatus, refusal } from "./status";
+import { CallError, type CallStatus, NotYetError, refusal, unanswered } from "./status";
 import type { Identity, Tls } from "./tls";
 
 /** A node counts as hanging if it is silent for half of the request timeout, within these bounds. */
@@ -204,6 +204,30 @@ export class Connection {
     const start = () => this.#grpc.makeServerStreamRequest(path, encode, decode, request, this.#metadata);
     yield* this.#messages(start, signal, STREAM_TIMEOUT_MS);
     throw new UnavailableError(`${this.address} ended the stream early`);
+  }
+
+  /** Sends a put that waits for its turn, and yields its response. The signal makes its outcome unknown. */
+  async *putInTurn(put: pb.Request<"put">, timeoutMs: number, signal: AbortSignal): AsyncGenerator<pb.PutResponse> {
+    const { path, requestSerialize: encode, responseDeserialize: decode } = pb.store.Put;
+    for (const each of [this.closed, signal]) each.throwIfAborted();
+    const metadata = this.#metadata.clone();
+    metadata.set("grpc-timeout", `${timeoutMs}m`);
+    yield await new Promise<pb.PutResponse>((resolve, reject) => {
+      const call = this.#grpc.makeUnaryRequest(path, encode, decode, put, metadata, (error, response) => {
+        clearTimeout(timer);
+        if (error) reject(this.#errorOfWait(put, error));
+        else resolve(response!);
+      });
+      const timer = setTimeout(() => call.cancel(), timeoutMs);
+      this.#track(call, [this.closed, signal]);
+    });
+  }
+
+  #errorOfWait(put: pb.Request<"put">, { code, details, metadata }: grpc.ServiceError): ThriftyError {
+    const [ticket] = metadata.get("thrifty-ticket");
+    if (ticket) return new NotYetError(details, String(ticket), metadata.get("thrifty-never-expires").length > 0);
+    if (code === grpc.status.FAILED_PRECONDITION) return new ConditionNotMetError(details);
+    return refusal(code, details) ? this.errorOf({ code, details }) : unanswered(put, `${this.address}: ${details}`);
   }
 
   /** The responses to a stream of requests. The caller decides how long the node may take. */

@@ -24,6 +24,7 @@ export type { Options } from "./generated/thrifty/store/v1/Options";
 export type { PipelinedResponse__Output as Response } from "./generated/thrifty/store/v1/PipelinedResponse";
 export type { PipelineRequest } from "./generated/thrifty/store/v1/PipelineRequest";
 export type { PipelineResponse__Output as PipelineResponse } from "./generated/thrifty/store/v1/PipelineResponse";
+export type { PutResponse__Output as PutResponse } from "./generated/thrifty/store/v1/PutResponse";
 export type { ScanItem__Output as ScanItem } from "./generated/thrifty/store/v1/ScanItem";
 export type { ScanRequest } from "./generated/thrifty/store/v1/ScanRequest";
 export type { TransactResult__Output as TransactResult } from "./generated/thrifty/store/v1/TransactResult";

@@ -24,6 +24,18 @@ export class UnmetError extends errors.ConditionNotMetError {
   }
 }
 
+/** A put that may wait has not had its turn. It keeps its place if it asks again with `ticket`. */
+export class NotYetError extends errors.ConditionNotMetError {
+  constructor(
+    message: string,
+    readonly ticket: string,
+    /** Whether the key's value does. */
+    readonly neverExpires: boolean,
+  ) {
+    super(message);
+  }
+}
+
 /** A call has ended with a status that is no refusal. Some callers know what it means. */
 export class CallError extends errors.UnavailableError {
   readonly #status: CallStatus;
@@ -48,6 +60,8 @@ export function ofFailure(request: pb.Request, failure: pb.Failure): errors.Thri
   const { code, message, current } = failure;
   if (failure.outcomeUnknown) return unanswered(request, message);
   if (failure.conditionNotMet) {
+    if (failure.ticket !== "0")
+      return new NotYetError(message, failure.ticket, failure.reason === "REASON_NEVER_EXPIRES");
     const version = current ? pb.formatVersion(current) : undefined;
     if (request.kind === "transact") return new UnmetError(request.keys, failure.position ?? 0, version);
     return new errors.ConditionNotMetError(message, version, request.key);

@@ -25,6 +25,8 @@ MAX_MESSAGE_BYTES = 4 << 20
 MAX_TRANSACTION_BYTES = MAX_MESSAGE_BYTES - 1024
 # The value of a lock begins with an id of 32 bytes and a space.
 MAX_LOCK_TEXT_BYTES = MAX_VALUE_BYTES - 33
+# The first waiter of a semaphore has a request for each holder.
+MAX_HOLDERS = 100
 
 # The defaults and limits of a worker in a group. Its texts are its name, address and labels.
 DEFAULT_LEASE = 10
@@ -172,6 +174,13 @@ def gets_of(keys: Iterable[Data]) -> list[Get]:
     if isinstance(keys, Data) or not isinstance(keys, Iterable):
         raise InvalidError(f'keys must be a list such as ["a", "b"], not {type(keys).__name__}')
     return [Get(key) for key in keys]
+
+
+def holder_count(holders: int) -> int:
+    _check_type("holders", holders, int)
+    if not 1 <= holders <= MAX_HOLDERS:
+        raise InvalidError(f"a lock has 1 to {MAX_HOLDERS} holders, not {holders}")
+    return holders
 
 
 def lock_text(text: str) -> bytes:

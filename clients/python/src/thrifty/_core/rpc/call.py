@@ -41,6 +41,7 @@ class Call(Generic[T]):
         self._headers: dict[str, str] | None = None
         self._received = bytearray()
         self._status: tuple[int, str] | None = None
+        self._trailers: dict[str, str] = {}
         self._readable = asyncio.Event()
         self._take: Callable[[T], None] | None = None
 
@@ -98,7 +99,7 @@ class Call(Generic[T]):
         while (message := self._take_message()) is None:
             if self._status:
                 if self._status[0] != StatusCode.OK:
-                    raise RpcError(*self._status)
+                    raise RpcError(*self._status, self._trailers)
                 raise self._fail("the call has ended inside a message") if self._received else StopAsyncIteration
             self._readable.clear()
             self._flush(self)
@@ -136,6 +137,7 @@ class Call(Generic[T]):
         self._flush(self)
 
     def got_trailers(self, trailers: dict[str, str]) -> None:
+        self._trailers = trailers
         code = GRPC_CODES.get(trailers.get("grpc-status", ""), StatusCode.UNKNOWN)
         self.end(code, unquote(trailers.get("grpc-message", "")))
 

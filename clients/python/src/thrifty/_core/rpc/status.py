@@ -24,7 +24,8 @@ class StatusCode(IntEnum):
 
 
 class RpcError(Exception):
-    def __init__(self, code: int, details: str) -> None:
+    def __init__(self, code: int, details: str, trailers: dict[str, str] | None = None) -> None:
         super().__init__(code, details)
+        self.trailers = trailers or {}
         self.code = code
         self.details = details
