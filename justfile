@@ -155,6 +155,10 @@ listing keys="1000000":
 watch seconds="10":
     bash benches/watch.sh {{seconds}}
 
+# Measure how fast callers take turns at one lock, beside etcd: `just locks 10`.
+locks seconds="10":
+    bash benches/locks.sh {{seconds}}
+
 # Send a ring ten times the load that it can serve, beside modest clients: `just overload --loads disk --runs 1`.
 overload *flags:
     [ -n "${PROGRAMS:-}" ] || cargo build --quiet --profile "${PROFILE:-release}" --bin storeserver --bin storectl --bin storebench

@@ -8,6 +8,7 @@
 //! cargo bench --bench etcd -- watch-keys|watch-prefix|watch-nothing etcd|thrifty HOST:PORT SECONDS KEYS RATE
 //! cargo bench --bench etcd -- fill etcd|thrifty HOST:PORT 0 KEYS 0
 //! PIDS=SERVERS cargo bench --bench etcd -- prefix-WHAT etcd|thrifty HOST:PORT SECONDS 0 0    see prefix.rs
+//! PIDS=SERVERS cargo bench --bench etcd -- lock etcd|thrifty HOST:PORT SECONDS 1 CALLERS
 //! ```
 //!
 //! `replace` puts a value only if the key still has the version that the caller knows. It prints how many puts
@@ -15,6 +16,7 @@
 //! be shipped.
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "a benchmark that is run by hand")]
 
+mod lock;
 mod prefix;
 mod transfer;
 mod watch;
@@ -142,14 +144,14 @@ where
 /// One of the two stores.
 enum Store {
     Etcd(Vec<Channel>),
-    Thrifty(Client),
+    Thrifty(Arc<Client>),
 }
 
 impl Store {
     async fn connect(name: &str, address: &str) -> Self {
         if name == "thrifty" {
             let seeds = vec![address.parse().unwrap()];
-            return Store::Thrifty(Client::connect(seeds, ClientConfig::default()).await.unwrap());
+            return Store::Thrifty(Client::connect(seeds, ClientConfig::default()).await.unwrap().into());
         }
         let endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap().tcp_nodelay(true);
         Store::Etcd((0..CONNECTIONS).map(|_| endpoint.connect_lazy()).collect())
@@ -213,6 +215,9 @@ async fn main() {
     let store = Arc::new(Store::connect(name, address).await);
     if operation == "fill" {
         return store.fill((0..keys).map(|key| format!("{key:016}"))).await;
+    }
+    if operation == "lock" {
+        return lock::measure(store, seconds, callers).await;
     }
     if let Some(what) = operation.strip_prefix("prefix-") {
         return prefix::measure(&store, what, seconds).await;

@@ -87,7 +87,7 @@ pub(super) async fn measure(store: &Store, what: &str, seconds: u64) {
     println!("{}", (cpu_micros() - before) / done);
 }
 
-fn cpu_micros() -> usize {
+pub(super) fn cpu_micros() -> usize {
     let ticks = |pid| {
         let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap();
         let user_and_system = stat.rsplit_once(") ").unwrap().1.split(' ').skip(11).take(2);

@@ -1,0 +1,27 @@
+#!/usr/bin/env bash
+# Measures how fast callers take turns at one lock, with three nodes on disk, and the same for etcd if it is installed.
+# Prints a table for docs/reference/performance.md.
+#
+#   bash benches/locks.sh [SECONDS]
+set -euo pipefail
+cd "$(dirname "$0")/.."
+seconds=${1:-10}
+source benches/servers.sh
+
+declare -A address=([thrifty]=127.0.0.1:9820 [etcd]=127.0.0.1:9830)
+stores=(thrifty)
+if command -v etcd >/dev/null; then
+  etcd_cluster
+  stores+=(etcd)
+fi
+ring thrifty 9820
+sleep 5
+
+echo '| callers | store | turns/s | longest wait | CPU time of the nodes for a turn |'
+echo '| --- | --- | --- | --- | --- |'
+for callers in 1 10 100 1000; do
+  for store in "${stores[@]}"; do
+    cells=$(PIDS=$(cat "$work/$store.pids") "$etcd_bench" lock "$store" "${address[$store]}" "$seconds" 1 "$callers")
+    echo "| $callers | $store | $cells |"
+  done
+done
