@@ -50,7 +50,12 @@ pub enum StoreError {
     },
     /// A put has waited in vain for its key. Nothing was done.
     #[error(
-        "the key has a value, or earlier puts wait for it: ask again with the ticket {ticket}; nothing was done"
+        "{}: ask again with the ticket {ticket}; nothing was done",
+        if *.never_expires {
+            "the key has a value that never expires, so it is no lock. If something will delete it"
+        } else {
+            "the key has a value, or earlier puts wait for it"
+        }
     )]
     NotYet {
         /// Its place in the queue.

@@ -6,6 +6,7 @@ use futures_util::future::join_all;
 use serde_json::json;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 use thrifty::client::{ClientError, Lock, LockOptions};
 use thrifty::core::record::ttl::Ttl;
 use thrifty::wire::store::{Condition, PutRequest, condition};
@@ -142,7 +143,7 @@ fn an_operator_lists_a_lock_and_breaks_it_without_a_second_holder() {
     let storectl = |words: &[&str]| rig.tool("storectl", &[&["--peer", &address], words].concat());
     storectl(&["unlock", KEY]).fails(1, &["nobody holds"]);
     storectl(&["put", "--ttl", "1h", "session", "no lock"]).ok();
-    storectl(&["unlock", "session"]).fails(4, &["form of a lock"]);
+    storectl(&["unlock", "session"]).fails(4, &["is no lock"]);
     let mut holder =
         rig.spawn("storectl", &["--peer", &address, "lock", KEY, "--ttl", "1h", "--", "sleep", "600"]);
     has_waiters(&rig, &client, 0);
@@ -174,6 +175,46 @@ fn the_tool_limits_its_wait_and_keeps_the_lock_of_a_command_that_has_succeeded()
     assert!(left_ms > Some(600_000), "{left_ms:?}");
     assert_eq!(lock(&["--wait", "50ms", "--", "true"]).code, Some(4));
     assert!(lock(&["--holders", "2", "--", "printenv", "THRIFTY_LOCK_CONDITION"]).ok().contains("job#2"));
+}
+
+#[test]
+fn a_tool_that_is_stopped_while_it_waits_leaves_no_lock_behind() {
+    let rig = Rig::new();
+    let nodes = rig.ring_of(1);
+    let (address, (client, lock)) = (nodes[0].address(), holding(&rig, &nodes));
+    let _second = rig.wait(client.lock("job#2", hour())).unwrap();
+    let waiter = |holders| {
+        let words = ["--peer", &address, "lock", KEY, "--ttl", "1h", "--holders", holders, "--", "true"];
+        let waiter = rig.spawn("storectl", &words);
+        has_waiters(&rig, &client, 1);
+        waiter
+    };
+    let mut first_of_two = waiter("2");
+    first_of_two.signal(Signal::TERM);
+    assert_eq!(first_of_two.end(), Some(3));
+    assert!(rig.wait(client.lock_holder("job#queue")).unwrap().is_none());
+
+    has_waiters(&rig, &client, 0);
+    let mut plain = waiter("1");
+    plain.signal(Signal::STOP);
+    rig.wait(lock.release());
+    plain.signal(Signal::TERM);
+    plain.signal(Signal::CONT);
+    plain.end();
+    assert!(rig.wait(client.lock_holder(KEY)).unwrap().is_none());
+}
+
+#[test]
+fn a_wait_that_ends_in_an_outage_does_not_say_that_the_lock_is_held() {
+    let rig = Rig::new();
+    let mut nodes = rig.ring_of(1);
+    let (client, _lock) = holding(&rig, &nodes);
+    let (own, options) = (client.clone(), LockOptions::default().wait(Duration::from_secs(5)));
+    let waiter = rig.runtime().spawn(async move { own.lock_with(KEY, hour(), options).await });
+    has_waiters(&rig, &client, 1);
+    nodes[0].kill();
+    let ended = rig.wait(waiter).unwrap();
+    assert!(ended.is_err(), "{ended:?}");
 }
 
 #[test]

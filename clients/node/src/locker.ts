@@ -16,6 +16,9 @@ import type { Lock } from "./types";
 /** How long a waiter watches a lock before it asks again. Its coordinator may have a queue by then. */
 const LONGEST_WATCH_MS = 5000;
 
+/** The longest `ttlMs` of the lock for which the waiters of a semaphore queue. A dead one blocks them so long. */
+const QUEUE_TTL_MS = 5000;
+
 export class Locker {
   readonly #ring: Ring;
   readonly #closing = new AbortController();
@@ -32,9 +35,13 @@ export class Locker {
   async lock(claim: Claim, holders: number, signal?: AbortSignal): Promise<Lock> {
     return withSignal([this.#closing.signal, signal], async ({ signal: ending }) => {
       if (holders === 1) return this.#wait(claim, new Waiter(ending));
-      const first = await this.#wait(named(claim, "queue"), new Waiter(ending));
+      const queue = { ...named(claim, "queue"), ttlMs: Math.min(claim.ttlMs, QUEUE_TTL_MS) };
+      const first = await this.#wait(queue, new Waiter(ending));
       try {
-        const lock = (await this.tryLock(claim, holders)) ?? (await this.#waitForAny(all(claim, holders), ending));
+        const free = await this.tryLock(claim, holders).catch((error) => {
+          if (!(error instanceof UnavailableError)) throw error;
+        });
+        const lock = free ?? (await this.#waitForAny(all(claim, holders), ending));
         return await unlessAborted(lock, ending);
       } finally {
         void first.release();

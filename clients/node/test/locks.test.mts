@@ -95,6 +95,8 @@ test("a waiter outlasts an outage, but a first attempt fails", async (t) => {
   await until(() => waits.callCount());
   relay.target = undefined;
   relay.cut();
+  // A write has an unknown outcome until the client has noticed the cut.
+  await assert.rejects(client.get("a"), UnavailableError);
   await assert.rejects(client.lock("a"), UnavailableError);
   relay.target = ring.address;
   relay.cut();

@@ -18,6 +18,7 @@ from thrifty import (
     OutcomeUnknownError,
     Put,
     ThriftyError,
+    UnavailableError,
 )
 from thrifty._core import calls, streams
 from thrifty._core.waits import put_in_turn
@@ -152,3 +153,15 @@ def test_waiter_outlasts_an_outage(ring: Ring, tmp_path: Path, waits: Mock) -> N
         ring.start(listen=node.address, data=tmp_path / "data")
         ring.client().delete("a")
         waiter.result()
+
+
+def test_wait_that_ends_in_an_outage_says_so(ring: Ring, waits: Mock) -> None:
+    node, client = ring.start(), ring.client()
+    client.put("a", "holder", ttl=3600)
+    client._ring.timeout = 0.5
+    with ThreadPoolExecutor() as pool:
+        waiter = pool.submit(take, client, "a", wait=5)
+        wait_until(lambda: waits.called)
+        node.kill()
+        with pytest.raises(UnavailableError):
+            waiter.result()

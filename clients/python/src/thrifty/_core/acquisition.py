@@ -7,21 +7,24 @@ the first of them waits for those.
 import asyncio
 from contextlib import suppress
 
-from .._errors import ConditionNotMetError
+from .._errors import ConditionNotMetError, UnavailableError
 from .._requests import Data, Duration, holder_count, key_of, seconds_of
 from .clock import monotonic
 from .lease import Lease, Leases, holder
 
+# The longest ttl of the lock for which the waiters of a semaphore queue. A dead waiter blocks them so long.
+QUEUE_TTL = 5.0
+
 
 class Acquisition:
     def __init__(self, leases: Leases, key: Data, ttl: Duration, text: str, holders: int) -> None:
-        def lease(suffix: str) -> Lease:
+        def lease(suffix: str, ttl: Duration = ttl) -> Lease:
             return Lease(leases, key_of(key) + suffix.encode(), repr(key), ttl, text)
 
         self._ring = leases.ring
         self._name = repr(key)
         self._locks = [lease(""), *(lease(f"#{number}") for number in range(2, holder_count(holders) + 1))]
-        self._queue = [lease("#queue")] if holders > 1 else []
+        self._queue = [lease("#queue", min(self._locks[0].ttl, QUEUE_TTL))] if holders > 1 else []
         self._unused: asyncio.Future[list[None]] | None = None
 
     async def acquire(self, wait: Duration | None) -> Lease:
@@ -39,6 +42,8 @@ class Acquisition:
             with suppress(asyncio.TimeoutError):
                 taken = await asyncio.wait_for(self._wait(first), None if deadline is None else deadline - monotonic())
         if not taken:
+            if outage := next((it.outage for it in self._locks + self._queue if it.outage), None):
+                raise outage
             raise ConditionNotMetError(f"the lock {self._name} is not free: wait longer, or try later")
         if self._queue:
             self._unused = asyncio.gather(*(it.release() for it in self._locks + self._queue if it is not taken))
@@ -54,8 +59,9 @@ class Acquisition:
         await first.acquire()
         if not self._queue:
             return first
-        if taken := await self._take_free():
-            return taken
+        with suppress(UnavailableError):
+            if taken := await self._take_free():
+                return taken
         waits = {asyncio.create_task(lease.acquire()): lease for lease in self._locks}
         try:
             done, _ = await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)

@@ -8,6 +8,8 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::try_join_all;
 use futures_util::stream::FuturesUnordered;
+use std::fmt::Display;
+use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 use thrifty_core::record::Version;
@@ -15,7 +17,7 @@ use thrifty_core::record::ttl::Ttl;
 use thrifty_core::request::change::Condition;
 use thrifty_wire::store::PutRequest;
 use thrifty_wire::{convert, status};
-use tokio::sync::oneshot;
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 /// The pause after a failure, and between attempts if nothing can wait.
@@ -32,6 +34,9 @@ const WATCH_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a client watches a lock before it asks again. Its coordinator may have a queue by then.
 const LONGEST_WATCH: Duration = Duration::from_secs(5);
 
+/// The longest time to live of the lock for which the waiters of a semaphore queue. A dead waiter blocks them so long.
+const QUEUE_TTL_MS: u64 = 5000;
+
 /// The lock that a caller asks for.
 #[derive(Clone)]
 pub(super) struct Claim {
@@ -40,6 +45,8 @@ pub(super) struct Claim {
     pub(super) ttl: Ttl,
     pub(super) text: String,
     pub(super) patience: Patience,
+    /// Its sender is dropped when the caller gives up.
+    pub(super) caller: watch::Receiver<()>,
 }
 
 /// How long a caller waits.
@@ -69,51 +76,82 @@ struct Attempts {
     in_doubt: Vec<(Bytes, Instant)>,
 }
 
-type Caller = oneshot::Sender<Result<Option<Lock>, ClientError>>;
-
 impl Claim {
-    /// Takes the lock; `None` if it was not free in time.
-    pub(super) async fn take(self) -> Result<Option<Lock>, ClientError> {
-        // A task of its own, which gives the lock back if the caller no longer waits for it.
-        let (mut caller, taken) = oneshot::channel();
-        tokio::spawn(async move {
-            let mut attempts = Attempts { claim: self, ticket: 0, is_waiting: false, in_doubt: Vec::new() };
-            let taken = attempts.run(&mut caller).await;
-            drop(caller.send(taken.map(|keeper| keeper.map(Lock::new))));
-        });
-        taken.await.map_err(|_dropped| ClientError::OutcomeUnknown("the runtime is shutting down".into()))?
+    /// Takes the lock; `None` if it was not free in time. If its caller gives up, it leaves nothing behind.
+    pub(super) async fn take(self, is_waiting: bool) -> Result<Option<Lock>, ClientError> {
+        let mut attempts = Attempts { claim: self, ticket: 0, is_waiting, in_doubt: Vec::new() };
+        let mut taken = attempts.run().await?.map(Lock::new);
+        release(taken.take_if(|_| attempts.claim.is_given_up())).await;
+        Ok(taken)
     }
 
     /// Takes one of the locks of a semaphore. Its waiters queue for a further lock, so only the first of them waits for
     /// these.
     pub(super) async fn take_one_of(self, holders: usize) -> Result<Option<Lock>, ClientError> {
-        let named =
-            |suffix: String| Claim { key: [&self.key, suffix.as_bytes()].concat().into(), ..self.clone() };
-        let all =
-            Vec::from_iter([self.clone()].into_iter().chain((2..=holders).map(|at| named(format!("#{at}")))));
-        let first_in_queue = match self.patience {
-            Patience::None => None,
-            _ => named("#queue".into()).take().await?,
+        if self.patience == Patience::None {
+            return self.take_free(holders).await;
+        }
+        let ttl = Ttl::from_ms(self.ttl.as_ms().min(QUEUE_TTL_MS)).unwrap_or(self.ttl);
+        let Some(first_in_queue) = (Claim { ttl, ..self.named("queue") }).take(false).await? else {
+            return Ok(None);
         };
-        let found = try_join_all(all.iter().map(|it| self.client.lock_holder(it.key.clone()))).await?;
-        for (free, _) in all.iter().zip(found).filter(|(_, holder)| holder.is_none()) {
-            if let Some(lock) = (Claim { patience: Patience::None, ..free.clone() }).take().await? {
-                release(first_in_queue).await;
+        let taken = match self.take_free(holders).await {
+            Err(error) if !is_outage(&error) => Err(error),
+            Ok(Some(lock)) => Ok(Some(lock)),
+            Ok(None) | Err(_) => self.take_next(holders).await,
+        };
+        first_in_queue.release().await;
+        taken
+    }
+
+    fn named(&self, suffix: impl Display) -> Claim {
+        Claim { key: [&self.key, format!("#{suffix}").as_bytes()].concat().into(), ..self.clone() }
+    }
+
+    /// The locks of a semaphore.
+    fn all(&self, holders: usize) -> impl Iterator<Item = Claim> {
+        (1..=holders).map(|at| if at == 1 { self.clone() } else { self.named(at) })
+    }
+
+    async fn take_free(&self, holders: usize) -> Result<Option<Lock>, ClientError> {
+        let found = try_join_all(self.all(holders).map(|it| self.client.lock_holder(it.key))).await?;
+        for (free, _) in self.all(holders).zip(found).filter(|(_, holder)| holder.is_none()) {
+            if let Some(lock) = (Claim { patience: Patience::None, ..free }).take(false).await? {
                 return Ok(Some(lock));
             }
         }
-        let waits = all.into_iter().filter(|_| first_in_queue.is_some());
-        let (mut waits, mut taken) = (FuturesUnordered::from_iter(waits.map(Claim::take)), Ok(None));
-        while let (Ok(None), true) = (&taken, !waits.is_empty()) {
-            taken = waits.next().await.unwrap_or(Ok(None));
-        }
-        drop(waits);
-        release(first_in_queue).await;
-        taken
+        Ok(None)
+    }
+
+    /// Waits for all locks of a semaphore, and keeps the first that it gets.
+    async fn take_next(&self, holders: usize) -> Result<Option<Lock>, ClientError> {
+        let (goes_on, caller) = watch::channel(());
+        let wait = |claim| Claim { caller: caller.clone(), ..claim }.take(true);
+        let mut waits = FuturesUnordered::from_iter(self.all(holders).map(wait));
+        let mut decided = waits.by_ref().filter(|taken| ready(!matches!(taken, Ok(None))));
+        let taken = tokio::select! {
+            taken = decided.next() => taken,
+            () = self.given_up() => None,
+        };
+        drop(goes_on);
+        waits.for_each(|_given_up| ready(())).await;
+        taken.unwrap_or(Ok(None))
+    }
+
+    fn is_given_up(&self) -> bool {
+        self.caller.has_changed().is_err()
+    }
+
+    async fn given_up(&self) {
+        _ = self.caller.clone().changed().await;
     }
 }
 
-async fn release(lock: Option<Lock>) {
+fn is_outage(error: &ClientError) -> bool {
+    matches!(error, ClientError::Unavailable(_) | ClientError::NoNode(_))
+}
+
+pub(super) async fn release(lock: Option<Lock>) {
     if let Some(lock) = lock {
         lock.release().await;
     }
@@ -130,33 +168,33 @@ impl Patience {
 }
 
 impl Attempts {
-    async fn run(&mut self, caller: &mut Caller) -> Result<Option<Keeper>, ClientError> {
-        let mut retries = 0..RETRIES;
-        loop {
-            let had_ticket = self.ticket > 0;
+    async fn run(&mut self) -> Result<Option<Keeper>, ClientError> {
+        let (claim, mut retries) = (self.claim.clone(), 0..RETRIES);
+        while !claim.is_given_up() {
+            let (had_ticket, is_waiting) = (self.ticket > 0, self.is_waiting);
             let answer = tokio::select! {
                 answer = self.put() => answer,
                 // Its turn may just have come.
-                () = caller.closed(), if had_ticket => return self.adopt().await,
+                () = claim.given_up(), if had_ticket => return self.adopt().await,
+                () = sleep(claim.patience.left() + claim.client.config.timeout), if is_waiting => {
+                    Err(ClientError::Unavailable("the wait for the lock is over, and the ring doesn't answer".into()))
+                }
             };
-            let is_held = matches!(answer, Ok(Answer::Held));
+            let (is_held, left) = (matches!(answer, Ok(Answer::Held)), claim.patience.left());
             match answer {
                 Ok(Answer::Taken(keeper)) => return Ok(Some(keeper)),
-                Ok(Answer::Queued) if !had_ticket || !self.claim.patience.left().is_zero() => {
+                Ok(Answer::Queued) if !had_ticket || !left.is_zero() => {
                     (self.is_waiting, retries) = (true, 0..RETRIES);
                     continue;
                 }
+                Ok(_) if left.is_zero() => break,
                 Ok(_) => (self.is_waiting, retries) = (true, 0..RETRIES),
-                Err(ClientError::OutcomeUnknown(_)) if retries.next().is_some() && !caller.is_closed() => {
+                Err(ClientError::OutcomeUnknown(_)) if retries.next().is_some() => {
                     pause().await;
                     continue;
                 }
-                Err(ClientError::Unavailable(_) | ClientError::NoNode(_)) if self.is_waiting => {}
+                Err(error) if is_outage(&error) && is_waiting && !left.is_zero() => {}
                 Err(error) => return Err(error),
-            }
-            let left = self.claim.patience.left();
-            if left.is_zero() {
-                return Ok(None);
             }
             let changed = async {
                 if !is_held || self.released().await.is_none() {
@@ -165,13 +203,14 @@ impl Attempts {
             };
             tokio::select! {
                 _or_late = timeout(left.min(LONGEST_WATCH), changed) => {}
-                () = caller.closed() => return Ok(None),
+                () = claim.given_up() => {}
             }
         }
+        Ok(None)
     }
 
     async fn put(&mut self) -> Result<Answer, ClientError> {
-        let Claim { client, key, ttl, text, patience } = self.claim.clone();
+        let Claim { client, key, ttl, text, patience, .. } = self.claim.clone();
         let (value, begun) = (value::new(&text), Instant::now());
         let free = PutOptions { ttl: Some(ttl), condition: Some(Condition::Absent), ..PutOptions::default() };
         let put = PutRequest {

@@ -25,13 +25,16 @@ use thrifty_core::request::change::Condition;
 use thrifty_wire::store::GetRequest;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout};
 
 /// The shortest time to live of a lock. A holder needs some time to renew it.
 const LEAST_TTL: Duration = Duration::from_millis(500);
 
 /// The most holders of a semaphore. Its first waiter has a request for each.
 const MOST_HOLDERS: usize = 100;
+
+/// How long a program that is stopped waits for its last requests. What it has got then stays until it expires.
+const GIVE_UP_WITHIN: Duration = Duration::from_secs(3);
 
 /// A lock that this client holds. It renews itself until it is dropped or released.
 #[derive(Debug)]
@@ -105,12 +108,25 @@ impl Client {
         taken.ok_or(ClientError::ConditionNotMet(None))
     }
 
-    /// Like [`lock`](Client::lock), with options. Returns `None` if the lock was not free in time.
+    /// Like [`lock`](Client::lock), with options. Returns `None` if the lock was not free in time, and an error if the ring
+    /// is unavailable at the end of that time.
     pub async fn lock_with(
         self: &Arc<Self>,
         key: impl Into<Bytes>,
         ttl: Ttl,
+        options: LockOptions,
+    ) -> Result<Option<Lock>, ClientError> {
+        self.lock_unless(key.into(), ttl, options, std::future::pending()).await
+    }
+
+    /// The same, but it gives up at `stop`, and waits until it has released what it got. A program may end then.
+    #[doc(hidden)]
+    pub async fn lock_unless(
+        self: &Arc<Self>,
+        key: Bytes,
+        ttl: Ttl,
         LockOptions { text, holders, wait }: LockOptions,
+        stop: impl Future<Output = ()>,
     ) -> Result<Option<Lock>, ClientError> {
         if Duration::from_millis(ttl.as_ms()) < LEAST_TTL {
             return Err(ClientError::Invalid(format!("a lock lasts at least {LEAST_TTL:?}, not {ttl}")));
@@ -120,14 +136,28 @@ impl Client {
             Some(wait) if wait < Ttl::MOST => Patience::Until(Instant::now() + wait),
             _ => Patience::Unlimited,
         };
-        let claim = Claim { client: self.clone(), key: key.into(), ttl, text, patience };
-        match holders.unwrap_or(1) {
-            1 => claim.take().await,
-            holders @ 2..=MOST_HOLDERS => claim.take_one_of(holders).await,
+        let (waits, caller) = watch::channel(());
+        let claim = Claim { client: self.clone(), key, ttl, text, patience, caller };
+        // A task of its own can give the lock back after this future was dropped.
+        let mut task = match holders.unwrap_or(1) {
+            1 => tokio::spawn(claim.take(false)),
+            holders @ 2..=MOST_HOLDERS => tokio::spawn(claim.take_one_of(holders)),
             holders => {
-                Err(ClientError::Invalid(format!("a lock has 1 to {MOST_HOLDERS} holders, not {holders}")))
+                return Err(ClientError::Invalid(format!(
+                    "a lock has 1 to {MOST_HOLDERS} holders, not {holders}"
+                )));
+            }
+        };
+        tokio::select! {
+            biased;
+            () = stop => drop(waits),
+            taken = &mut task => {
+                return taken.map_err(|_ended| ClientError::OutcomeUnknown("the runtime is shutting down".into()))?;
             }
         }
+        let released = async { claim::release(task.await.ok().and_then(Result::ok).flatten()).await };
+        _ = timeout(GIVE_UP_WITHIN, released).await;
+        Ok(None)
     }
 
     /// Takes this lock, like [`lock`](Client::lock), but returns `None` if another client holds it.
@@ -175,11 +205,10 @@ impl Client {
         let (deadline, mut meant) = (Instant::now() + self.config.timeout, None);
         loop {
             let Some(found) = self.newest(key.clone()).await? else { return Ok(None) };
-            let holder = LockHolder::of(&found).ok_or_else(|| no_lock(&key))?;
-            let marker = value::marker(&found.value).ok_or_else(|| {
+            let (holder, marker) = LockHolder::of(&found).zip(value::marker(&found.value)).ok_or_else(|| {
                 let key = key.escape_ascii();
                 ClientError::Refused(format!(
-                    "the value of \"{key}\" doesn't have the form of a lock; nothing was done"
+                    "\"{key}\" is no lock, whose value would expire and begin with 32 hex digits; nothing was done"
                 ))
             })?;
             if *meant.get_or_insert_with(|| marker.clone()) != marker {

@@ -13,6 +13,7 @@ use clap::Args;
 use std::ffi::OsString;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 use thrifty_client::client::{Client, ClientError, LockOptions};
 use thrifty_core::record::ttl::{Ttl, duration_ms};
@@ -21,6 +22,9 @@ use tokio::time::timeout;
 
 /// It says that it waits after this time.
 const SAY_AFTER: Duration = Duration::from_millis(200);
+
+/// How long a message waits for the name of the holder.
+const NAME_WITHIN: Duration = Duration::from_secs(2);
 
 #[derive(Args)]
 #[command(after_help = "\
@@ -100,17 +104,27 @@ fn host_and_process() -> String {
 
 impl Lock {
     /// Takes the lock, and says so if it has to wait.
-    async fn take(&self, client: &Arc<Client>, key: Bytes) -> Result<thrifty_client::client::Lock, Failure> {
+    async fn take(
+        &self,
+        client: &Arc<Client>,
+        key: Bytes,
+        signals: &mut Signals,
+    ) -> Result<thrifty_client::client::Lock, Failure> {
         let (name, began) = (text::escape(&key), Instant::now());
         let text = self.text.clone().unwrap_or_else(host_and_process);
         let options = LockOptions::default().text(text).holders(self.holders.into());
         let wait = if self.no_wait { Duration::ZERO } else { self.wait.unwrap_or(Duration::MAX) };
-        let holder = async || match client.lock_holder(key.clone()).await {
+        let holder = async || match timeout(NAME_WITHIN, client.lock_holder(key.clone())).await {
             _ if self.holders > 1 => format!(" (all {} of it)", self.holders),
-            Ok(Some(holder)) => held_by(&holder),
+            Ok(Ok(Some(holder))) => held_by(&holder),
             _ => String::new(),
         };
-        let mut taking = pin!(client.lock_with(key.clone(), self.ttl, options.wait(wait)));
+        let is_stopped = AtomicBool::new(false);
+        let stop = async {
+            signals.unless_stopped(std::future::pending::<()>()).await;
+            is_stopped.store(true, Relaxed);
+        };
+        let mut taking = pin!(client.lock_unless(key.clone(), self.ttl, options.wait(wait), stop));
         let taken = match timeout(SAY_AFTER, &mut taking).await {
             Ok(taken) => taken,
             Err(_elapsed) => {
@@ -128,6 +142,9 @@ impl Lock {
         };
         match taken? {
             Some(lock) => Ok(lock),
+            None if is_stopped.load(Relaxed) => {
+                Err(Failure::new(Exit::Unavailable, "stopped while it waited for the lock"))
+            }
             None => {
                 let still =
                     if wait.is_zero() { String::new() } else { format!(" after {:.1?}", began.elapsed()) };
@@ -142,9 +159,7 @@ impl Lock {
         let key = self.key.bytes()?;
         let client = Arc::new(must_store(target.client().await?)?);
         let mut signals = Signals::caught()?;
-        let lock = signals.unless_stopped(self.take(&client, key)).await;
-        let lock =
-            lock.ok_or_else(|| Failure::new(Exit::Unavailable, "stopped while it waited for the lock"))??;
+        let lock = self.take(&client, key, &mut signals).await?;
         let variables = [
             ("THRIFTY_LOCK_TOKEN", lock.token().to_string()),
             ("THRIFTY_LOCK_CONDITION", format!("if value {} {}", quoted(lock.key()), quoted(lock.value()))),

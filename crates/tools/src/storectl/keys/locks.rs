@@ -118,7 +118,8 @@ Examples:
   storectl unlock nightly-backup
 
 The holder loses the lock within about a second. The next one gets it when that holder has stopped, or when its time
-has run out. `storectl del` frees a lock at once instead, so two holders may then run at the same time.
+has run out. `storectl del` frees a lock at once instead, so two holders may then run at the same time. Any
+value that expires and begins with 32 hex digits is taken for a lock, and overwritten.
 
 Exit codes: 0 broken, 1 nobody holds it, 3 unavailable, 4 the key is no lock.")]
 pub(crate) struct Unlock {
@@ -131,14 +132,19 @@ impl Unlock {
     pub(crate) async fn run(&self, target: &Target) -> Result<(), Failure> {
         let (key, client) = (self.key.bytes()?, must_store(target.client().await?)?);
         let (name, clock) = (text::escape(&key), RingClock::read(&client, "the lock was not broken").await?);
-        let Some(holder) = client.break_lock(key, clock.now_ms()).await? else {
-            return Err(Failure::new(Exit::NotFound, format!("nobody holds the lock \"{name}\"")));
+        let Some(mut holder) = client.break_lock(key, clock.now_ms()).await? else {
+            return Err(Failure::new(
+                Exit::NotFound,
+                format!("nobody holds the lock \"{name}\": `storectl locks` lists those that are held"),
+            ));
         };
+        holder.text = holder.text.trim_start_matches("broken: ").into();
         let (of, left) = (held_by(&holder), seconds(holder.expires_at_ms.saturating_sub(clock.now_ms())));
         notice(
             TOOL,
             &format!(
-                "the lock \"{name}\"{of} is broken: it is free when its holder has stopped, or in {left}"
+                "the lock \"{name}\"{of} is broken: it is free when its holder releases it, or in {left}. If that \
+                 holder has ended, `storectl del` frees it at once"
             ),
         );
         Ok(())
