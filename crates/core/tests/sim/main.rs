@@ -318,6 +318,7 @@ fn schedules_that_failed_once_pass() {
         include_str!("kept/reported_after_its_expiry.txt"),
         include_str!("kept/links_of_a_former_member.txt"),
         include_str!("kept/time_jumps_at_a_join.txt"),
+        include_str!("kept/expiry_rewritten_after_a_repeat.txt"),
     ] {
         let schedule = Schedule::parse(kept).expect("a schedule");
         assert!(run(&schedule, false).0.is_ok(), "{}", report_failure(&schedule));

@@ -68,7 +68,8 @@ impl Windows {
         segment: Segment,
     ) -> Vec<Mutation> {
         let mut fates = self.fates(prepare, segment).into_iter();
-        let is_rewritten = prepare.base.as_ref().is_some_and(|it| Some(it.shown_version()) == self.rewritten);
+        // A record that was written back doesn't count: a repeat at another node may have acknowledged its version.
+        let is_rewritten = prepare.base.as_ref().is_some_and(|it| Some(it.version) == self.rewritten);
         let to_judge = |mutation: &Mutation| match fates.next() {
             None | Some(Fate::Never) => mutation.clone(),
             Some(_) if is_rewritten => mutation.clone(),
