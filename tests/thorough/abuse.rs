@@ -180,8 +180,9 @@ fn pipelines_whose_answers_are_not_read_use_little_memory() {
 fn rapid_resets_end_the_connection() {
     let rig = Rig::new();
     let nodes = rig.ring_of(1);
-    let block = headers();
-    // So many at once that the node can't accept the first ones before it reads the last ones, however fast it is.
+    // `POST /`, so that a burst fits into one TCP segment. The node then can't accept the first requests before it reads
+    // the last ones, however fast it is.
+    let block = [0x83, 0x86, 0x84];
     const AT_ONCE: u32 = 4 * MAX_STREAMS;
     let (_, cut_off) = abuse(&rig, &nodes[0], |burst| {
         let opened_and_reset = |number| {
