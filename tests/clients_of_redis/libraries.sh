@@ -8,76 +8,22 @@
 # Each program does half of its work, creates a file, and waits for the file `killed`. So no write is in flight during
 # the kill. Such a write may get UNKNOWN, and the outcome would not be exact.
 set -euo pipefail
+source "$(dirname "$0")/common.sh"
 
-here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
-root=$(cd "$here/../.." && pwd)
-binaries=$(cd "${1:-$root/target/debug}" && pwd)
-work=$root/target/libraries
-host=127.9.8.6
-unset "${!THRIFTY_@}" "${!REDIS_@}"
-
-rm -rf "$work/run"
-mkdir -p "$work/run"
-cd "$work/run"
-
-finish() {
-    local code=$? pid
-    for pid in $(jobs -p); do kill_now "$pid" || true; done
-    [ "$code" -eq 0 ] || tail -n 30 ./*.log >&2
-}
-trap finish EXIT
-trap 'exit 130' INT TERM
-
-# kill_now PID: kills the process as a crash would, and waits until it has ended.
-kill_now() { kill -KILL "$1" && { wait "$1" || true; }; } 2>/dev/null
-
-# await COMMAND...: waits until the command succeeds.
-await() {
-    local until=$((SECONDS + 60))
-    until "$@"; do
-        [ "$SECONDS" -lt "$until" ] || { echo "timed out: $*" >&2; return 1; }
-        sleep 0.05
-    done
-}
-
-# ---- Dependencies ---------------------------------------------------------------------------
-
-python=$work/python/bin/python
-"$python" -m pip --version >/dev/null 2>&1 || python3 -m venv --clear "$work/python"
-"$python" -m pip install --quiet --disable-pip-version-check \
-    'Django==5.*' 'django-redis==7.*' 'Flask-Limiter==4.*' 'limits[redis]==5.*'
-npm install --silent --ignore-scripts --no-package-lock --no-audit --no-fund --no-update-notifier --prefix "$work" \
-    ioredis@5 redis-semaphore@5 redlock@4
+pip_install 'Django==5.*' 'django-redis==7.*' 'Flask-Limiter==4.*' 'limits[redis]==5.*'
+npm_install ioredis@5 redis-semaphore@5 redlock@4
 # Node looks for modules beside the script.
 cp "$here/libraries.mjs" "$work/"
 
-# ---- A ring of three ------------------------------------------------------------------------
-
-# start NAME OPTION...: starts a node in the background.
-start() { "$binaries/storeserver" --ring "libraries-$$" --listen "$host:0" --data-dir "$@" 2>"$1.log" & }
-
-is_complete() {
-    local status
-    status=$("$binaries/storectl" --peer "$at" status --json 2>storectl.log) &&
-        [[ $status == *'"may_lose":1,'* && $status == *'"moving":0,'* ]]
-}
-
-start first --bootstrap
-await grep -qs 'listens on' first.log
-at=$(sed -n 's/.*listens on \([^ ,]*\).*/\1/p' first.log)
-start second --peer "$at"
-start third --peer "$at"
-victim=$!
-await is_complete
-
-# ---- The libraries --------------------------------------------------------------------------
+start_ring
+at=${nodes[0]}
 
 "$python" "$here/libraries.py" "$at" >python.log 2>&1 &
 python_pid=$!
 node "$work/libraries.mjs" "$at" >node.log 2>&1 &
 node_pid=$!
 await test -e python.halfway -a -e node.halfway
-kill_now "$victim"
+kill_now "${pids[${nodes[2]}]}"
 touch killed
 wait "$python_pid"
 wait "$node_pid"
