@@ -28,6 +28,11 @@ compare-redis seeds="2000" first="0":
     THRIFTY_REDIS_SEEDS={{seeds}} THRIFTY_REDIS_FIRST_SEED={{first}} \
         cargo test --release --test thorough redis::compared -- --nocapture
 
+# Run Celery, socket.io and Traefik, which need pub/sub, on a ring that loses their node.
+signals:
+    [ -n "${PROGRAMS:-}" ] || cargo build --quiet --bin storeserver --bin storectl
+    bash tests/clients_of_redis/signals.sh "${PROGRAMS:-${CARGO_TARGET_DIR:-target}/debug}"
+
 # Start five nodes at the same time, again and again, and check that they always form one ring: `just starts 100`.
 starts rounds="20":
     THRIFTY_STARTS={{rounds}} cargo test --release --test thorough five_nodes_started_at_once -- --nocapture
@@ -40,6 +45,13 @@ heal keys="100000":
 killed *flags:
     [ -n "${PROGRAMS:-}" ] || cargo build --quiet --profile "${PROFILE:-release}" --bin storeserver --bin storectl
     PYTHONPATH=benches python3 -B -m killed --programs "${PROGRAMS:-${CARGO_TARGET_DIR:-target}/${PROFILE:-release}}" {{flags}}
+
+# Measure how soon clients of Redis leave a failed node, beside Redis with Sentinels. Needs root: `just failover --runs 1`.
+failover *flags:
+    [ -n "${PROGRAMS:-}" ] || cargo build --quiet --profile "${PROFILE:-release}" --bin storeserver
+    bash benches/failover/install.sh target/failover
+    PYTHONPATH=benches python3 -B -m failover --clients target/failover \
+        --programs "${PROGRAMS:-${CARGO_TARGET_DIR:-target}/${PROFILE:-release}}" {{flags}}
 
 # Measure what one node's slow link costs the others' clients, beside etcd: `just slow-link --rows 700ms`. Needs root.
 slow-link *flags:
