@@ -161,7 +161,7 @@ pub fn start_with(
     extras: Extras,
     commands: mpsc::Receiver<Command>,
 ) -> (Location, impl Future<Output = Result<Departure, NodeError>>) {
-    let Extras { announcement, host, sources, redis_gates } = extras;
+    let Extras { announcement, host, sources, redis_gates, master_names } = extras;
     assert!(host.is_none() || matches!(node.role, Role::Location), "a host needs the role `Role::Location`");
     let Node { address, state, durable, config, role, allow_hosts } = node;
     let config = LocationConfig { kind: role.kind(), ..config };
@@ -170,8 +170,15 @@ pub fn start_with(
     let (location, agent) = agent::start_with(address, config, state, durable, host, sources);
     location.announce(announcement);
     extension.attach(&location);
-    let serving =
-        serve((listener, redis_gates), location.clone(), Box::pin(agent), extension, allow_hosts, commands);
+    let serving = serve(
+        (listener, redis_gates),
+        location.clone(),
+        Box::pin(agent),
+        extension,
+        allow_hosts,
+        master_names,
+        commands,
+    );
     (location, serving)
 }
 
@@ -181,6 +188,8 @@ async fn serve(
     mut agent: Boxed<Result<Departure, LocationError>>,
     extension: Box<dyn Extension>,
     allow_hosts: Vec<String>,
+    #[cfg_attr(not(feature = "store"), allow(unused_variables, reason = "only a store speaks Redis"))]
+    master_names: Vec<String>,
     mut commands: mpsc::Receiver<Command>,
 ) -> Result<Departure, NodeError> {
     extension.prepare().await?;
@@ -203,7 +212,7 @@ async fn serve(
     let (stop_serving, stopped) = oneshot::channel::<()>();
     let authorizer = Arc::new(Authorizer(location.clone()));
     #[cfg(feature = "store")]
-    let incoming = redis::without_redis(incoming, extension.redis(), authorizer.clone(), most);
+    let incoming = redis::without_redis(incoming, extension.redis(), authorizer.clone(), master_names, most);
     let limits = Limits { budgets, authorizer: Some(authorizer) };
     let serving = server().layer(limits).serve_with_incoming_shutdown(routes, incoming, async {
         let _told_or_dropped = stopped.await;

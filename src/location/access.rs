@@ -10,7 +10,9 @@ use super::Location;
 use crate::core::accounts::{Account, Purpose};
 use crate::core::coordinator::Client;
 use crate::core::record::database::OTHER_DATABASES;
-use crate::core::ring::users::{CERTIFIED, Level, TokenHash};
+#[cfg(feature = "store")]
+use crate::core::redis::pubsub::channels::Channels;
+use crate::core::ring::users::{CERTIFIED, Level, TokenHash, User};
 use crate::wire::bearer::BearerToken;
 use crate::wire::status;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
@@ -126,7 +128,6 @@ impl Access {
     }
 
     /// Whether the sender may read all keys with a prefix. It has not asked for them, so the log says nothing.
-    #[cfg(feature = "store")]
     pub(crate) fn may_read(&self, prefix: &[u8]) -> bool {
         self.allows(Level::Read, Keys::With(prefix)).unwrap_or(false)
     }
@@ -141,18 +142,31 @@ impl Access {
         !self.check_some(Level::Read).is_err_and(|why| why.code() == Code::Unauthenticated)
     }
 
+    /// The channels with which the sender may do this. Fails if the ring doesn't know it.
+    #[cfg(feature = "store")]
+    pub(crate) fn channels(&self, level: Level) -> Result<Channels, Status> {
+        Ok(self.with_user(|user| Channels::of(user, level))?.unwrap_or_else(Channels::all))
+    }
+
     /// Fails if the ring doesn't know the sender.
     fn allows(&self, level: Level, keys: Keys<'_>) -> Result<bool, Status> {
-        let Some(Limited { location, user: name, bearer }) = self.limited() else { return Ok(true) };
+        let may = |user: &User| match keys {
+            Keys::One(key) | Keys::With(key) => user.may(level, key),
+            Keys::Some => user.may_some(level),
+        };
+        Ok(self.with_user(may)?.unwrap_or(self.limited().is_none() || level <= Level::Write))
+    }
+
+    /// Looks at the sender's user; `None` if it needs none. Fails if the ring doesn't know the sender.
+    #[inline]
+    fn with_user<T>(&self, look: impl FnOnce(&User) -> T) -> Result<Option<T>, Status> {
+        let Some(Limited { location, user: name, bearer }) = self.limited() else { return Ok(None) };
         let layout = location.shared.layout.load();
         let user = layout.as_ref().and_then(|layout| layout.users.all.get(name));
         let user = user.filter(|user| bearer.is_none_or(|bearer| user.tokens.contains(&bearer)));
         Ok(match (user, bearer) {
-            (Some(user), _) => match keys {
-                Keys::One(key) | Keys::With(key) => user.may(level, key),
-                Keys::Some => user.may_some(level),
-            },
-            (None, None) => level <= Level::Write,
+            (Some(user), _) => Some(look(user)),
+            (None, None) => None,
             (None, Some(_)) if layout.is_none() => {
                 return Err(status::unavailable("this node is not yet part of a ring, so it knows no users"));
             }
@@ -193,7 +207,6 @@ enum Keys<'a> {
     #[cfg_attr(not(feature = "store"), allow(dead_code, reason = "only a store has keys"))]
     One(&'a [u8]),
     /// All with this prefix.
-    #[cfg_attr(not(feature = "store"), allow(dead_code, reason = "only a store has keys"))]
     With(&'a [u8]),
     /// At least one.
     Some,
@@ -203,7 +216,7 @@ enum Keys<'a> {
 pub(crate) mod tests {
     use super::*;
     use crate::core::ring::layout::Layout;
-    use crate::core::ring::users::{Right, User, Users};
+    use crate::core::ring::users::{Right, Users};
     use crate::core::testing::ring_of;
     use crate::location::state::NodeState;
     use crate::location::{LocationConfig, NoSegments, agent};

@@ -371,6 +371,12 @@ pub trait SegmentHost: Send + Sync + 'static {
     fn unsupported_commands(&self) -> Vec<UnsupportedCommand> {
         Vec::new()
     }
+
+    /// The keys whose hashes or sets are nearly full, with their sizes.
+    #[doc(hidden)]
+    fn full_keys(&self) -> Vec<(bytes::Bytes, usize)> {
+        Vec::new()
+    }
 }
 
 /// See [`SegmentHost::unsupported_commands`].

@@ -53,9 +53,14 @@ impl Location {
         }
     }
 
+    /// Whether this node was asked to leave or to stop.
+    pub(crate) fn is_going(&self) -> bool {
+        self.shared.going.get().is_some()
+    }
+
     /// Whether this node is ready for requests. HTTP's `/readyz` and gRPC's health service say the same.
     pub fn readiness(&self) -> Result<(), NotReady> {
-        if self.shared.going.get().is_some() {
+        if self.is_going() {
             return Err(NotReady::Leaving);
         }
         let members = self.shared.members.load();

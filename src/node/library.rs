@@ -20,6 +20,7 @@ pub struct Extras {
     pub(super) host: Option<Arc<dyn SegmentHost>>,
     pub(super) sources: Sources,
     pub(super) redis_gates: Vec<Arc<TcpListener>>,
+    pub(super) master_names: Vec<String>,
 }
 
 impl Extras {
@@ -49,6 +50,12 @@ impl Extras {
     #[cfg(feature = "bin")]
     pub(crate) fn redis_gates(self, listeners: Vec<TcpListener>) -> Self {
         Extras { redis_gates: listeners.into_iter().map(Arc::new).collect(), ..self }
+    }
+
+    /// Further names that a node of the store lists as a Sentinel of Redis.
+    #[cfg(feature = "bin")]
+    pub(crate) fn master_names(self, master_names: Vec<String>) -> Self {
+        Extras { master_names, ..self }
     }
 }
 

@@ -19,9 +19,10 @@ pub(super) fn without_redis<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
     incoming: impl Stream<Item = io::Result<Connection<S>>>,
     store: Option<Store>,
     authorizer: Arc<Authorizer>,
+    master_names: Vec<String>,
     most: usize,
 ) -> impl Stream<Item = io::Result<Connection<S>>> {
-    let memory = Arc::new(Memory::default());
+    let memory = Arc::new(Memory::new(master_names));
     let sorted = move |connection: io::Result<Connection<S>>| match (connection, &store) {
         (Ok(connection), Some(store)) => {
             let (store, authorizer, memory) = (store.clone(), authorizer.clone(), memory.clone());

@@ -136,6 +136,7 @@ pub(crate) fn text(
     if let Some(store) = store {
         all.of_requests(store);
         all.of_watches(store);
+        all.of_redis(store);
         all.of_groups(store, access);
         all.of_disk(store);
         all.of_damage(store);
@@ -324,13 +325,38 @@ impl Metrics {
         );
     }
 
+    /// Pub/sub, and the structures of Redis.
+    fn of_redis(&mut self, store: &Store) {
+        let (pubsub, (subscribers, cut_off)) = (&store.redis.pubsub, store.redis.pubsub.counts());
+        self.gauge(
+            "subscribers",
+            "Connections of Redis that have subscribed to channels.",
+            subscribers as f64,
+        );
+        self.counter(
+            "subscribers_cut_off_total",
+            "Subscribers that were disconnected because they were slow, or may have missed a message.",
+            Some(cut_off),
+        );
+        self.counter(
+            "published_messages_total",
+            "Messages that clients have published at this node.",
+            Some(pubsub.published.load(Ordering::Relaxed)),
+        );
+        self.gauge(
+            "nearly_full_keys",
+            "Hashes, sets and sorted sets that were changed here, and have three quarters of the largest size. Up to 64.",
+            store.requests.full_keys.all().len() as f64,
+        );
+    }
+
     /// The watches of keys.
     fn of_watches(&mut self, store: &Store) {
         let watches = &store.watches;
         self.gauge("watches", "Watches of keys that this node serves.", watches.count.held() as f64);
         self.gauge(
             "watch_memory_bytes",
-            "Memory in which these watches remember their keys.",
+            "Memory in which these watches remember their keys, and for the unread messages of subscribers.",
             store.requests.budget.held_for(Purpose::Watches) as f64,
         );
         self.counter(

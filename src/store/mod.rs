@@ -20,6 +20,7 @@
 //! | `messages` | converts requests, replies and errors from and to protobuf |
 //! | `counters` | counts requests for status reports and metrics |
 //! | `unsupported` | counts the commands of Redis that this node doesn't have |
+//! | `full_keys` | remembers the hashes and sets that are nearly full |
 //! | `traffic` | knows the busiest keys and clients, and the slow and failed requests |
 //! | [`commit`] | writes to this node's own disk |
 //! | `owner` | answers questions from this node's replica |
@@ -27,6 +28,7 @@
 //! | `requests` | runs the coordinator, and so all requests of clients |
 //! | `watches` | sends changes of keys to clients |
 //! | `groups` | divides work among clients |
+//! | `redis` | runs pub/sub and Sentinel, and shares scripts |
 //! | `upkeep` | hands off, repairs, scrubs, heals and collects garbage, in the background |
 //! | `backups` | takes and serves the snapshots of backups |
 //! | `peers` | serves other nodes |
@@ -38,12 +40,14 @@ pub(crate) mod calls;
 pub mod commit;
 mod counters;
 pub(crate) mod error;
+mod full_keys;
 pub(crate) mod groups;
 pub(crate) mod links;
 pub(crate) mod messages;
 pub(crate) mod metrics;
 pub(crate) mod owner;
 mod peers;
+pub(crate) mod redis;
 pub(crate) mod requests;
 mod ring;
 pub(crate) mod traffic;
@@ -73,6 +77,7 @@ use groups::Groups;
 use links::Links;
 use owner::Owner;
 use peers::Peers;
+use redis::Redis;
 use requests::Requests;
 use ring::Ring;
 use std::sync::Arc;
@@ -93,6 +98,7 @@ pub struct Store {
     pub(crate) requests: Arc<Requests>,
     pub(crate) watches: Arc<Watches>,
     pub(crate) groups: Arc<Groups>,
+    pub(crate) redis: Arc<Redis>,
     pub(crate) upkeep: Arc<Upkeep>,
     pub(crate) backups: Arc<Backups>,
     pub(crate) peers: Arc<Peers>,
@@ -132,10 +138,17 @@ impl Store {
             stage.clone(),
         ));
         let groups = Arc::new(Groups::new(ring.clone(), requests.clone(), watches.clone(), stage.clone()));
+        let redis = Arc::new(Redis::new(ring.clone(), owner.clone(), links.clone(), requests.budget.clone()));
         let upkeep = Arc::new(Upkeep::new(ring.clone(), owner.clone(), links.clone(), requests.clone()));
         let backups = Arc::new(Backups::new(ring.clone(), owner.clone(), links.clone()));
-        let peers =
-            Peers::new(ring.clone(), owner.clone(), requests.clone(), watches.clone(), upkeep.clone());
+        let peers = Peers::new(
+            ring.clone(),
+            owner.clone(),
+            requests.clone(),
+            watches.clone(),
+            redis.clone(),
+            upkeep.clone(),
+        );
         Store {
             ring,
             owner,
@@ -143,6 +156,7 @@ impl Store {
             requests,
             watches,
             groups,
+            redis,
             upkeep,
             backups,
             peers: Arc::new(peers),
@@ -151,7 +165,7 @@ impl Store {
         }
     }
 
-    /// A client has sent a command of Redis that this node doesn't have.
+    /// A client has asked for a command or a feature of Redis that this node doesn't have.
     pub(crate) fn count_unsupported(&self, command: &str, client: Option<std::net::SocketAddr>) {
         self.unsupported.count(command, client, self.ring.now());
     }
@@ -168,13 +182,25 @@ impl Store {
         // The coordinator has a task of its own, which ends with this one. If it panics, so does this one.
         let mut coordinating = JoinSet::new();
         coordinating.spawn(self.requests.clone().run());
-        let Store { owner, links, watches, upkeep, .. } = &self;
-        tokio::join!(coordinating.join_all(), owner.run(), links.run(), watches.run(), upkeep.run());
+        // So has the part for Redis, because each message wakes it.
+        let redis = self.redis.clone();
+        coordinating.spawn(async move { redis.run().await });
+        let Store { owner, links, requests, watches, upkeep, .. } = &self;
+        let full_keys = requests.review_full_keys();
+        tokio::join!(
+            coordinating.join_all(),
+            owner.run(),
+            links.run(),
+            full_keys,
+            watches.run(),
+            upkeep.run()
+        );
     }
 
     /// Takes no new requests from streams, because this node stops. Waits until no request is in progress, and all
     /// streams have ended.
     pub(crate) async fn drain(&self) {
+        self.redis.sentinel.stop().await;
         self.stage.send_replace(Stage::Stopping);
         self.requests.stop_waiting();
         self.stage.closed().await;
@@ -277,6 +303,10 @@ impl SegmentHost for Store {
 
     fn unsupported_commands(&self) -> Vec<UnsupportedCommand> {
         self.unsupported.recent(self.ring.now())
+    }
+
+    fn full_keys(&self) -> Vec<(bytes::Bytes, usize)> {
+        self.requests.full_keys.all()
     }
 }
 

@@ -63,6 +63,27 @@ impl Connection {
     pub(crate) fn recv_response(&mut self) -> RedisResult<Value> {
         self.parser.parse_value(&mut self.socket)
     }
+
+    /// Sends a command whose arguments have no spaces, and returns the [next](Connection::next) reply.
+    pub(crate) fn say(&mut self, command: &str) -> String {
+        self.send_packed_command(format!("{command}\r\n").as_bytes()).unwrap();
+        self.next()
+    }
+
+    /// The next reply or message, with spaces between its items. `closed` if the connection has ended.
+    pub(crate) fn next(&mut self) -> String {
+        self.recv_response().map_or_else(|_| "closed".into(), |reply| words(&reply))
+    }
+}
+
+fn words(reply: &Value) -> String {
+    match reply {
+        Value::Array(all) => Vec::from_iter(all.iter().map(words)).join(" "),
+        Value::Push { kind, data } => format!("> {kind} {}", words(&Value::Array(data.clone()))),
+        Value::ServerError(error) => format!("{} {}", error.code(), error.details().unwrap_or_default()),
+        Value::Nil => "nil".into(),
+        other => redis::from_redis_value_ref(other).unwrap_or_else(|_| format!("{other:?}")),
+    }
 }
 
 impl ConnectionLike for Connection {

@@ -1,5 +1,6 @@
 //! A rolling upgrade from an earlier version, and the way back.
 
+use crate::rig::redis::connect_to;
 use crate::rig::{Rig, Signal, until};
 use crate::torture::history::History;
 use crate::torture::work::Work;
@@ -43,12 +44,27 @@ fn nodes_are_upgraded_and_downgraded_under_load() {
             node.ends_well();
             *node = start(program, at, &[]);
             rig.settled_at(&ports);
+            if *program != earlier {
+                publish_by_scripts(&ports[0], &ports[at]);
+            }
         }
     }
     work.reaches(work.acknowledged() + 200);
     let verdict = work.judged(&rig, &ports);
     println!("{verdict:#?}");
     assert!(verdict.wrong.is_empty() && verdict.keys == verdict.read_back, "{verdict:#?}");
+}
+
+/// Checks that scripts at an upgraded node publish once, whichever version the coordinators of their keys have.
+fn publish_by_scripts(at: &str, to: &str) {
+    let (mut publisher, mut subscriber) = (connect_to(at), connect_to(to));
+    assert_eq!(subscriber.say("SUBSCRIBE news"), "subscribe news 1");
+    let script = "redis.call('publish', 'news', KEYS[1]) return redis.call('incr', KEYS[1])";
+    for key in (0..10).map(|number| format!("published/{to}/{number}")) {
+        assert_eq!(publisher.say(&format!("EVAL \"{script}\" 1 {key}")), "1");
+        assert_eq!(subscriber.next(), format!("message news {key}"));
+        assert_eq!(publisher.say(&format!("DEL {key}")), "1");
+    }
 }
 
 /// Whether a program without transactions knows the format of this one's data directories. It refuses the directory of

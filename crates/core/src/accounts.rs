@@ -52,7 +52,7 @@ pub struct Account {
 pub enum Purpose {
     /// Requests and their replies.
     Requests,
-    /// The keys that watches remember.
+    /// The keys that watches remember, and the unread messages of subscribers.
     Watches,
     /// The puts that wait for their keys.
     Waiting,

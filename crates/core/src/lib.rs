@@ -22,7 +22,7 @@
 //! | [`backup`] | how all nodes take snapshots of one moment, and what a backup reads from them |
 //! | [`watch`] | which changes a watch reports, and from where its client can continue |
 //! | [`group`] | which worker holds which shard, and when a lease has ended |
-//! | `redis` | what the commands of Redis do with keys |
+//! | `redis` | what the commands of Redis do with keys and channels, and which node a Sentinel names |
 //!
 //! Cargo and Clippy enforce the rules above: the crate depends on nothing that does I/O, and `clippy.toml` lists the
 //! disallowed methods and types, which only this crate denies.

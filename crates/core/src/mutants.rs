@@ -556,6 +556,38 @@ mutants! {
         /// A call waits for longer than the time to live of its put.
         WaitOutlastsTtl,
     }
+    /// The bugs that the simulated publishers and subscribers have to find.
+    PUBSUB {
+        /// A node delivers the messages of a push again.
+        RepeatedPushDelivered,
+        /// A node keeps its subscribers although it lacks a message of a gap.
+        GapIgnored,
+        /// Only the publisher's node tells a member of its gap.
+        GapNotPassedOn,
+        /// A node that is cut off keeps its subscribers.
+        CutOffUnnoticed,
+        /// A node confirms a subscription without contact with a majority.
+        ConfirmedWithoutContact,
+        /// A new member counts the answers of nodes that don't know it.
+        StrangerHasContact,
+        /// A publisher's node counts the answers of nodes that have a newer layout.
+        NewerLayoutCounts,
+        /// A message is acknowledged although no majority has it.
+        AcknowledgedByMinority,
+        /// A message is acknowledged as soon as a majority has it.
+        OnlyMajorityAwaited,
+        /// Each message waits for a member that is late.
+        LateMemberAwaited,
+        /// A node with subscribers skips the messages that are under way.
+        SkippedBesideSubscribers,
+    }
+    /// The bugs that the simulated Sentinels have to find.
+    SENTINELS {
+        /// Each Sentinel goes by its own checks.
+        FailuresNotShared,
+        /// A Sentinel that is cut off notes failures of all others.
+        CutOffSentinelBlamesOthers,
+    }
     _ {
         /// A subscriber gets the result of a read that began before it joined.
         ReadFromBeforeJoining,

@@ -24,8 +24,10 @@ fn main() -> Result<(), Box<dyn Error>> {
         .bytes(".")
         // Few requests have one, and it would make all of them larger.
         .boxed(".thrifty.store.v1.ForwardedRequest.step")
-        // It would make all questions of a link larger.
+        // They would make all questions or answers of a link larger.
         .boxed(".thrifty.store.v1.Question.ask.forward")
+        .boxed(".thrifty.store.v1.Question.ask.redis")
+        .boxed(".thrifty.store.v1.Answer.answer.redis")
         .codec_path("crate::bounded::Bounded")
         .server_mod_attribute(".", r#"#[cfg(feature = "location")]"#)
         .compile_fds(descriptors)?;

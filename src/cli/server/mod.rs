@@ -288,6 +288,7 @@ async fn run_node(
     // Each node gets its own channel, since `inbox` has to last for the next node.
     let (commands, own) = mpsc::channel(4);
     let extras = Extras::default().announce(options.announcement.clone()).redis_gates(redis_gates);
+    let extras = extras.master_names(options.sentinel_name.clone());
     let (location, running) = node::start_with(listener, node, extras, own);
     location.set_scrub_every(options.scrub_every);
     if let Some(certificate) = options.optional_tls() {

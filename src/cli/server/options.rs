@@ -11,6 +11,7 @@ use crate::cli::setting::{List, name, path, replicas, yes};
 use crate::cli::{self, command_line, duration, hosts, listen};
 use crate::core::record::clock::{ACCEPT_AHEAD, MOST_ACCEPT_AHEAD};
 use crate::core::record::ttl::Ttl;
+use crate::core::redis::sentinel;
 use crate::core::ring::layout::{Kind, MAX_NAME_BYTES, MAX_WEIGHT, Replicas};
 use crate::core::ring::names::Name;
 use crate::core::ring::node::{Address, ShortId};
@@ -238,6 +239,11 @@ pub(crate) struct Options {
     #[arg(long, env = "THRIFTY_STRICT", value_parser = yes)]
     pub(crate) strict: bool,
 
+    /// A further name of a master that this node lists as a Sentinel of Redis, beside mymaster and the ring's name.
+    /// redis-py needs that. May be given several times. Give all nodes the same names.
+    #[arg(long, value_name = "NAME", env = "THRIFTY_SENTINEL_NAME", value_delimiter = ',', value_parser = master_name)]
+    pub(crate) sentinel_name: Vec<String>,
+
     #[command(flatten)]
     pub(crate) allow_hosts: AllowHosts,
 
@@ -263,6 +269,16 @@ pub(crate) struct Options {
 fn label(text: &str) -> Result<(String, String), String> {
     let (name, value) = text.split_once('=').ok_or("write NAME=VALUE; a comma begins the next label")?;
     Ok((name.trim().to_owned(), value.trim().to_owned()))
+}
+
+fn master_name(text: &str) -> Result<String, String> {
+    let (name, most) = (text.trim(), sentinel::MAX_NAME_BYTES);
+    match (1..=most).contains(&name.len()) && !name.contains(char::is_whitespace) {
+        true => Ok(name.into()),
+        false => {
+            Err(format!("write a name of 1 to {most} bytes without spaces; a comma begins the next one"))
+        }
+    }
 }
 
 fn at_least<const SECONDS: u64>(text: &str) -> Result<Duration, String> {
@@ -294,7 +310,7 @@ const HEADINGS: &Headings = &[
     ("Data", &["data_dir", "memory", "replace", "salvage", "disk_reserve", "max_memory"]),
     ("Leaving", &["leave_timeout", "drain_for", "on_term"]),
     ("Upkeep", &["remove_after", "pull_timeout", "collect_every", "scrub_every", "accept_ahead"]),
-    ("Requests", &["strict", "cache_ttl", "cache_size"]),
+    ("Requests", &["strict", "sentinel_name", "cache_ttl", "cache_size"]),
     ("Logging", &["log_level", "log_format"]),
 ];
 
@@ -384,8 +400,9 @@ const LOCATION_HELP: [(&str, &str); 9] = [
 ];
 
 /// Options that a location node ignores or refuses, because it stores no keys. Its `--help` hides them.
-pub(super) const OF_THE_STORE: [&str; 10] = [
+pub(super) const OF_THE_STORE: [&str; 11] = [
     "strict",
+    "sentinel_name",
     "gate",
     "collect_every",
     "scrub_every",

@@ -25,22 +25,28 @@ pub(super) struct Facts {
     pub(super) version: Version,
     /// The number of commands since `MULTI`.
     pub(super) multi: Option<usize>,
+    /// The numbers of its channels and of its patterns.
+    pub(super) subscriptions: (usize, usize),
     /// The name of its last command that exists.
     pub(super) command: &'static str,
 }
 
 impl Facts {
+    fn is_subscriber(&self) -> bool {
+        self.subscriptions != (0, 0)
+    }
+
     /// One line, with the fields of Redis that mean something here, and those without which its clients fail.
     pub(super) fn line(&self) -> String {
-        let Facts { id, database, command, .. } = self;
+        let Facts { id, database, command, subscriptions: (sub, psub), .. } = self;
         format!(
-            "id={id} addr={} name={} age={} idle={} flags={} db={database} sub=0 psub=0 multi={} qbuf=0 qbuf-free=0 \
-             argv-mem=0 obl=0 oll=0 omem=0 tot-mem=0 cmd={command} user={} resp={}\n",
+            "id={id} addr={} name={} age={} idle={} flags={} db={database} sub={sub} psub={psub} multi={} qbuf=0 \
+             qbuf-free=0 argv-mem=0 obl=0 oll=0 omem=0 tot-mem=0 cmd={command} user={} resp={}\n",
             self.address.map(|address| address.to_string()).unwrap_or_default(),
             String::from_utf8_lossy(&self.name),
             self.opened.elapsed().as_secs(),
             self.active.elapsed().as_secs(),
-            if self.multi.is_some() { "x" } else { "N" },
+            if self.is_subscriber() { "P" } else { self.multi.map_or("N", |_| "x") },
             self.multi.map_or(-1, |count| count as i64),
             self.user.as_deref().filter(|user| !user.is_empty()).unwrap_or("default"),
             self.version as u8 + 2
@@ -59,7 +65,7 @@ impl Clients {
         address: Option<SocketAddr>,
         user: Option<String>,
     ) -> Arc<Mutex<Facts>> {
-        let (now, (name, database, version, multi)) = (Instant::now(), Default::default());
+        let (now, (name, database, version, multi, subscriptions)) = (Instant::now(), Default::default());
         let facts = Facts {
             id,
             address,
@@ -70,6 +76,7 @@ impl Clients {
             database,
             version,
             multi,
+            subscriptions,
             command: "NULL",
         };
         self.0.lock().entry(id).or_insert(Arc::new(Mutex::new(facts))).clone()
@@ -85,12 +92,14 @@ impl Clients {
 
     /// The reply to `CLIENT LIST` with these arguments.
     pub(super) fn list(&self, arguments: &[Bytes], access: &Access) -> Result<Reply, String> {
-        let all = || self.0.lock().values().cloned().collect();
+        let all = || Vec::from_iter(self.0.lock().values().cloned());
+        let subscribers = |are| all().into_iter().filter(|it| it.lock().is_subscriber() == are).collect();
         let chosen: Vec<_> = match arguments {
             [] => all(),
             [by, kind] if by.eq_ignore_ascii_case(b"type") => match &*kind.to_ascii_lowercase() {
-                b"normal" => all(),
-                b"master" | b"replica" | b"slave" | b"pubsub" => Vec::new(),
+                b"normal" => subscribers(false),
+                b"pubsub" => subscribers(true),
+                b"master" | b"replica" | b"slave" => Vec::new(),
                 _ => return Err("ERR Unknown client type".into()),
             },
             [by, ids @ ..] if by.eq_ignore_ascii_case(b"id") && !ids.is_empty() => {

@@ -9,11 +9,11 @@ use super::host::Host;
 use super::input::{Arrival, Facts, Input, Timer, Wait};
 use super::output::Output;
 use super::reservation::Reservation;
-use super::session::{NO_AUTH, Session, Step, Task};
+use super::session::{Awaited, NO_AUTH, Session, Step, Task};
+use super::subscriber::{BATCH_BYTES, Change, Subscriber};
 use crate::core::redis::pipeline::{MANY_KEYS, Pipeline};
 use crate::core::redis::reply::Reply;
 use crate::core::redis::resp::{Parser, Received, Rest};
-use crate::core::redis::script::lacked_command;
 use crate::gateway::offload;
 use crate::store::calls::Stage;
 use bytes::{Bytes, BytesMut};
@@ -21,6 +21,7 @@ use futures_util::FutureExt;
 use std::future::poll_fn;
 use std::io::{self, ErrorKind};
 use std::pin::pin;
+use std::task::Poll;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::watch;
@@ -64,6 +65,8 @@ pub(crate) async fn serve(stream: impl AsyncRead + AsyncWrite + Unpin, client: C
         parser: Parser::default(),
         arguments: Vec::new(),
         session,
+        subscriber: None,
+        open_items: 0,
         lacks_memory: None,
         taken: 0,
         has_sent_all: false,
@@ -101,6 +104,9 @@ struct Connection {
     client: Client,
     session: Session,
     pipeline: Pipeline<Host>,
+    subscriber: Option<Box<Subscriber>>,
+    /// How many replies the list of an `EXEC` in the output still lacks. No message may come between them.
+    open_items: usize,
     /// Since when its commands have waited for others. Those of one pipeline don't wait one after the other.
     lacks_memory: Option<Instant>,
     /// See [`TAKEN_AT_ONCE`].
@@ -117,7 +123,14 @@ impl Connection {
         mut stage: watch::Receiver<Stage>,
     ) -> io::Result<()> {
         let (mut reader, mut writer) = tokio::io::split(stream);
-        let mut stopping = pin!(changed(&mut stage, |stage| stage != Stage::Open));
+        let mut closing = self.client.store.redis.sentinel.closing.subscribe();
+        let mut stopping = pin!(async {
+            tokio::select! {
+                biased;
+                () = changed(&mut stage, |stage| stage != Stage::Open) => {}
+                _ = closing.changed() => {}
+            }
+        });
         let mut probe = pin!(sleep(PROBE_EVERY));
         loop {
             if self.has_large_change() {
@@ -125,8 +138,11 @@ impl Connection {
             } else {
                 self.advance();
             }
-            if std::mem::take(&mut self.session.awaits_time) {
-                self.client.store.requests.confirmed_time().boxed().await;
+            let is_due = |it: &mut Box<Awaited>| {
+                self.pipeline.is_idle() || !matches!(**it, Awaited::Change(..) | Awaited::Reset)
+            };
+            if let Some(awaited) = self.session.awaited.take_if(is_due) {
+                self.carry_out(*awaited).boxed().await;
                 continue;
             }
             let is_paused = self.taken >= TAKEN_AT_ONCE;
@@ -137,7 +153,11 @@ impl Connection {
             let facts = self.facts();
             let Wait { reads, probes, timer } = self.input.wait(facts, self.now);
             let is_open = !matches!(self.input, Input::Closed);
+            let is_subscribed = is_open && self.subscriber.is_some();
             let lacks_memory = matches!(self.input, Input::WaitingForMemory(_));
+            // Its messages wait for the memory of other connections.
+            let is_starved =
+                self.subscriber.as_ref().is_some_and(|it| it.has_unsent()) && !self.output.is_due();
             // The rest of a large argument has its memory already.
             let large = if facts.is_buffer_full { self.parser.announced_bytes() } else { 0 };
             let received = async {
@@ -150,8 +170,10 @@ impl Connection {
                 sent = self.output.send(&mut writer), if self.output.is_due() => sent?,
                 () = &mut stopping, if is_open => self.close(),
                 bytes = received, if reads => self.has_received(bytes?),
+                news = poll_fn(|context| self.subscriber.as_mut().map_or(Poll::Pending, |it| it.poll(context))),
+                    if is_subscribed => news.map_err(|_ended| ErrorKind::ConnectionAborted)?,
                 () = async {}, if is_paused => {}
-                () = &mut probe, if probes => {
+                () = &mut probe, if probes || is_starved => {
                     probe.as_mut().reset(Instant::now() + PROBE_EVERY);
                     self.output.probe(&mut writer)?;
                 }
@@ -159,6 +181,49 @@ impl Connection {
                 else => return self.end(reader.unsplit(writer)).await,
             }
         }
+    }
+
+    /// Does what the session has waited for.
+    async fn carry_out(&mut self, awaited: Awaited) {
+        let (step, bytes) = match awaited {
+            Awaited::Time => return self.client.store.requests.confirmed_time().map(drop).await,
+            Awaited::Flush => return self.client.store.redis.scripts.flush_others().await,
+            Awaited::Scripts(hashes, command) => {
+                self.client.scripts().find(&hashes).await;
+                self.session.sought = hashes;
+                let Some(command) = command else { return };
+                self.session.resume(command)
+            }
+            Awaited::Change(change, _) => match self.change_subscriptions(change).await {
+                Ok(()) => return self.session.show(),
+                Err(why) if why.starts_with("ERR") || why.starts_with("NO") => {
+                    (Step::One(Task::Done(Reply::Error(why))), 0)
+                }
+                // Some clients ignore an error here, and would wait for ever. All subscribe again on a new connection.
+                Err(why) => (Step::Last(Reply::Error(why)), 0),
+            },
+            Awaited::Reset => {
+                (self.subscriber, self.session.subscriptions) = Default::default();
+                (self.session.reset(), 0)
+            }
+        };
+        self.add(step, bytes);
+        self.session.show();
+        self.pipeline.end_read();
+        self.submit();
+    }
+
+    async fn change_subscriptions(&mut self, change: Change) -> Result<(), String> {
+        self.session.check_ring()?;
+        let subscriber = match &mut self.subscriber {
+            Some(subscriber) => subscriber,
+            none => none.insert(Box::new(Subscriber::new(
+                self.client.clone(),
+                self.session.access.clone().ok_or(NO_AUTH)?,
+            )?)),
+        };
+        self.session.subscriptions = subscriber.change(change).await?;
+        Ok(())
     }
 
     fn facts(&self) -> Facts {
@@ -174,12 +239,14 @@ impl Connection {
 
     fn has_received(&mut self, bytes: usize) {
         self.has_sent_all = bytes == 0;
+        self.session.sought.clear();
         self.input.arrival().into_iter().for_each(|arrival| arrival.receive(bytes, Instant::now()));
     }
 
     /// Takes no further commands.
     fn close(&mut self) {
         self.input = Input::Closed;
+        self.subscriber.iter_mut().for_each(|it| it.close());
         self.reservation().end_command();
     }
 
@@ -265,41 +332,69 @@ impl Connection {
     fn deliver(&mut self) {
         let is_due = self.pipeline.deliver(|reply, version| {
             if let Reply::Error(why) = reply {
-                lacked_command(why).into_iter().for_each(|name| self.client.lacks(name));
+                self.client.fails(why);
             }
+            self.open_items =
+                if let Reply::ListOf(items) = reply { *items } else { self.open_items.saturating_sub(1) };
             self.output.push(reply, version);
         });
-        self.output.end_push(is_due);
+        let has_messages = self.subscriber.is_some() && self.deliver_messages();
+        self.output.end_push(is_due || has_messages);
         self.settle();
+    }
+
+    /// Moves messages and confirmations to the output, as far as that has room. Returns whether there were any.
+    fn deliver_messages(&mut self) -> bool {
+        let before = self.output.bytes();
+        while self.open_items == 0 && self.output.bytes() < BATCH_BYTES {
+            self.reservation();
+            let fits = |bytes| self.pipeline.reserve(bytes).is_ok();
+            let Some(reply) = self.subscriber.as_mut().and_then(|it| it.next(fits)) else { break };
+            self.output.push(&reply, self.session.version);
+        }
+        self.subscriber.take_if(|it| !it.has_unsent() && self.session.subscriptions == (0, 0));
+        self.output.bytes() > before
+    }
+
+    /// Whether the next command has to wait for an earlier one, outside the pipeline.
+    fn is_held_up(&self) -> bool {
+        self.session.awaited.is_some() || self.subscriber.as_ref().is_some_and(|it| it.is_confirming())
     }
 
     /// Takes the commands that have arrived, as far as there is memory for them. Returns whether there were any.
     fn take_commands(&mut self) -> bool {
         let mut has_taken = false;
-        while !self.received.is_empty() && self.taken < TAKEN_AT_ONCE && !self.session.awaits_time {
+        while !self.received.is_empty() && self.taken < TAKEN_AT_ONCE && !self.is_held_up() {
             let Some((step, bytes)) = self.next_step(has_taken) else { break };
             has_taken = true;
             self.reservation().end_command();
             self.taken += bytes + if let Step::One(Task::Done(reply)) = &step { reply.bytes() } else { 0 };
-            let (name, version) = (self.session.last_command, self.session.version);
-            match step {
-                Step::One(task) => self.pipeline.add(task, name, bytes, version),
-                Step::All(tasks, watched) => self.pipeline.add_all(tasks, watched, version),
-                Step::Last(reply) => {
-                    self.pipeline.add(Task::Done(reply), name, bytes, version);
-                    self.close();
-                }
-            }
-            // This comes last, so that a `MULTI` with a login in it belongs to the user who has begun it.
-            if let Some(access) = self.session.new_access.take() {
-                self.pipeline.log_in(access);
-            }
+            self.add(step, bytes);
         }
         self.arguments.clear();
         if has_taken {
             self.session.show();
         }
         has_taken
+    }
+
+    /// Gives the pipeline what follows from a command that takes so much memory.
+    #[inline]
+    fn add(&mut self, step: Step, bytes: usize) {
+        let (name, version) = (self.session.last_command, self.session.version);
+        match step {
+            Step::One(task) => self.pipeline.add(task, name, bytes, version),
+            Step::All(tasks, watched) => self.pipeline.add_all(tasks, watched, version),
+            Step::Last(reply) => {
+                self.pipeline.add(Task::Done(reply), name, bytes, version);
+                self.close();
+            }
+            Step::Later => {}
+        }
+        // This comes last, so that a `MULTI` with a login in it belongs to the user who has begun it.
+        if let Some(access) = self.session.new_access.take() {
+            self.pipeline.log_in(access);
+        }
     }
 
     /// What follows from the next command, and the memory that it takes. `None` if it has to wait. It begins no wait

@@ -12,6 +12,9 @@ use crate::core::redis::action::{Action, WRONG_TYPE};
 use crate::core::redis::number::OVERFLOW;
 use crate::core::redis::pipeline::{Loan, LocalProgram, Node, Outcome, Pipeline, REQUESTS_AT_ONCE, Replies};
 use crate::core::redis::program::failed;
+use crate::core::redis::pubsub::Message;
+use crate::core::redis::pubsub::broadcast::Failure;
+use crate::core::redis::pubsub::channels::Channels;
 use crate::core::redis::reply::{Reply, Version};
 use crate::core::ring::users::Level;
 use crate::gateway::offload::{self, processor_time};
@@ -38,12 +41,16 @@ const READ_TIME: Duration = Duration::from_secs(2);
 const TOO_LONG: &str =
     "ERR this command and those before it need more than 2 s of CPU time: send fewer at once";
 
-/// What has run on this node.
+/// What has ended, other than requests.
 enum Made {
     Output(u64, Bytes),
     Replies(u64, Vec<Reply>),
     Listing(Reply),
+    Published(Published),
 }
+
+/// The slot of a command that has published, and its result.
+type Published = (u64, Result<u64, Failure>);
 
 pub(super) struct Host {
     client: Client,
@@ -54,6 +61,8 @@ pub(super) struct Host {
     calls: Vec<Call>,
     recipient: Arc<Holding<ResultSender>>,
     results: mpsc::UnboundedReceiver<(u64, Result<Box<Stored>, StoreError>)>,
+    /// The results of messages; `None` until the first one.
+    publications: Option<(mpsc::UnboundedSender<Published>, mpsc::UnboundedReceiver<Published>)>,
     /// What runs on this node, one at a time.
     local: VecDeque<BoxFuture<'static, Made>>,
     /// What has arrived, and the pipeline has not taken yet.
@@ -84,6 +93,7 @@ impl Host {
             calls,
             recipient,
             results,
+            publications: None,
             local,
             arrived,
             made,
@@ -113,6 +123,11 @@ impl Host {
             self.local.pop_front();
             self.made.push(made);
         }
+        while let Some(Poll::Ready(Some(result))) =
+            self.publications.as_mut().map(|(_, it)| it.poll_recv(context))
+        {
+            self.made.push(Made::Published(result));
+        }
         if self.arrived.is_empty() && self.made.is_empty() { Poll::Pending } else { Poll::Ready(()) }
     }
 
@@ -131,6 +146,7 @@ impl Host {
                 Made::Output(number, output) => pipeline.ran(number, output),
                 Made::Replies(number, replies) => pipeline.made(number, replies),
                 Made::Listing(reply) => pipeline.listed(reply),
+                Made::Published((slot, result)) => pipeline.published(slot, result),
             }
         }
         if !pipeline.is_running() {
@@ -171,6 +187,10 @@ impl Node for Host {
         may.map_err(|why| format!("NOPERM {}", why.message()))
     }
 
+    fn channels(&self) -> Channels {
+        self.access().channels(Level::Write).unwrap_or_default()
+    }
+
     fn is_any_full(&self) -> bool {
         self.client.store.ring.location().is_any_full()
     }
@@ -180,7 +200,11 @@ impl Node for Host {
     }
 
     fn script_has_run(&self, source: &Bytes, declares: bool) {
-        self.client.memory.scripts.has_run(source, declares);
+        self.client.scripts().has_run(source, declares);
+    }
+
+    fn script_has_lacked(&self, command: &str) {
+        self.client.lacks(&[command.as_bytes()]);
     }
 
     #[inline]
@@ -250,6 +274,15 @@ impl Node for Host {
             Made::Listing(offload::run(reply.bytes(), move || reply.compact(version)).await)
         };
         self.local.push_back(listed.boxed());
+    }
+
+    fn publish(&mut self, slot: u64, messages: Vec<Message>) {
+        let sender = self.publications.get_or_insert_with(mpsc::unbounded_channel).0.clone();
+        // It keeps the memory of the messages if the connection ends first.
+        let recipient = self.recipient.clone();
+        let publisher = move |result| drop((sender.send((slot, result)), recipient));
+        let client = self.access.as_ref().map_or(0, |access| access.client().id);
+        self.client.store.redis.pubsub.publish(client, messages, Box::new(publisher));
     }
 }
 

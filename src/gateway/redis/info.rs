@@ -127,6 +127,7 @@ pub(super) fn settings(names: &[Bytes]) -> Result<Reply, String> {
         ("databases", &Database::COUNT.to_string()),
         ("maxmemory", "0"),
         ("maxmemory-policy", "noeviction"),
+        ("notify-keyspace-events", "AK"),
         ("save", ""),
         ("slowlog-log-slower-than", &SLOW.as_micros().to_string()),
         ("slowlog-max-len", &MOST_SLOW.to_string()),

@@ -4,9 +4,9 @@
 //! anything. A call returns whole segments. If a segment is too large for one reply, its keys are divided by their
 //! hashes.
 
-use super::Client;
 use super::flush::flush;
 use super::info::Info;
+use super::{Client, channels, sentinel};
 use crate::core::record::database::Database;
 use crate::core::record::{MAX_KEY_BYTES, Record};
 use crate::core::redis::action::type_name;
@@ -54,8 +54,10 @@ pub(super) enum Listing {
     /// One database, or all.
     Flush(Option<Database>),
     Info(Info),
-    /// It concerns no key, but asks other nodes, too.
+    /// These concern no key, but ask other nodes, too.
     Time,
+    Channels(channels::Question),
+    Sentinel(sentinel::Question),
 }
 
 /// The arguments of `SCAN`.
@@ -85,6 +87,12 @@ impl Listing {
             }
             ("flushdb", _) => Ok(Listing::Flush(Some(database))),
             ("flushall", _) => Ok(Listing::Flush(None)),
+            ("pubsub", [command, rest @ ..]) => {
+                channels::Question::read(command, rest)?.map(Listing::Channels)
+            }
+            ("sentinel", [command, rest @ ..]) => {
+                sentinel::Question::read(command, rest)?.map(Listing::Sentinel)
+            }
             _ => return None,
         })
     }
@@ -100,6 +108,8 @@ impl Listing {
             Listing::Flush(None) => "flushall",
             Listing::Info(_) => "info",
             Listing::Time => "time",
+            Listing::Channels(_) => "pubsub",
+            Listing::Sentinel(_) => "sentinel",
         }
     }
 
@@ -115,6 +125,8 @@ impl Listing {
             Listing::Flush(database) => Ok(flush(database, &client.store, access, TIMEOUT).await),
             Listing::Info(info) => Ok(info.with_keys(client, access).await),
             Listing::Time => Ok(Reply::time(client.store.requests.confirmed_time().await.now_ms)),
+            Listing::Channels(question) => question.reply(client, access).await,
+            Listing::Sentinel(question) => question.reply(client).await,
         };
         listed.unwrap_or_else(|error| super::host::outcome(&error).into_error(true))
     }

@@ -14,10 +14,14 @@
 //! | `host` | carries out what the core's pipeline of the connection asks for |
 //! | `program` | carries out the commands of one change while their keys are locked |
 //! | `script` | runs Lua scripts |
+//! | `subscriber`, `channels` | send a subscriber its messages, and count the subscribers of channels |
+//! | `sentinel` | answers as a Sentinel |
+//! | `lacking` | finds what clients have asked for in vain |
 //! | `listing`, `flush` | list or delete all keys |
 //! | `info`, `clients`, `slowlog` | tell monitors about the node, its keys, its connections and its slow requests |
 //! | `output` | sends the replies |
 
+mod channels;
 mod clients;
 mod connection;
 mod flush;
@@ -26,14 +30,17 @@ mod info;
 mod inline;
 mod input;
 mod keyspace;
+mod lacking;
 mod listing;
 mod names;
 mod output;
 mod program;
 mod reservation;
 mod script;
+mod sentinel;
 mod session;
 mod slowlog;
+mod subscriber;
 
 pub(crate) use connection::serve;
 pub(crate) use inline::is_redis;
@@ -51,7 +58,7 @@ use crate::wire::{MAX_CONNECTION_BYTES, MAX_MESSAGE_BYTES};
 use clients::Clients;
 use info::Statistics;
 use parking_lot::Mutex;
-use script::Scripts;
+use script::{Compiling, Scripts};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -78,9 +85,27 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    /// It has sent a command that this node doesn't have.
-    fn lacks(&self, command: &str) {
-        self.store.count_unsupported(command, self.address);
+    /// It has sent a command with these words, which this node doesn't have.
+    fn lacks(&self, words: &[&[u8]]) {
+        lacking::command(words).inspect(|name| self.store.count_unsupported(name, self.address));
+    }
+
+    /// The same for a subcommand. Returns the error.
+    fn lacks_subcommand(&self, command: &str, subcommand: &[u8]) -> String {
+        self.lacks(&[command.as_bytes(), subcommand]);
+        format!(
+            "ERR unknown subcommand '{}' or wrong number of arguments for '{command}'",
+            names::shown(subcommand)
+        )
+    }
+
+    /// It gets this error.
+    fn fails(&self, error: &str) {
+        lacking::of_error(error).inspect(|what| self.store.count_unsupported(what, self.address));
+    }
+
+    fn scripts(&self) -> Scripts<'_> {
+        Scripts { known: &self.store.redis.scripts, compiling: &self.memory.compiling }
     }
 
     /// Whether commands for several keys are atomic. Otherwise each key changes by itself.
@@ -92,8 +117,16 @@ impl Client {
 /// What the node remembers for all of these clients.
 #[derive(Default)]
 pub(crate) struct Memory {
-    scripts: Scripts,
+    /// Further names that `SENTINEL MASTERS` lists.
+    master_names: Vec<String>,
+    compiling: Compiling,
     statistics: Statistics,
     clients: Clients,
     credits: Mutex<Credits>,
+}
+
+impl Memory {
+    pub(crate) fn new(master_names: Vec<String>) -> Self {
+        Memory { master_names, ..Memory::default() }
+    }
 }

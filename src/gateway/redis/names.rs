@@ -1,5 +1,6 @@
 //! The commands that this node knows.
 
+use super::Client;
 use crate::core::redis::commands::{COMMANDS, Known, left_out};
 use crate::core::redis::reply::Reply;
 use bytes::Bytes;
@@ -28,14 +29,22 @@ const OTHERS: &[(&str, i64)] = &[
     ("keys", 2),
     ("multi", 1),
     ("ping", -1),
+    ("psubscribe", -2),
+    ("publish", 3),
+    ("pubsub", -2),
+    ("punsubscribe", -1),
     ("quit", -1),
     ("randomkey", 1),
     ("reset", 1),
+    ("role", 1),
     ("scan", -2),
     ("script", -2),
     ("select", 2),
+    ("sentinel", -2),
     ("slowlog", -2),
+    ("subscribe", -2),
     ("time", 1),
+    ("unsubscribe", -1),
     ("unwatch", 1),
     ("wait", 3),
     ("watch", -2),
@@ -67,7 +76,7 @@ pub(super) fn unknown(name: &str) -> String {
 }
 
 /// The reply to `COMMAND`.
-pub(super) fn about(arguments: &[Bytes]) -> Result<Reply, String> {
+pub(super) fn about(client: &Client, arguments: &[Bytes]) -> Result<Reply, String> {
     let about = |known: &Known| {
         let (first, last, step) = known.keys;
         let flag = Reply::Word(if known.writes { "write" } else { "readonly" }.into());
@@ -97,7 +106,7 @@ pub(super) fn about(arguments: &[Bytes]) -> Result<Reply, String> {
             Reply::List(names.iter().map(|name| Known::named(name).map_or(Reply::Null, about)).collect())
         }
         b"docs" => Reply::Map(Vec::new()),
-        _ => return Err("ERR unknown subcommand of 'command'".into()),
+        _ => return Err(client.lacks_subcommand("command", which)),
     })
 }
 

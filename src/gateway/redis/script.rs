@@ -22,7 +22,7 @@ mod runner;
 mod shebang;
 mod values;
 
-pub(super) use cache::Scripts;
+pub(super) use cache::{Compiling, Scripts};
 pub(super) use runner::RUNNER;
 
 use crate::core::redis::contents::Contents;

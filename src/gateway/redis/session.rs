@@ -4,15 +4,18 @@
 use super::clients::Facts;
 use super::info::{self, Info, LIKE_REDIS};
 use super::listing::Listing;
+use super::subscriber::Change;
 use super::{Client, names, slowlog};
 use crate::core::record::database::Database;
 use crate::core::redis::action::Watched;
 use crate::core::redis::commands::{Command, Known, check_count, wrong_number};
 use crate::core::redis::number::integer;
 use crate::core::redis::pipeline;
+use crate::core::redis::pubsub::channels::Channels;
 use crate::core::redis::reply::{Reply, Version};
 use crate::core::request::quorum::majority;
 use crate::core::ring::token::Segment;
+use crate::core::ring::users::Level;
 use crate::location::access::Access;
 use crate::store::requests::failures::NO_TRANSACTIONS;
 use crate::wire::bearer::BearerToken;
@@ -41,6 +44,22 @@ pub(super) enum Step {
     All(Vec<(Task, usize)>, Vec<(Bytes, Watched)>),
     /// The connection ends after this reply.
     Last(Reply),
+    /// The connection has to carry out what the session [awaits](Session::awaited).
+    Later,
+}
+
+/// What a connection has to do before it sends further replies, or takes its next command.
+pub(super) enum Awaited {
+    /// Confirm the ring's time, because a `MULTI` has a `TIME`.
+    Time,
+    /// Ask the other nodes for these scripts. Then [resume](Session::resume) their command, unless it is in a `MULTI`.
+    Scripts(Vec<String>, Option<Queued>),
+    /// Let the other nodes forget their scripts.
+    Flush,
+    /// Change the subscriptions, by a command that takes so much memory.
+    Change(Change, usize),
+    /// End the subscriptions, before the reply to `RESET`.
+    Reset,
 }
 
 impl Step {
@@ -58,12 +77,15 @@ pub(super) struct Session {
     /// What other connections see of this one, see [`Session::show`].
     facts: Arc<Mutex<Facts>>,
     pub(super) last_command: &'static str,
-    /// Whether the ring's time has to be confirmed before the next command, because a `MULTI` has a `TIME`.
-    pub(super) awaits_time: bool,
+    pub(super) awaited: Option<Box<Awaited>>,
+    /// The scripts that it has asked the other nodes for since its commands have arrived.
+    pub(super) sought: Vec<String>,
+    /// The numbers of its channels and of its patterns.
+    pub(super) subscriptions: (usize, usize),
     name: Bytes,
     pub(super) version: Version,
     /// `None` until the client has said who it is.
-    access: Option<Access>,
+    pub(super) access: Option<Access>,
     /// The same, until the connection has taken it for the commands that follow.
     pub(super) new_access: Option<Access>,
     /// Whether this node was seen in a ring.
@@ -96,7 +118,7 @@ struct Transaction {
 }
 
 /// A command after `MULTI`. It is read at `EXEC`, because those before it may select a database or load a script.
-struct Queued {
+pub(super) struct Queued {
     /// Set if it is a command for keys.
     known: Option<&'static Known>,
     name: &'static str,
@@ -130,7 +152,9 @@ impl Session {
         Session {
             id,
             facts: client.memory.clients.open(id, client.address, access.as_ref().map(|it| it.user().into())),
-            awaits_time: false,
+            awaited: None,
+            sought: Vec::new(),
+            subscriptions: (0, 0),
             last_command: "NULL",
             client,
             name: Bytes::new(),
@@ -145,11 +169,27 @@ impl Session {
         }
     }
 
-    fn reset(&mut self) {
+    pub(super) fn reset(&mut self) -> Step {
         self.access = without_token(&self.client);
         self.new_access.clone_from(&self.access);
         self.database = Some(Database::default());
         (self.name, self.version, self.watch_refused, self.watched, self.transaction) = Default::default();
+        Step::reply(Reply::Word("RESET".into()))
+    }
+
+    fn await_first(&mut self, awaited: Awaited) -> Step {
+        self.awaited = Some(Box::new(awaited));
+        Step::Later
+    }
+
+    /// Takes a command after its scripts were sought. Also returns its memory.
+    pub(super) fn resume(&mut self, Queued { name, known, arguments, text, bytes }: Queued) -> (Step, usize) {
+        (Step::One(self.task(name, known, &arguments, text)), bytes)
+    }
+
+    /// Whether the client could not tell most replies from its messages.
+    fn only_subscribes(&self) -> bool {
+        self.subscriptions != (0, 0) && self.version == Version::Two
     }
 
     /// Lets other connections see what this one is like now. Once for each read is enough.
@@ -158,6 +198,7 @@ impl Session {
         (facts.active, facts.command, facts.version) = (Instant::now(), self.last_command, self.version);
         facts.database = self.database.unwrap_or_default();
         facts.multi = self.transaction.as_ref().map(|it| it.commands.len());
+        facts.subscriptions = self.subscriptions;
         facts.name.clone_from(&self.name);
         let user = self.access.as_ref().map(Access::user);
         if facts.user.as_deref() != user {
@@ -194,9 +235,13 @@ impl Session {
         Some(TOO_LARGE)
     }
 
-    /// The memory for the watched keys, and for the commands since `MULTI`.
+    /// The memory for the watched keys, for the commands since `MULTI`, and for one that waits.
     pub(super) fn queued_bytes(&self) -> usize {
-        self.watched.1 + self.transaction.as_ref().map_or(0, |transaction| transaction.bytes)
+        let waiting = match self.awaited.as_deref() {
+            Some(Awaited::Scripts(_, Some(Queued { bytes, .. })) | Awaited::Change(_, bytes)) => *bytes,
+            _ => 0,
+        };
+        waiting + self.watched.1 + self.transaction.as_ref().map_or(0, |transaction| transaction.bytes)
     }
 
     /// Takes the next command. `text` is all of it, and it takes `bytes` of memory.
@@ -208,12 +253,33 @@ impl Session {
         };
         self.last_command = name;
         let error = |why: &str| Step::reply(Reply::Error(why.into()));
+        let queued = |text| Queued { name, known, arguments: arguments.into(), text, bytes };
+        if known.is_none() {
+            let mut unknown = self.client.scripts().unknown(name, arguments);
+            unknown.retain(|hash| !self.sought.contains(hash));
+            if !unknown.is_empty() && self.transaction.is_none() {
+                return self.await_first(Awaited::Scripts(unknown, Some(queued(text))));
+            }
+            self.awaited = (!unknown.is_empty()).then(|| Box::new(Awaited::Scripts(unknown, None)));
+        }
+        let only_subscribes = self.only_subscribes();
         match (name, &mut self.transaction) {
             ("quit", _) => Step::Last(Reply::OK),
-            ("reset", _) => {
-                self.reset();
-                Step::reply(Reply::Word("RESET".into()))
+            ("reset", _) if self.subscriptions != (0, 0) => self.await_first(Awaited::Reset),
+            ("subscribe" | "psubscribe" | "unsubscribe" | "punsubscribe", None) => {
+                match Change::read(name, arguments) {
+                    Ok(change) => self.await_first(Awaited::Change(change, bytes)),
+                    Err(why) => error(&why),
+                }
             }
+            ("subscribe" | "psubscribe" | "unsubscribe" | "punsubscribe", Some(_)) => {
+                self.refuse(b"", format!("ERR {name} can't be part of a MULTI: send it by itself"))
+            }
+            ("ping", _) if only_subscribes && arguments.len() <= 1 => {
+                let text = arguments.first().cloned().unwrap_or_default();
+                Step::reply(Reply::List(vec![Reply::text("pong"), Reply::Text(text)]))
+            }
+            ("reset", _) => self.reset(),
             ("multi", None) => {
                 // As in Redis, the watch ends with this transaction, and an `UNWATCH` inside it comes too late.
                 let is_watched = std::mem::take(&mut self.watch_refused);
@@ -238,14 +304,10 @@ impl Session {
             (_, Some(Transaction { is_watched: true, .. })) => error(WATCHED),
             (_, Some(transaction)) => {
                 if !transaction.is_broken {
-                    self.awaits_time = name == "time" && !std::mem::replace(&mut transaction.has_time, true);
-                    transaction.commands.push(Queued {
-                        name,
-                        known,
-                        arguments: arguments.into(),
-                        text,
-                        bytes,
-                    });
+                    if name == "time" && !std::mem::replace(&mut transaction.has_time, true) {
+                        self.awaited = Some(Box::new(Awaited::Time));
+                    }
+                    transaction.commands.push(queued(text));
                     transaction.bytes += bytes;
                 }
                 Step::reply(Reply::Word("QUEUED".into()))
@@ -269,11 +331,20 @@ impl Session {
             return Err(NO_AUTH.into());
         }
         let Some((name, count, known)) = found else {
-            let name = names::shown(name);
-            self.client.lacks(&name);
-            return Err(names::unknown(&name));
+            self.client.lacks(&[name]);
+            return Err(names::unknown(&names::shown(name)));
         };
-        check_count(name, count, arguments).map(|()| (name, known))
+        check_count(name, count, arguments)?;
+        if self.only_subscribes()
+            && !name.ends_with("subscribe")
+            && !matches!(name, "ping" | "quit" | "reset")
+        {
+            return Err(format!(
+                "ERR Can't execute '{name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed \
+                 in this context"
+            ));
+        }
+        Ok((name, known))
     }
 
     fn execute(&mut self, transaction: Transaction) -> Step {
@@ -316,7 +387,9 @@ impl Session {
         let task = if let Some(known) = known {
             database.and_then(|database| known.command(database, arguments, text)).map(Task::Command)
         } else if name.starts_with("eval") {
-            database.and_then(|it| self.client.memory.scripts.command(name, it, arguments)).map(Task::Command)
+            database.and_then(|it| self.client.scripts().command(name, it, arguments)).map(Task::Command)
+        } else if let ("publish", [channel, payload]) = (name, arguments) {
+            self.check_ring().and_then(|()| self.channels()?.message(channel, payload)).map(Task::Publish)
         } else if let Some(listing) = Listing::read(name, self.database.unwrap_or_default(), arguments) {
             database.and(listing).map(Task::List)
         } else {
@@ -325,13 +398,24 @@ impl Session {
         task.unwrap_or_else(|why| Task::Done(Reply::Error(why)))
     }
 
-    /// The selected database. Fails if this connection can't use any keys now.
-    fn database(&mut self) -> Result<Database, String> {
+    /// The channels on which the user may publish.
+    fn channels(&self) -> Result<Channels, String> {
+        let channels = self.access.as_ref().ok_or(NO_AUTH)?.channels(Level::Write);
+        channels.map_err(|status| format!("NOAUTH {}", status.message()))
+    }
+
+    pub(super) fn check_ring(&mut self) -> Result<(), String> {
         self.has_ring = self.has_ring || self.client.store.ring.location().layout().is_some();
         if !self.has_ring {
             // Clients wait a little after this word.
             return Err("LOADING this node is not yet part of a ring; nothing was done".into());
         }
+        Ok(())
+    }
+
+    /// The selected database. Fails if this connection can't use any keys now.
+    fn database(&mut self) -> Result<Database, String> {
+        self.check_ring()?;
         self.database.ok_or_else(|| {
             "ERR the last SELECT has failed: choose a database from 0 to 15; nothing was done".into()
         })
@@ -358,10 +442,34 @@ impl Session {
                 let access = self.access.as_ref().ok_or(NO_AUTH)?;
                 slowlog::reply(&self.client.store.requests.traffic, command, arguments, access)?
             }
-            ("command", arguments) => names::about(arguments)?,
-            ("script", arguments) => self.client.memory.scripts.manage(arguments)?,
+            ("command", arguments) => names::about(&self.client, arguments)?,
+            ("script", [command] | [command, _]) if command.eq_ignore_ascii_case(b"flush") => {
+                self.client.store.redis.scripts.forget_all();
+                self.awaited = Some(Box::new(Awaited::Flush));
+                Reply::OK
+            }
+            ("script", [command, arguments @ ..]) => {
+                let reply = self.client.scripts().manage(command, arguments);
+                reply.ok_or_else(|| self.client.lacks_subcommand(name, command))??
+            }
+            ("pubsub" | "sentinel", [command, ..]) => {
+                return Err(self.client.lacks_subcommand(name, command));
+            }
+            ("role", []) => {
+                Reply::List(vec![Reply::text("master"), Reply::Integer(0), Reply::List(Vec::new())])
+            }
             ("config", [get, names @ ..]) if get.eq_ignore_ascii_case(b"get") => info::settings(names)?,
-            ("config", _) => return Err("ERR there are no settings to change here".into()),
+            // Notifications are always on.
+            ("config", [set, setting, _])
+                if set.eq_ignore_ascii_case(b"set")
+                    && setting.eq_ignore_ascii_case(b"notify-keyspace-events") =>
+            {
+                Reply::OK
+            }
+            ("config", [command, ..]) => {
+                self.client.lacks(&[b"config", command]);
+                return Err("ERR there are no settings to change here".into());
+            }
             ("info", sections) => Info::new(sections).reply(&self.client, None),
             ("time", []) => Reply::time(self.client.store.ring.location().ring_time().now_ms),
             ("wait", [_, _]) => Reply::Integer(self.copies_beside_the_first()),
@@ -417,6 +525,9 @@ impl Session {
                     .into()),
             };
         };
+        if self.subscriptions != (0, 0) {
+            return Err("ERR a subscriber can't change its user: unsubscribe first".into());
+        }
         let bearer = std::str::from_utf8(bearer).ok().and_then(BearerToken::parse);
         let bearer = bearer.filter(|bearer| [b"", &b"default"[..], bearer.user.as_bytes()].contains(&user));
         let bearer = bearer.ok_or("WRONGPASS the password must be the token of this user")?;
@@ -452,14 +563,10 @@ impl Session {
             }
             (b"setinfo", [_, _]) | (b"no-evict" | b"no-touch", [_]) => Reply::OK,
             (b"tracking" | b"caching", _) => {
+                self.client.lacks(&[b"client", command]);
                 return Err("ERR CLIENT TRACKING is not supported: turn off the client's own cache".into());
             }
-            (unknown, _) => {
-                let unknown = String::from_utf8_lossy(&unknown[..unknown.len().min(64)]);
-                return Err(format!(
-                    "ERR unknown subcommand '{unknown}' or wrong number of arguments for 'client'"
-                ));
-            }
+            _ => return Err(self.client.lacks_subcommand("client", command)),
         })
     }
 

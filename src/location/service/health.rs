@@ -37,13 +37,18 @@ pub(super) fn health(
         clients: location.clients().list(),
         users: layout.users.all.len() as u32,
         memory_limit_bytes: memory_limit::limit(),
-        going: location.shared.going.get().is_some(),
+        going: location.is_going(),
         former_data: location.advice_on_former_data(layout),
         delayed_joins: location.delayed_joins(layout),
         unsupported: Vec::from_iter(host.into_iter().flat_map(SegmentHost::unsupported_commands).map(|it| {
             let client = it.client.map(|client| client.to_string()).unwrap_or_default();
             pb::UnsupportedCommand { name: it.name, count: it.count, client }
         })),
+        full_keys: Vec::from_iter(
+            host.into_iter()
+                .flat_map(SegmentHost::full_keys)
+                .map(|(key, bytes)| pb::FullKey { key, bytes: bytes as u64 }),
+        ),
         disk: host.and_then(SegmentHost::disk).map(|disk| pb::Disk {
             lost_segments: disk.lost_segments,
             damaged_values: disk.damaged_values,

@@ -5,6 +5,7 @@ use super::{Forward, Said, steps};
 use crate::core::coordinator::{Declined, Excess, Failure, Operation, Reply, Request, RequestKind, Wait};
 use crate::core::record::clock::Stamp;
 use crate::core::record::{Record, Version};
+use crate::core::redis::program::is_unreadable;
 use crate::core::request::change::Unmet;
 use crate::core::request::question::Answer;
 use crate::core::ring::node::NodeId;
@@ -66,6 +67,7 @@ pub(crate) fn answer(answer: Wire, latest: Stamp) -> Answer {
         | Wire::AboveCeiling(_)
         | Wire::Unfinished(_)
         | Wire::Failure(_)
+        | Wire::Redis(_)
         | Wire::NotOwnerEpoch(_) => Answer::Silence,
     }
 }
@@ -161,14 +163,14 @@ pub(in crate::store) fn forward(forward: pb::ForwardedRequest) -> Result<Forward
 }
 
 /// What came of a program that was forwarded to a node. `None` if it has changed nothing, and has no output: it was too
-/// large, or the node is so old that it took the program for a get.
+/// large, or the node is so old that it can't read the program, or took it for a get.
 pub(super) fn ran(outcome: Result<Said, Unanswered>, node: NodeId) -> Option<Result<Box<Reply>, Failure>> {
     if matches!(&outcome, Ok(Said::Message(wire)) if matches!(**wire, Wire::Get(_))) {
         return None;
     }
     match result(outcome, node, RequestKind::Put) {
         Err(Failure::NotFound) => None,
-        Ok(reply) if reply.value.is_empty() => None,
+        Ok(reply) if reply.value.is_empty() || is_unreadable(&reply.value) => None,
         result => Some(result),
     }
 }

@@ -6,14 +6,18 @@
 //!
 //! The usual requests and answers travel in [`flat`] buffers. [`messages`] and `steps` convert the others from and to
 //! protobuf. [`older`] says what nodes of earlier versions know, and `programs` runs the programs that their
-//! coordinator can't. `probes` measures the links.
+//! coordinator can't. `probes` measures the links. `redis` carries messages of pub/sub, and other questions for clients
+//! of Redis.
 
 pub(crate) mod flat;
 pub(crate) mod messages;
 pub(crate) mod older;
 mod probes;
 mod programs;
+mod redis;
 mod steps;
+
+pub(super) use redis::RedisOutcome;
 
 use super::calls::{Inbox, Interpreter};
 use super::error::StoreError;
@@ -86,6 +90,7 @@ enum Asking {
     Batch(Batch),
     Forward(Forward),
     Poll(Box<pb::Poll>),
+    Redis(Box<pb::RedisQuestion>),
 }
 
 impl Asking {
@@ -130,6 +135,7 @@ impl Protocol for Link {
             Asking::Batch(batch) => batch.bytes(),
             Asking::Forward(forward) => forward.request.bytes(),
             Asking::Poll(_) => 0,
+            Asking::Redis(question) => prost::Message::encoded_len(&**question),
         }
     }
 
@@ -160,6 +166,9 @@ impl Protocol for Link {
             forwards.map(|(_, asking)| flat::REQUEST_BYTES + Self::size(asking).min(LARGE)).sum();
         let (mut questions, mut flat) = (Vec::new(), Vec::with_capacity(flat_bytes));
         for (number, asking) in asked {
+            // An older node gets a question that it knows, and so shows that it is up.
+            let asking =
+                if matches!(asking, Asking::Redis(_)) && !peer.redis { probes::refused(1) } else { asking };
             match asking {
                 Asking::Batch(batch) if peer.batches => {
                     let batch = if peer.windows { batch } else { batch.without_annexes() };
@@ -178,6 +187,7 @@ impl Protocol for Link {
                     }
                 }
                 Asking::Poll(poll) => questions.push(numbered(number, Ask::Poll(*poll), None)),
+                Asking::Redis(question) => questions.push(numbered(number, Ask::Redis(question), None)),
             }
         }
         LinkRequest { hello: None, questions, flat: flat.into() }

@@ -14,6 +14,7 @@ use tonic::metadata::MetadataMap;
 const TAKES_BATCHES: &str = "thrifty-batches";
 const TAKES_FLAT: &str = "thrifty-flat";
 const TAKES_ALLOWANCES: &str = "thrifty-allowances";
+const TAKES_REDIS: &str = "thrifty-redis";
 
 /// What the other node of a link knows. The node that opens the link says so in its hello, and the one that accepts it
 /// in its headers. Each says only what the other needs to know. The default is a node of version 0.1.0.
@@ -31,14 +32,17 @@ pub(in crate::store) struct Features {
     pub(in crate::store) admits: bool,
     /// Whether it heeds the allowances of reads, since 0.6.0. The others ignore them.
     pub(in crate::store) allowances: bool,
+    /// Whether it answers the questions of pub/sub, Sentinel and scripts, since 0.7.0.
+    pub(in crate::store) redis: bool,
 }
 
 impl Features {
     /// Those of a node that has accepted a link.
     pub(super) fn of_headers(headers: &MetadataMap) -> Self {
-        let [batches, flat, windows, allowances] =
-            [TAKES_BATCHES, TAKES_FLAT, TAKES_WINDOWS, TAKES_ALLOWANCES].map(|it| headers.contains_key(it));
-        Features { batches, flat, windows, allowances, ..Features::default() }
+        let [batches, flat, windows, allowances, redis] =
+            [TAKES_BATCHES, TAKES_FLAT, TAKES_WINDOWS, TAKES_ALLOWANCES, TAKES_REDIS]
+                .map(|it| headers.contains_key(it));
+        Features { batches, flat, windows, allowances, redis, ..Features::default() }
     }
 
     /// Those of a node that has opened a link.
@@ -53,7 +57,7 @@ impl Features {
 
     /// Adds those of this node to the headers with which it accepts a link.
     pub(in crate::store) fn add_to_headers(headers: &mut MetadataMap) {
-        for name in [TAKES_BATCHES, TAKES_FLAT, TAKES_WINDOWS, TAKES_ALLOWANCES] {
+        for name in [TAKES_BATCHES, TAKES_FLAT, TAKES_WINDOWS, TAKES_ALLOWANCES, TAKES_REDIS] {
             headers.insert(name, 1.into());
         }
     }
@@ -128,7 +132,7 @@ mod tests {
         Features::add_to_headers(&mut headers);
         assert_eq!(
             Features::of_headers(&headers),
-            Features { batches: true, flat: true, windows: true, allowances: true, ..none }
+            Features { batches: true, flat: true, windows: true, allowances: true, redis: true, ..none }
         );
         assert_eq!(
             Features::of_hello(&Features::hello()),

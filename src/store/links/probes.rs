@@ -9,7 +9,7 @@ use crate::core::ring::node::{Liveness, NodeId};
 use crate::core::ring::probes::{AGAIN, PROBE_BYTES, PROBE_TIMEOUT, Probe};
 use crate::location::clocks::ASK_FOR;
 use crate::wire::channel;
-use crate::wire::pipe::{Outcomes, Unanswered};
+use crate::wire::pipe::{Outcomes, PendingAnswer, Unanswered};
 use crate::wire::progress::Received;
 use bytes::Bytes;
 use futures_util::StreamExt;
@@ -26,7 +26,7 @@ static KEY: [u8; PROBE_BYTES] = [b'.'; PROBE_BYTES];
 const _: () = assert!(PROBE_BYTES <= MAX_KEY_BYTES);
 
 /// A question of this size. Its epoch is 0, so a replica of any version refuses it without a look.
-fn refused(bytes: usize) -> Asking {
+pub(super) fn refused(bytes: usize) -> Asking {
     Asking::Batch(Batch::from(&Question::new(0, Bytes::from_static(&KEY[..bytes]), Ask::Version)))
 }
 
@@ -88,14 +88,23 @@ impl Links {
         }
     }
 
+    /// Sends a question on the connection for probes.
+    pub(super) fn ask_like_probe(
+        self: &Arc<Self>,
+        to: NodeId,
+        peer: &mut Peer,
+        asking: Asking,
+    ) -> PendingAnswer<Link> {
+        let Peer { probes, address, ring, .. } = peer;
+        let connect = || channel::lazy_for_nodes(address, self.ring.location().tls(), Received::default());
+        probes.ask(asking, || self.open(to, *ring, connect()))
+    }
+
     /// Whether a node answers a probe.
     async fn probe(self: &Arc<Self>, Probe { to, parts }: Probe) -> (NodeId, bool) {
-        let ask = |Peer { pipes, probes, address, ring, .. }: &mut Peer| {
-            pipes.refresh_clocks(|| refused(1));
-            let connect =
-                || channel::lazy_for_nodes(address, self.ring.location().tls(), Received::default());
-            let ask = |_| probes.ask(refused(PROBE_BYTES), || self.open(to, *ring, connect()));
-            try_join_all((0..parts).map(ask))
+        let ask = |peer: &mut Peer| {
+            peer.pipes.refresh_clocks(|| refused(1));
+            try_join_all((0..parts).map(|_| self.ask_like_probe(to, peer, refused(PROBE_BYTES))))
         };
         let Some(answers) = self.with(to, |peer, _| ask(peer)) else { return (to, false) };
         (to, matches!(timeout(PROBE_TIMEOUT, answers).await, Ok(Ok(_))))

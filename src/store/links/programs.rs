@@ -1,5 +1,5 @@
-//! Programs that their coordinator can't run: it is of version 0.2.0 or before, or the program or its output is too
-//! large for a message.
+//! Programs that their coordinator can't run: it is too old for them, or the program or its output is too large for a
+//! message.
 //!
 //! This node reads the key through that coordinator, runs the program itself, and has the result written if the key
 //! still has the same version. If another client was faster, it begins again.

@@ -164,6 +164,10 @@ impl Peers {
                         answers.message(number, hints.unwrap_or(answer_to(Answer::Silence)));
                     });
                 }
+                question::Ask::Redis(question) => {
+                    let answer = question.ask.map(|ask| self.redis.answer(from, ask)).transpose()?.flatten();
+                    answers.message(number, pb::answer::Answer::Redis(Box::new(pb::RedisAnswer { answer })));
+                }
                 single => {
                     let Question { epoch, key, ask, .. } = older::question(single)?;
                     let trace = Trace::from_halves(trace_high, trace_low).map(Trace::id);

@@ -8,6 +8,7 @@ mod inbound_links;
 mod service;
 
 use super::owner::Owner;
+use super::redis::Redis;
 use super::requests::Requests;
 use super::ring::Ring;
 use super::upkeep::Upkeep;
@@ -22,6 +23,7 @@ pub(crate) struct Peers {
     owner: Arc<Owner>,
     requests: Arc<Requests>,
     watches: Arc<Watches>,
+    redis: Arc<Redis>,
     upkeep: Arc<Upkeep>,
     inbound_links: InboundLinks,
 }
@@ -32,9 +34,10 @@ impl Peers {
         owner: Arc<Owner>,
         requests: Arc<Requests>,
         watches: Arc<Watches>,
+        redis: Arc<Redis>,
         upkeep: Arc<Upkeep>,
     ) -> Self {
-        Peers { ring, owner, requests, watches, upkeep, inbound_links: InboundLinks::default() }
+        Peers { ring, owner, requests, watches, redis, upkeep, inbound_links: InboundLinks::default() }
     }
 
     /// Closes the links from other nodes.

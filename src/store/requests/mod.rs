@@ -15,6 +15,7 @@ mod task;
 use super::calls::{self, Call, Caller, DEFAULT_TIMEOUT, Event, Holding, Inbox, Interpreter, Recipient};
 use super::counters::Counters;
 use super::error::StoreError;
+use super::full_keys::FullKeys;
 use super::links::Links;
 use super::owner::Owner;
 use super::ring::Ring;
@@ -43,12 +44,16 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 use tonic::Extensions;
 
+/// The time between two reads of keys that are nearly full. Each takes up to a megabyte.
+const REVIEW_EVERY: Duration = Duration::from_secs(5);
+
 /// See the module's documentation.
 pub(crate) struct Requests {
     ring: Arc<Ring>,
     owner: Arc<Owner>,
     links: Arc<Links>,
     interpreter: Arc<dyn Interpreter>,
+    pub(super) full_keys: FullKeys,
     inbox: Inbox,
     /// The other end of the inbox. The task takes it when it starts.
     events: Mutex<Option<mpsc::UnboundedReceiver<Event>>>,
@@ -142,6 +147,7 @@ impl Requests {
             owner,
             links,
             interpreter,
+            full_keys: FullKeys::default(),
             inbox,
             events: Mutex::new(Some(events)),
             budget: Budget::new(shares().total),
@@ -333,6 +339,20 @@ impl Requests {
             self.carry_out_own(self.call(0, request, Instant::now() + DEFAULT_TIMEOUT), None).await
         {
             tracing::debug!(%error, "a lock, an intent or a decision stays");
+        }
+    }
+
+    /// Reads the keys that are nearly full, one at a time, for as long as the node runs.
+    pub(super) async fn review_full_keys(&self) {
+        loop {
+            self.ring.location().pause(REVIEW_EVERY).await;
+            let Some(key) = self.full_keys.next() else { continue };
+            let request = Request::new(key.clone(), Operation::Get, Consistency::Quorum);
+            match self.carry_out_own(self.call(0, request, Instant::now() + DEFAULT_TIMEOUT), None).await {
+                Ok(found) => self.full_keys.review(&key, Some(&found.into_record())),
+                Err(StoreError::NotFound) => self.full_keys.review(&key, None),
+                Err(_) => {}
+            }
         }
     }
 

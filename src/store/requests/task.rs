@@ -265,11 +265,13 @@ impl Task {
         self.unasked.extend(own.into_iter().flat_map(|frame| frame.questions.into_batches()));
         self.ask_own_replica();
         for (round, judging) in outputs.judgings.drain(..) {
+            requests.full_keys.look_at(&judging.key, judging.base.as_ref());
             self.at_once_or_beside(
                 requests.interpreter.judge(judging).map(move |it| Input::Judged(round, it)),
             );
         }
         for (lead, program) in outputs.programs.drain(..) {
+            program.keys.iter().for_each(|(key, record)| requests.full_keys.look_at(key, record.as_ref()));
             self.at_once_or_beside(requests.interpreter.run(program).map(move |ran| Input::Ran(lead, ran)));
         }
         for need in outputs.needs.drain(..) {

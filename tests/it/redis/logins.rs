@@ -7,7 +7,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 /// Adds a user who may write the keys with a prefix. Returns its name and its token, as `AUTH` takes them.
-fn user(rig: &Rig, node: &Node<'_>, name: &str, prefix: &str) -> String {
+pub(super) fn user(rig: &Rig, node: &Node<'_>, name: &str, prefix: &str) -> String {
     let add = format!(
         "--peer {} --tls certs/admin user add {name} --right write --prefix {prefix}",
         node.address()
@@ -16,7 +16,7 @@ fn user(rig: &Rig, node: &Node<'_>, name: &str, prefix: &str) -> String {
 }
 
 /// Sends these lines at once, with the certificate of a client. Returns the replies, with spaces between their lines.
-fn replies(rig: &Rig, node: &Node<'_>, commands: &str) -> String {
+pub(super) fn replies(rig: &Rig, node: &Node<'_>, commands: &str) -> String {
     let (tls, address) = (Tls::open(rig.data("certs/client")).unwrap(), node.address());
     rig.wait(async {
         let mut stream = tls.connect(TcpStream::connect(address).await.unwrap()).await.unwrap();

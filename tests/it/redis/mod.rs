@@ -2,8 +2,12 @@
 
 mod connections;
 mod keyspace;
+mod lacking;
 mod logins;
 mod moving;
+mod pubsub;
+mod scripts;
+mod sentinel;
 mod transactions;
 mod undeclared;
 
@@ -38,8 +42,8 @@ fn keys_are_the_same_through_all_protocols() {
     let hash: String = redis::cmd("SCRIPT").arg(&["LOAD", release]).query(&mut redis).unwrap();
     let mut release_as = |who: &str| redis::cmd("EVALSHA").arg(&[&hash, "1", "lock", who]).query(&mut redis);
     assert_eq!((release_as("other"), release_as("me")), (Ok(0), Ok(1)));
-    let elsewhere = redis::cmd("EVALSHA").arg(&[&hash, "1", "lock", "me"]).exec(&mut connect(&nodes[1]));
-    assert_eq!(elsewhere.unwrap_err().code(), Some("NOSCRIPT"));
+    let unknown = redis::cmd("EVALSHA").arg(&[&"f".repeat(40), "1", "lock", "me"]).exec(&mut redis);
+    assert_eq!(unknown.unwrap_err().code(), Some("NOSCRIPT"));
 
     // A port of its own, for programs that can't use the node's.
     let (port, peer) = (rig.at(6379), nodes[0].address());

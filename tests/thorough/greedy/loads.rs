@@ -31,6 +31,10 @@ pub(super) enum Work {
     AbandonedRequests,
     /// Gets and appends of small values, and then of others.
     AfterSmallValues,
+    /// Publishes.
+    Messages,
+    /// Subscribes to the channel on which all its connections publish, and doesn't read.
+    UnreadMessages,
 }
 
 /// Where it comes from. It never has the address of the modest client.
@@ -87,6 +91,8 @@ impl Load {
             UnreadReplies,
             AbandonedRequests,
             AfterSmallValues,
+            Messages,
+            UnreadMessages,
         ];
         let origins = [Origin::OneConnection, Origin::ManyConnections, Origin::ManyAddresses];
         let pairs = works.into_iter().flat_map(move |work| origins.map(|origin| (work, origin)));
@@ -142,6 +148,13 @@ impl Work {
                 let copy = "return redis.call('SET', KEYS[2], redis.call('GET', KEYS[1]))";
                 keys(size).for_each(|key| _ = all.cmd("EVAL").arg(copy).arg(2).arg(key).arg(&own));
             }
+            Work::Messages | Work::UnreadMessages => {
+                if self == Work::UnreadMessages {
+                    all.cmd("HELLO").arg(3).cmd("SUBSCRIBE").arg("flood");
+                }
+                (0..if size == Size::Small { size.count() } else { 1 })
+                    .for_each(|_| _ = all.publish("flood", value));
+            }
             Work::Listings => return http("values=true"),
             Work::OrderedListings => return http("values=true&order=ascending"),
             Work::Watches => return http("watch"),
@@ -161,7 +174,7 @@ impl Work {
             let mut buffer = vec![0; 64 << 10];
             while let Ok(bytes @ 1..) = reader.read(&mut buffer).await {
                 received.fetch_add(bytes as u64, Ordering::Relaxed);
-                if self == Work::UnreadReplies {
+                if matches!(self, Work::UnreadReplies | Work::UnreadMessages) {
                     std::future::pending::<()>().await;
                 }
             }

@@ -106,7 +106,7 @@ fn run(timeout: Duration, loads: impl IntoIterator<Item = Load>) {
     for size in [Size::Small, Size::Large] {
         (0..size.count()).for_each(|at| _ = rig.wait(client.put(size.key(at), size.value())).unwrap());
     }
-    let modest = rig.wait(Modest::start(client, &nodes[0], Size::Large.value().into(), timeout));
+    let modest = rig.wait(Modest::start(client, &nodes, Size::Large.value().into(), timeout));
     let faults = Vec::from_iter(loads.into_iter().flat_map(|load| run_row(&rig, &nodes, &modest, load)));
     assert!(faults.is_empty(), "{faults:#?}");
 }
@@ -123,6 +123,7 @@ fn some_greedy_clients_hurt_nobody() {
             Load(Work::UnreadReplies, Origin::ManyConnections, Size::Large),
             Load(Work::AbandonedRequests, Origin::ManyConnections, Size::Large),
             Load(Work::AfterSmallValues, Origin::OneConnection, Size::Large),
+            Load(Work::UnreadMessages, Origin::ManyConnections, Size::Large),
         ],
     );
 }

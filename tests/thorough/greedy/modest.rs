@@ -10,6 +10,9 @@ use thrifty::core::record::ttl::Ttl;
 use thrifty::wire::channel::{self, Channel};
 use thrifty::wire::store::store_service_client::StoreServiceClient;
 use thrifty::wire::store::{self as pb, transact_operation, watch_request};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::net::TcpStream;
+use tokio::sync::Mutex;
 use tonic::{Request, Status, Streaming};
 
 const PREFIX: &str = "key ";
@@ -22,10 +25,13 @@ pub(super) enum Use {
     Transaction,
     Listing,
     Watch,
+    /// It publishes at its node, and subscribes at another one.
+    Message,
 }
 
 impl Use {
-    pub(super) const ALL: [Use; 5] = [Use::Get, Use::LargePut, Use::Transaction, Use::Listing, Use::Watch];
+    pub(super) const ALL: [Use; 6] =
+        [Use::Get, Use::LargePut, Use::Transaction, Use::Listing, Use::Watch, Use::Message];
 }
 
 #[derive(Clone)]
@@ -37,15 +43,34 @@ pub(super) struct Modest {
     pub(super) timeout: Duration,
     lock: Arc<Lock>,
     worker: Arc<(Group, Shard)>,
+    /// Its publisher and its subscriber.
+    redis: Arc<Mutex<[BufReader<TcpStream>; 2]>>,
 }
 
 fn put(key: &str, value: impl Into<Bytes>) -> pb::PutRequest {
     pb::PutRequest { key: key.to_owned().into(), value: value.into(), ..Default::default() }
 }
 
+/// Sends a command of Redis, and reads so many lines. Fails if one is an error.
+async fn exchange(stream: &mut BufReader<TcpStream>, command: &str, lines: usize) -> Result<(), Status> {
+    stream.write_all(command.as_bytes()).await?;
+    for _ in 0..lines {
+        let mut line = String::new();
+        if stream.read_line(&mut line).await? == 0 || line.starts_with('-') {
+            return Err(Status::aborted(format!("it got {line:?}")));
+        }
+    }
+    Ok(())
+}
+
 impl Modest {
     /// Takes its lock and its shard. Each lasts for three timeouts without a renewal.
-    pub(super) async fn start(client: Client, node: &Node<'_>, large: Bytes, timeout: Duration) -> Self {
+    pub(super) async fn start(client: Client, nodes: &[Node<'_>], large: Bytes, timeout: Duration) -> Self {
+        let node = &nodes[0];
+        let connect =
+            async |node: &Node<'_>| BufReader::new(TcpStream::connect(node.address()).await.unwrap());
+        let mut redis = [connect(node).await, connect(&nodes[1]).await];
+        exchange(&mut redis[1], "SUBSCRIBE modest\r\n", 6).await.unwrap();
         let (keys, client) = (keys_of(&client, node, 5), Arc::new(client));
         client.put(keys[0].clone(), "v").await.unwrap();
         let ttl = Ttl::from_ms(3 * timeout.as_millis() as u64).unwrap();
@@ -57,7 +82,15 @@ impl Modest {
         }
         let shard = group.shards().remove(0);
         let node = StoreServiceClient::new(channel::lazy(&node.address().parse().unwrap(), None));
-        Modest { node, keys, large, timeout, lock: lock.into(), worker: (group, shard).into() }
+        Modest {
+            node,
+            keys,
+            large,
+            timeout,
+            lock: lock.into(),
+            worker: (group, shard).into(),
+            redis: Arc::new(redis.into()),
+        }
     }
 
     /// What it has lost.
@@ -88,6 +121,15 @@ impl Modest {
                     count += page.items.len();
                 }
                 assert!(count >= 2, "{count} keys");
+            }
+            Use::Message => {
+                let [publisher, subscriber] = &mut *self.redis.lock().await;
+                let both = async {
+                    exchange(publisher, "PUBLISH modest v\r\n", 1).await?;
+                    exchange(subscriber, "", 7).await
+                };
+                let late = |_elapsed| Status::deadline_exceeded("no message");
+                tokio::time::timeout(self.timeout, both).await.map_err(late)??;
             }
             Use::Watch => {
                 let scope = Some(watch_request::Scope::Key(keys[3].clone().into()));

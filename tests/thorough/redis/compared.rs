@@ -54,6 +54,53 @@ fn generated_commands_get_the_same_replies_as_from_redis() {
     assert!(differences.is_empty(), "{}", differences.join("\n\n"));
 }
 
+#[test]
+fn a_subscriber_gets_the_same_replies_and_messages_as_from_redis() {
+    let rig = Rig::new();
+    let Some((_redis, address)) = rig.redis_server() else { return };
+    // With other nodes, the counts would depend on their answering in time.
+    let node = rig.ring_of(1).remove(0);
+    let mut servers = [node.address(), address].map(|address| [connect_to(&address), connect_to(&address)]);
+    for seed in 0..setting("REDIS_SEEDS").unwrap_or(20) {
+        let mut generator = Generator::new(seed);
+        for [subscriber, _] in &mut servers {
+            assert_eq!(subscriber.say("RESET"), "RESET");
+            subscriber.say(&format!("HELLO {}", 2 + seed % 2));
+        }
+        for command in (0..STEPS).map(|_| generator.of_subscriber()) {
+            let [ours, theirs] = servers.each_mut().map(|connections| outputs(connections, &command));
+            assert_eq!(ours, theirs, "seed {seed}: {command:?}");
+        }
+    }
+}
+
+/// What a subscriber and a publisher get after a command of one of them. Channels come in any order.
+fn outputs([subscriber, publisher]: &mut [Connection; 2], command: &[String]) -> Vec<String> {
+    let (packed, mut all) = (redis::cmd(&command[0]).arg(&command[1..]).get_packed_command(), Vec::new());
+    if command[0].starts_with("PUB") {
+        publisher.send_packed_command(&packed).unwrap();
+        all.push(comparable(
+            if command[1] == "CHANNELS" { "KEYS" } else { "" },
+            &publisher.recv_response().unwrap(),
+        ));
+    } else {
+        subscriber.send_packed_command(&packed).unwrap();
+    }
+    // Its confirmation follows all earlier messages.
+    subscriber.send_packed_command(b"UNSUBSCRIBE end\r\n").unwrap();
+    while all.last().is_none_or(|last: &String| !last.contains("end")) {
+        all.push(match subscriber.recv_response().unwrap() {
+            Value::Push { kind, data } => format!("push {kind} {}", comparable("", &Value::Array(data))),
+            other => comparable("", &other),
+        });
+    }
+    if command.len() == 1 && command[0].contains("UNSUB") {
+        all = all.iter().flat_map(|reply| reply.split([',', ']'])).map(String::from).collect();
+    }
+    all.sort();
+    all
+}
+
 /// The first difference. Odd seeds use version 3 of the protocol.
 fn compare(seed: u64, ours: Connection, theirs: Connection) -> Option<String> {
     let mut generator = Generator::new(seed);

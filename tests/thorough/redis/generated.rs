@@ -4,7 +4,7 @@
 //! `|`. A command gets up to three of them, in any order.
 
 use rand::rngs::StdRng;
-use rand::seq::IndexedRandom;
+use rand::seq::{IndexedRandom, IteratorRandom};
 use rand::{RngExt, SeedableRng};
 
 /// A name and its arguments.
@@ -39,6 +39,13 @@ const EXACT_TEMPLATES: &str = "
     ZADD names 0 m 0 m 0 m; ZRANGEBYLEX names l l | LIMIT i i; ZREVRANGEBYLEX names l l; ZLEXCOUNT names l l
     ZRANGE names l l BYLEX | REV | LIMIT i i | WITHSCORES; ZREMRANGEBYLEX names l l
     CLIENT SETNAME m; CLIENT GETNAME; EVALSHA ffffffffffffffffffffffffffffffffffffffff 1 k; NOTHING k
+    PUBSUB NUMSUB | m | m; PUBSUB CHANNELS | g; PUBSUB NUMPAT
+";
+
+const SUBSCRIBER_TEMPLATES: &str = "
+    SUBSCRIBE c | c; PSUBSCRIBE g | g; UNSUBSCRIBE | c; UNSUBSCRIBE; PUNSUBSCRIBE | g; PUNSUBSCRIBE; SUBSCRIBE; PING | v
+    GET k; PUBLISH c v; PUBLISH c v; PUBLISH c v; PUBLISH c v; PUBLISH c; PUBSUB NUMSUB | c | c; PUBSUB CHANNELS | g
+    PUBSUB NUMPAT
 ";
 
 const ODD: [&str; 12] = [
@@ -69,6 +76,8 @@ fn words(letter: &str) -> &'static [&'static str] {
         "z" => &["z1", "z1", "z1", "z2", "z2", "z2", "s2"],
         "v" => &["1", "25", "-3", "text", "", "9223372036854775807", "two words", "ä\r\n"],
         "m" => &["a", "b", "ab", "c", "1", "10", "2", ""],
+        // Channels. In Redis, `*` doesn't match an empty one.
+        "c" => &["a", "b", "ab", "c", "1", "k1"],
         "g" => &["*", "a*", "?", "[a-c]*", "[^k]?", "*1", "\\a", "[b"],
         "d" => &["0", "0", "1", "15"],
         // Positions, amounts, and counts that take nothing or all.
@@ -104,6 +113,12 @@ impl Generator {
         Generator { random: StdRng::seed_from_u64(seed), templates }
     }
 
+    /// A command of a client that subscribes and publishes.
+    pub(super) fn of_subscriber(&mut self) -> Command {
+        let template = SUBSCRIBER_TEMPLATES.trim().split([';', '\n']).choose(&mut self.random).unwrap();
+        self.filled(template)
+    }
+
     /// One command, or a few between `MULTI` and its end.
     pub(super) fn step(&mut self) -> Vec<Command> {
         if !self.random.random_ratio(1, 20) {
@@ -114,13 +129,17 @@ impl Generator {
         [vec![vec!["MULTI".into()]], inside, vec![vec![end.into()]]].concat()
     }
 
-    fn command(&mut self) -> Command {
-        let (template, is_exact) = *self.templates.choose(&mut self.random).unwrap();
+    fn filled(&mut self, template: &str) -> Command {
         let parts: Vec<_> = template.split('|').collect();
         let options: Vec<_> =
             (0..self.random.random_range(0..4)).filter_map(|_| parts[1..].choose(&mut self.random)).collect();
         let letters = std::iter::once(&parts[0]).chain(options).flat_map(|part| part.split_whitespace());
-        let mut command: Command = letters.map(|letter| self.word(letter)).collect();
+        letters.map(|letter| self.word(letter)).collect()
+    }
+
+    fn command(&mut self) -> Command {
+        let (template, is_exact) = *self.templates.choose(&mut self.random).unwrap();
+        let mut command = self.filled(template);
         let (odd, at) =
             (ODD.choose(&mut self.random).unwrap().to_string(), self.random.random_range(0..command.len()));
         let has_keys_only = command.get(1).is_some_and(|key| KEYS.contains(&&**key))

@@ -1,6 +1,8 @@
 //! What keys have while several commands work on them as one change, and the commands whose keys depend on each other.
 
 use super::action::{Action, Workspace, keeping_expiry};
+use super::pubsub::Message;
+use super::pubsub::channels::Channels;
 use super::reply::Reply;
 use super::structures::{Combination, Indexed, Output, Range, Read, Shown, Write};
 use super::undeclared::Undeclared;
@@ -23,6 +25,15 @@ const MAX_UNENCODED_BYTES: usize = 8 << 20;
 
 const GROWN_TOO_MUCH: &str =
     "OOM the commands of one change add at most 64 MiB to their values; nothing was done: send fewer at once";
+
+/// The most bytes of the messages of one script.
+const MAX_MESSAGES_BYTES: usize = 2 << 20;
+
+const TOO_MANY_MESSAGES: &str =
+    "ERR the messages of a script have at most 2 MiB together: publish fewer at once";
+
+const UNEXPECTED_MESSAGE: &str = "ERR a script can publish only if its text or an argument has the word PUBLISH, and \
+    its client uses a node of version 0.7.0 or newer";
 
 const UNLOCKED: &str = "ERR an internal error on this node: a command uses a key that is not locked";
 
@@ -99,6 +110,12 @@ pub struct Contents {
     growth: isize,
     /// The size of the structures that wait to be encoded.
     unencoded_bytes: usize,
+    /// Where scripts may publish; `None` unless the node that has their client expects messages.
+    channels: Option<Arc<Channels>>,
+    /// What the running script has published, and the size of that.
+    messages: (Vec<Message>, usize),
+    /// The last command that a script has called in vain, because there is no such command.
+    pub(super) lacked: Option<String>,
 }
 
 #[derive(Clone)]
@@ -134,8 +151,42 @@ impl Contents {
         let keys = keys
             .into_iter()
             .map(|(key, record)| (key, Content { record, unencoded: None, has_changed: false }));
-        let (undeclared, missed) = Default::default();
-        Contents { keys: keys.collect(), undeclared, missed, time, workspace, growth: 0, unencoded_bytes: 0 }
+        let (undeclared, missed, growth, unencoded_bytes, channels, messages, lacked) = Default::default();
+        let keys = keys.collect();
+        Contents {
+            keys,
+            undeclared,
+            missed,
+            time,
+            workspace,
+            growth,
+            unencoded_bytes,
+            channels,
+            messages,
+            lacked,
+        }
+    }
+
+    /// Lets scripts publish on these channels.
+    pub(super) fn allow_channels(&mut self, channels: Channels) {
+        self.channels = Some(Arc::new(channels));
+    }
+
+    /// Keeps a message of a script until that has ended.
+    pub(super) fn publish(&mut self, channel: &Bytes, payload: &Bytes) -> Result<(), String> {
+        let message = self.channels.as_ref().ok_or(UNEXPECTED_MESSAGE)?.message(channel, payload)?;
+        let (messages, bytes) = &mut self.messages;
+        if *bytes + message.bytes() > MAX_MESSAGES_BYTES {
+            return Err(TOO_MANY_MESSAGES.into());
+        }
+        *bytes += message.bytes();
+        messages.push(message);
+        Ok(())
+    }
+
+    /// The messages of the last script, if that has succeeded.
+    pub(super) fn take_messages(&mut self) -> Vec<Message> {
+        std::mem::take(&mut self.messages).0
     }
 
     /// Lets scripts use these keys, which an earlier run has missed.
@@ -173,8 +224,10 @@ impl Contents {
     pub fn part(&self, declared: &[Bytes]) -> Self {
         let keys = declared.iter().cloned().chain(self.undeclared.iter().map(|(key, _)| key));
         let keys = keys.filter_map(|key| self.keys.get(&key).map(|content| (key, content.clone()))).collect();
-        let (undeclared, missed) = (self.undeclared.clone(), Undeclared::default());
-        Contents { keys, undeclared, missed, workspace: self.workspace.clone(), ..*self }
+        let (undeclared, channels, workspace) =
+            (self.undeclared.clone(), self.channels.clone(), self.workspace.clone());
+        let (missed, messages, lacked) = Default::default();
+        Contents { keys, undeclared, missed, workspace, channels, messages, lacked, ..*self }
     }
 
     /// Takes over what a [part](Contents::part) has missed. That also counts if its script has failed.
@@ -186,6 +239,7 @@ impl Contents {
     pub fn merge(&mut self, mut part: Contents) {
         self.merge_missed(&mut part);
         self.keys.extend(part.keys);
+        (self.messages, self.lacked) = (part.messages, part.lacked.or(self.lacked.take()));
         (self.workspace, self.growth, self.unencoded_bytes) =
             (part.workspace, part.growth, part.unencoded_bytes);
     }

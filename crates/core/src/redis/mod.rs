@@ -1,4 +1,4 @@
-//! What the commands of Redis do with keys.
+//! What the commands of Redis do.
 //!
 //! A node's front end for Redis has the sockets, and runs Lua. All that depends on a value is stated here, once.
 //! It runs on the records that a read has returned, or on the coordinator while the keys are locked.
@@ -14,6 +14,8 @@
 //! | [`contents`] | applies commands to keys, also those that concern several |
 //! | [`script`] | says which keys a script has, and carries out its commands |
 //! | [`undeclared`] | collects the keys that a script uses without declaring them |
+//! | [`pubsub`] | sends messages to their subscribers at all nodes |
+//! | [`sentinel`] | names the node that clients should use |
 //! | [`number`] | reads and writes numbers |
 //! | [`pattern`] | tells which keys match |
 //! | [`reply`] | has the replies, and their form in the protocol |
@@ -27,8 +29,10 @@ pub mod number;
 pub mod pattern;
 pub mod pipeline;
 pub mod program;
+pub mod pubsub;
 pub mod reply;
 pub mod resp;
 pub mod script;
+pub mod sentinel;
 pub mod structures;
 pub mod undeclared;

@@ -9,7 +9,7 @@ use bytes::Bytes;
 const STEPS_PER_BYTE: usize = 8;
 
 /// See the module's documentation. It is read while it is matched, so it needs no memory besides its text.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Pattern(Bytes);
 
 impl Pattern {
@@ -22,6 +22,10 @@ impl Pattern {
             true => Err(format!("ERR a pattern of this command has at most {most} bytes")),
             false => Ok(Pattern(text)),
         }
+    }
+
+    pub fn text(&self) -> &Bytes {
+        &self.0
     }
 
     /// The bytes with which all matching keys begin.

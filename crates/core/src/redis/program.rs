@@ -6,11 +6,15 @@
 //! replies in their [internal form](Version::Internal). If the program fails as a whole, the output is one error, and
 //! nothing changes. The same holds if it has missed [undeclared](Undeclared) keys. Its next run is a transaction, whose
 //! program names them with `LOCKED keys`.
+//!
+//! Scripts may publish after `CHANNELS prefixes`, which older nodes can't read. Their messages come with their replies.
+//! If a script has caught the error for an unknown command, its name follows the replies, between two zero bytes.
 
 use super::action::Action;
 use super::commands::{Known, Part};
 use super::contents::Contents;
 use super::number::integer;
+use super::pubsub::channels::Channels;
 use super::reply::{Reply, Version, encode_command};
 use super::resp::{Parser, Received};
 use super::script::Script;
@@ -41,6 +45,20 @@ pub fn failed(why: String) -> Ended {
     let mut output = BytesMut::new();
     Reply::Error(why).encode(Version::Internal, &mut output);
     (output.freeze(), None)
+}
+
+/// Whether this output says that the coordinator can't read its program.
+pub fn is_unreadable(output: &[u8]) -> bool {
+    output.strip_prefix(b"-").and_then(|it| it.strip_suffix(b"\r\n")) == Some(UNKNOWN_COMMAND.as_bytes())
+}
+
+/// Removes the name of a command that a script has lacked from the end of an output.
+pub(super) fn take_lacked(output: &mut Bytes) -> Option<String> {
+    let rest = output.strip_suffix(b"\0")?;
+    let end = rest.iter().rposition(|byte| *byte == 0)?;
+    let name = String::from_utf8_lossy(&rest[end + 1..]).into_owned();
+    output.truncate(end);
+    Some(name)
 }
 
 /// A program in progress. It comes from another node, so it may be anything.
@@ -94,6 +112,10 @@ impl Running {
                     self.contents.allow(Undeclared::decode(keys.clone()).ok_or(UNKNOWN_COMMAND)?);
                     continue;
                 }
+                (None, b"CHANNELS", prefixes) => {
+                    self.contents.allow_channels(Channels(prefixes.to_vec()));
+                    continue;
+                }
                 (None, b"SELECT", [number]) => {
                     self.database = integer(number).ok().and_then(Database::new).ok_or(UNKNOWN_COMMAND)?;
                     continue;
@@ -125,11 +147,16 @@ impl Running {
     /// A command that fails changes nothing, and the others still count.
     pub fn reply(&mut self, reply: Result<Reply, String>) -> Result<(), String> {
         self.contents.check_growth()?;
-        reply.unwrap_or_else(Reply::Error).encode(Version::Internal, &mut self.output);
+        let (messages, reply) = (self.contents.take_messages(), reply.unwrap_or_else(Reply::Error));
+        let reply = if messages.is_empty() { reply } else { Reply::Publishing(Box::new((messages, reply))) };
+        reply.encode(Version::Internal, &mut self.output);
         if self.output.len() > MAX_PROGRAM_BYTES { Err(TOO_LARGE.into()) } else { Ok(()) }
     }
 
-    pub fn end(self) -> Ended {
+    pub fn end(mut self) -> Ended {
+        if let Some(name) = &self.contents.lacked {
+            self.output.extend_from_slice(format!("\0{name}\0").as_bytes());
+        }
         match self.contents.missed() {
             missed if missed.is_empty() => (self.output.freeze(), Some(self.contents)),
             missed => (missed.output(), None),
@@ -137,15 +164,20 @@ impl Running {
     }
 }
 
-/// The program for these parts. `client` is set if they have scripts, which may also use the `undeclared` keys.
+/// The program for these parts. `client` is set if they have scripts, which may also use the `undeclared` keys, and
+/// publish on the `channels`.
 pub(super) fn write<'a>(
-    parts: impl Iterator<Item = &'a Part>,
+    parts: impl Iterator<Item = &'a Part> + Clone,
     client: Option<u64>,
     undeclared: Option<&Undeclared>,
+    channels: impl FnOnce() -> Channels,
 ) -> Result<Bytes, String> {
     let mut program = BytesMut::new();
     if let Some(client) = client {
         encode_command(&[b"CLIENT", &client.to_be_bytes()], &[], &mut program);
+        if parts.clone().any(|part| matches!(&part.action, Action::Run(script) if script.may_publish())) {
+            encode_command(&[b"CHANNELS"], &channels().0, &mut program);
+        }
     }
     if let Some(undeclared) = undeclared {
         encode_command(&[b"LOCKED", &undeclared.encode()], &[], &mut program);

@@ -1,5 +1,6 @@
 //! Replies, and their form in the Redis protocol, RESP. The versions 2 and 3 of the protocol differ only here.
 
+use super::pubsub::Message;
 use bytes::{Bytes, BytesMut};
 use std::borrow::Cow;
 
@@ -15,7 +16,7 @@ pub enum Version {
     /// It has maps, sets, scores, and a null of its own.
     Three,
     /// For the output of programs, which becomes one of the others later. It has the null of version 2, the other
-    /// types of version 3, and `&` for [pairs](Reply::Pairs).
+    /// types of version 3, `&` for [pairs](Reply::Pairs), and `^` for [messages](Reply::Publishing).
     Internal,
 }
 
@@ -45,6 +46,10 @@ pub enum Reply {
     Score(Bytes),
     /// A reply that has its client's form already. See [`Reply::compact`].
     Encoded(Bytes),
+    /// What a subscriber gets. In version 2, a list.
+    Push(Vec<Reply>),
+    /// The messages of a script, and the reply that its client gets when they are sent.
+    Publishing(Box<(Vec<Message>, Reply)>),
 }
 
 impl Reply {
@@ -99,7 +104,10 @@ impl Reply {
         let inside = match self {
             Reply::Text(text) | Reply::Score(text) | Reply::Encoded(text) => text.len(),
             Reply::Error(text) => text.len(),
-            Reply::List(all) | Reply::Set(all) => sum(all.iter()),
+            Reply::List(all) | Reply::Set(all) | Reply::Push(all) => sum(all.iter()),
+            Reply::Publishing(it) => {
+                it.0.iter().map(Message::bytes).sum::<usize>() + sum([&it.1].into_iter())
+            }
             Reply::Map(all) | Reply::Pairs(all) => sum(all.iter().flat_map(|(key, value)| [key, value])),
             Reply::Word(text) => text.len(),
             Reply::Integer(_) | Reply::Null | Reply::NullList | Reply::ListOf(_) => 0,
@@ -122,12 +130,19 @@ impl Reply {
             Reply::Null => line('$', -1),
             Reply::NullList => line('*', -1),
             Reply::ListOf(count) => line('*', *count as i64),
-            Reply::List(all) | Reply::Set(all) => {
-                line(
-                    if matches!(self, Reply::Set(_)) && version != Version::Two { '~' } else { '*' },
-                    all.len() as i64,
-                );
+            Reply::List(all) | Reply::Set(all) | Reply::Push(all) => {
+                let sign = match self {
+                    Reply::Set(_) if version != Version::Two => '~',
+                    Reply::Push(_) if version != Version::Two => '>',
+                    _ => '*',
+                };
+                line(sign, all.len() as i64);
                 all.iter().for_each(|reply| reply.encode(version, out));
+            }
+            Reply::Publishing(it) => {
+                line('^', it.0.len() as i64);
+                it.0.iter().flat_map(|it| [&it.channel, &it.payload]).for_each(|text| encode_text(text, out));
+                it.1.encode(version, out);
             }
             Reply::Map(all) | Reply::Pairs(all) => {
                 let (count, is_map) = (all.len() as i64, matches!(self, Reply::Map(_)));
@@ -176,6 +191,16 @@ impl Reply {
                 let pairs =
                     (0..line.parse::<usize>().ok()?).map(|_| next().zip(next())).collect::<Option<_>>()?;
                 if *sign == b'%' { Reply::Map(pairs) } else { Reply::Pairs(pairs) }
+            }
+            b'^' if depth == 0 => {
+                let mut text = || {
+                    if let Reply::Text(text) = Reply::decode(all, at, DEEPEST)? { Some(text) } else { None }
+                };
+                let messages = (0..line.parse::<usize>().ok()?)
+                    .map(|_| Some(Message { channel: text()?, payload: text()? }));
+                let messages = messages.collect::<Option<Vec<_>>>().filter(|it| !it.is_empty())?;
+                all.get(*at).filter(|next| *next != sign)?;
+                Reply::Publishing(Box::new((messages, Reply::decode(all, at, 0)?)))
             }
             _ => return None,
         })

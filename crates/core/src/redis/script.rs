@@ -61,6 +61,14 @@ impl Script {
         self.keys.iter().map(|key| key.slice_ref(Database::of(key).1))
     }
 
+    /// Whether its text or one of its arguments names the command `PUBLISH`.
+    pub fn may_publish(&self) -> bool {
+        const NAME: &[u8] = b"publish";
+        let is_name = |text: &[u8]| text.eq_ignore_ascii_case(NAME);
+        self.source.windows(NAME.len()).any(|it| it[0] | 0x20 == NAME[0] && is_name(it))
+            || self.arguments.iter().any(|it| is_name(it))
+    }
+
     /// Appends the command that runs it.
     pub fn encode(&self, out: &mut BytesMut) {
         let name = if self.read_only { "EVAL_RO" } else { "EVAL" };
@@ -76,10 +84,19 @@ impl Script {
                 (b"time", []) => Ok(Reply::time(contents.time().now_ms)),
                 (b"ping", []) => Ok(Reply::Word("PONG".into())),
                 (b"ping" | b"echo", [text]) => Ok(Reply::Text(text.clone())),
+                (b"publish", _) if self.read_only => {
+                    Err("ERR a read-only script can't publish: use EVAL".into())
+                }
+                // The message is sent after the commit, so no subscriber has got it yet.
+                (b"publish", [channel, payload]) => {
+                    contents.publish(channel, payload).map(|()| Reply::Integer(0))
+                }
+                (b"publish", _) => Err(wrong_number("publish")),
                 (name, _) => {
                     let name = String::from_utf8_lossy(&name[..name.len().min(64)]);
                     let why = left_out(&name)
-                        .unwrap_or_else(|| "it can use the commands for keys, and TIME".into());
+                        .unwrap_or_else(|| "it can use the commands for keys, PUBLISH and TIME".into());
+                    contents.lacked = Some(name.replace('\0', ""));
                     Err(format!("{UNKNOWN}{name}' called from script: {why}"))
                 }
             };

@@ -503,7 +503,7 @@ pub struct Health {
     /// When the last complete backup began that it has heard of, in milliseconds since 1970; absent if there is none.
     #[prost(uint64, optional, tag = "9")]
     pub backed_up_at_ms: ::core::option::Option<u64>,
-    /// The last 16 commands of Redis that clients have sent within a day, and that it doesn't have.
+    /// The last 16 commands or features of Redis that clients have asked for within a day, and that it doesn't have.
     #[prost(message, repeated, tag = "10")]
     pub unsupported: ::prost::alloc::vec::Vec<UnsupportedCommand>,
     /// Whether it was asked to leave or to stop.
@@ -528,6 +528,19 @@ pub struct Health {
     /// is unknown.
     #[prost(uint64, optional, tag = "17")]
     pub memory_limit_bytes: ::core::option::Option<u64>,
+    /// Up to 64 hashes, sets and sorted sets that commands have changed here, and that are nearly full.
+    #[prost(message, repeated, tag = "18")]
+    pub full_keys: ::prost::alloc::vec::Vec<FullKey>,
+}
+/// A hash, set or sorted set that has at least three quarters of the size of the largest value.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FullKey {
+    /// The key as it is stored; empty if the caller may not read it.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    /// The size of its value.
+    #[prost(uint64, tag = "2")]
+    pub bytes: u64,
 }
 /// The clients at one IP address that speak one protocol.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

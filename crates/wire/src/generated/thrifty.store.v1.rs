@@ -1205,7 +1205,7 @@ pub struct LinkHello {
     pub admits: bool,
 }
 /// One question.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Question {
     /// The number of the question, unique on the link. The answer has the same number.
     #[prost(uint64, tag = "1")]
@@ -1217,13 +1217,13 @@ pub struct Question {
     #[prost(fixed64, tag = "8")]
     pub trace_low: u64,
     /// The question. `write`, `read`, `page` and `prepare` are for nodes up to version 0.2.0, which know no `batch`.
-    #[prost(oneof = "question::Ask", tags = "2, 3, 4, 5, 6, 9, 10")]
+    #[prost(oneof = "question::Ask", tags = "2, 3, 4, 5, 6, 9, 10, 11")]
     pub ask: ::core::option::Option<question::Ask>,
 }
 /// Nested message and enum types in `Question`.
 pub mod question {
     /// The question. `write`, `read`, `page` and `prepare` are for nodes up to version 0.2.0, which know no `batch`.
-    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
     pub enum Ask {
         /// Store this record.
         #[prost(message, tag = "2")]
@@ -1246,6 +1246,9 @@ pub mod question {
         /// Many questions for the replica. Only if the node has sent the header `thrifty-batches` when it accepted the link.
         #[prost(message, tag = "10")]
         Batch(super::BatchQuestion),
+        /// Only if the node has sent the header `thrifty-redis` when it accepted the link.
+        #[prost(message, tag = "11")]
+        Redis(::prost::alloc::boxed::Box<super::RedisQuestion>),
     }
 }
 /// Up to 128 questions for a replica. The first has the number of the Question, and the others count up from it. Each
@@ -1541,7 +1544,7 @@ pub struct Answer {
     /// The answer.
     #[prost(
         oneof = "answer::Answer",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28"
     )]
     pub answer: ::core::option::Option<answer::Answer>,
 }
@@ -1631,7 +1634,182 @@ pub mod answer {
         /// The value or the page has this size, which exceeds the allowance of the question or of the forwarded get.
         #[prost(uint32, tag = "27")]
         OverAllowance(u32),
+        /// The answer to a RedisQuestion.
+        #[prost(message, tag = "28")]
+        Redis(::prost::alloc::boxed::Box<super::RedisAnswer>),
     }
+}
+/// What a node asks another one for its clients of Redis.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RedisQuestion {
+    /// The question.
+    #[prost(oneof = "redis_question::Ask", tags = "1, 2, 3, 4, 5, 6, 7")]
+    pub ask: ::core::option::Option<redis_question::Ask>,
+}
+/// Nested message and enum types in `RedisQuestion`.
+pub mod redis_question {
+    /// The question.
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Ask {
+        /// Deliver these messages.
+        #[prost(message, tag = "1")]
+        Push(super::Push),
+        /// Say whether you are fit to be a master. It has the failures that the caller knows.
+        #[prost(message, tag = "2")]
+        Check(super::Fitness),
+        /// Count the subscribers of the channels that begin with this.
+        #[prost(bytes, tag = "3")]
+        ChannelsWith(::prost::bytes::Bytes),
+        /// Count those of these channels. Their numbers are 0 here.
+        #[prost(message, tag = "4")]
+        Channels(super::Topics),
+        /// Count those of all patterns.
+        #[prost(message, tag = "5")]
+        Patterns(super::Nothing),
+        /// Return the script with this SHA-1, in hexadecimal digits.
+        #[prost(string, tag = "6")]
+        Script(::prost::alloc::string::String),
+        /// Forget all scripts.
+        #[prost(message, tag = "7")]
+        FlushScripts(super::Nothing),
+    }
+}
+/// The answer to a RedisQuestion.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RedisAnswer {
+    /// Absent after `flush_scripts`, and for a script that the node doesn't have.
+    #[prost(oneof = "redis_answer::Answer", tags = "1, 2, 3, 4")]
+    pub answer: ::core::option::Option<redis_answer::Answer>,
+}
+/// Nested message and enum types in `RedisAnswer`.
+pub mod redis_answer {
+    /// Absent after `flush_scripts`, and for a script that the node doesn't have.
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Answer {
+        /// The answer to `push`.
+        #[prost(message, tag = "1")]
+        Ack(super::PushAck),
+        /// The answer to `check`.
+        #[prost(message, tag = "2")]
+        Fitness(super::Fitness),
+        /// The channels or patterns that have subscribers.
+        #[prost(message, tag = "3")]
+        Topics(super::Topics),
+        /// The answer to `script`.
+        #[prost(message, tag = "4")]
+        Script(super::Script),
+    }
+}
+/// The next messages that clients have published at the caller. Without any, it is a poll for the caller's gaps.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Push {
+    /// A random number of the caller's process.
+    #[prost(fixed64, tag = "1")]
+    pub stream: u64,
+    /// The number of the first message in that stream.
+    #[prost(uint64, tag = "2")]
+    pub first: u64,
+    /// The messages, in order.
+    #[prost(message, repeated, tag = "3")]
+    pub messages: ::prost::alloc::vec::Vec<Published>,
+    /// The gaps of all members in this stream, unless the called node has confirmed them.
+    #[prost(message, repeated, tag = "4")]
+    pub gaps: ::prost::alloc::vec::Vec<Gap>,
+}
+/// A message of pub/sub.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Published {
+    /// Its channel.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub channel: ::prost::bytes::Bytes,
+    /// What it says.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub payload: ::prost::bytes::Bytes,
+}
+/// Messages that a member will not be sent, although they were acknowledged.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Gap {
+    /// The id of that member: 16 bytes.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub node: ::prost::bytes::Bytes,
+    /// See Push.stream.
+    #[prost(fixed64, tag = "2")]
+    pub stream: u64,
+    /// The number after the last of them.
+    #[prost(uint64, tag = "3")]
+    pub end: u64,
+}
+/// The answer to a Push.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PushAck {
+    /// The epoch of the node that answers.
+    #[prost(uint64, tag = "1")]
+    pub epoch: u64,
+    /// Whether the caller is missing in that layout.
+    #[prost(bool, tag = "2")]
+    pub is_stranger: bool,
+    /// For each message, how many subscribers have got it.
+    #[prost(uint32, repeated, tag = "3")]
+    pub counts: ::prost::alloc::vec::Vec<u32>,
+    /// The stream of the node that answers.
+    #[prost(fixed64, tag = "4")]
+    pub stream: u64,
+    /// The number of its next message.
+    #[prost(uint64, tag = "5")]
+    pub end: u64,
+    /// The caller's gaps, in all streams.
+    #[prost(message, repeated, tag = "6")]
+    pub gaps: ::prost::alloc::vec::Vec<Gap>,
+}
+/// What a node knows as a Sentinel.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Fitness {
+    /// In an answer: whether clients should use this node.
+    #[prost(bool, tag = "1")]
+    pub is_fit: bool,
+    /// The latest failure of each member that has had one within a minute.
+    #[prost(message, repeated, tag = "2")]
+    pub failures: ::prost::alloc::vec::Vec<MemberFailure>,
+}
+/// A member has been failing for two seconds, or leaves.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MemberFailure {
+    /// Its id: 16 bytes.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub node: ::prost::bytes::Bytes,
+    /// When that was last so, in milliseconds since 1970 by the ring's time.
+    #[prost(uint64, tag = "2")]
+    pub at_ms: u64,
+}
+/// Channels or patterns.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Topics {
+    /// As many as fit into a megabyte.
+    #[prost(message, repeated, tag = "1")]
+    pub topics: ::prost::alloc::vec::Vec<Topic>,
+    /// Whether there are more.
+    #[prost(bool, tag = "2")]
+    pub is_cut: bool,
+}
+/// A channel or a pattern.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Topic {
+    /// Its name.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub name: ::prost::bytes::Bytes,
+    /// The number of its subscribers.
+    #[prost(uint64, tag = "2")]
+    pub subscribers: u64,
+}
+/// A script of Redis.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Script {
+    /// Its text.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub source: ::prost::bytes::Bytes,
+    /// The milliseconds since a client has last sent that text.
+    #[prost(uint64, tag = "2")]
+    pub age_ms: u64,
 }
 /// Asks an owner which records it has stored, for a watch.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -1,4 +1,4 @@
-//! The scripts that a node remembers, so that clients can name them by their hashes.
+//! The commands that name scripts by their hashes. The store remembers the scripts.
 
 #![expect(clippy::disallowed_methods, reason = "compiling has a limit in real time")]
 
@@ -9,16 +9,12 @@ use crate::core::redis::commands::{Command, wrong_number};
 use crate::core::redis::reply::Reply;
 use crate::core::redis::script::Script;
 use crate::gateway::offload::processor_time;
+use crate::store;
+use crate::store::redis::Remembered;
 use bytes::Bytes;
+use futures_util::future::join_all;
 use parking_lot::Mutex;
-use std::collections::HashMap;
 use std::time::{Duration, Instant};
-
-/// The most bytes of scripts that a node remembers. Then it forgets all, and clients send theirs again.
-const REMEMBERED_BYTES: usize = 4 << 20;
-
-/// The same for the number of scripts.
-const REMEMBERED: usize = 1000;
 
 /// `SCRIPT LOAD` compiles on the task of its connection, and one of this many parts of the time may go to that.
 const COMPILING_SHARE: u32 = 20;
@@ -29,44 +25,50 @@ const COMPILING_AHEAD: Duration = Duration::from_secs(1);
 /// Sets often hold the names of keys, as the tags of a cache do. So a run with an empty set proves nothing.
 const READS_OF_SETS: [&str; 7] = ["smembers", "sscan", "spop", "srandmember", "sunion", "sinter", "sdiff"];
 
-/// The scripts that clients have sent to this node.
-#[derive(Default)]
-pub(in crate::gateway::redis) struct Scripts {
-    /// By their hashes.
-    sources: Mutex<HashMap<String, Remembered>>,
-    /// When the time that `SCRIPT LOAD` has compiled for is within its share again.
-    compiling: Mutex<Option<Instant>>,
+/// One command looks for at most so many scripts at other nodes.
+const MOST_SOUGHT: usize = 16;
+
+/// When the time that `SCRIPT LOAD` has compiled for is within its share again.
+pub(in crate::gateway::redis) type Compiling = Mutex<Option<Instant>>;
+
+/// The scripts of a node.
+pub(in crate::gateway::redis) struct Scripts<'a> {
+    pub(in crate::gateway::redis) known: &'a store::redis::Scripts,
+    pub(in crate::gateway::redis) compiling: &'a Compiling,
 }
 
-#[derive(Clone)]
-struct Remembered {
-    source: Bytes,
-    /// Whether all its runs have declared their keys; `None` before the first one.
-    declares: Option<bool>,
+/// A hash as the store has it.
+fn hash(text: &[u8]) -> Option<String> {
+    let is_one = text.len() == 40 && text.iter().all(u8::is_ascii_hexdigit);
+    is_one.then(|| String::from_utf8_lossy(text).to_ascii_lowercase())
 }
 
-impl Scripts {
+impl Scripts<'_> {
     /// Notes whether a run of a script has used only the keys that it declares.
     pub(in crate::gateway::redis) fn has_run(&self, source: &[u8], declares: bool) {
         let (name, text) = (sha1_hex(source), String::from_utf8_lossy(source).to_ascii_lowercase());
         let declares = declares && !READS_OF_SETS.iter().any(|command| text.contains(command));
-        self.sources.lock().entry(name).and_modify(|it| *it.declares.get_or_insert(true) &= declares);
+        self.known.has_run(&name, declares);
     }
 
-    /// Remembers a script. Returns its hash, and what is known of it.
-    fn add(&self, source: &Bytes) -> (String, Remembered) {
-        let name = sha1_hex(source);
-        let mut all = self.sources.lock();
-        if !all.contains_key(&name) {
-            if all.len() >= REMEMBERED
-                || all.values().map(|it| it.source.len()).sum::<usize>() + source.len() > REMEMBERED_BYTES
-            {
-                all.clear();
-            }
-            all.insert(name.clone(), Remembered { source: Bytes::copy_from_slice(source), declares: None });
-        }
-        let remembered = all[&name].clone();
-        (name, remembered)
+    /// The hashes in a command whose scripts this node lacks.
+    pub(in crate::gateway::redis) fn unknown(&self, name: &str, arguments: &[Bytes]) -> Vec<String> {
+        let named = match (name, arguments) {
+            ("evalsha" | "evalsha_ro", [_, ..]) => &arguments[..1],
+            ("script", [what, all @ ..]) if what.eq_ignore_ascii_case(b"exists") => all,
+            _ => return Vec::new(),
+        };
+        named
+            .iter()
+            .filter_map(|it| hash(it))
+            .filter(|it| self.known.get(it).is_none())
+            .take(MOST_SOUGHT)
+            .collect()
+    }
+
+    /// Asks the other members for these.
+    pub(in crate::gateway::redis) async fn find(&self, hashes: &[String]) {
+        join_all(hashes.iter().map(|hash| self.known.find(hash, sha1_hex))).await;
     }
 
     /// Carries out `SCRIPT LOAD`. If there is no time to compile a script, its errors show when it runs.
@@ -81,12 +83,13 @@ impl Scripts {
             );
             checked?;
         }
-        Ok(self.add(source).0)
+        let name = sha1_hex(source);
+        self.known.add(&name, source);
+        Ok(name)
     }
 
     fn named(&self, name: &[u8]) -> Option<Remembered> {
-        let name = std::str::from_utf8(name).ok()?.to_ascii_lowercase();
-        self.sources.lock().get(&name).cloned()
+        self.known.get(&hash(name)?)
     }
 
     /// Reads the arguments of `EVAL` or `EVALSHA`.
@@ -109,24 +112,24 @@ impl Scripts {
             (Some(Flags { no_writes }), _) => no_writes,
             (None, read_only) => read_only,
         };
-        let declares = named.unwrap_or_else(|| self.add(&source).1).declares == Some(true);
+        let declares =
+            named.unwrap_or_else(|| self.known.add(&sha1_hex(&source), &source)).declares == Some(true);
         Script::command(source, database, &arguments[1..], read_only, declares)
     }
 
-    /// Carries out `SCRIPT`.
-    pub(in crate::gateway::redis) fn manage(&self, arguments: &[Bytes]) -> Result<Reply, String> {
-        let Some((what, rest)) = arguments.split_first() else { return Err(wrong_number("script")) };
-        Ok(match (what.to_ascii_lowercase().as_slice(), rest) {
-            (b"load", [source]) => Reply::text(self.load(source)?),
+    /// Carries out `SCRIPT LOAD` or `SCRIPT EXISTS`; `None` for any other subcommand.
+    pub(in crate::gateway::redis) fn manage(
+        &self,
+        what: &[u8],
+        rest: &[Bytes],
+    ) -> Option<Result<Reply, String>> {
+        Some(match (what.to_ascii_lowercase().as_slice(), rest) {
+            (b"load", [source]) => self.load(source).map(Reply::text),
             (b"exists", [_, ..]) => {
                 let exists = |name: &Bytes| Reply::Integer(self.named(name).is_some().into());
-                Reply::List(rest.iter().map(exists).collect())
+                Ok(Reply::List(rest.iter().map(exists).collect()))
             }
-            (b"flush", [] | [_]) => {
-                self.sources.lock().clear();
-                Reply::OK
-            }
-            _ => return Err("ERR unknown subcommand or wrong number of arguments for 'script'".into()),
+            _ => return None,
         })
     }
 }

@@ -1,7 +1,7 @@
 //! The commands that thrifty leaves out on purpose.
 
-/// The commands of queues and message buses.
-const LEFT_OUT: [(&str, &str); 4] = [
+/// The commands of queues.
+const LEFT_OUT: [(&str, &str); 3] = [
     (
         "lists",
         "lindex linsert llen lmove lmpop lpop lpos lpush lpushx lrange lrem lset ltrim rpop rpoplpush rpush rpushx",
@@ -11,14 +11,10 @@ const LEFT_OUT: [(&str, &str); 4] = [
         "xack xadd xautoclaim xclaim xdel xgroup xinfo xlen xpending xrange xread xreadgroup xrevrange xsetid xtrim",
     ),
     ("blocking commands", "blmove blmpop blpop brpop brpoplpush bzmpop bzpopmax bzpopmin"),
-    (
-        "pub/sub",
-        "psubscribe publish pubsub punsubscribe spublish ssubscribe subscribe sunsubscribe unsubscribe",
-    ),
 ];
 
 /// Why there is no command of this name, in lower case, if that is on purpose.
 pub fn left_out(name: &str) -> Option<String> {
     let (what, _) = LEFT_OUT.iter().find(|(_, names)| names.split(' ').any(|one| one == name))?;
-    Some(format!("thrifty keeps state, and is no queue or message bus, so it has no {what}"))
+    Some(format!("thrifty keeps state, and is no queue, so it has no {what}"))
 }

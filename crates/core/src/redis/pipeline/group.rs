@@ -1,5 +1,6 @@
 //! A group: the commands that share a request. The request is always at `QUORUM`.
 
+use super::Node;
 use crate::coordinator::Operation;
 use crate::record::MAX_VALUE_BYTES;
 use crate::redis::action::{Action, Watched};
@@ -204,20 +205,18 @@ impl Group {
     }
 
     /// The program of its commands. `client` names their connection.
-    pub(super) fn program(&self, client: u64) -> Result<Bytes, String> {
-        program::write(self.parts(), self.sum.has_scripts.then_some(client), self.undeclared())
+    pub(super) fn program(&self, client: u64, node: &impl Node) -> Result<Bytes, String> {
+        program::write(self.parts(), self.sum.has_scripts.then_some(client), self.undeclared(), || {
+            node.channels()
+        })
     }
 
-    /// The operation of its request, and its state meanwhile. `check_write` fails if the user may not write a key.
+    /// The operation of its request, and its state meanwhile.
     #[inline]
-    pub(super) fn operation(
-        &self,
-        client: u64,
-        check_write: impl FnOnce(&[u8]) -> Result<(), String>,
-    ) -> Result<(Operation, State), String> {
+    pub(super) fn operation(&self, client: u64, node: &impl Node) -> Result<(Operation, State), String> {
         let Sum { writes, has_scripts, .. } = self.sum;
         if self.locking.is_some() {
-            return Ok((Operation::Transact(Arc::new(self.transaction(client)?)), State::Running));
+            return Ok((Operation::Transact(Arc::new(self.transaction(client, node)?)), State::Running));
         }
         if !writes && !has_scripts {
             return Ok((Operation::Get, State::Reading));
@@ -227,10 +226,10 @@ impl Group {
         {
             return Ok((Operation::Change(change), State::Changing));
         }
-        let program = self.program(client)?;
+        let program = self.program(client, node)?;
         // A user who may only read can run a script that turns out to change nothing.
         let denied = if writes {
-            has_scripts.then(|| check_write(self.key()).err()).flatten()
+            has_scripts.then(|| node.check_write(self.key()).err()).flatten()
         } else {
             Some(String::new())
         };
@@ -241,12 +240,12 @@ impl Group {
     }
 
     /// Its transaction, which runs only if the watched keys are unchanged.
-    fn transaction(&self, client: u64) -> Result<Transaction, String> {
+    fn transaction(&self, client: u64, node: &impl Node) -> Result<Transaction, String> {
         let unchanged =
             |(key, watched): &(Bytes, Watched)| Some((key.clone(), Item::Require(*watched.get()?)));
         let conditions = self.watched().iter().map(unchanged).collect::<Option<_>>().ok_or(WATCH_FAILED)?;
         let keys =
             self.parts().flat_map(Part::keys).chain(self.undeclared().into_iter().flat_map(Undeclared::iter));
-        Ok(Transaction::with_program(conditions, self.program(client)?, keys))
+        Ok(Transaction::with_program(conditions, self.program(client, node)?, keys))
     }
 }

@@ -13,6 +13,7 @@
 //! | `credits` | how many requests all connections of a node have in progress |
 //! | `results` | which replies follow from its result |
 //! | `reruns` | whether it runs again, because a script has missed keys |
+//! | `outbox` | when a message is published |
 //! | `order` | when a reply may leave |
 //!
 //! Requests begin in the order of their first commands. They wait only for the limits, for a login or a listing, and
@@ -24,6 +25,7 @@ mod grouping;
 mod limits;
 mod numbered;
 mod order;
+mod outbox;
 mod reruns;
 mod results;
 
@@ -34,6 +36,8 @@ pub use results::{Outcome, Replies};
 use super::action::{Action, Watched};
 use super::commands::{Command, Part};
 use super::number::Random;
+use super::pubsub::Message;
+use super::pubsub::channels::Channels;
 use super::reply::{Reply, Version};
 use crate::coordinator::Request;
 use crate::record::Record;
@@ -46,6 +50,7 @@ use group::{Exec, State};
 use grouping::{Grouping, Sharing};
 use limits::Limits;
 use order::{ReplyQueue, Slot};
+use outbox::Outbox;
 use std::collections::VecDeque;
 
 /// A command or a `MULTI` with more keys is *large*: it is too much work for a thread that serves other connections.
@@ -72,6 +77,9 @@ pub trait Node {
     /// Fails if the user may not write this key.
     fn check_write(&self, key: &[u8]) -> Result<(), String>;
 
+    /// The channels on which the user may publish.
+    fn channels(&self) -> Channels;
+
     /// Whether some node refuses new values for lack of space.
     fn is_any_full(&self) -> bool;
 
@@ -80,6 +88,9 @@ pub trait Node {
 
     /// Notes whether a script has declared all keys that it has used.
     fn script_has_run(&self, source: &Bytes, declares: bool);
+
+    /// Notes that a script has gone on after calling a command that doesn't exist.
+    fn script_has_lacked(&self, command: &str);
 
     /// Begins a request, for [`Pipeline::ended`]. `commands` is the number of commands that share it.
     fn submit(&mut self, number: u64, request: Request, name: &'static str, commands: usize);
@@ -98,12 +109,16 @@ pub trait Node {
 
     /// Begins a listing, for [`Pipeline::listed`].
     fn list(&mut self, listing: Self::Listing, version: Version);
+
+    /// Sends messages after all earlier ones, for [`Pipeline::published`].
+    fn publish(&mut self, slot: u64, messages: Vec<Message>);
 }
 
 /// What a command asks for.
 pub enum Task<L> {
     Command(Command),
     List(L),
+    Publish(Message),
     /// It concerned no key.
     Done(Reply),
 }
@@ -137,6 +152,7 @@ pub struct Pipeline<N: Node> {
     grouping: Grouping,
     limits: Limits,
     replies: ReplyQueue,
+    outbox: Outbox,
     /// The groups before this one have begun.
     begun: u64,
     /// The groups before this one have their tokens.
@@ -154,7 +170,7 @@ pub struct Pipeline<N: Node> {
 impl<N: Node> Pipeline<N> {
     /// `id` is a new random number.
     pub fn new(node: N, id: u64) -> Self {
-        let (grouping, limits, replies, barriers, listing, blocking) = Default::default();
+        let (grouping, limits, replies, outbox, barriers, listing, blocking) = Default::default();
         let (random, begun, hashed, large_until) = (Random(id), 0, 0, 0);
         Pipeline {
             node,
@@ -163,6 +179,7 @@ impl<N: Node> Pipeline<N> {
             grouping,
             limits,
             replies,
+            outbox,
             begun,
             hashed,
             barriers,
@@ -174,7 +191,12 @@ impl<N: Node> Pipeline<N> {
 
     /// Whether results are still to come.
     pub fn is_running(&self) -> bool {
-        self.limits.running > 0 || self.listing.is_some()
+        self.limits.running > 0 || self.listing.is_some() || self.outbox.is_sending()
+    }
+
+    /// Whether all commands have got their replies.
+    pub fn is_idle(&self) -> bool {
+        self.replies.slots.start() == self.replies.slots.end()
     }
 
     /// The number of requests that have never begun.
@@ -255,6 +277,7 @@ impl<N: Node> Pipeline<N> {
             self.grouping.begin_watched(Exec { watched, header, items: tasks.len(), item_slots });
         }
         tasks.into_iter().for_each(|(task, bytes)| self.push(task, "exec", bytes, version));
+        self.outbox.add_multi(header..self.replies.slots.end());
         self.end_change(header);
     }
 
@@ -281,6 +304,10 @@ impl<N: Node> Pipeline<N> {
             Task::Done(reply) => {
                 let slot = self.replies.push(Slot { version, ..Slot::default() });
                 self.replies.fill(slot, reply);
+            }
+            Task::Publish(message) => {
+                let slot = self.replies.push(Slot { bytes, version, ..Slot::default() });
+                self.add_messages(slot, vec![message], None);
             }
             Task::List(listing) => {
                 let slot = self.replies.push(Slot { bytes, version, ..Slot::default() });
@@ -401,20 +428,23 @@ impl<N: Node> Pipeline<N> {
 
     fn begin_request(&mut self, number: u64) {
         if let Err(why) = self.try_request(number) {
-            self.end(number, |_| Reply::Error(why.clone()));
+            self.answer(number, &mut Replies::Same(Reply::Error(why)));
         }
     }
 
     fn try_request(&mut self, number: u64) -> Result<(), String> {
         let group = &mut self.grouping.groups[number];
         if !group.has_keys() {
-            let program =
-                LocalProgram { name: group.name, text: group.program(self.id)?, ..LocalProgram::default() };
+            let program = LocalProgram {
+                name: group.name,
+                text: group.program(self.id, &self.node)?,
+                ..LocalProgram::default()
+            };
             group.state = State::Running;
             self.node.run(number, program);
             return Ok(());
         }
-        let (operation, state) = group.operation(self.id, |key| self.node.check_write(key))?;
+        let (operation, state) = group.operation(self.id, &self.node)?;
         group.state = state;
         let (request, commands) = match (&group.locking, &group.parts[..]) {
             (None, all @ [(_, first), ..]) => (
@@ -430,6 +460,7 @@ impl<N: Node> Pipeline<N> {
     /// Sends the replies that are next in order. Returns whether they should leave now, instead of waiting for more.
     pub fn deliver(&mut self, send: impl FnMut(&Reply, Version)) -> bool {
         self.borrow_for(self.limits.running);
+        self.send_messages();
         let completes_read = self.replies.deliver(send);
         self.grouping.drop_ended(self.replies.slots.start());
         if self.barriers.is_empty() {
@@ -440,7 +471,7 @@ impl<N: Node> Pipeline<N> {
 
     /// The client has sent nothing more. If it has all its replies, its next values may have another size.
     pub fn forget_sizes(&mut self) {
-        if self.replies.slots.start() == self.replies.slots.end() {
+        if self.is_idle() {
             self.limits.forget_sizes();
         }
     }

@@ -20,6 +20,8 @@ pub(super) struct Slot {
     pub(super) ends_read: bool,
     /// Whether it is left out of the replies, because a watched key has changed.
     pub(super) is_dropped: bool,
+    /// Whether its reply waits only for its messages.
+    pub(super) publishes: bool,
 }
 
 /// Slots are filled in any order, and leave in the order in which they were added.

@@ -8,6 +8,8 @@ use crate::record::Record;
 use crate::record::wall::Time;
 use crate::redis::action::{Action, Says, Workspace};
 use crate::redis::number::{NOT_AN_INTEGER, Random};
+use crate::redis::program::take_lacked;
+use crate::redis::pubsub::Message;
 use crate::redis::reply::Reply;
 use bytes::Bytes;
 use std::mem::replace;
@@ -157,10 +159,13 @@ impl<N: Node> Pipeline<N> {
     }
 
     /// Takes the output of a program, such as that of [`Node::run`].
-    pub fn ran(&mut self, number: u64, output: Bytes) {
+    pub fn ran(&mut self, number: u64, mut output: Bytes) {
         match self.runs_again(number, &output) {
             Ok(true) => {}
-            Ok(false) => self.answer(number, &mut Replies::of_program(output)),
+            Ok(false) => {
+                take_lacked(&mut output).iter().for_each(|command| self.node.script_has_lacked(command));
+                self.answer(number, &mut Replies::of_program(output));
+            }
             Err(why) => self.answer(number, &mut Replies::Same(Reply::Error(why))),
         }
     }
@@ -179,8 +184,12 @@ impl<N: Node> Pipeline<N> {
     }
 
     /// Ends a request with these replies, at once if they take little work.
-    fn answer(&mut self, number: u64, replies: &mut Replies) {
+    pub(super) fn answer(&mut self, number: u64, replies: &mut Replies) {
         let group = &self.grouping.groups[number];
+        // After a `WATCH`, even a `MULTI` without commands for keys can fail.
+        if let (Replies::Same(error), Some(exec)) = (&*replies, group.exec()) {
+            self.outbox.note(exec.header, error);
+        }
         if replies.work(group.parts().map(|part| &part.action)) < LITTLE_WORK {
             return self.end(number, |action| replies.next(action));
         }
@@ -191,7 +200,7 @@ impl<N: Node> Pipeline<N> {
     }
 
     /// Ends a request, and gives each of its commands a reply.
-    pub(super) fn end(&mut self, number: u64, mut reply: impl FnMut(&Action) -> Reply) {
+    fn end(&mut self, number: u64, mut reply: impl FnMut(&Action) -> Reply) {
         let group = &mut self.grouping.groups[number];
         let (count, values) = (group.parts.len(), group.sum.values);
         group.state = State::Ended;
@@ -205,6 +214,13 @@ impl<N: Node> Pipeline<N> {
             let reply = reply(&part.action);
             if values > 0 {
                 self.limits.observe(reply.bytes());
+            }
+            self.outbox.note(slot, &reply);
+            if let Reply::Publishing(publishing) = reply {
+                let (messages, reply) = *publishing;
+                self.replies.charge(slot, reply.bytes() + messages.iter().map(Message::bytes).sum::<usize>());
+                self.add_messages(slot, messages, Some(reply));
+                continue;
             }
             // A command that has changed something must get its reply.
             let reply = if self.replies.slots[slot].writes { reply } else { self.if_it_fits(slot, reply) };

@@ -39,6 +39,8 @@ enum Sent {
         declares: bool,
     },
     Ping,
+    /// Its message is this number.
+    Publish(u8),
     /// Returns all keys with their values.
     List,
     LogIn(&'static str),
@@ -59,6 +61,9 @@ impl Sent {
                 Script::command(source.clone().into(), Database::default(), &arguments, false, *declares)
             }
             Sent::List => return Task::List(()),
+            Sent::Publish(number) => {
+                return Task::Publish(Message { channel: "news".into(), payload: vec![*number].into() });
+            }
             _ => return Task::Done(Reply::OK),
         };
         Task::Command(command.unwrap())
@@ -162,6 +167,7 @@ impl Store {
         match sent.task() {
             Task::Done(reply) => reply,
             Task::List(()) => self.list(),
+            Task::Publish(message) => Reply::Integer(message.payload[0].into()),
             Task::Command(command) => {
                 let mut contents = self.contents(&keys);
                 let replies = Vec::from_iter(command.parts().map(|part| (act(part, &mut contents), false)));
@@ -187,6 +193,7 @@ enum Work {
     Program(u64, LocalProgram),
     Replies(u64, Vec<Reply>),
     Listing,
+    Published(u64, u64),
 }
 
 #[derive(Default)]
@@ -201,6 +208,8 @@ struct Simulated {
     credits: Credits,
     loan: Loan,
     borrowed: usize,
+    /// Each with what the keys had when it was sent.
+    messages: Vec<(Message, BTreeMap<Bytes, Record>)>,
 }
 
 impl Simulated {
@@ -243,17 +252,26 @@ impl Node for Simulated {
         if self.user == READER { Err("NOPERM".into()) } else { Ok(()) }
     }
 
+    fn channels(&self) -> Channels {
+        Channels::all()
+    }
+
     fn is_any_full(&self) -> bool {
         self.is_full
     }
 
     fn log_in(&mut self, user: &'static str) {
-        assert!(self.work.is_empty(), "a login waits for all earlier requests");
+        assert!(
+            self.work.iter().all(|it| matches!(it, Work::Published(..))),
+            "a login waits for all earlier requests"
+        );
         assert_eq!(self.borrowed, 0, "credits belong to the user who has borrowed them");
         self.user = user;
     }
 
     fn script_has_run(&self, _: &Bytes, _: bool) {}
+
+    fn script_has_lacked(&self, _: &str) {}
 
     fn submit(&mut self, number: u64, request: Request, name: &'static str, _: usize) {
         assert!(name == self.user || name == "exec", "each command has the name of its user");
@@ -278,6 +296,11 @@ impl Node for Simulated {
 
     fn list(&mut self, (): (), _: Version) {
         self.work.push(Work::Listing);
+    }
+
+    fn publish(&mut self, slot: u64, messages: Vec<Message>) {
+        self.work.push(Work::Published(slot, messages[0].payload[0].into()));
+        self.messages.extend(messages.into_iter().map(|it| (it, self.store.records.clone())));
     }
 }
 
@@ -344,6 +367,7 @@ impl Connection {
                 self.pipeline.ran(number, output);
             }
             Work::Replies(number, replies) => self.pipeline.made(number, replies),
+            Work::Published(slot, count) => self.pipeline.published(slot, Ok(count)),
             Work::Listing => {
                 let reply = store.list();
                 self.pipeline.listed(reply);
@@ -391,7 +415,7 @@ fn sent() -> impl Strategy<Value = Sent> {
                 declares,
             });
     let queued =
-        prop_oneof![8 => command().prop_map(Sent::Command), 2 => script, 1 => Just(Sent::Ping)].boxed();
+        prop_oneof![8 => command().prop_map(Sent::Command), 2 => script, 1 => Just(Sent::Ping), 1 => any::<u8>().prop_map(Sent::Publish)].boxed();
     prop_oneof![
         20 => queued.clone(),
         3 => prop::collection::vec(queued, 0..4).prop_map(Sent::Multi),
@@ -417,7 +441,19 @@ fn check_replies(all: &[Sent], mut replies: VecDeque<Reply>) -> Reply {
             _ if was_overtaken && sent.may_be_overtaken() => continue,
             Sent::Multi(_) if has_changed => vec![Reply::NullList],
             Sent::Multi(all) => {
-                [Reply::ListOf(all.len())].into_iter().chain(all.iter().map(|it| store.reply(it))).collect()
+                let mut replies = Vec::from_iter(all.iter().map(|it| store.reply(it)));
+                let is_for_keys = |(sent, _): &(&Sent, &Reply)| matches!(sent.task(), Task::Command(_));
+                let of_keys =
+                    Vec::from_iter(all.iter().zip(&replies).filter(is_for_keys).map(|(_, it)| it.clone()));
+                // If nothing was done, nothing is sent, and a `PUBLISH` gets one of the errors.
+                for at in (0..all.len()).filter(|at| matches!(all[*at], Sent::Publish(_))) {
+                    if of_keys.iter().all(|it| matches!(it, Reply::Error(_)))
+                        && of_keys.contains(&got[1 + at])
+                    {
+                        replies[at] = got[1 + at].clone();
+                    }
+                }
+                [vec![Reply::ListOf(all.len())], replies].concat()
             }
             Sent::Watch(key) => {
                 watched.push((*key, version(&store, key)));
@@ -455,6 +491,7 @@ proptest! {
             connection.begin(lacks_memory);
         }
         assert_eq!((unread.len(), connection.pipeline.bytes(), connection.pipeline.limits.borrowed), (0, 0, 0));
+        assert!(connection.pipeline.outbox.is_empty());
         assert_eq!(connection.pipeline.node.store.list(), check_replies(&all, connection.replies));
     }
 }
@@ -662,4 +699,54 @@ fn a_script_runs_again_unless_that_would_change_what_a_later_request_has_done() 
     assert!(!is_overtaken("d", vec![script(), command("SET c 1")]));
     assert!(is_overtaken("d", vec![command("INCR a"), script(), command("INCR a")]));
     assert!(!is_overtaken("d", vec![command("INCR a"), command("INCR a"), script()]));
+}
+
+/// The messages of these commands, each with the number of keys that had values then. Later requests end first.
+fn messages_of(connection: &mut Connection, all: Vec<Sent>) -> Vec<(u8, usize)> {
+    connection.read(all);
+    connection.begin(false);
+    while connection.pipeline.is_running() {
+        connection.work(connection.requests() - 1);
+        connection.begin(false);
+    }
+    connection.pipeline.node.messages.drain(..).map(|(it, keys)| (it.payload[0], keys.len())).collect()
+}
+
+#[test]
+fn a_message_follows_the_writes_before_it_and_the_rest_of_its_multi() {
+    let set = |key: &str| Sent::Command(format!("SET {key} 1"));
+    let all = vec![set("a"), set("b"), Sent::Publish(1), Sent::Publish(2)];
+    assert_eq!(messages_of(&mut Connection::new(), all), [(1, 2), (2, 2)]);
+    let all =
+        vec![Sent::Publish(1), Sent::Multi(vec![Sent::Publish(2), set("a"), set("b")]), Sent::Publish(3)];
+    assert_eq!(messages_of(&mut Connection::new(), all), [(1, 0), (2, 2), (3, 2)]);
+}
+
+#[test]
+fn a_script_that_runs_again_publishes_once() {
+    let script =
+        Sent::Script { source: "PUBLISH news x;SET a 1;SET b 1".into(), keys: vec![], declares: false };
+    let mut connection = Connection::new();
+    assert_eq!(messages_of(&mut connection, vec![script, Sent::Publish(1)]), [(b'x', 2), (1, 2)]);
+    assert_eq!(connection.replies[0], Reply::List(vec![Reply::Integer(0), Reply::OK, Reply::OK]));
+}
+
+#[test]
+fn a_multi_that_has_done_nothing_publishes_nothing() {
+    let set = || Sent::Command("SET a 1".into());
+    let all = vec![Sent::Watch("a"), set(), Sent::Multi(vec![Sent::Publish(1)])];
+    assert_eq!(messages_of(&mut Connection::new(), all), []);
+    for (watched, inside) in
+        [(vec![], vec![Sent::Publish(1), set()]), (vec![Sent::Watch("a")], vec![Sent::Publish(1)])]
+    {
+        let mut connection = Connection::new();
+        messages_of(&mut connection, watched);
+        connection.replies.clear();
+        connection.read([Sent::Multi(inside)]);
+        connection.begin(false);
+        let Some(Work::Request(number, _)) = connection.pipeline.node.work.pop() else { panic!() };
+        connection.pipeline.ended(number, Outcome::Failed("TRYAGAIN".into()));
+        assert_eq!(messages_of(&mut connection, vec![]), []);
+        assert_eq!(connection.replies[1], Reply::Error("TRYAGAIN".into()));
+    }
 }

@@ -1,0 +1,114 @@
+//! `SENTINEL`: every node answers as a Sentinel of every name. All other members are its fellow Sentinels, and no master
+//! has replicas.
+
+use super::Client;
+use crate::core::redis::commands::wrong_number;
+use crate::core::redis::reply::Reply;
+use crate::core::redis::sentinel::{DOWN_AFTER, MAX_NAME_BYTES};
+use crate::core::request::quorum::majority;
+use crate::core::ring::layout::{Layout, Standing};
+use crate::core::ring::node::{Address, NodeId};
+use crate::store::error::StoreError;
+use crate::store::redis::place;
+use bytes::Bytes;
+use futures_util::future::try_join_all;
+use std::collections::BTreeSet;
+
+/// The name in the examples of most clients.
+const USUAL_NAME: &str = "mymaster";
+
+/// A subcommand with the name of its master.
+#[derive(Clone, Debug)]
+pub(super) enum Question {
+    Address(Bytes),
+    Master(Bytes),
+    Masters,
+    Sentinels,
+    Replicas,
+}
+
+impl Question {
+    /// `None` for an unknown subcommand.
+    pub(super) fn read(command: &[u8], arguments: &[Bytes]) -> Option<Result<Self, String>> {
+        let name = || match arguments {
+            [name] if name.len() <= MAX_NAME_BYTES => Ok(name.clone()),
+            [_] => Err(format!("ERR the name of a master has at most {MAX_NAME_BYTES} bytes")),
+            _ => Err(wrong_number("sentinel")),
+        };
+        Some(match command.to_ascii_lowercase().as_slice() {
+            b"get-master-addr-by-name" => name().map(Question::Address),
+            b"master" => name().map(Question::Master),
+            b"masters" if arguments.is_empty() => Ok(Question::Masters),
+            b"masters" => Err(wrong_number("sentinel")),
+            b"sentinels" => name().map(|_| Question::Sentinels),
+            b"replicas" | b"slaves" => name().map(|_| Question::Replicas),
+            _ => return None,
+        })
+    }
+
+    pub(super) async fn reply(self, client: &Client) -> Result<Reply, StoreError> {
+        let (layout, sentinel) = (client.store.ring.layout()?, &client.store.redis.sentinel);
+        Ok(match self {
+            Question::Address(name) => {
+                Reply::List(place(&sentinel.master(&name).await?.1).map(Reply::text).into())
+            }
+            Question::Master(name) => master(client, &layout, name).await?,
+            Question::Masters => {
+                let all = listed_names(client).into_iter().map(|name| master(client, &layout, name));
+                Reply::List(try_join_all(all).await?)
+            }
+            Question::Sentinels => {
+                let fellow = |id| {
+                    let flags =
+                        if sentinel.is_down(id) { "s_down,sentinel,disconnected" } else { "sentinel" };
+                    let address = client.store.ring.location().address_of(id)?;
+                    Some(describe(id.to_string().into(), (id, &address), flags, []))
+                };
+                Reply::List(fellows(client, &layout).filter_map(fellow).collect())
+            }
+            Question::Replicas => Reply::List(Vec::new()),
+        })
+    }
+}
+
+/// The names for clients that don't say which one they want.
+pub(super) fn listed_names(client: &Client) -> BTreeSet<Bytes> {
+    let usual = [USUAL_NAME.into(), client.store.ring.location().ring_name()];
+    usual.into_iter().chain(client.memory.master_names.iter().cloned()).map(Bytes::from).collect()
+}
+
+fn fellows(client: &Client, layout: &Layout) -> impl Iterator<Item = NodeId> {
+    let staying = layout.members.iter().filter(|member| member.standing == Standing::Staying);
+    staying.map(|member| member.id).filter(|id| *id != client.store.ring.location().me())
+}
+
+async fn master(client: &Client, layout: &Layout, name: Bytes) -> Result<Reply, StoreError> {
+    let (id, address) = client.store.redis.sentinel.master(&name).await?;
+    let more = [
+        ("role-reported", "master".into()),
+        ("config-epoch", "0".into()),
+        ("num-slaves", "0".into()),
+        ("num-other-sentinels", fellows(client, layout).count().to_string()),
+        ("quorum", majority(layout.voters().len()).to_string()),
+    ];
+    Ok(describe(name, (id, &address), "master", more))
+}
+
+fn describe<const N: usize>(
+    name: Bytes,
+    (id, address): (NodeId, &Address),
+    flags: &str,
+    more: [(&str, String); N],
+) -> Reply {
+    let ([ip, port], down_after) = (place(address), DOWN_AFTER.as_millis().to_string());
+    let fields = [
+        ("ip", ip),
+        ("port", port),
+        ("runid", id.to_string()),
+        ("flags", flags.into()),
+        ("down-after-milliseconds", down_after),
+    ];
+    let fields =
+        fields.into_iter().chain(more).map(|(field, value)| (Reply::text(field), Reply::text(value)));
+    Reply::Map([(Reply::text("name"), Reply::Text(name))].into_iter().chain(fields).collect())
+}

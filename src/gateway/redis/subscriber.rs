@@ -1,0 +1,249 @@
+//! The subscriptions of one connection, and the messages on their way to its output.
+//!
+//! A change of the subscriptions runs alone, after all earlier commands. Its confirmations follow the messages that have
+//! arrived before it, and precede the later ones. Keyspace notifications come from watches, which the connection reads
+//! only as fast as its client does.
+
+use super::{Client, sentinel};
+use crate::core::accounts::Purpose;
+use crate::core::redis::pattern::Pattern;
+use crate::core::redis::pubsub::channels::{check_name, is_of_sentinel, no_permission};
+use crate::core::redis::pubsub::keyspace;
+use crate::core::redis::pubsub::subscriptions::Topic;
+use crate::core::redis::reply::Reply;
+use crate::core::ring::users::Level;
+use crate::core::watch::Event;
+use crate::core::watch::hint::Scope;
+use crate::location::access::Access;
+use crate::store::error::StoreError;
+use crate::store::redis::{Subscription, Unread};
+use crate::store::watches::{WatchRequest, Watching};
+use crate::wire::budget::Held;
+use bytes::Bytes;
+use futures_util::future::try_join_all;
+use futures_util::stream::{self, SelectAll};
+use futures_util::{StreamExt, TryStreamExt};
+use std::collections::{BTreeMap, VecDeque};
+use std::task::{Context, Poll};
+use std::time::Duration;
+use tokio::time::timeout;
+use tokio_stream::StreamMap;
+
+/// A connection takes messages of this size at a time, and only while its output has less.
+pub(super) const BATCH_BYTES: usize = 64 << 10;
+
+/// How long the watches of a subscription may take to read their keys. Earlier ones end if they are unread for longer.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A command that changes the subscriptions.
+pub(super) struct Change {
+    /// Its name, which its confirmations have.
+    name: &'static str,
+    topics: Vec<Topic>,
+}
+
+/// Why the connection has to end: its client may have missed a message.
+pub(super) struct Ended;
+
+/// See the module's documentation.
+pub(super) struct Subscriber {
+    client: Client,
+    access: Access,
+    subscription: Subscription,
+    watches: StreamMap<Topic, SelectAll<Watching>>,
+    /// The account for their events.
+    held: Held,
+    /// What the output gets next, in this order.
+    unsent: VecDeque<Unread>,
+    confirmations: VecDeque<Reply>,
+    /// Without some memory of its own, the connection would count as idle, and could be closed for a new one.
+    _in_use: Held,
+}
+
+impl Change {
+    pub(super) fn read(name: &'static str, arguments: &[Bytes]) -> Result<Self, String> {
+        let topic = |text: &Bytes| {
+            check_name(text)?;
+            // A part of a larger buffer would keep all of that.
+            let text = Bytes::copy_from_slice(text);
+            Ok(if name.starts_with('p') {
+                Topic::Pattern(Pattern::new(text, usize::MAX)?)
+            } else {
+                Topic::Channel(text)
+            })
+        };
+        Ok(Change { name, topics: arguments.iter().map(topic).collect::<Result<_, String>>()? })
+    }
+
+    fn confirmation(&self, topic: Option<&Topic>, count: usize) -> Reply {
+        let topic = topic.map_or(Reply::Null, |topic| Reply::Text(topic.name().clone()));
+        Reply::Push(vec![Reply::text(self.name), topic, Reply::count(count)])
+    }
+}
+
+fn text(error: impl Into<StoreError>) -> String {
+    let error = error.into();
+    format!("{} {error}", error.class().redis)
+}
+
+impl Subscriber {
+    pub(super) fn new(client: Client, access: Access) -> Result<Self, String> {
+        let in_use = client.budget.nothing();
+        in_use.grow_beyond(1);
+        Ok(Subscriber {
+            subscription: client.store.redis.pubsub.open(access.clone()).map_err(text)?,
+            watches: StreamMap::new(),
+            held: client.store.requests.budget.charged_to(access.account(Purpose::Watches)),
+            unsent: VecDeque::new(),
+            confirmations: VecDeque::new(),
+            _in_use: in_use,
+            client,
+            access,
+        })
+    }
+
+    /// Carries out a change, and returns the numbers of its channels and of its patterns then.
+    pub(super) async fn change(&mut self, mut change: Change) -> Result<(usize, usize), String> {
+        let counts = if change.name.contains("unsub") {
+            if change.topics.is_empty() {
+                change.topics = self.subscription.topics(change.name.starts_with('p'));
+            }
+            change.topics.iter().for_each(|topic| drop(self.watches.remove(topic)));
+            self.subscription.remove(&change.topics, &mut self.unsent)
+        } else {
+            self.subscribe(&change.topics).await?
+        };
+        let (channels, patterns) = self
+            .subscription
+            .counts()
+            .ok_or("TRYAGAIN this connection may have missed messages: connect again")?;
+        let confirm = |(topic, count)| change.confirmation(Some(topic), count);
+        self.confirmations.extend(change.topics.iter().zip(counts).map(confirm));
+        if change.topics.is_empty() {
+            self.confirmations.push_back(change.confirmation(None, channels + patterns));
+        }
+        Ok((channels, patterns))
+    }
+
+    async fn subscribe(&mut self, topics: &[Topic]) -> Result<Vec<usize>, String> {
+        let readable = self.access.channels(Level::Read).map_err(text)?;
+        let is_denied =
+            |topic: &Topic| !topic.is_pattern() && topic.is_of_ring() && !readable.show(topic.name());
+        if topics.iter().any(is_denied) {
+            return Err(no_permission("read"));
+        }
+        let mut watches = BTreeMap::new();
+        for topic in topics.iter().filter(|it| keyspace::is_topic(it) && !self.watches.contains_key(*it)) {
+            watches.insert(topic.clone(), self.watch(topic)?);
+        }
+        let all = watches.values_mut().flatten();
+        let slow = |_elapsed| {
+            format!(
+                "TRYAGAIN these keys were not read within {SYNC_TIMEOUT:?}: try again, or use a longer prefix"
+            )
+        };
+        timeout(SYNC_TIMEOUT, try_join_all(all.map(sync))).await.map_err(slow)?.map_err(text)?;
+        // After a restart of this node, such a client may subscribe again without asking for its master.
+        if topics.iter().any(|topic| is_of_sentinel(topic.name())) {
+            sentinel::listed_names(&self.client)
+                .iter()
+                .for_each(|name| drop(self.client.store.redis.sentinel.follow(name)));
+        }
+        let counts = self.subscription.add(topics, &mut self.unsent).await.map_err(text)?;
+        self.watches.extend(watches.into_iter().map(|(topic, all)| (topic, stream::select_all(all))));
+        Ok(counts)
+    }
+
+    /// Starts the watches for a topic of keyspace notifications, in the databases that the user may read.
+    fn watch(&self, topic: &Topic) -> Result<Vec<Watching>, String> {
+        let mut scopes = keyspace::scopes(topic)?;
+        if scopes.iter().any(|scope| self.access.may_read(scope.bytes())) {
+            scopes.retain(|scope| self.access.may_read(scope.bytes()));
+        }
+        let start = |scope: Scope| {
+            let request = WatchRequest { scope, marker: String::new(), keys_only: true };
+            self.client.store.watches.start(request, Some(&self.held), self.access.clone())
+        };
+        scopes.into_iter().map(start).collect::<Result<_, _>>().map_err(text)
+    }
+
+    /// Whether something waits for the output.
+    pub(super) fn has_unsent(&self) -> bool {
+        !self.unsent.is_empty() || self.is_confirming()
+    }
+
+    /// Whether the confirmations of the last change wait for the output.
+    pub(super) fn is_confirming(&self) -> bool {
+        !self.confirmations.is_empty()
+    }
+
+    /// Is ready when there is something new for the output.
+    pub(super) fn poll(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Ended>> {
+        if self.subscription.poll_closed(context).is_ready() {
+            return Poll::Ready(Err(Ended));
+        }
+        if self.has_unsent() {
+            return Poll::Pending;
+        }
+        self.subscription.take(BATCH_BYTES, &mut self.unsent);
+        if let Poll::Ready(Some((topic, message))) = self.watches.poll_next_unpin(context) {
+            let pattern = if let Topic::Pattern(pattern) = topic { Some(pattern) } else { None };
+            for event in message.map_err(|_why| Ended)?.events {
+                // After a reset, changes may be missing.
+                let Event::Changed(key, record) = event else { return Poll::Ready(Err(Ended)) };
+                let message = keyspace::message(&key, &record);
+                let held = self.held.another_beyond(message.bytes());
+                self.unsent.push_back(Unread::new(pattern.clone(), message, held));
+            }
+            return Poll::Ready(Ok(()));
+        }
+        if self.unsent.is_empty() { Poll::Pending } else { Poll::Ready(Ok(())) }
+    }
+
+    /// Takes the last messages, because the connection closes.
+    pub(super) fn close(&mut self) {
+        if !self.is_confirming() {
+            self.subscription.take(usize::MAX, &mut self.unsent);
+        }
+    }
+
+    /// The next message or confirmation, if there is memory for so many bytes.
+    pub(super) fn next(&mut self, fits: impl Fn(usize) -> bool) -> Option<Reply> {
+        while let Some(next) = self.unsent.front() {
+            let unread = fits(next.bytes()).then(|| self.unsent.pop_front())??;
+            let [channel, payload] =
+                [&unread.message().channel, &unread.message().payload].map(|it| Reply::Text(it.clone()));
+            return Some(Reply::Push(match &unread.pattern {
+                None => vec![Reply::Text("message".into()), channel, payload],
+                Some(pattern) if pattern.matches(&unread.message().channel) => {
+                    vec![
+                        Reply::Text("pmessage".into()),
+                        Reply::Text(pattern.text().clone()),
+                        channel,
+                        payload,
+                    ]
+                }
+                Some(_) => continue,
+            }));
+        }
+        self.unsent.shrink_to(BATCH_BYTES >> 10);
+        let confirmation = self.confirmations.pop_front();
+        if !self.is_confirming() {
+            self.confirmations.shrink_to_fit();
+        }
+        confirmation
+    }
+}
+
+/// Reads a watch until it has all that was written before it began.
+async fn sync(watch: &mut Watching) -> Result<(), StoreError> {
+    while let Some(mut message) = watch.try_next().await? {
+        if let Some(at) = message.events.iter().position(|event| *event == Event::Synced) {
+            message.events.drain(..=at);
+            let rest = std::mem::replace(watch, stream::empty().boxed());
+            *watch = stream::iter([Ok(message)]).chain(rest).boxed();
+            break;
+        }
+    }
+    Ok(())
+}

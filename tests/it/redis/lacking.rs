@@ -1,0 +1,68 @@
+//! What `doctor` says about clients that need more than thrifty has.
+
+use super::logins::{replies, user};
+use crate::rig::redis::connect;
+use crate::rig::{Node, Rig, until};
+use crate::tls::{certify, lone_node};
+
+fn doctor(rig: &Rig, node: &Node<'_>, options: &[&str]) -> String {
+    let ran = rig.tool("storectl", &[&["--peer", &node.address()], options, &["doctor"]].concat());
+    String::from_utf8(ran.stdout).unwrap()
+}
+
+#[test]
+fn each_kind_of_refusal_reaches_the_doctor() {
+    let rig = Rig::new();
+    let node = rig.ring_of(1).remove(0);
+    let (mut redis, large) = (connect(&node), "x".repeat(1_100_000));
+    for command in [&["SET", "a", &large][..], &["HSET", "h", "f", &large], &["PUBLISH", "news", &large]] {
+        redis::cmd(command[0]).arg(&command[1..]).exec(&mut redis).unwrap_err();
+    }
+    for command in [
+        "CLIENT TRACKING on",
+        "CONFIG SET maxmemory 1",
+        "SENTINEL failover app",
+        "SUBSCRIBE __keyevent@0__:del",
+        "EVAL \"redis.pcall('lpush', 'a', 1) return 1\" 1 a",
+        "EVAL \"return cmsgpack.pack(1)\" 0",
+        "EVAL \"while true do end\" 0",
+    ] {
+        redis.say(command);
+    }
+    let said = doctor(&rig, &node, &[]);
+    for what in [
+        "values over 1 MiB",
+        "hashes or sets over 1 MiB",
+        "messages over 1 MiB",
+        "CLIENT TRACKING",
+        "CONFIG SET",
+        "SENTINEL FAILOVER",
+        "notifications by the name of an event",
+        "LPUSH",
+        "cmsgpack in scripts",
+        "scripts beyond the limit on time",
+    ] {
+        assert!(said.contains(&format!("{what} (1 time")), "{what}: {said}");
+    }
+}
+
+#[test]
+#[ignore = "gate"]
+fn a_hash_that_is_nearly_full_is_named_to_those_who_may_read_it() {
+    let rig = Rig::new();
+    certify(&rig, "certs");
+    let mut node = lone_node(&rig);
+    let fill: String =
+        (0..82).map(|field| format!("HSET index {field} {}\nPING\n", "x".repeat(10_000))).collect();
+    replies(&rig, &node, &fill);
+    replies(&rig, &node, "HSET index last x");
+    node.says("the hash \"index\" of database 0 has 7");
+    assert!(doctor(&rig, &node, &["--tls", "certs/admin"]).contains("\"index\" of database 0 has 78 %"));
+    user(&rig, &node, "client", "other/");
+    let limited = doctor(&rig, &node, &["--tls", "certs/client"]);
+    assert!(limited.contains("has 78 %") && !limited.contains("index"), "{limited}");
+    rig.tool("storectl", &["--peer", &node.address(), "--tls", "certs/admin", "delete", "index"]).ok();
+    until("it is forgotten", || {
+        (!doctor(&rig, &node, &["--tls", "certs/admin"]).contains("of the 1 MiB")).then_some(())
+    });
+}

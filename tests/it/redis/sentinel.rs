@@ -1,0 +1,80 @@
+//! Nodes as Sentinels.
+
+use crate::rig::redis::{Connection, connect};
+use crate::rig::{Node, Rig, Signal, until};
+
+/// A node as a Sentinel names it.
+fn place(node: &Node<'_>) -> String {
+    node.address().replace(':', " ")
+}
+
+/// The position of the master that all of these name.
+fn master(nodes: &[Node<'_>], asked: &[usize]) -> usize {
+    until("the nodes agree", || {
+        let named = asked.iter().map(|at| connect(&nodes[*at]).say("SENTINEL get-master-addr-by-name app"));
+        let named = Vec::from_iter(named);
+        nodes.iter().position(|node| named.iter().all(|it| *it == place(node)))
+    })
+}
+
+fn listener(node: &Node<'_>) -> Connection {
+    let mut redis = connect(node);
+    assert_eq!(redis.say("SUBSCRIBE +switch-master"), "subscribe +switch-master 1");
+    redis
+}
+
+/// The next switch of the name `app`.
+fn switch(listener: &mut Connection) -> String {
+    until("a switch", || {
+        let message = listener.next();
+        assert_ne!(message, "closed");
+        message.strip_prefix("message +switch-master app ").map(String::from)
+    })
+}
+
+#[test]
+fn a_node_lists_the_usual_names_and_those_of_its_option() {
+    let rig = Rig::new();
+    let mut node = rig.node("1", &rig.any_port(), &["--bootstrap", "--sentinel-name", "cache,jobs"]);
+    node.says("started ring");
+    let mut redis = connect(&node);
+    let (all, address) = (redis.say("SENTINEL MASTERS"), node.address().replace(':', " port "));
+    for name in ["mymaster", rig.ring(), "cache", "jobs"] {
+        assert!(all.contains(&format!("name {name} ip {address} ")), "{all}");
+    }
+    assert_eq!(
+        ["ROLE", "SENTINEL replicas any", "SENTINEL sentinels any"].map(|it| redis.say(it)),
+        ["master 0 ", "", ""]
+    );
+    assert!(redis.say("PUBLISH +switch-master x").contains("reserved"));
+}
+
+#[test]
+#[ignore = "gate"]
+fn clients_are_sent_away_from_a_node_that_hangs_and_not_back() {
+    let rig = Rig::new();
+    let nodes = rig.ring_in_memory(&[]);
+    let first = master(&nodes, &[0, 1, 2]);
+    let others = [(first + 1) % 3, (first + 2) % 3];
+    let mut listeners = others.map(|at| listener(&nodes[at]));
+    nodes[first].signal(Signal::STOP);
+    let switches = listeners.each_mut().map(switch);
+    let second = master(&nodes, &others);
+    assert_eq!(switches, [0, 1].map(|_| format!("{} {}", place(&nodes[first]), place(&nodes[second]))));
+    nodes[first].signal(Signal::CONT);
+    assert_ne!(master(&nodes, &[0, 1, 2]), first);
+}
+
+#[test]
+#[ignore = "gate"]
+fn a_node_that_stops_announces_its_successor_before_it_closes_its_connections() {
+    let rig = Rig::new();
+    let mut nodes = rig.ring_in_memory(&["--on-term", "stop"]);
+    let first = master(&nodes, &[0, 1, 2]);
+    let mut own = listener(&nodes[first]);
+    nodes[first].signal(Signal::TERM);
+    let switch = switch(&mut own);
+    nodes[first].ends_well();
+    let second = master(&nodes, &[(first + 1) % 3, (first + 2) % 3]);
+    assert_eq!(switch, format!("{} {}", place(&nodes[first]), place(&nodes[second])));
+}
