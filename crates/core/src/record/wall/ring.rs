@@ -160,10 +160,12 @@ impl RingClock {
         self.sort();
     }
 
-    /// Whether a clock seems to be behind the upper bound, and the delay of its message can explain that.
+    /// Whether a clock seems to be behind the upper bound, and the delay of its message can explain that. Without that
+    /// bound, any slow answer may be late.
     fn may_be_late(&self, ahead_ms: i64, asked: Option<Moment>, now: Moment) -> bool {
         let delay_ms = asked.map_or(i64::MAX, |asked| steady_ms(now.saturating_sub(asked)));
-        let behind_ms = self.upper_ms.map_or(0, |upper| upper.saturating_sub(ahead_ms));
+        let behind_ms =
+            self.upper_ms.map_or(asked.map_or(0, |_| delay_ms), |upper| upper.saturating_sub(ahead_ms));
         (1..=delay_ms).contains(&behind_ms.saturating_sub(MESSAGE_MS)) && !planted(Mutant::LateClocksBelieved)
     }
 
@@ -248,7 +250,7 @@ impl RingClock {
         self.lower_ms = self.lower_ms.max(self.confirmed_ms.unwrap_or(i64::MIN));
         if alone || !others.is_empty() {
             self.lower_ms = self.lower_ms.clamp(least, most);
-            self.upper_ms.get_or_insert(most);
+            self.upper_ms.get_or_insert(if fresh.is_empty() { most.max(own) } else { most });
         }
         if alone || !fresh.is_empty() {
             let (least, most) = medians(fresh, own_latest);

@@ -300,6 +300,17 @@ fn nor_does_the_first_message_of_a_member() {
 }
 
 #[test]
+fn nor_do_late_answers_to_the_first_questions_of_a_node() {
+    let (mut clock, asked, now) =
+        (WallClock::new(START as u64, Moment::ZERO, 0, 0), Moment::ZERO, Moment::from_secs(600));
+    let wall = START as u64 + 600_000;
+    (1..3).for_each(|peer| {
+        clock.heard(NodeId(peer), Sent { asked: Some(asked), ..gossip(START as u64) }, wall, now)
+    });
+    assert_eq!(clock.time(wall, now, false).latest_ms, wall);
+}
+
+#[test]
 fn after_a_suspension_a_time_to_live_starts_at_the_new_time() {
     for slept in [MINUTE, DAY] {
         let check = |off: &[i64], answering: &[usize]| {
