@@ -8,14 +8,7 @@ cd "$(dirname "$0")/.."
 seconds=${1:-10}
 source benches/servers.sh
 
-declare -A address=([thrifty]=127.0.0.1:9820 [etcd]=127.0.0.1:9830)
-stores=(thrifty)
-if command -v etcd >/dev/null; then
-  etcd_cluster
-  stores+=(etcd)
-fi
-ring thrifty 9820
-sleep 5
+both_stores
 
 echo '| callers | store | turns/s | longest wait | CPU time of the nodes for a turn |'
 echo '| --- | --- | --- | --- | --- |'

@@ -74,3 +74,15 @@ etcd_cluster() {
   done
   await etcd logged etcd 3 'ready to serve client requests'
 }
+
+# Starts a ring on disk, and etcd if it is installed. Sets `stores` to their names, and `address` for each.
+both_stores() {
+  declare -gA address=([thrifty]=127.0.0.1:9820 [etcd]=127.0.0.1:9830)
+  stores=(thrifty)
+  if command -v etcd >/dev/null; then
+    etcd_cluster
+    stores+=(etcd)
+  fi
+  ring thrifty 9820
+  sleep 5
+}

@@ -8,14 +8,7 @@ cd "$(dirname "$0")/.."
 seconds=${1:-10}
 source benches/servers.sh
 
-declare -A address=([thrifty]=127.0.0.1:9820 [etcd]=127.0.0.1:9830)
-stores=(thrifty)
-if command -v etcd >/dev/null; then
-  etcd_cluster
-  etcd_member=${pids[-1]} stores+=(etcd)
-fi
-ring disk 9820
-sleep 5
+both_stores
 
 row() { # TEXT STORE WHAT KEYS RATE
   local cells
@@ -24,15 +17,15 @@ row() { # TEXT STORE WHAT KEYS RATE
 }
 # Kills the node that serves the watch, and starts a new one. The client of etcd can't move, so its member stays.
 strike() { # STORE
-  [ "$1" = thrifty ] || { disown "$etcd_member"; kill -9 "$etcd_member"; return; }
   local port=9820 pid
-  for pid in $(cat "$work/disk.pids"); do
+  [ "$1" = thrifty ] || { pid=$(tail -n 1 "$work/etcd.pids"); disown "$pid"; kill -9 "$pid"; return; }
+  for pid in $(cat "$work/thrifty.pids"); do
     if curl -s "http://127.0.0.1:$port/metrics" | grep -x 'thrifty_watches 1' >/dev/null; then break; fi
     port=$((port + 1))
   done
   disown "$pid"
   kill -9 "$pid"
-  serve disk-4 9823 --ring disk --peer 127.0.0.1:9820 --peer 127.0.0.1:9821
+  serve thrifty-4 9823 --ring thrifty --peer 127.0.0.1:9820 --peer 127.0.0.1:9821
 }
 
 echo '| load | store | puts/s | put, median | event, median | p99 | longest | missing |'
@@ -50,4 +43,4 @@ for store in "${stores[@]}"; do
   wait "$measuring"
 done
 echo
-echo "thrifty with 100,000 keys: $(cat "$work/thrifty.progress"); the new node: $(grep -o 'joined ring.*' "$work/disk-4/log")"
+echo "thrifty with 100,000 keys: $(cat "$work/thrifty.progress"); the new node: $(grep -o 'joined ring.*' "$work/thrifty-4/log")"

@@ -254,9 +254,7 @@ pub(crate) fn waiting(put: Request, wait: Wait) -> Result<Request, StoreError> {
                 Some(_) => {
                     "a put that waits can't have expires_at_ms, because its time to live starts at its turn"
                 }
-                None => {
-                    "a put that waits needs a time to live, so that a dead holder blocks nobody for ever: add a ttl"
-                }
+                None => "a put that waits needs a time to live, so that a dead holder's lock ends: add a ttl",
             }
         }
         _ => {

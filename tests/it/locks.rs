@@ -141,7 +141,7 @@ fn an_operator_lists_a_lock_and_breaks_it_without_a_second_holder() {
     let nodes = rig.ring_of(1);
     let (address, client) = (nodes[0].address(), Arc::new(rig.client(&addresses(&nodes))));
     let storectl = |words: &[&str]| rig.tool("storectl", &[&["--peer", &address], words].concat());
-    storectl(&["unlock", KEY]).fails(1, &["nobody holds"]);
+    storectl(&["unlock", KEY]).fails(1, &["is not held"]);
     storectl(&["put", "--ttl", "1h", "session", "no lock"]).ok();
     storectl(&["unlock", "session"]).fails(4, &["is no lock"]);
     let mut holder =

@@ -121,7 +121,7 @@ The holder loses the lock within about a second. The next one gets it when that 
 has run out. `storectl del` frees a lock at once instead, so two holders may then run at the same time. Any
 value that expires and begins with 32 hex digits is taken for a lock, and overwritten.
 
-Exit codes: 0 broken, 1 nobody holds it, 3 unavailable, 4 the key is no lock.")]
+Exit codes: 0 broken, 1 it is not held, 3 unavailable, 4 the key is no lock.")]
 pub(crate) struct Unlock {
     #[command(flatten)]
     key: Key,
@@ -135,7 +135,7 @@ impl Unlock {
         let Some(mut holder) = client.break_lock(key, clock.now_ms()).await? else {
             return Err(Failure::new(
                 Exit::NotFound,
-                format!("nobody holds the lock \"{name}\": `storectl locks` lists those that are held"),
+                format!("the lock \"{name}\" is not held: `storectl locks` lists those that are held"),
             ));
         };
         holder.text = holder.text.trim_start_matches("broken: ").into();
