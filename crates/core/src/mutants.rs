@@ -583,7 +583,7 @@ mutants! {
     }
     /// The bugs that the simulated Sentinels have to find.
     SENTINELS {
-        /// Each Sentinel goes by its own checks.
+        /// Each Sentinel uses only its own checks.
         FailuresNotShared,
         /// A Sentinel that is cut off notes failures of all others.
         CutOffSentinelBlamesOthers,

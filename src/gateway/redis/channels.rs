@@ -5,7 +5,8 @@ use super::listing::MAX_PATTERN_BYTES;
 use crate::core::record::MAX_VALUE_BYTES;
 use crate::core::redis::commands::wrong_number;
 use crate::core::redis::pattern::Pattern;
-use crate::core::redis::pubsub::subscriptions::Wanted;
+use crate::core::redis::pubsub::keyspace;
+use crate::core::redis::pubsub::subscriptions::{Topic, Wanted};
 use crate::core::redis::reply::Reply;
 use crate::core::ring::users::Level;
 use crate::gateway::offload;
@@ -43,22 +44,35 @@ impl Question {
 
     pub(super) async fn reply(self, client: &Client, access: &Access) -> Result<Reply, StoreError> {
         let (readable, pubsub) = (access.channels(Level::Read)?, &client.store.redis.pubsub);
+        let access = access.clone();
+        // The name of a notification's channel has that of a key, in any database.
+        let may_see = move |topic: Topic| match keyspace::is_topic(&topic) {
+            true => {
+                keyspace::scopes(&topic).is_ok_and(|all| all.iter().any(|it| access.may_read(it.bytes())))
+            }
+            false => readable.show(topic.name()),
+        };
         Ok(match self {
             Question::Channels(pattern) => {
                 let all = pubsub.count(Wanted::Channels(pattern.prefix())).await?;
                 let work = pattern.work(all.keys().map(Bytes::len).sum());
-                let shown = all.into_keys().filter(move |name| readable.show(name) && pattern.matches(name));
+                let shown = all
+                    .into_keys()
+                    .filter(move |name| pattern.matches(name) && may_see(Topic::Channel(name.clone())));
                 offload::run(work, move || Reply::List(shown.map(Reply::Text).collect())).await
             }
             Question::Subscribers(names) => {
-                let shown = BTreeSet::from_iter(names.iter().filter(|name| readable.show(name)).cloned());
+                let shown = BTreeSet::from_iter(
+                    names.iter().filter(|&name| may_see(Topic::Channel(name.clone()))).cloned(),
+                );
                 let all = pubsub.count(Wanted::Named(shown.into_iter().collect())).await?;
                 let count = |name: &Bytes| Reply::Integer(all.get(name).map_or(0, |count| *count as i64));
                 Reply::List(names.iter().flat_map(|name| [Reply::Text(name.clone()), count(name)]).collect())
             }
             Question::Patterns => {
                 let all = pubsub.count(Wanted::Patterns).await?;
-                Reply::count(all.keys().filter(|pattern| readable.show(pattern)).count())
+                let patterns = all.into_keys().flat_map(|text| Pattern::new(text, MAX_PATTERN_BYTES));
+                Reply::count(patterns.filter(|it| may_see(Topic::Pattern(it.clone()))).count())
             }
         })
     }

@@ -75,7 +75,7 @@ pub(crate) async fn serve(stream: impl AsyncRead + AsyncWrite + Unpin, client: C
     });
     let stopping = stage.clone();
     tokio::select! {
-        _ended = connection.run(stream, stopping) => {}
+        () = connection.run(stream, stopping) => {}
         () = changed(&mut stage, |stage| stage == Stage::Ended) => {}
     }
 }
@@ -121,7 +121,7 @@ impl Connection {
         mut self: Box<Self>,
         stream: impl AsyncRead + AsyncWrite + Unpin,
         mut stage: watch::Receiver<Stage>,
-    ) -> io::Result<()> {
+    ) {
         let (mut reader, mut writer) = tokio::io::split(stream);
         let mut closing = self.client.store.redis.sentinel.closing.subscribe();
         let mut stopping = pin!(async {
@@ -139,7 +139,8 @@ impl Connection {
                 self.advance();
             }
             let is_due = |it: &mut Box<Awaited>| {
-                self.pipeline.is_idle() || !matches!(**it, Awaited::Change(..) | Awaited::Reset)
+                self.pipeline.is_idle()
+                    || !matches!(**it, Awaited::Change(..) | Awaited::Reset | Awaited::Quit)
             };
             if let Some(awaited) = self.session.awaited.take_if(is_due) {
                 self.carry_out(*awaited).boxed().await;
@@ -164,21 +165,43 @@ impl Connection {
                 self.received.reserve(READ_BYTES + large.saturating_sub(self.received.len()));
                 reader.read_buf(&mut self.received).await
             };
-            tokio::select! {
+            let is_well = tokio::select! {
                 biased;
-                () = poll_fn(|context| self.pipeline.node.poll_results(context)), if facts.is_running || lacks_memory => {}
-                sent = self.output.send(&mut writer), if self.output.is_due() => sent?,
-                () = &mut stopping, if is_open => self.close(),
-                bytes = received, if reads => self.has_received(bytes?),
+                () = poll_fn(|context| self.pipeline.node.poll_results(context)), if facts.is_running || lacks_memory => true,
+                sent = self.output.send(&mut writer), if self.output.is_due() => sent.is_ok(),
+                () = &mut stopping, if is_open => {
+                    self.close();
+                    true
+                }
+                bytes = received, if reads => bytes.map(|bytes| self.has_received(bytes)).is_ok(),
                 news = poll_fn(|context| self.subscriber.as_mut().map_or(Poll::Pending, |it| it.poll(context))),
-                    if is_subscribed => news.map_err(|_ended| ErrorKind::ConnectionAborted)?,
-                () = async {}, if is_paused => {}
+                    if is_subscribed => news.is_ok(),
+                () = async {}, if is_paused => true,
                 () = &mut probe, if probes || is_starved => {
                     probe.as_mut().reset(Instant::now() + PROBE_EVERY);
-                    self.output.probe(&mut writer)?;
+                    self.output.probe(&mut writer).is_ok()
                 }
-                due = wait_for_timer(timer), if timer.is_some() => due?,
-                else => return self.end(reader.unsplit(writer)).await,
+                due = wait_for_timer(timer), if timer.is_some() => due.is_ok(),
+                else => return drop(self.end(reader.unsplit(writer)).await),
+            };
+            if !is_well {
+                drop((reader, writer));
+                return self.send_last_messages().boxed().await;
+            }
+        }
+    }
+
+    /// Goes on without the client while its commands have messages. Their writes may commit in any case.
+    async fn send_last_messages(mut self: Box<Self>) {
+        self.subscriber = None;
+        self.close();
+        while self.pipeline.may_publish() {
+            self.output = Output::new();
+            self = self.advance_on_thread().await;
+            if self.pipeline.is_running() {
+                poll_fn(|context| self.pipeline.node.poll_results(context)).await;
+            } else if self.output.bytes() == 0 {
+                return;
             }
         }
     }
@@ -202,6 +225,10 @@ impl Connection {
                 // Some clients ignore an error here, and would wait for ever. All subscribe again on a new connection.
                 Err(why) => (Step::Last(Reply::Error(why)), 0),
             },
+            Awaited::Quit => {
+                self.subscriber.iter_mut().for_each(|it| it.end_with(Reply::OK));
+                return self.close();
+            }
             Awaited::Reset => {
                 (self.subscriber, self.session.subscriptions) = Default::default();
                 (self.session.reset(), 0)

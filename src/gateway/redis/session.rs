@@ -60,6 +60,8 @@ pub(super) enum Awaited {
     Change(Change, usize),
     /// End the subscriptions, before the reply to `RESET`.
     Reset,
+    /// Send a subscriber its last messages, before the reply to `QUIT`.
+    Quit,
 }
 
 impl Step {
@@ -264,6 +266,7 @@ impl Session {
         }
         let only_subscribes = self.only_subscribes();
         match (name, &mut self.transaction) {
+            ("quit", _) if self.subscriptions != (0, 0) => self.await_first(Awaited::Quit),
             ("quit", _) => Step::Last(Reply::OK),
             ("reset", _) if self.subscriptions != (0, 0) => self.await_first(Awaited::Reset),
             ("subscribe" | "psubscribe" | "unsubscribe" | "punsubscribe", None) => {
@@ -445,7 +448,8 @@ impl Session {
             ("command", arguments) => names::about(&self.client, arguments)?,
             ("script", [command] | [command, _]) if command.eq_ignore_ascii_case(b"flush") => {
                 self.client.store.redis.scripts.forget_all();
-                self.awaited = Some(Box::new(Awaited::Flush));
+                let may_write = self.access.as_ref().is_some_and(|it| it.check_some(Level::Write).is_ok());
+                self.awaited = may_write.then(|| Box::new(Awaited::Flush)).or(self.awaited.take());
                 Reply::OK
             }
             ("script", [command, arguments @ ..]) => {

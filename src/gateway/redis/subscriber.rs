@@ -32,6 +32,9 @@ use tokio_stream::StreamMap;
 /// A connection takes messages of this size at a time, and only while its output has less.
 pub(super) const BATCH_BYTES: usize = 64 << 10;
 
+/// The memory of a topic until it is confirmed, beside its name.
+const TOPIC_BYTES: usize = 96;
+
 /// How long the watches of a subscription may take to read their keys. Earlier ones end if they are unread for longer.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -41,6 +44,9 @@ pub(super) struct Change {
     name: &'static str,
     topics: Vec<Topic>,
 }
+
+/// The replies to a change. Each is made when the output has room for it.
+type Confirmations = Box<dyn ExactSizeIterator<Item = Reply> + Send>;
 
 /// Why the connection has to end: its client may have missed a message.
 pub(super) struct Ended;
@@ -55,9 +61,10 @@ pub(super) struct Subscriber {
     held: Held,
     /// What the output gets next, in this order.
     unsent: VecDeque<Unread>,
-    confirmations: VecDeque<Reply>,
-    /// Without some memory of its own, the connection would count as idle, and could be closed for a new one.
-    _in_use: Held,
+    confirmations: Confirmations,
+    /// The memory of those, and a byte more. Otherwise the connection would count as idle, and could be closed for a new
+    /// one.
+    in_use: Held,
 }
 
 impl Change {
@@ -73,11 +80,6 @@ impl Change {
             })
         };
         Ok(Change { name, topics: arguments.iter().map(topic).collect::<Result<_, String>>()? })
-    }
-
-    fn confirmation(&self, topic: Option<&Topic>, count: usize) -> Reply {
-        let topic = topic.map_or(Reply::Null, |topic| Reply::Text(topic.name().clone()));
-        Reply::Push(vec![Reply::text(self.name), topic, Reply::count(count)])
     }
 }
 
@@ -95,8 +97,8 @@ impl Subscriber {
             watches: StreamMap::new(),
             held: client.store.requests.budget.charged_to(access.account(Purpose::Watches)),
             unsent: VecDeque::new(),
-            confirmations: VecDeque::new(),
-            _in_use: in_use,
+            confirmations: Box::new(std::iter::empty()),
+            in_use,
             client,
             access,
         })
@@ -117,11 +119,19 @@ impl Subscriber {
             .subscription
             .counts()
             .ok_or("TRYAGAIN this connection may have missed messages: connect again")?;
-        let confirm = |(topic, count)| change.confirmation(Some(topic), count);
-        self.confirmations.extend(change.topics.iter().zip(counts).map(confirm));
-        if change.topics.is_empty() {
-            self.confirmations.push_back(change.confirmation(None, channels + patterns));
-        }
+        let Change { name, topics } = change;
+        self.in_use.resize(1 + topics.iter().map(|it| TOPIC_BYTES + it.name().len()).sum::<usize>());
+        let confirm =
+            move |topic, count| Reply::Push(vec![Reply::Text(name.into()), topic, Reply::count(count)]);
+        self.confirmations = match topics.is_empty() {
+            true => Box::new([confirm(Reply::Null, channels + patterns)].into_iter()),
+            false => Box::new(
+                topics
+                    .into_iter()
+                    .zip(counts)
+                    .map(move |(it, count)| confirm(Reply::Text(it.name().clone()), count)),
+            ),
+        };
         Ok((channels, patterns))
     }
 
@@ -174,7 +184,7 @@ impl Subscriber {
 
     /// Whether the confirmations of the last change wait for the output.
     pub(super) fn is_confirming(&self) -> bool {
-        !self.confirmations.is_empty()
+        self.confirmations.len() > 0
     }
 
     /// Is ready when there is something new for the output.
@@ -200,6 +210,12 @@ impl Subscriber {
         if self.unsent.is_empty() { Poll::Pending } else { Poll::Ready(Ok(())) }
     }
 
+    /// Lets this reply follow all messages that have arrived.
+    pub(super) fn end_with(&mut self, reply: Reply) {
+        self.close();
+        self.confirmations = Box::new([reply].into_iter());
+    }
+
     /// Takes the last messages, because the connection closes.
     pub(super) fn close(&mut self) {
         if !self.is_confirming() {
@@ -207,7 +223,7 @@ impl Subscriber {
         }
     }
 
-    /// The next message or confirmation, if there is memory for so many bytes.
+    /// The next message or confirmation, unless `fits` refuses the message's size.
     pub(super) fn next(&mut self, fits: impl Fn(usize) -> bool) -> Option<Reply> {
         while let Some(next) = self.unsent.front() {
             let unread = fits(next.bytes()).then(|| self.unsent.pop_front())??;
@@ -227,11 +243,12 @@ impl Subscriber {
             }));
         }
         self.unsent.shrink_to(BATCH_BYTES >> 10);
-        let confirmation = self.confirmations.pop_front();
+        let confirmation = self.confirmations.next()?;
         if !self.is_confirming() {
-            self.confirmations.shrink_to_fit();
+            self.confirmations = Box::new(std::iter::empty());
+            self.in_use.resize(1);
         }
-        confirmation
+        Some(confirmation)
     }
 }
 

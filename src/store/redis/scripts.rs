@@ -108,7 +108,7 @@ impl Scripts {
         let mut answers = self.links.ask_others(Ask::Script(hash.into()), self.ask_timeout());
         while let Some(answer) = answers.next().await {
             let Some(Answer::Script(pb::Script { source, age_ms })) = answer else { continue };
-            // A node that has missed the last flush still has what was sent before it.
+            // A node that has missed the last flush still has the scripts from before it.
             let (age, flushed_at) = (Duration::from_millis(age_ms), self.known.lock().flushed_at);
             if flushed_at.is_none_or(|at| age <= self.ring.now() - at) && hash_of(&source) == hash {
                 self.add_aged(hash, &source, age);

@@ -65,23 +65,25 @@ impl Sentinel {
     /// Announces the switches of a name from now on. Returns its master if that is known already.
     pub(crate) fn follow(&self, name: &Bytes) -> Option<(NodeId, Address)> {
         let mut state = self.state.lock();
-        let master = state.core.ask(name).and_then(|id| Some((id, state.masters.get(&id)?.clone())));
-        master.or_else(|| {
+        let was_in_use = state.core.is_in_use(self.ring.now());
+        let master =
+            state.core.ask(name, self.ring.now()).and_then(|id| Some((id, state.masters.get(&id)?.clone())));
+        if !was_in_use {
             self.wake.notify_one();
-            None
-        })
+        }
+        master
     }
 
     /// The master of a name.
     pub(crate) async fn master(&self, name: &Bytes) -> Result<(NodeId, Address), StoreError> {
-        let (mut master, deadline) = (self.follow(name), Instant::now() + 2 * CHECK_TIMEOUT);
+        let deadline = Instant::now() + CHECK_TIMEOUT;
         loop {
-            if let Some(master) = master {
+            let stepped = self.stepped.notified();
+            if let Some(master) = self.follow(name) {
                 return Ok(master);
             }
-            let busy = |_elapsed| StoreError::unavailable("this node is asked for too many names at once");
-            timeout_at(deadline, self.stepped.notified()).await.map_err(busy)?;
-            master = self.follow(name);
+            let alone = "no other member answers this node, so it doesn't know the master: ask another one";
+            timeout_at(deadline, stepped).await.map_err(|_elapsed| StoreError::unavailable(alone))?;
         }
     }
 
@@ -92,7 +94,7 @@ impl Sentinel {
     /// Answers the check of another node.
     pub(super) fn check(&self, failures: &Failures) -> Health {
         let (fitness, now, mut state) = (self.fitness(), self.now(), self.state.lock());
-        if !state.core.is_in_use(now.steady) {
+        if !state.core.is_in_use(now.steady) || !failures.is_empty() {
             self.wake.notify_one();
         }
         state.core.check(failures, fitness, now)

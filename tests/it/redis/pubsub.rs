@@ -35,6 +35,11 @@ fn a_message_reaches_its_subscribers_when_its_write_can_be_read() {
     }
     assert!(by_name.say("GET a").contains("only (P|S)SUBSCRIBE"));
     assert_eq!([by_name.say("UNSUBSCRIBE"), by_name.say("GET a")], ["unsubscribe news 0", "nil"]);
+    by_name.say("HELLO 3");
+    assert_eq!(by_name.say("SUBSCRIBE own\nPUBLISH own last\nQUIT"), "> subscribe own 1");
+    let mut rest = [(); 4].map(|()| by_name.next());
+    rest[..2].sort();
+    assert_eq!(rest, ["1", "> message own last", "OK", "closed"]);
 }
 
 #[test]
@@ -118,6 +123,27 @@ fn a_subscriber_that_does_not_read_is_disconnected_and_holds_up_no_other() {
 }
 
 #[test]
+fn a_write_whose_client_has_gone_still_gets_its_message() {
+    let rig = Rig::new();
+    let node = rig.ring_of(1).remove(0);
+    let (mut subscriber, mut redis) = (subscriber(&node, "subscribe news"), connect(&node));
+    let script = r#"EVAL "redis.call('incr', KEYS[1]) redis.call('publish', 'news', 1)" 1 count"#;
+    for commands in [script, "MULTI\nINCR count\nPUBLISH news 1\nEXEC"].repeat(10) {
+        rig.wait(async {
+            let mut stream = TcpStream::connect(node.address()).await.unwrap();
+            stream.write_all(format!("PING\r\n{commands}\n").as_bytes()).await.unwrap();
+            stream.read_u8().await.unwrap();
+            stream.set_zero_linger().unwrap();
+        });
+    }
+    until("these connections have ended", || redis.say("INFO clients").contains("clients:2\r").then_some(()));
+    redis.say("PUBLISH news end");
+    let messages =
+        std::iter::repeat_with(|| subscriber.next()).take_while(|it| it == "message news 1").count();
+    assert_eq!(redis.say("INCRBY count 0"), messages.to_string());
+}
+
+#[test]
 fn keyspace_notifications_tell_what_has_changed_since_the_confirmation() {
     let rig = Rig::new();
     let node = rig.ring_of(1).remove(0);
@@ -165,7 +191,7 @@ fn channels_have_the_permissions_of_their_keys() {
             stream
         })
     };
-    let _bob = subscribe("SUBSCRIBE bob/news".into(), ":1\r\n");
+    let _bob = subscribe("SUBSCRIBE bob/news __keyspace@3__:ann/news".into(), ":2\r\n");
     let mut all = subscribe(format!("AUTH {ann}\nSUBSCRIBE +switch-master\nPSUBSCRIBE *"), ":2\r\n");
     let seen = replies(&rig, &node, &format!("AUTH {ann}\nPUBSUB CHANNELS *news\nPUBSUB NUMSUB bob/news"));
     assert_eq!(seen, "+PONG +OK *0 *2 $8 bob/news :0 +OK ");

@@ -46,22 +46,29 @@ impl Pattern {
     }
 
     /// Whether a key matches. Takes at most as many steps as the key and the pattern have pairs of places.
-    pub fn matches(&self, mut key: &[u8]) -> bool {
+    pub fn matches(&self, key: &[u8]) -> bool {
+        self.matches_while(key, || true) == Some(true)
+    }
+
+    /// The same, or `None` as soon as it may not take another step.
+    #[inline]
+    pub(super) fn matches_while(&self, mut key: &[u8], mut may_go_on: impl FnMut() -> bool) -> Option<bool> {
         let mut rest = &self.0[..];
         // What follows the last `*`, in the pattern and in the key.
         let mut after_any = None;
         while let [byte, others @ ..] = key {
+            may_go_on().then_some(())?;
             if let [b'*', after @ ..] = rest {
                 (rest, after_any) = (after, Some((after, key)));
             } else if let Some(after) = after_match(rest, *byte) {
                 (rest, key) = (after, others);
             } else {
                 // The last `*` has to take one more byte.
-                let Some((after, [_, shorter @ ..])) = after_any else { return false };
+                let Some((after, [_, shorter @ ..])) = after_any else { return Some(false) };
                 (rest, key, after_any) = (after, shorter, Some((after, shorter)));
             }
         }
-        rest.iter().all(|byte| *byte == b'*')
+        Some(rest.iter().all(|byte| *byte == b'*'))
     }
 }
 

@@ -175,7 +175,7 @@ pub(super) fn write<'a>(
     let mut program = BytesMut::new();
     if let Some(client) = client {
         encode_command(&[b"CLIENT", &client.to_be_bytes()], &[], &mut program);
-        if parts.clone().any(|part| matches!(&part.action, Action::Run(script) if script.may_publish())) {
+        if parts.clone().any(Part::may_publish) {
             encode_command(&[b"CHANNELS"], &channels().0, &mut program);
         }
     }

@@ -38,8 +38,9 @@ const DOWN_FOR_MS: u64 = 1_500;
 /// So many candidates that work are checked, so that the successor is known to work, and the news has two ways.
 const CHECKED: usize = 3;
 
-/// A node closes its connections so long after it went down. All nodes name another master by then.
-const CLOSE_AFTER: Duration = Duration::from_secs(1);
+/// A node closes its connections so long after it went down, if it still fails. All nodes name another master by then,
+/// and the checks of its former process have timed out.
+const CLOSE_AFTER: Duration = Duration::from_secs(2);
 
 /// A node takes part for this long after another one has checked it.
 const IN_USE_FOR: Duration = Duration::from_secs(10);
@@ -134,15 +135,16 @@ impl Sentinel {
         !self.names.is_empty() || self.checked_at.is_some_and(|at| now < at + IN_USE_FOR)
     }
 
-    /// A client asks for a name. Returns its master, unless further steps have to find that.
-    pub fn ask(&mut self, name: &Bytes) -> Option<NodeId> {
+    /// A client asks for a name. Returns its master, unless further steps have to find that, or this node may have missed
+    /// a switch.
+    pub fn ask(&mut self, name: &Bytes, now: Moment) -> Option<NodeId> {
         let known =
             self.names.iter().position(|(other, _)| other == name).and_then(|at| self.names.remove(at));
         if self.names.len() >= MOST_NAMES {
             self.names.pop_front();
         }
         self.names.push_back(known.unwrap_or_else(|| (Bytes::copy_from_slice(name), None)));
-        self.names.back()?.1
+        self.names.back()?.1.filter(|_| self.candidates.is_empty() || is_recent(self.heard_at, now))
     }
 
     /// The names that have a master.
@@ -200,28 +202,35 @@ impl Sentinel {
         let is_down = |(id, at_ms): (&NodeId, &u64)| (now.ring_ms < at_ms + DOWN_FOR_MS).then_some(*id);
         let down = BTreeSet::from_iter(self.failures.iter().filter_map(is_down));
         actions.extend(down.symmetric_difference(&self.down).map(|id| Action::Down(*id, down.contains(id))));
-        if down.contains(&self.me) && !self.down.contains(&self.me) {
-            self.close_at = Some(now.steady + CLOSE_AFTER);
+        if down.contains(&self.me) != self.down.contains(&self.me) {
+            self.close_at = down.contains(&self.me).then_some(now.steady + CLOSE_AFTER);
         }
         self.down = down;
         actions.extend(self.check_candidates(layout, is_dead, now.steady).into_iter().map(Action::Check));
         let is_awaited = |id| self.candidates.get(&id).and_then(|it| it.awaited_until) > Some(now.steady);
+        // If all are down, one that answers is best.
+        let rank = |id: &NodeId| match self.down.contains(id) {
+            true => (Some(&u64::MAX), self.candidates.get(id).is_some_and(|it| it.is_silent)),
+            false => (self.failures.get(id), false),
+        };
         for (name, master) in &mut self.names {
             if master.is_none() && candidates(layout, name).any(is_awaited) {
                 continue;
             }
-            let Some(to) = candidates(layout, name).min_by_key(|id| self.failures.get(id)) else { continue };
+            let Some(to) = candidates(layout, name).min_by_key(rank) else { continue };
             let from = master.replace(to).filter(|from| *from != to);
             actions.extend(from.map(|from| Action::Switch { name: name.clone(), from, to }));
         }
-        actions.extend(self.close_at.take_if(|at| now.steady >= *at).map(|_| Action::Close));
+        // After a restart or a pause, a node hears of a failure that is over.
+        let still_fails =
+            self.failures.get(&self.me).is_some_and(|at_ms| now.ring_ms < at_ms + DOWN_FOR_MS / 3);
+        actions.extend(self.close_at.take_if(|at| now.steady >= *at && still_fails).map(|_| Action::Close));
         actions
     }
 
     fn note_failures(&mut self, fitness: Fitness, Now { steady: now, ring_ms }: Now) {
-        let is_recent = |at: Option<Moment>| at.is_some_and(|at| now < at + CHECK_TIMEOUT + CHECK_EVERY);
-        let is_in_contact = is_recent(self.heard_at) || planted(Mutant::CutOffSentinelBlamesOthers);
-        let is_cut_off = !is_in_contact && !is_recent(self.began) && !self.candidates.is_empty();
+        let is_in_contact = is_recent(self.heard_at, now) || planted(Mutant::CutOffSentinelBlamesOthers);
+        let is_cut_off = !is_in_contact && !is_recent(self.began, now) && !self.candidates.is_empty();
         for (id, candidate) in &mut self.candidates {
             if is_cut_off {
                 candidate.failing_since = candidate.failing_since.map(|_| now);
@@ -277,6 +286,11 @@ impl Sentinel {
         };
         chosen.into_iter().filter(is_due).collect()
     }
+}
+
+/// Whether the check after one from that time could still be answered.
+fn is_recent(at: Option<Moment>, now: Moment) -> bool {
+    at.is_some_and(|at| now < at + CHECK_EVERY + CHECK_TIMEOUT)
 }
 
 /// The candidates for a name, the best one first.

@@ -33,7 +33,7 @@ fn seeds() -> u64 {
     std::env::var("THRIFTY_PUBSUB_SEEDS").ok().map_or(10, |text| text.parse().expect("a number"))
 }
 
-/// The first of so many seeds with which one of these fails, with the reason.
+/// The first seed below `seeds` with which one of the `runs` fails, with the reason.
 fn first_failure(runs: &[Run], seeds: u64) -> Option<(u64, String)> {
     (0..seeds).find_map(|seed| runs.iter().find_map(|run| Some((seed, run(seed).err()?))))
 }

@@ -12,7 +12,7 @@ pub(crate) const fn ms(count: u64) -> Duration {
     Duration::from_millis(count)
 }
 
-/// What is wrong with a node.
+/// The kind of a node's fault.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Trouble {
     /// Its process has ended, so calls to it fail at once. It starts again afterwards.
@@ -81,7 +81,7 @@ impl<Q, A> Network<Q, A> {
             .join(", ")
     }
 
-    /// One of so many nodes.
+    /// A random id from 1 to `nodes`.
     pub(crate) fn any_of(&mut self, nodes: u128) -> NodeId {
         NodeId(1 + u128::from(self.rng.below(nodes as u64)))
     }

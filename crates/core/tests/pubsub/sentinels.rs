@@ -41,6 +41,8 @@ struct World {
     nodes: BTreeMap<NodeId, Node>,
     /// When the nodes have last agreed, and on whom.
     agreed: (Moment, NodeId),
+    /// The nodes that have closed their connections in the last step.
+    closed: Vec<NodeId>,
 }
 
 fn now(steady: Moment) -> Now {
@@ -65,7 +67,7 @@ pub(crate) fn run(seed: u64) -> Result<(), String> {
         (NodeId(id), Node { sentinel: Sentinel::new(NodeId(id)), asked_at, master: None })
     };
     let nodes = (1..=count).map(node).collect();
-    let mut world = World { agreed: (network.now, first), network, layout, nodes };
+    let mut world = World { agreed: (network.now, first), network, layout, nodes, closed: Vec::new() };
     while world.network.now < at + RETURN_AFTER {
         world.step();
         world
@@ -80,7 +82,7 @@ pub(crate) fn run(seed: u64) -> Result<(), String> {
 
 impl World {
     fn step(&mut self) {
-        let World { network, layout, nodes, .. } = self;
+        let World { network, layout, nodes, closed, .. } = self;
         let unfit = Vec::from_iter(layout.ids().filter(|id| network.troubles(*id).any(|it| it == UNFIT)));
         let fitness = |id| if unfit.contains(&id) { Fitness::Unfit } else { Fitness::Fit };
         let ended = network.step(|_, to, failures, at| {
@@ -102,13 +104,14 @@ impl World {
                 continue;
             }
             if at >= node.asked_at && node.master.is_none() {
-                node.master = node.sentinel.ask(&NAME);
+                node.master = node.sentinel.ask(&NAME, at);
             }
             for action in node.sentinel.step(layout, fitness(*id), |id| dead.contains(&id), now(at)) {
                 match action {
                     Action::Check(to) => network.call(*id, to, node.sentinel.failures().clone()),
                     Action::Switch { to, .. } => node.master = Some(to),
-                    Action::Down(..) | Action::Close => {}
+                    Action::Close => closed.push(*id),
+                    Action::Down(..) => {}
                 }
             }
         }
@@ -116,6 +119,17 @@ impl World {
 
     fn check(&mut self) -> Result<(), String> {
         let (network, at) = (&self.network, self.network.now);
+        let is_working = |id: &NodeId| {
+            let may_fail =
+                |it: &Fault| it.node == *id && !it.ends_process() || it.trouble == Trouble::CutFrom(*id);
+            !network
+                .faults
+                .iter()
+                .any(|it| may_fail(it) && (it.during.start..it.during.end + DISAGREEMENT).contains(&at))
+        };
+        if let Some(id) = self.closed.drain(..).find(is_working) {
+            return Err(format!("{id} closes its connections although it works"));
+        }
         let is_well = |id: NodeId| network.troubles(id).all(|it| matches!(it, Trouble::CutFrom(_)));
         let named = self.nodes.iter().filter(|(id, _)| is_well(**id)).filter_map(|(_, node)| node.master);
         let (named, (agreed_at, before)) = (Vec::from_iter(BTreeSet::from_iter(named)), self.agreed);

@@ -358,3 +358,16 @@ async fn a_pipeline_may_have_more_reports_than_a_transaction() {
     .await;
     assert_eq!((all.matches("\r\nzadd\r\n").count(), all.matches("-EXECABORT").count()), (101, 1));
 }
+
+#[tokio::test(start_paused = true)]
+async fn confirmations_that_are_not_read_count_as_memory() {
+    let ((mut ours, theirs), client) = (tokio::io::duplex(1 << 14), client(32 << 20).await);
+    let served = tokio::spawn(serve(theirs, client.clone()));
+    let command = format!("*20001\r\n$11\r\nUNSUBSCRIBE\r\n{}", "$1\r\na\r\n".repeat(20_000));
+    ours.write_all(command.as_bytes()).await.unwrap();
+    ours.read_u8().await.unwrap();
+    assert!(client.budget.held() > 20_000 * 64, "{}", client.budget.held());
+    drop(ours);
+    served.await.unwrap();
+    assert_eq!(client.budget.held(), 0);
+}

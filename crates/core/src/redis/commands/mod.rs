@@ -70,6 +70,11 @@ impl Part {
             || matches!(&self.action, Action::Run(it) if it.declared().nth(1).is_some())
     }
 
+    /// Whether it is a script that [names](super::script::Script::may_publish) `PUBLISH`.
+    pub(super) fn may_publish(&self) -> bool {
+        matches!(&self.action, Action::Run(script) if script.may_publish())
+    }
+
     /// Its keys, and what it may do with each.
     pub fn keys(&self) -> Vec<(Bytes, Usage)> {
         let usage = Usage { writes: !self.action.only_reads(), needs_value: self.action.needs_value() };

@@ -3,7 +3,9 @@
 //! A message follows all commands before it, and one in a `MULTI` also the rest of that. It doesn't wait for the
 //! acknowledgement of earlier messages, because the node keeps their order. No later command waits for it.
 
+use super::group::Group;
 use super::{Node, Pipeline};
+use crate::redis::commands::Part;
 use crate::redis::pubsub::Message;
 use crate::redis::pubsub::broadcast::Failure;
 use crate::redis::reply::Reply;
@@ -71,6 +73,14 @@ impl<N: Node> Pipeline<N> {
     pub(super) fn add_messages(&mut self, slot: u64, messages: Vec<Message>, reply: Option<Reply>) {
         self.replies.slots[slot].publishes = true;
         self.outbox.waiting.insert(slot, (messages, reply));
+    }
+
+    /// Whether some commands have messages that are not sent yet, or may get some.
+    pub fn may_publish(&self) -> bool {
+        let groups = &self.grouping.groups;
+        let unended =
+            (groups.start()..groups.end()).map(|number| &groups[number]).filter(|group| !group.has_ended());
+        !self.outbox.waiting.is_empty() || unended.flat_map(Group::parts).any(Part::may_publish)
     }
 
     /// Sends the messages that wait for nothing any more.

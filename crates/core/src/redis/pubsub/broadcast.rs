@@ -60,9 +60,12 @@ const PUSH_BYTES: usize = 256 << 10;
 /// Further messages wait while so many bytes are not acknowledged. Clients take turns then.
 const WINDOW_BYTES: usize = 1 << 20;
 
-/// The most bytes that are kept for late members. Beyond that, publishers wait for one that catches up, and a silent one
+/// The most bytes that are kept for late members. Beyond that, publishers wait for one that catches up, and a slow one
 /// gets a gap.
 const KEPT_BYTES: usize = 32 << 20;
+
+/// A member catches up if it answers each push within this time.
+const CATCHING_UP: Duration = Duration::from_millis(100);
 
 /// The next messages of a stream, if there are any.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -159,6 +162,8 @@ pub struct Broadcast<T> {
     received: Positions<u64>,
     /// Until when it polls for a client that is about to subscribe.
     wanted_until: Moment,
+    /// How long it keeps a message for a late member.
+    keeps_for: Duration,
 }
 
 #[derive(Debug)]
@@ -239,6 +244,7 @@ impl<T> Broadcast<T> {
             gaps_changed: Default::default(),
             received: Positions::default(),
             wanted_until: Moment::ZERO,
+            keeps_for: TIMEOUT,
         }
     }
 
@@ -253,6 +259,17 @@ impl<T> Broadcast<T> {
     /// Queues messages of a client, at least one. They follow its earlier ones.
     pub fn publish(&mut self, client: u64, messages: Vec<Message>, publisher: T) {
         self.waiting.push_back(client, (messages, publisher));
+    }
+
+    /// The node is about to stop, so late members get their gaps sooner.
+    pub fn stop(&mut self) {
+        self.keeps_for = RETRY;
+    }
+
+    /// Whether the node can end without an unnoticed loss: each member has all messages, or a majority knows its gap.
+    pub fn is_flushed(&self) -> bool {
+        let told = self.of_majority(self.gaps_changed.0, |peer| peer.gaps_told).unwrap_or(0);
+        self.log.is_empty() && self.waiting.is_empty() && told == self.gaps_changed.0
     }
 
     /// Whether a subscription may be confirmed now. If not, the node tries to get into contact for some time.
@@ -370,7 +387,11 @@ impl<T> Broadcast<T> {
         if !subscribers.is_empty() && !self.has_contact(now, CONTACT) && !planted(Mutant::CutOffUnnoticed) {
             subscribers.disconnect(Missed::CutOff);
         }
-        let mut ended = Vec::new();
+        let (mut ended, end) = (Vec::new(), self.end());
+        // Only a further push can show whether a member that has caught up is still slow.
+        let is_idle =
+            |peer: &&mut Peer| peer.next == end && peer.sent.is_none() && !peer.has_answered(now, POLL);
+        self.peers.values_mut().filter(is_idle).for_each(|peer| peer.is_late &= peer.retry_at.is_some());
         self.end_messages(now, &mut ended);
         self.drop_messages(now);
         let has_more = self.take_messages(now, subscribers);
@@ -446,10 +467,10 @@ impl<T> Broadcast<T> {
     fn drop_messages(&mut self, now: Moment) {
         while let Some(entry) = self.log.front().filter(|_| self.start < self.ended) {
             let lacks = |peer: &Peer| peer.next <= self.start;
-            let is_silent = |peer: &Peer| !peer.has_answered(now, RETRY);
+            let is_slow = |peer: &Peer| !peer.has_answered(now, CATCHING_UP) || peer.round_trip > CATCHING_UP;
             let mut lacking = self.peers.values().filter(|peer| lacks(peer)).peekable();
-            let is_needed = lacking.peek().is_some() && now < entry.at + TIMEOUT;
-            if is_needed && (self.bytes < KEPT_BYTES || !lacking.all(is_silent)) {
+            let is_needed = lacking.peek().is_some() && now < entry.at + self.keeps_for;
+            if is_needed && (self.bytes < KEPT_BYTES || !lacking.all(is_slow)) {
                 break;
             }
             self.start += 1;
@@ -509,5 +530,51 @@ impl Peer {
     /// Whether publishers wait for it.
     fn is_quick(&self) -> bool {
         !self.is_late && (self.retry_at.is_none() || self.sent.is_some())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::ring_of;
+
+    /// One subscriber, until it is disconnected.
+    struct One(bool);
+
+    impl Subscribers for One {
+        fn is_empty(&self) -> bool {
+            !self.0
+        }
+
+        fn deliver(&mut self, _: &Message) -> u32 {
+            self.0.into()
+        }
+
+        fn disconnect(&mut self, _: Missed) {
+            self.0 = false;
+        }
+    }
+
+    #[test]
+    fn a_node_that_stops_leaves_the_gap_of_a_paused_member_with_the_others() {
+        let [mut stops, mut stays, mut paused] = [1, 2, 3].map(|id| Broadcast::new(NodeId(id), id as u64));
+        [&mut stops, &mut stays, &mut paused].into_iter().for_each(|it| it.install(&ring_of(3, 3, 4)));
+        stops.publish(0, vec![Message { channel: "a".into(), payload: "b".into() }], ());
+        stops.stop();
+        let (mut now, mut none) = (Moment::ZERO, One(false));
+        while !stops.is_flushed() {
+            for (to, push) in stops.step(now, &mut none).pushes.into_iter().filter(|(to, _)| *to == NodeId(2))
+            {
+                let ack = stays.receive(NodeId(1), push, now, &mut none);
+                stops.answered((to, now), Some(ack), now, &mut none);
+            }
+            now += LATE;
+            assert!(now < TIMEOUT / 2);
+        }
+        paused.may_confirm(now);
+        let (to, poll) = paused.step(now, &mut none).pushes.pop().unwrap();
+        let (ack, mut subscriber) = (stays.receive(NodeId(3), poll, now, &mut none), One(true));
+        paused.answered((to, now), Some(ack), now, &mut subscriber);
+        assert!(subscriber.is_empty());
     }
 }

@@ -1,4 +1,4 @@
-//! Which channels are reserved, and who may use the others.
+//! The reserved channels, and the permissions of users for the others.
 
 use super::{Message, keyspace};
 use crate::record::{MAX_KEY_BYTES, MAX_VALUE_BYTES};

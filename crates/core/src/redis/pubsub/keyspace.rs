@@ -23,7 +23,7 @@ pub fn is_topic(topic: &Topic) -> bool {
     is_channel(topic.name()) || topic.is_pattern() && is_open(topic.name())
 }
 
-/// What has to be watched for such a topic: one scope, or one in each database.
+/// The scopes of the watches for such a topic: one, or one in each database.
 pub fn scopes(topic: &Topic) -> Result<Vec<Scope>, String> {
     let refused = || {
         format!(

@@ -2,7 +2,7 @@
 //!
 //! | module | what it decides |
 //! | --- | --- |
-//! | [`channels`] | which channels are reserved, and who may use the others |
+//! | [`channels`] | which channels are reserved, and which ones a user may read or write |
 //! | [`subscriptions`] | which subscribers of a node get a message |
 //! | [`broadcast`] | how a message reaches all members, and when subscribers may have missed one |
 //! | [`keyspace`] | which watches serve a subscription to keyspace notifications |

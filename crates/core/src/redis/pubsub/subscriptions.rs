@@ -6,8 +6,8 @@ use crate::redis::pattern::Pattern;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The most [work](Pattern::work) to match one channel with all patterns. It holds up all messages of the node.
-const MATCHING_WORK: usize = 64 << 10;
+/// The most steps to match one channel with all patterns. They hold up all messages of the node, for about a millisecond.
+const MATCHING_STEPS: usize = 500_000;
 
 /// What a client subscribes to.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -76,14 +76,15 @@ impl Subscriptions {
         }
     }
 
-    /// Who gets the messages of a channel, and by which pattern. Once the patterns have taken too much work, the rest
+    /// The subscribers of a channel, each with its pattern. Once the patterns have taken too many steps, the rest
     /// count if their prefix matches. So a subscriber has to match its pattern again.
     pub fn receivers<'a>(&'a self, channel: &'a [u8]) -> impl Iterator<Item = (u64, Option<&'a Pattern>)> {
-        let mut work = 0_usize;
+        let mut steps = 0..MATCHING_STEPS;
         let matching = self.patterns.iter().filter(move |(pattern, (prefix, _))| {
             channel.starts_with(prefix) && {
-                work = work.saturating_add(pattern.work(channel.len()));
-                work > MATCHING_WORK || pattern.matches(channel)
+                // A step in brackets reads all of them.
+                let more = if pattern.text().contains(&b'[') { pattern.text().len() } else { 0 };
+                pattern.matches_while(channel, || steps.nth(more).is_some()) != Some(false)
             }
         });
         let by_pattern =
@@ -132,5 +133,7 @@ mod tests {
         let mut all = Subscriptions::default();
         all.add(1, pattern(&format!("*{}b", "a".repeat(2000))));
         assert_eq!([10, 4000].map(|bytes| all.receivers(&b"a".repeat(bytes)).count()), [0, 1]);
+        (2..1000).for_each(|id| all.add(id, pattern(&format!("*:tenant:{id}:events:*"))));
+        assert_eq!(all.receivers(&b"other:".repeat(10)).count(), 0, "usual ones are not");
     }
 }
