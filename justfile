@@ -28,6 +28,14 @@ compare-redis seeds="2000" first="0":
     THRIFTY_REDIS_SEEDS={{seeds}} THRIFTY_REDIS_FIRST_SEED={{first}} \
         cargo test --release --test thorough redis::compared -- --nocapture
 
+# Simulate publishers, subscribers and Sentinels: `just simulate-pubsub 20000`.
+simulate-pubsub seeds="2000":
+    THRIFTY_PUBSUB_SEEDS={{seeds}} cargo test --profile simulation --package thrifty-core --test pubsub -- --include-ignored
+
+# Measure what a message of pub/sub costs rings of 3 and of 12 nodes. Needs redis-cli and redis-benchmark.
+pubsub:
+    bash benches/pubsub.sh
+
 # Run Celery, socket.io and Traefik, which need pub/sub, on a ring that loses their node.
 signals:
     [ -n "${PROGRAMS:-}" ] || cargo build --quiet --bin storeserver --bin storectl
