@@ -203,9 +203,7 @@ impl Store {
         self.redis.sentinel.stop().await;
         self.stage.send_replace(Stage::Stopping);
         self.requests.stop_waiting();
-        // The streams may not end in time, and their last commands may publish.
-        tokio::join!(self.stage.closed(), self.redis.pubsub.flush());
-        self.redis.pubsub.flush().await;
+        self.stage.closed().await;
         while self.requests.in_flight() > 0 {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }

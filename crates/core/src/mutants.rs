@@ -562,6 +562,10 @@ mutants! {
         RepeatedPushDelivered,
         /// A node keeps its subscribers although it lacks a message of a gap.
         GapIgnored,
+        /// The same if a later push skips that message.
+        SkippedMessagesUnnoticed,
+        /// A message is acknowledged before a majority knows the gaps of the members that lack it.
+        AcknowledgedBeforeGapIsKnown,
         /// Only the publisher's node tells a member of its gap.
         GapNotPassedOn,
         /// A node that is cut off keeps its subscribers.

@@ -46,7 +46,7 @@ pub(crate) struct PubSub {
     state: Mutex<Option<State>>,
     /// Asks for a step.
     wake: Notify,
-    /// Tells those who wait to subscribe or to stop that a step was made.
+    /// Tells those who wait to subscribe that a step was made.
     stepped: Notify,
     /// How many messages the clients of this node have published.
     pub(crate) published: AtomicU64,
@@ -99,18 +99,6 @@ impl PubSub {
     /// The number of subscribers, and of those that were disconnected because they may have missed a message.
     pub(crate) fn counts(&self) -> (usize, u64) {
         self.state.lock().as_ref().map_or((0, 0), |it| (it.subscribers.count(), it.subscribers.cut_off))
-    }
-
-    /// Returns when this node can end without an unnoticed loss. It has to stop taking messages.
-    pub(in crate::store) async fn flush(&self) {
-        self.state().broadcast.stop();
-        loop {
-            let stepped = self.stepped.notified();
-            if self.state().broadcast.is_flushed() {
-                return;
-            }
-            stepped.await;
-        }
     }
 
     pub(super) async fn run(&self) {

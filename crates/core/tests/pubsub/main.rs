@@ -21,10 +21,11 @@ use thrifty_core::mutants::{Mutant, plant};
 
 type Run = fn(u64) -> Result<(), String>;
 
-const SCENES: [Run; 5] = [
+const SCENES: [Run; 6] = [
     |seed| messages::run(Scene::Calm, seed),
     |seed| messages::run(Scene::Crashes, seed),
     |seed| messages::run(Scene::OneFault, seed),
+    |seed| messages::run(Scene::DeathBehindCut, seed),
     |seed| messages::run(Scene::Join, seed),
     |seed| messages::run(Scene::Chaos, seed),
 ];

@@ -29,6 +29,8 @@ pub(crate) enum Scene {
     Crashes,
     /// One node or link at a time fails. No other publisher waits for it, and a loss is noticed soon.
     OneFault,
+    /// The same, but each node dies soon after one of its links is cut.
+    DeathBehindCut,
     /// A node joins, and the others get its layout at different times.
     Join,
     /// All of that at once.
@@ -134,7 +136,22 @@ impl World {
             let longest = [500, 3_000, 12_000][network.rng.below(3) as usize];
             let during = at..at + network.time(10..longest);
             at = if scene == Scene::Chaos { at + network.time(0..3_000) } else { during.end + NOTICED };
-            network.faults.push(Fault { node, trouble, during });
+            if scene == Scene::DeathBehindCut {
+                let dies = during.start + network.time(0..1_000);
+                network.faults.push(Fault {
+                    node,
+                    trouble: Trouble::CutFrom(other),
+                    during: during.start..dies,
+                });
+                network.faults.push(Fault {
+                    node,
+                    trouble: Trouble::Vanished,
+                    during: dies..during.end + ms(1_000),
+                });
+                at += ms(1_000);
+            } else {
+                network.faults.push(Fault { node, trouble, during });
+            }
         }
         let (ring, joins) = (ring_of(count, 3, 4), matches!(scene, Scene::Join | Scene::Chaos));
         let joined = ring.dual(&[member(count + 1)], &BTreeSet::new()).unwrap();
@@ -234,8 +251,11 @@ impl World {
             let near = || self.faults(at.saturating_sub(2 * TIMEOUT), *at + TIMEOUT);
             let is_hit = near().any(|it| it.node == *node || it.trouble == Trouble::CutFrom(*node));
             let is_sure = !is_hit && !matches!(self.scene, Scene::Join | Scene::Chaos);
-            let is_known_to_hang =
-                |it: &Fault| it.trouble == Trouble::Paused && it.during.start + ms(1_000) < *at;
+            let mut earlier = self.published[..number].iter().rev().filter(|it| it.node == *node);
+            let last = earlier.find(|it| it.result.is_some_and(|(ended, _)| ended + ROUND_TRIP < *at));
+            let is_known_to_hang = |it: &Fault| {
+                it.trouble == Trouble::Paused && last.is_some_and(|last| it.during.start < last.at)
+            };
             let is_avoided =
                 self.faults(*at, *at).any(|it| is_known_to_hang(it) && *at + LATE < it.during.end);
             let is_wrong = match *result {
@@ -306,13 +326,16 @@ impl World {
             self.published.iter().enumerate().filter(|it| !got.contains(&it.0))
         {
             let Some((acknowledged, Ok(_))) = result.filter(|_| at > confirmed_at) else { continue };
-            let died = || self.faults(*at, Moment::MAX).any(|it| it.node == *node && it.ends_process());
+            // The majority that knew the gap had two nodes at least.
+            let died = |is_own| {
+                self.faults(*at, Moment::MAX).any(|it| (it.node == *node) == is_own && it.ends_process())
+            };
             let wakes = self
                 .faults(*at, acknowledged + NOTICED)
                 .filter(|it| it.node == id && it.trouble == Trouble::Paused);
             let due = wakes.map(|it| it.during.end).fold(acknowledged + NOTICED, Moment::max);
             let is_noticed = match self.scene {
-                Scene::Chaos => end.is_some() || died(),
+                Scene::Chaos => end.is_some() || died(true) && died(false),
                 _ => end.is_some_and(|(ended, _)| ended <= due),
             };
             if !is_noticed {

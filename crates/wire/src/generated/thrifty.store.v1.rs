@@ -1712,7 +1712,7 @@ pub struct Push {
     /// The messages, in order.
     #[prost(message, repeated, tag = "3")]
     pub messages: ::prost::alloc::vec::Vec<Published>,
-    /// The gaps of all members in this stream, unless the called node has confirmed them.
+    /// The gaps in this stream: that of the called node, and those of the members that the caller no longer waits for.
     #[prost(message, repeated, tag = "4")]
     pub gaps: ::prost::alloc::vec::Vec<Gap>,
 }
@@ -1726,7 +1726,7 @@ pub struct Published {
     #[prost(bytes = "bytes", tag = "2")]
     pub payload: ::prost::bytes::Bytes,
 }
-/// Messages that a member will not be sent, although they were acknowledged.
+/// Messages that may have been acknowledged although a member lacked them.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Gap {
     /// The id of that member: 16 bytes.

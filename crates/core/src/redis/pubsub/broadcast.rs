@@ -3,17 +3,16 @@
 //! Each process numbers the messages of its publishers, as one *stream*. It has one [`Push`] on its way to each member
 //! at a time, and sends its messages again if that fails. The member skips the numbers that it has had.
 //!
-//! **A message is acknowledged** when a majority of the voters has it, and each other member has it or is late. It is
-//! kept for a late member a little longer. Then it becomes a [`Gap`] of that member. All members hear of the gap, so
-//! that the news also passes a broken link.
+//! **A message is acknowledged** when a majority of the voters has it, and each other member has it or is late. That
+//! majority must also know the [`Gap`] of each late member that lacks it. The message is still sent to such a member for
+//! a short time.
 //!
-//! **A node with subscribers polls all members**, with empty pushes. The answers name its gaps. It disconnects its
-//! subscribers if it lacks a message of a gap, or if it loses contact with a majority. It confirms a subscription only
-//! while it has that contact.
+//! **A node with subscribers polls all members**, with empty pushes. The answers name its gaps, so it hears of them even
+//! if the publisher's node is dead or behind a broken link. It disconnects its subscribers if the messages of a gap
+//! don't arrive, or if it loses contact with a majority. It confirms a subscription only while it has that contact.
 //!
 //! So a subscriber gets each message that is published after its confirmation and is acknowledged, or else it is
-//! disconnected. The exception is a message that its node was late for, if the publisher's node dies before it has
-//! reported the gap.
+//! disconnected. Gaps are kept in memory, so that needs one node of the majority to stay up until it is polled.
 //!
 //! A publisher's node may not know a new member yet. But its majority shares a node with that of the new member. So an
 //! answer counts for the publisher only if it has no newer layout, and for the new member only if that is in its layout.
@@ -29,8 +28,8 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-/// How long a message is sent. It then fails unless a majority has it, and becomes a gap of the members that lack it.
-/// A push has this timeout, too.
+/// How long a message is sent. It fails unless it is acknowledged by then. A push has this timeout, too, and a member
+/// waits as long for the messages of a gap.
 pub const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A member is late if it answers so much later than the majority. Publishers then no longer wait for it.
@@ -45,9 +44,6 @@ const POLL: Duration = Duration::from_millis(500);
 /// A node is cut off if no majority has answered a push of this last time.
 pub const CONTACT: Duration = Duration::from_secs(3);
 
-/// How long a node tries to tell each member of a new gap. After that, they only find it by their polls.
-const REPORT_FOR: Duration = Duration::from_secs(10);
-
 /// Gaps and streams are forgotten when nothing has mentioned them for this long.
 const REMEMBERED: Duration = Duration::from_secs(3600);
 
@@ -61,7 +57,7 @@ const PUSH_BYTES: usize = 256 << 10;
 const WINDOW_BYTES: usize = 1 << 20;
 
 /// The most bytes that are kept for late members. Beyond that, publishers wait for one that catches up, and a slow one
-/// gets a gap.
+/// gets no further messages of its gap.
 const KEPT_BYTES: usize = 32 << 20;
 
 /// A member catches up if it answers each push within this time.
@@ -74,11 +70,11 @@ pub struct Push {
     /// The number of the first message.
     pub first: u64,
     pub messages: Vec<Message>,
-    /// The gaps in this stream, unless the receiver has confirmed them all.
+    /// The gaps in this stream: that of the receiver, and those of the late members up to the end of this push.
     pub gaps: Vec<Gap>,
 }
 
-/// A member will not be sent the messages of a stream before this number. The last of them was acknowledged.
+/// The messages of a stream before this number may have been acknowledged although a member lacked them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Gap {
     pub node: NodeId,
@@ -156,14 +152,12 @@ pub struct Broadcast<T> {
     window_bytes: usize,
     /// The ends of the gaps, by member and stream.
     gaps: Positions<(NodeId, u64)>,
-    /// How often the gaps of its own stream have changed, and when they last did.
-    gaps_changed: (u64, Moment),
     /// The number of the next message of each other stream.
     received: Positions<u64>,
+    /// For each stream in which it lacks messages of a gap: the end of that when it first heard of it, and when that was.
+    lacking: BTreeMap<u64, (u64, Moment)>,
     /// Until when it polls for a client that is about to subscribe.
     wanted_until: Moment,
-    /// How long it keeps a message for a late member.
-    keeps_for: Duration,
 }
 
 #[derive(Debug)]
@@ -192,17 +186,17 @@ struct Peer {
     /// Set if the last push has failed.
     retry_at: Option<Moment>,
     is_late: bool,
-    /// The changes of the gaps that it has confirmed.
-    gaps_told: u64,
+    /// The ends of the other members' gaps that it has confirmed.
+    knows: BTreeMap<NodeId, u64>,
 }
 
 /// A push that has no answer yet.
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 struct Sent {
     at: Moment,
     first: u64,
     end: u64,
-    gaps_changed: u64,
+    gaps: Vec<Gap>,
 }
 
 /// Numbers of messages that only grow, each with when it was last mentioned.
@@ -210,6 +204,10 @@ struct Sent {
 struct Positions<K>(BTreeMap<K, (u64, Moment)>);
 
 impl<K: Ord> Positions<K> {
+    fn get(&self, key: &K) -> u64 {
+        self.0.get(key).map_or(0, |(position, _)| *position)
+    }
+
     /// Returns the position before.
     fn raise(&mut self, key: K, to: u64, now: Moment) -> u64 {
         let before = self.0.get(&key).map(|(position, _)| *position);
@@ -241,16 +239,16 @@ impl<T> Broadcast<T> {
             bytes: 0,
             window_bytes: 0,
             gaps: Positions(BTreeMap::new()),
-            gaps_changed: Default::default(),
             received: Positions::default(),
+            lacking: BTreeMap::new(),
             wanted_until: Moment::ZERO,
-            keeps_for: TIMEOUT,
         }
     }
 
     pub fn install(&mut self, layout: &Layout) {
         (self.epoch, self.voters) = (layout.epoch, layout.voters());
         self.peers.retain(|id, _| layout.is_member(*id));
+        self.peers.values_mut().for_each(|peer| peer.knows.retain(|id, _| layout.is_member(*id)));
         for id in layout.ids().filter(|id| *id != self.me) {
             self.peers.entry(id).or_insert_with(|| Peer { next: self.ended, ..Peer::default() });
         }
@@ -261,28 +259,17 @@ impl<T> Broadcast<T> {
         self.waiting.push_back(client, (messages, publisher));
     }
 
-    /// The node is about to stop, so late members get their gaps sooner.
-    pub fn stop(&mut self) {
-        self.keeps_for = RETRY;
-    }
-
-    /// Whether the node can end without an unnoticed loss: each member has all messages, or a majority knows its gap.
-    pub fn is_flushed(&self) -> bool {
-        let told = self.of_majority(self.gaps_changed.0, |peer| peer.gaps_told).unwrap_or(0);
-        self.log.is_empty() && self.waiting.is_empty() && told == self.gaps_changed.0
-    }
-
     /// Whether a subscription may be confirmed now. If not, the node tries to get into contact for some time.
     pub fn may_confirm(&mut self, now: Moment) -> bool {
         self.wanted_until = now + CONTACT;
         // The first answer of a member may name an old gap, which would disconnect the new subscriber.
         let is_awaited = |peer: &Peer| {
-            !peer.has_answered(now, CONTACT)
-                && peer.retry_at.is_none()
-                && peer.sent.is_none_or(|it| now < it.at + RETRY)
+            !peer.is_late
+                && !peer.has_answered(now, CONTACT)
+                && peer.sent.as_ref().is_none_or(|it| now < it.at + RETRY)
         };
         let is_in_contact = self.has_contact(now, CONTACT / 2) || planted(Mutant::ConfirmedWithoutContact);
-        is_in_contact && !self.peers.values().any(|peer| is_awaited(peer) && !peer.is_late)
+        is_in_contact && !self.peers.values().any(is_awaited)
     }
 
     /// Whether its steps poll the members.
@@ -316,13 +303,16 @@ impl<T> Broadcast<T> {
         self.hear_gaps(&push.gaps, now, subscribers);
         let end = push.first.saturating_add(push.messages.len() as u64);
         let next = self.received.raise(push.stream, end, now);
+        let is_skipped =
+            next < push.first && push.gaps.iter().any(|gap| gap.node == self.me && next < gap.end);
+        if is_skipped && !planted(Mutant::SkippedMessagesUnnoticed) {
+            subscribers.disconnect(Missed::Gap);
+        }
         let is_new = |number| number >= next || planted(Mutant::RepeatedPushDelivered);
         let numbered = (push.first..end).zip(&push.messages);
         let counts =
             numbered.map(|(number, it)| if is_new(number) { subscribers.deliver(it) } else { 0 }).collect();
-        if let Some(retry_at) = self.peers.get_mut(&from).and_then(|peer| peer.retry_at.as_mut()) {
-            *retry_at = now;
-        }
+        self.peers.entry(from).and_modify(|peer| peer.retry_at = None);
         let gaps = self.gaps().filter(|gap| gap.node == from);
         let gaps = gaps.filter(|gap| gap.stream == self.stream || !planted(Mutant::GapNotPassedOn)).collect();
         let is_stranger = !self.peers.contains_key(&from);
@@ -333,14 +323,27 @@ impl<T> Broadcast<T> {
         self.gaps.0.iter().map(|(&(node, stream), &(end, _))| Gap { node, stream, end })
     }
 
-    fn hear_gaps(&mut self, gaps: &[Gap], now: Moment, subscribers: &mut impl Subscribers) {
+    fn hear_gaps(&mut self, gaps: &[Gap], now: Moment, subscribers: &impl Subscribers) {
         for &Gap { node, stream, end } in gaps {
-            if node != self.me {
-                self.gaps.raise((node, stream), end, now);
-            } else if self.received.raise(stream, end, now) < end && !planted(Mutant::GapIgnored) {
-                subscribers.disconnect(Missed::Gap);
+            self.gaps.raise((node, stream), end, now);
+            if node == self.me
+                && self.received.raise(stream, if subscribers.is_empty() { end } else { 0 }, now) < end
+            {
+                self.lacking.entry(stream).or_insert((end, now));
             }
         }
+    }
+
+    /// Disconnects the subscribers if the messages of a gap are overdue.
+    fn check_gaps(&mut self, now: Moment, subscribers: &mut impl Subscribers) {
+        self.lacking.retain(|stream, (end, since)| {
+            let is_overdue = self.received.get(stream) < *end && now >= *since + TIMEOUT;
+            if is_overdue && !planted(Mutant::GapIgnored) {
+                subscribers.disconnect(Missed::Gap);
+                self.received.raise(*stream, self.gaps.get(&(self.me, *stream)).max(*end), now);
+            }
+            self.received.get(stream) < *end
+        });
     }
 
     /// Takes the answer to the push that was sent at this time; `None` if there was none.
@@ -357,7 +360,9 @@ impl<T> Broadcast<T> {
             return;
         };
         let Some(ack) = ack else {
-            self.peers.entry(from).and_modify(|peer| peer.retry_at = Some(now + RETRY));
+            self.peers
+                .entry(from)
+                .and_modify(|peer| (peer.retry_at, peer.is_late) = (Some(now + RETRY), true));
             return;
         };
         // No later subscriber has a right to what was published so far.
@@ -373,7 +378,8 @@ impl<T> Broadcast<T> {
         let usual =
             self.of_majority(Reverse(Duration::ZERO), |peer| Reverse(peer.round_trip)).unwrap_or_default().0;
         let Some(peer) = self.peers.get_mut(&from) else { return };
-        (peer.next, peer.epoch, peer.gaps_told) = (peer.next.max(sent.end), ack.epoch, sent.gaps_changed);
+        (peer.next, peer.epoch) = (peer.next.max(sent.end), ack.epoch);
+        peer.knows.extend(sent.gaps.iter().map(|gap| (gap.node, gap.end)));
         (peer.answered_at, peer.round_trip, peer.retry_at) = (Some(now), now - sent.at, None);
         if !ack.is_stranger || planted(Mutant::StrangerHasContact) {
             peer.heard_at = Some(sent.at);
@@ -387,6 +393,7 @@ impl<T> Broadcast<T> {
         if !subscribers.is_empty() && !self.has_contact(now, CONTACT) && !planted(Mutant::CutOffUnnoticed) {
             subscribers.disconnect(Missed::CutOff);
         }
+        self.check_gaps(now, subscribers);
         let (mut ended, end) = (Vec::new(), self.end());
         // Only a further push can show whether a member that has caught up is still slow.
         let is_idle =
@@ -398,13 +405,12 @@ impl<T> Broadcast<T> {
         // A node alone is its own majority.
         self.end_messages(now, &mut ended);
         let polls = self.polls(now, subscribers);
-        let reports = self.gaps_changed.0 > 0 && now < self.gaps_changed.1 + REPORT_FOR;
         let pause = match () {
             () if has_more => Some(Duration::ZERO),
             () if self.ended < self.end() => Some(LATE / 5),
-            () => (polls || reports || !self.log.is_empty()).then_some(POLL / 5),
+            () => (polls || !self.log.is_empty()).then_some(POLL / 5),
         };
-        Output { pushes: self.pushes(now, polls, reports), ended, pause }
+        Output { pushes: self.pushes(now, polls), ended, pause }
     }
 
     /// Begins waiting messages, as far as there is room. Returns whether the next step may begin more.
@@ -428,39 +434,58 @@ impl<T> Broadcast<T> {
 
     /// Acknowledges messages in their order, or lets them fail.
     fn end_messages(&mut self, now: Moment, ended: &mut Vec<(T, Result<u64, Failure>)>) {
-        let counts = |peer: &Peer| peer.epoch <= self.epoch || planted(Mutant::NewerLayoutCounts);
-        let mut held =
-            self.of_majority(self.end(), |peer| if counts(peer) { peer.next } else { 0 }).unwrap_or(0);
+        let mut held = self.of_majority(self.end(), |peer| self.held_by(peer)).unwrap_or(0);
         if planted(Mutant::AcknowledgedByMinority) {
             held = self.end();
         }
-        let unended = (self.ended - self.start) as usize;
-        for entry in self.log.range_mut(unended..).take(held.saturating_sub(self.ended) as usize) {
+        let unended = self.log.range_mut((self.ended - self.start) as usize..);
+        for entry in unended.take(held.saturating_sub(self.ended) as usize) {
             entry.majority_at.get_or_insert(now);
         }
-        for entry in self.log.range_mut(unended..) {
-            let result = if let Some(majority_at) = entry.majority_at {
-                let is_awaited = |peer: &&mut Peer| peer.next <= self.ended && peer.is_quick();
-                let mut awaited = self.peers.values_mut().filter(is_awaited).peekable();
-                if awaited.peek().is_some()
-                    && now < majority_at + LATE
-                    && !planted(Mutant::OnlyMajorityAwaited)
-                {
-                    break;
-                }
-                awaited.for_each(|peer| peer.is_late = !planted(Mutant::LateMemberAwaited));
-                Ok(entry.count)
-            } else if now >= entry.at + TIMEOUT {
+        while let Some(&Entry { at, majority_at, count, .. }) =
+            self.log.get((self.ended - self.start) as usize)
+        {
+            let result = if majority_at.is_some_and(|since| self.may_acknowledge(since, now)) {
+                Ok(count)
+            } else if now >= at + TIMEOUT {
                 let waiting = std::iter::from_fn(|| self.waiting.pop_if(|_| true));
                 ended.extend(waiting.map(|(_, publisher)| (publisher, Err(Failure::Unsent))));
                 Err(Failure::NoMajority)
             } else {
                 break;
             };
+            let entry = &mut self.log[(self.ended - self.start) as usize];
             ended.extend(entry.publisher.take().map(|publisher| (publisher, result)));
             self.ended += 1;
             self.window_bytes -= bytes(&entry.message);
+            for (id, _) in self.peers.iter().filter(|(_, peer)| result.is_ok() && peer.next < self.ended) {
+                self.gaps.raise((*id, self.stream), self.ended, now);
+            }
         }
+    }
+
+    /// The number of the messages for which a member counts in the majority.
+    fn held_by(&self, peer: &Peer) -> u64 {
+        if peer.epoch <= self.epoch || planted(Mutant::NewerLayoutCounts) { peer.next } else { 0 }
+    }
+
+    /// Whether the next message may be acknowledged, which a majority has had `since` then.
+    fn may_acknowledge(&mut self, since: Moment, now: Moment) -> bool {
+        let number = self.ended;
+        if now >= since + LATE || planted(Mutant::OnlyMajorityAwaited) {
+            self.peers.values_mut().filter(|peer| peer.next <= number).for_each(|peer| peer.is_late = true);
+        }
+        let lacking = || self.peers.iter().filter(|(_, peer)| peer.next <= number);
+        let knows =
+            |peer: &Peer| self.held_by(peer) > number && lacking().all(|(id, _)| peer.knows(*id) > number);
+        let is_known = || {
+            let is_planted =
+                planted(Mutant::AcknowledgedBeforeGapIsKnown) || planted(Mutant::AcknowledgedByMinority);
+            self.of_majority(true, knows) == Some(true) || is_planted
+        };
+        let is_late =
+            |peer: &Peer| peer.is_late && (now >= since + LATE || !planted(Mutant::LateMemberAwaited));
+        lacking().next().is_none() || lacking().all(|(_, peer)| is_late(peer)) && is_known()
     }
 
     /// Forgets the messages that all members have, and those that are kept no longer.
@@ -469,18 +494,12 @@ impl<T> Broadcast<T> {
             let lacks = |peer: &Peer| peer.next <= self.start;
             let is_slow = |peer: &Peer| !peer.has_answered(now, CATCHING_UP) || peer.round_trip > CATCHING_UP;
             let mut lacking = self.peers.values().filter(|peer| lacks(peer)).peekable();
-            let is_needed = lacking.peek().is_some() && now < entry.at + self.keeps_for;
+            let is_needed = lacking.peek().is_some() && now < entry.at + TIMEOUT;
             if is_needed && (self.bytes < KEPT_BYTES || !lacking.all(is_slow)) {
                 break;
             }
             self.start += 1;
-            for (id, peer) in self.peers.iter_mut().filter(|(_, peer)| peer.next < self.start) {
-                peer.next = self.start;
-                if entry.majority_at.is_some() {
-                    self.gaps.raise((*id, self.stream), self.start, now);
-                    self.gaps_changed = (self.gaps_changed.0 + 1, now);
-                }
-            }
+            self.peers.values_mut().for_each(|peer| peer.next = peer.next.max(self.start));
             self.bytes -= bytes(&entry.message);
             self.log.pop_front();
         }
@@ -489,33 +508,33 @@ impl<T> Broadcast<T> {
         }
     }
 
-    fn pushes(&mut self, now: Moment, polls: bool, reports: bool) -> Vec<(NodeId, Push)> {
-        let (end, gaps_changed) = (self.end(), self.gaps_changed.0);
+    fn pushes(&mut self, now: Moment, polls: bool) -> Vec<(NodeId, Push)> {
+        let late_before =
+            |end| self.peers.iter().filter(move |(_, it)| it.is_late && it.next < end).map(|(id, _)| *id);
         let is_due = |peer: &Peer| {
-            let has_news = peer.next < end || reports && peer.gaps_told < gaps_changed;
+            let lacks_gap =
+                self.ended < peer.next && late_before(peer.next).any(|id| peer.knows(id) < peer.next);
+            let is_polled = polls && peer.sent_at.is_none_or(|at| now >= at + POLL);
             let is_free = peer.sent.is_none() && peer.retry_at.is_none_or(|at| now >= at);
-            is_free && (has_news || polls && peer.sent_at.is_none_or(|at| now >= at + POLL))
+            is_free && (peer.next < self.end() || lacks_gap || is_polled)
         };
-        let push = |peer: &Peer| {
-            let mut size = 0;
-            let lacking = self.log.range((peer.next - self.start) as usize..).map(|entry| &entry.message);
-            let fitting = lacking.take_while(|message| {
+        let push = |(&to, peer): (&NodeId, &Peer)| {
+            let (stream, first, mut size) = (self.stream, peer.next, 0);
+            let lacking = self.log.range((first - self.start) as usize..).map(|entry| entry.message.clone());
+            let messages = Vec::from_iter(lacking.take_while(|message| {
                 let has_room = size < PUSH_BYTES;
                 size += bytes(message);
                 has_room
-            });
-            let gaps = self.gaps().filter(|gap| gap.stream == self.stream && peer.gaps_told < gaps_changed);
-            Push {
-                stream: self.stream,
-                first: peer.next,
-                messages: fitting.cloned().collect(),
-                gaps: gaps.collect(),
-            }
+            }));
+            let (end, own) = (first + messages.len() as u64, self.gaps.get(&(to, stream)));
+            let others = late_before(end).filter(|id| *id != to).map(|node| Gap { node, stream, end });
+            let gaps = others.chain((own > 0).then_some(Gap { node: to, stream, end: own })).collect();
+            (to, Push { stream, first, messages, gaps })
         };
-        let pushes =
-            Vec::from_iter(self.peers.iter().filter(|(_, it)| is_due(it)).map(|(id, it)| (*id, push(it))));
-        for (id, Push { first, messages, .. }) in &pushes {
-            let sent = Sent { at: now, first: *first, end: first + messages.len() as u64, gaps_changed };
+        let pushes = Vec::from_iter(self.peers.iter().filter(|(_, peer)| is_due(peer)).map(push));
+        for (id, Push { first, messages, gaps, .. }) in &pushes {
+            let sent =
+                Sent { at: now, first: *first, end: first + messages.len() as u64, gaps: gaps.clone() };
             self.peers.entry(*id).and_modify(|peer| (peer.sent, peer.sent_at) = (Some(sent), Some(now)));
         }
         pushes
@@ -527,54 +546,8 @@ impl Peer {
         self.answered_at.is_some_and(|at| now < at + within)
     }
 
-    /// Whether publishers wait for it.
-    fn is_quick(&self) -> bool {
-        !self.is_late && (self.retry_at.is_none() || self.sent.is_some())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::testing::ring_of;
-
-    /// One subscriber, until it is disconnected.
-    struct One(bool);
-
-    impl Subscribers for One {
-        fn is_empty(&self) -> bool {
-            !self.0
-        }
-
-        fn deliver(&mut self, _: &Message) -> u32 {
-            self.0.into()
-        }
-
-        fn disconnect(&mut self, _: Missed) {
-            self.0 = false;
-        }
-    }
-
-    #[test]
-    fn a_node_that_stops_leaves_the_gap_of_a_paused_member_with_the_others() {
-        let [mut stops, mut stays, mut paused] = [1, 2, 3].map(|id| Broadcast::new(NodeId(id), id as u64));
-        [&mut stops, &mut stays, &mut paused].into_iter().for_each(|it| it.install(&ring_of(3, 3, 4)));
-        stops.publish(0, vec![Message { channel: "a".into(), payload: "b".into() }], ());
-        stops.stop();
-        let (mut now, mut none) = (Moment::ZERO, One(false));
-        while !stops.is_flushed() {
-            for (to, push) in stops.step(now, &mut none).pushes.into_iter().filter(|(to, _)| *to == NodeId(2))
-            {
-                let ack = stays.receive(NodeId(1), push, now, &mut none);
-                stops.answered((to, now), Some(ack), now, &mut none);
-            }
-            now += LATE;
-            assert!(now < TIMEOUT / 2);
-        }
-        paused.may_confirm(now);
-        let (to, poll) = paused.step(now, &mut none).pushes.pop().unwrap();
-        let (ack, mut subscriber) = (stays.receive(NodeId(3), poll, now, &mut none), One(true));
-        paused.answered((to, now), Some(ack), now, &mut subscriber);
-        assert!(subscriber.is_empty());
+    /// The end of a member's gap, as far as this one has confirmed it.
+    fn knows(&self, member: NodeId) -> u64 {
+        self.knows.get(&member).copied().unwrap_or(0)
     }
 }
