@@ -175,7 +175,10 @@ impl Connection {
                 }
                 bytes = received, if reads => bytes.map(|bytes| self.has_received(bytes)).is_ok(),
                 news = poll_fn(|context| self.subscriber.as_mut().map_or(Poll::Pending, |it| it.poll(context))),
-                    if is_subscribed => news.is_ok(),
+                    if is_subscribed => match (news, &mut self.subscriber) {
+                    (Ok(()), Some(subscriber)) => subscriber.wait_for_turn().map(|()| true).await,
+                    _ => false,
+                },
                 () = async {}, if is_paused => true,
                 () = &mut probe, if probes || is_starved => {
                     probe.as_mut().reset(Instant::now() + PROBE_EVERY);

@@ -123,6 +123,8 @@ pub(crate) struct Memory {
     statistics: Statistics,
     clients: Clients,
     credits: Mutex<Credits>,
+    /// The turn to send a subscriber a large batch of messages.
+    large_batches: tokio::sync::Mutex<()>,
 }
 
 impl Memory {

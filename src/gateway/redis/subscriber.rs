@@ -32,6 +32,10 @@ use tokio_stream::StreamMap;
 /// A connection takes messages of this size at a time, and only while its output has less.
 pub(super) const BATCH_BYTES: usize = 64 << 10;
 
+/// From this size on, a batch waits for its connection's turn. A large message for a thousand subscribers would otherwise
+/// take the node's thread for seconds, and its links would time out.
+const LARGE_BATCH_BYTES: usize = 2 * BATCH_BYTES;
+
 /// The memory of a topic until it is confirmed, beside its name.
 const TOPIC_BYTES: usize = 96;
 
@@ -208,6 +212,14 @@ impl Subscriber {
             return Poll::Ready(Ok(()));
         }
         if self.unsent.is_empty() { Poll::Pending } else { Poll::Ready(Ok(())) }
+    }
+
+    /// Lets other tasks run before a large batch is sent.
+    pub(super) async fn wait_for_turn(&mut self) {
+        if self.unsent.iter().map(Unread::bytes).sum::<usize>() >= LARGE_BATCH_BYTES {
+            let _turn = self.client.memory.large_batches.lock().await;
+            tokio::task::yield_now().await;
+        }
     }
 
     /// Lets this reply follow all messages that have arrived.

@@ -62,6 +62,10 @@ async fn keep_using(modest: Modest, what: Use, received: Arc<AtomicU64>) -> Resu
 /// Runs one row, and returns what went wrong.
 fn run_row(rig: &Rig, nodes: &[Node<'_>], modest: &Modest, load: Load) -> Vec<String> {
     let mut modest = modest.clone();
+    // Pub/sub has fixed timeouts, so it can't be used on nodes that need longer ones.
+    let all_uses = Vec::from_iter(
+        Use::ALL.into_iter().filter(|it| !matches!(it, Use::Message) || modest.timeout == DEFAULT_TIMEOUT),
+    );
     if load.1 == Origin::ManyAddresses {
         // These are 200 clients with the same rights. A turn comes after 200 of their requests, of up to a megabyte each.
         modest.timeout *= 5;
@@ -70,7 +74,7 @@ fn run_row(rig: &Rig, nodes: &[Node<'_>], modest: &Modest, load: Load) -> Vec<St
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let received = Arc::new(AtomicU64::new(0));
     let greedy = runtime.block_on(async { load.start(nodes[0].address().parse().unwrap(), &received) });
-    let uses = Use::ALL.map(|what| keep_using(modest.clone(), what, received.clone()));
+    let uses = all_uses.iter().map(|what| keep_using(modest.clone(), *what, received.clone()));
     let (uses, mut peaks) = (rig.runtime().spawn(join_all(uses)), vec![Peaks::default(); nodes.len()]);
     until("the modest client has finished", || {
         for (node, peaks) in nodes.iter().zip(&mut peaks) {
@@ -85,7 +89,7 @@ fn run_row(rig: &Rig, nodes: &[Node<'_>], modest: &Modest, load: Load) -> Vec<St
     });
 
     let uses = rig.wait(uses).unwrap();
-    let slowest = uses.iter().zip(Use::ALL).filter_map(|(took, what)| Some((*took.as_ref().ok()?, what)));
+    let slowest = uses.iter().zip(all_uses).filter_map(|(took, what)| Some((*took.as_ref().ok()?, what)));
     println!(
         "{load:?}: got {} bytes; slowest {:.1?}; free after {:.1?}; {peaks:?}",
         received.load(Ordering::Relaxed),
