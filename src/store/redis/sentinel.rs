@@ -164,10 +164,16 @@ impl Sentinel {
         let (location, now) = (self.ring.location(), self.now());
         let Some(layout) = location.layout() else { return Vec::new() };
         let (mut state, mut checks) = (self.state.lock(), Vec::new());
-        let actions = state.core.step(&layout, fitness, |id| location.liveness(id) == Liveness::Down, now);
+        let mut actions =
+            state.core.step(&layout, fitness, |id| location.liveness(id) == Liveness::Down, now);
         let addressed = |(_, id)| Some((id, location.address_of(id)?));
         let masters = state.core.masters().filter_map(addressed).collect();
         let before = std::mem::replace(&mut state.masters, masters);
+        // To its clients, a master at a new address is another one.
+        let has_moved =
+            |(_, id): &(_, NodeId)| before.get(id).is_some_and(|old| state.masters.get(id) != Some(old));
+        let moved = state.core.masters().filter(has_moved);
+        actions.extend(moved.map(|(name, id)| Action::Switch { name: name.clone(), from: id, to: id }));
         for action in actions {
             match action {
                 Action::Check(to) => checks.push(to),

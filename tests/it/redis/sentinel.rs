@@ -78,3 +78,16 @@ fn a_node_that_stops_announces_its_successor_before_it_closes_its_connections() 
     let second = master(&nodes, &[(first + 1) % 3, (first + 2) % 3]);
     assert_eq!(switch, format!("{} {}", place(&nodes[first]), place(&nodes[second])));
 }
+
+#[test]
+#[ignore = "gate"]
+fn a_master_that_is_back_at_a_new_address_is_announced() {
+    let rig = Rig::new();
+    let mut nodes = rig.ring_of(3);
+    let first = master(&nodes, &[0, 1, 2]);
+    let (old, other) = (place(&nodes[first]), (first + 1) % 3);
+    let mut listener = listener(&nodes[other]);
+    nodes[first].kill();
+    let _moved = rig.node(&(first + 1).to_string(), &rig.at(7001), &["--peer", &nodes[other].address()]);
+    assert!(switch(&mut listener).starts_with(&format!("{old} ")));
+}
