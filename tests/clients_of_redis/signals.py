@@ -7,13 +7,12 @@ from pathlib import Path
 from celery import Celery, chord
 from celery.contrib.testing.worker import start_worker
 
-app = Celery("signals", broker="filesystem://", backend=";".join(f"sentinel://{node}" for node in sys.argv[1:]))
+# A broker on Redis needs lists, which thrifty lacks.
+app = Celery("signals", broker="memory://", backend=";".join(f"sentinel://{node}" for node in sys.argv[1:]))
 app.conf.result_backend_transport_options = {"master_name": "mymaster"}
 # Otherwise, a worker drops a result that it fails to store during a failover, with any server.
 app.conf.result_backend_always_retry = True
-# A broker on Redis needs lists, which thrifty lacks.
-Path("queue").mkdir()
-app.conf.broker_transport_options = {"data_folder_in": "queue", "data_folder_out": "queue", "polling_interval": 0.05}
+app.conf.broker_transport_options = {"polling_interval": 0.05}
 
 
 @app.task
