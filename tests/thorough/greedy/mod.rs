@@ -20,6 +20,10 @@ const LIMIT_MIB: u64 = 1024;
 /// What a node may use beside the memory that it counts: the rest of its limit.
 const UNCOUNTED_MIB: u64 = LIMIT_MIB - 640;
 
+/// The next row waits until each node uses no more than this. The allocator keeps freed memory for a second, which would
+/// count against that row.
+const IDLE_MIB: u64 = 300;
+
 /// A row lasts for at least this long, and until the modest client has done each thing so often.
 const LEAST_TIME: Duration = Duration::from_secs(4);
 const LEAST_USES: u32 = 3;
@@ -85,7 +89,7 @@ fn run_row(rig: &Rig, nodes: &[Node<'_>], modest: &Modest, load: Load) -> Vec<St
     drop((greedy, runtime));
     let stopped = Instant::now();
     until(format!("the memory of {load:?} is free"), || {
-        nodes.iter().all(|node| counted(node) == 0 && used(node) <= UNCOUNTED_MIB).then_some(())
+        nodes.iter().all(|node| counted(node) == 0 && used(node) <= IDLE_MIB).then_some(())
     });
 
     let uses = rig.wait(uses).unwrap();
