@@ -107,7 +107,7 @@ fn work(data: &Data, step: Step) -> Result<(), StorageError> {
 }
 
 /// Flushes a sealed memtable, or settles the counts.
-fn flush(data: &Data) -> Result<bool, StorageError> {
+pub(super) fn flush(data: &Data) -> Result<bool, StorageError> {
     if data.records.sealed() == 0 {
         if data.records.deferred_lately() < MANY_DEFERRED {
             data.records.settle_all()?;

@@ -139,7 +139,7 @@ fn the_cleaner_takes_no_replaced_value_for_a_damaged_one() {
     let (engine, _folder) = flushed(&[large(1, 1, 900_000), large(2, 1, 2000)]);
     engine.merge(&[large(1, 2, 900_000)]).unwrap();
     seal(&engine);
-    engine.data.flushed.store(engine.data.records.flush().unwrap().unwrap().file, Ordering::Release);
+    assert!(workers::flush(&engine.data).unwrap());
     engine.merge(&[large(2, 3, 10)]).unwrap();
     assert!(cleaner::clean(&engine.data).unwrap());
     assert!(engine.data.writer.lock().damaged.is_empty());

@@ -92,7 +92,9 @@ fn space_of_deleted_values_comes_back() {
 
 #[test]
 fn little_garbage_is_cleaned_only_if_space_is_short() {
-    let (engine, _folder) = fresh();
+    // The cleaner's thread could forget a request that comes just as it finds nothing to do. A node repeats its request.
+    let folder = tempfile::tempdir().unwrap();
+    let engine = without_threads(folder.path());
     for key in 0..40 {
         engine.merge(&[large(key, 1, 60_000)]).unwrap();
     }
@@ -100,11 +102,14 @@ fn little_garbage_is_cleaned_only_if_space_is_short() {
     for key in (0..40).step_by(4) {
         engine.merge(&[large(key, 2, 10)]).unwrap();
     }
-    flush(&engine);
-    let first = |engine: &DiskEngine| files(engine)[0];
-    assert!(!cleaner::clean(&engine.data).unwrap());
-    assert_eq!(first(&engine), 1);
+    let first_file_after_cleaning = || {
+        while workers::flush(&engine.data).unwrap() {}
+        while cleaner::clean(&engine.data).unwrap() {}
+        files(&engine)[0]
+    };
+    seal(&engine);
+    assert_eq!(first_file_after_cleaning(), 1);
     engine.delete_unneeded_files(u64::MAX).unwrap();
-    until("all old files are cleaned", || first(&engine) > 2);
+    assert!(first_file_after_cleaning() > 2);
     assert_eq!(all(&engine, slot(1), 1 << 20).len(), 40);
 }
