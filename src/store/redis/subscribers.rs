@@ -17,6 +17,8 @@ use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+use tokio::time::Instant;
 use tonic::Status;
 
 /// The most bytes of the unread messages of one subscriber.
@@ -31,6 +33,9 @@ const PATTERN_BYTES: usize = 8 << 10;
 
 /// The capacity that the queue of a subscriber keeps while it is empty.
 const IDLE_QUEUE: usize = 16;
+
+/// The log names at most one slow subscriber in this time. A client can cause thousands of them.
+const LOG_EVERY: Duration = Duration::from_secs(10);
 
 /// A message for a subscriber.
 pub(crate) struct Unread {
@@ -80,6 +85,8 @@ pub(super) struct Subscribers {
     of_ring: BTreeMap<u64, usize>,
     /// How many were disconnected because they may have missed a message.
     pub(super) cut_off: u64,
+    /// When the log last named a slow one.
+    logged: Option<Instant>,
 }
 
 fn bytes(topic: &Topic) -> usize {
@@ -88,8 +95,8 @@ fn bytes(topic: &Topic) -> usize {
 
 impl Subscribers {
     pub(super) fn new(budget: Arc<Budget>) -> Self {
-        let (all, last_id, subscriptions, of_ring, cut_off) = Default::default();
-        Subscribers { budget, all, last_id, subscriptions, of_ring, cut_off }
+        let (all, last_id, subscriptions, of_ring, cut_off, logged) = Default::default();
+        Subscribers { budget, all, last_id, subscriptions, of_ring, cut_off, logged }
     }
 
     pub(super) fn count(&self) -> usize {
@@ -239,9 +246,13 @@ impl Subscribers {
 
     fn cut_off_slow(&mut self, id: u64) {
         if let Some(Subscriber { access, unread_bytes, .. }) = self.all.get(&id) {
-            let who = access.origin().map_or_else(|| "a client".into(), |it| it.to_string());
-            news!("{who} is disconnected, because it has left {} KiB of messages unread", unread_bytes >> 10);
             self.cut_off += 1;
+            if self.logged.is_none_or(|at| at.elapsed() >= LOG_EVERY) {
+                self.logged = Some(Instant::now());
+                let who = access.origin().map_or_else(|| "a client".into(), |it| it.to_string());
+                let kib = unread_bytes >> 10;
+                news!("{who} is disconnected, because it has left {kib} KiB of messages unread");
+            }
         }
         self.close(id);
     }

@@ -115,8 +115,11 @@ fn run(timeout: Duration, loads: impl IntoIterator<Item = Load>) {
         (0..size.count()).for_each(|at| _ = rig.wait(client.put(size.key(at), size.value())).unwrap());
     }
     let modest = rig.wait(Modest::start(client, &nodes, Size::Large.value().into(), timeout));
+    let began = Instant::now();
     let faults = Vec::from_iter(loads.into_iter().flat_map(|load| run_row(&rig, &nodes, &modest, load)));
     assert!(faults.is_empty(), "{faults:#?}");
+    let logged = nodes[0].stderr().matches("of messages unread").count() as u64;
+    assert!(logged <= 1 + began.elapsed().as_secs() / 10, "the log names {logged} slow subscribers");
 }
 
 #[test]
