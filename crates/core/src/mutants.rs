@@ -506,6 +506,8 @@ mutants! {
         LateWritesKept,
         /// An owner commits all writes in the order of their arrival.
         SmallWritesWaitInLine,
+        /// An owner commits large writes and the locks of large values in the order of their arrival.
+        LargeWritesWaitForLocks,
         /// An owner makes its commits smaller although the sync alone is what takes long.
         SlowSyncsIgnored,
         /// A request that has waited begins even if its time is too short.

@@ -426,7 +426,8 @@ fn enqueue(
 ) {
     let (writes, bytes) = (batch.count(), replica.bytes_to_store(&batch));
     if writes == 1 || bytes < backlog::LARGE {
-        return backlog.push(Waiting { job: (batch, (writes, asker)), writes, bytes, arrived });
+        let locks = batch.has(|kind| kind == Kind::Prepare);
+        return backlog.push(Waiting { job: (batch, (writes, asker)), writes, bytes, locks, arrived });
     }
     let (nothing, mut numbers) = (asker.held.empty(), 0..);
     let all = Arc::new(Mutex::new(asker));

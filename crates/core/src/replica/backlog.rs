@@ -5,6 +5,9 @@
 //! many large writes as the disk takes in a short time. If small writes alone are still much quicker, the two kinds take
 //! turns. The order doesn't matter for correctness, because the network may change it, too.
 //!
+//! **Locks of large values take turns with other large writes.** A lock is stored with the value of its key. The node
+//! that admits it can't know that size, so it may let hundreds begin at once. A large put doesn't wait for all of them.
+//!
 //! **Late writes are dropped.** A write ends as soon as a majority has it. So nothing slows the ring down for one slow
 //! owner, and its queue grows. If another owner then fails, each new write would wait behind writes whose clients have
 //! long had their answers. A dropped write is like a lost message: a coordinator that still needs it sends it again, and
@@ -36,6 +39,8 @@ pub struct Waiting<J> {
     pub writes: usize,
     /// See [`Replica::bytes_to_store`](super::Replica::bytes_to_store).
     pub bytes: usize,
+    /// Whether it locks a key.
+    pub locks: bool,
     /// When it has reached the owner.
     pub arrived: Moment,
 }
@@ -44,7 +49,10 @@ pub struct Waiting<J> {
 #[derive(Debug)]
 pub struct Backlog<J> {
     small: Queue<J>,
-    large: Queue<J>,
+    /// The large writes without locks, and those with one.
+    large: [Queue<J>; 2],
+    /// Which of these two goes first in the next commit of large writes.
+    turn: usize,
     most_writes: usize,
     /// The last commit, which may be in progress.
     commit: Commit,
@@ -75,18 +83,20 @@ impl<J> Backlog<J> {
     pub fn new(most_writes: usize) -> Self {
         let queue = || Queue { waiting: VecDeque::new(), served: Moment::ZERO };
         let (last_large, (commit, least, small_took)) = ((LARGE, SHORT / 4), Default::default());
-        Backlog { small: queue(), large: queue(), most_writes, commit, last_large, least, small_took }
+        let (small, large) = (queue(), [queue(), queue()]);
+        Backlog { small, large, turn: 0, most_writes, commit, last_large, least, small_took }
     }
 
     /// How many batches wait.
     pub fn waiting(&self) -> usize {
-        self.small.waiting.len() + self.large.waiting.len()
+        self.small.waiting.len() + self.large.iter().map(|queue| queue.waiting.len()).sum::<usize>()
     }
 
     /// Adds a batch.
     pub fn push(&mut self, batch: Waiting<J>) {
         let is_large = batch.bytes >= LARGE && !planted(Mutant::SmallWritesWaitInLine);
-        if is_large { &mut self.large } else { &mut self.small }.waiting.push_back(batch);
+        let kind = usize::from(batch.locks && !planted(Mutant::LargeWritesWaitForLocks));
+        if is_large { &mut self.large[kind] } else { &mut self.small }.waiting.push_back(batch);
     }
 
     /// Takes the batches of the next commit, and drops those that are late.
@@ -95,10 +105,20 @@ impl<J> Backlog<J> {
         self.small.take((self.most_writes, MOST_BYTES), now, &mut jobs);
         let (large_writes, large_bytes) = match !jobs.is_empty() && self.was_slowed_by_large() {
             true => (0, 0),
-            false => self.large.take((self.most_writes, self.large_bytes()), now, &mut jobs),
+            false => self.take_large(now, &mut jobs),
         };
         self.commit = Commit { began: now, large_writes, large_bytes };
         jobs
+    }
+
+    /// Moves large batches to `jobs`. Returns how many writes and bytes they have.
+    fn take_large(&mut self, now: Moment, jobs: &mut Vec<J>) -> (usize, usize) {
+        let (writes, bytes) = (self.most_writes, self.large_bytes());
+        let first = self.large[self.turn].take((writes, bytes), now, jobs);
+        self.turn = 1 - self.turn;
+        let left = (writes.saturating_sub(first.0), bytes.saturating_sub(first.1));
+        let second = self.large[self.turn].take(left, now, jobs);
+        (first.0 + second.0, first.1 + second.1)
     }
 
     /// The commit is durable.
@@ -162,14 +182,17 @@ mod tests {
         now: Moment,
     }
 
+    fn write(bytes: usize, arrived: Moment) -> Waiting<usize> {
+        Waiting { job: bytes, writes: 1, bytes, locks: false, arrived }
+    }
+
     impl Disk {
         fn new(ms: (u64, u64)) -> Self {
             Disk { backlog: Backlog::new(1024), ms, now: Moment::ZERO }
         }
 
         fn write(&mut self, count: usize, bytes: usize) {
-            (0..count)
-                .for_each(|_| self.backlog.push(Waiting { job: bytes, writes: 1, bytes, arrived: self.now }));
+            (0..count).for_each(|_| self.backlog.push(write(bytes, self.now)));
         }
 
         fn commit(&mut self) -> Vec<usize> {
@@ -204,12 +227,25 @@ mod tests {
     }
 
     #[test]
+    fn large_locks_and_writes_take_turns_on_a_slow_disk_and_share_a_commit_on_a_fast_one() {
+        let (lock, put) = (MB + 1, MB);
+        let commits = |ms| {
+            let mut disk = Disk::new(ms);
+            (0..3).for_each(|_| disk.backlog.push(Waiting { locks: true, ..write(lock, disk.now) }));
+            disk.write(2, put);
+            [disk.commit(), disk.commit(), disk.commit()]
+        };
+        assert_eq!(commits((2, 200)), [&[put][..], &[lock, lock], &[put, lock]]);
+        assert_eq!(commits((1, 1)), [&[put][..], &[lock, lock, lock, put], &[]]);
+    }
+
+    #[test]
     fn writes_are_not_dropped_only_because_each_sync_takes_seconds() {
         let mut disk = Disk::new((3_000, 0));
         disk.write(1, MB);
         disk.commit();
         for bytes in [MB, 1] {
-            disk.backlog.push(Waiting { job: bytes, writes: 1, bytes, arrived: Moment::from_millis(1) });
+            disk.backlog.push(write(bytes, Moment::from_millis(1)));
         }
         assert_eq!([disk.commit(), disk.commit()], [[1], [MB]]);
     }

@@ -30,8 +30,9 @@ use thrifty_core::record::wall::Time;
 use thrifty_core::record::{Record, Version};
 use thrifty_core::replica::Replica;
 use thrifty_core::replica::backlog::{Backlog, Waiting};
+use thrifty_core::replica::batch::Batch;
 use thrifty_core::replica::engine::memory::MemoryEngine;
-use thrifty_core::request::change::{Change, Edit};
+use thrifty_core::request::change::{Change, Condition, Edit};
 use thrifty_core::request::question::{Answer, Ask, Question};
 use thrifty_core::request::quorum::Consistency;
 use thrifty_core::ring::layout::Layout;
@@ -71,6 +72,8 @@ enum Work {
     Get,
     /// A transaction with such a get.
     GetInTransaction,
+    /// A conditional put of an empty value. The key gets a value of its size when the judged part begins.
+    Replace,
     Transaction,
     /// It writes the key of the first caller instead.
     ContendedTransaction,
@@ -155,7 +158,7 @@ const SMALL: Callers = Callers { count: 3_000, bytes: 100, pauses: (0, 50 * MS),
 const FLOOD: Scene =
     Scene { name: "a flood of small puts", speed: 1_000_000, callers: &[SMALL], least_rate: 800_000, ..BULK };
 
-const SCENES: [Scene; 21] = [
+const SCENES: [Scene; 22] = [
     Scene { slowest: 200 * MS, ..BULK },
     Scene {
         name: "large writes and slow syncs",
@@ -272,6 +275,17 @@ const SCENES: [Scene; 21] = [
         ..BULK
     },
     Scene {
+        name: "locks whose values become large",
+        speed: 50_000_000,
+        length: 11 * SECOND,
+        callers: &[
+            Callers { role: Role::Rival, work: Work::Replace, count: 100, bytes: 1_000_000, ..GREEDY },
+            Callers { bytes: 100_000, ..MODEST },
+        ],
+        least_rate: 0,
+        ..BULK
+    },
+    Scene {
         name: "transactions of 200 clients for one key",
         length: 11 * SECOND,
         callers: &[
@@ -295,14 +309,14 @@ const SCENES: [Scene; 21] = [
     },
     Scene {
         name: "transactions that wait for memory",
-        speed: 50_000_000,
+        speed: 100_000_000,
         crowded: (3 * SECOND, 4 * SECOND),
         length: 24 * SECOND,
         callers: &[
             Callers { work: Work::Transaction, count: 4, timeout: 20 * SECOND, ..GREEDY },
             Callers { work: Work::Transaction, bytes: 250_000, timeout: 20 * SECOND, ..MODEST },
         ],
-        least_rate: 3_000_000,
+        least_rate: 4_000_000,
         slowest: 3_300 * MS,
         ..BULK
     },
@@ -353,7 +367,7 @@ enum Event {
     Abandon(usize, Rc<Cell<bool>>),
     /// A request of this caller has waited for memory for half of its timeout.
     Refuse(usize, accounts::Ticket, usize),
-    /// The keys that are read get their values.
+    /// The keys that are read or replaced get their values.
     Fill,
     Input(usize, Input<Caller>),
     Ask(usize, Asked),
@@ -365,7 +379,8 @@ struct Node {
     memory: Memory<(usize, Input<Caller>)>,
     replica: Replica<MemoryEngine>,
     speed: u64,
-    backlog: Backlog<Asked>,
+    /// Each write has its bytes for the disk.
+    backlog: Backlog<(Asked, u64)>,
     is_syncing: bool,
     /// When it will have sent the values that it has read.
     sends_until: Micros,
@@ -398,10 +413,6 @@ struct World {
     /// The bytes of the values in the requests that have not ended.
     requested: u64,
     tally: Tally,
-}
-
-fn disk_bytes(write: &Question) -> u64 {
-    RECORD_BYTES + write.ask.record().and_then(|record| record.value.as_ref()).map_or(0, Bytes::len) as u64
 }
 
 fn key_of(caller: usize) -> Bytes {
@@ -501,11 +512,14 @@ impl World {
     /// Sends a request to any node.
     fn call(&mut self, caller: usize) {
         let (callers @ Callers { work, timeout, patience, .. }, client, value) = self.callers[caller].clone();
-        let change =
-            Change { condition: None, edit: Edit::Put { value, content_type: String::new(), ttl: None } };
+        let put = |value| Edit::Put { value, content_type: String::new(), ttl: None };
+        let change = Change { condition: None, edit: put(value) };
         let key = key_of(if work == Work::ContendedTransaction { 0 } else { caller });
         let operation = match work {
             Work::Put => Operation::Change(change),
+            Work::Replace => {
+                Operation::Change(Change { condition: Some(Condition::Present), edit: put(Bytes::new()) })
+            }
             Work::Get => Operation::Get,
             Work::GetInTransaction => {
                 Operation::Transact(Arc::new(Transaction::of(vec![(key.clone(), Item::Get)])))
@@ -539,8 +553,9 @@ impl World {
     }
 
     fn fill(&mut self) {
-        for (caller, (.., value)) in self.callers.iter().enumerate().filter(|(_, it)| it.0.reads()) {
-            let record = Record::value(Version { hlc: at_ms(self.start_ms), node: 1 }, value.clone());
+        for (caller, (.., value)) in self.callers.iter().enumerate().filter(|(_, it)| it.0.finds_value()) {
+            let record =
+                Record::value(Version { hlc: at_ms(self.start_ms + self.now / MS), node: 1 }, value.clone());
             let write = [Question::new(self.layout.epoch, key_of(caller), Ask::Write(record.into()))];
             self.nodes.iter().for_each(|node| _ = node.replica.handle(&write).expect("memory doesn't fail"));
         }
@@ -592,12 +607,15 @@ impl World {
 
     fn ask(&mut self, node: usize, asked: Asked) {
         let (from, ticket, question) = &asked;
-        if question.ask.record().is_none() {
-            return self.answer(node, asked);
-        }
+        let locks = matches!(question.ask, Ask::Prepare(_));
+        let stored = match question.ask.record() {
+            Some(record) => record.value.as_ref().map_or(0, Bytes::len),
+            None if locks => self.nodes[node].replica.bytes_to_store(&Batch::from(question)),
+            None => return self.answer(node, asked),
+        };
         // Other keys are those of decisions.
         let caller = question.key[..].try_into().ok().map(usize::from_be_bytes);
-        let bytes = disk_bytes(question) as usize;
+        let bytes = RECORD_BYTES + stored as u64;
         match caller.map_or(Role::Greedy, |caller| self.callers[caller].0.role) {
             Role::Hanging if *from != node => {}
             Role::Failing => {
@@ -608,9 +626,10 @@ impl World {
             _ => {
                 let Node { backlog, is_syncing, .. } = &mut self.nodes[node];
                 backlog.push(Waiting {
-                    job: asked,
+                    job: (asked, bytes),
                     writes: 1,
-                    bytes,
+                    bytes: bytes as usize,
+                    locks,
                     arrived: Moment::from_micros(self.now),
                 });
                 if !*is_syncing {
@@ -625,7 +644,8 @@ impl World {
         let Node { backlog, is_syncing, speed, .. } = &mut self.nodes[node];
         let now = Moment::from_micros(self.now);
         let all = if backlog.waiting() > 0 { backlog.begin_commit(now) } else { Vec::new() };
-        let bytes: u64 = all.iter().map(|(.., write)| disk_bytes(write)).sum();
+        let bytes: u64 = all.iter().map(|(_, bytes)| bytes).sum();
+        let all = Vec::from_iter(all.into_iter().map(|(asked, _)| asked));
         *is_syncing = !all.is_empty();
         if *is_syncing {
             let hangs =
@@ -691,12 +711,12 @@ impl World {
 }
 
 impl Callers {
-    fn reads(&self) -> bool {
-        matches!(self.work, Work::Get | Work::GetInTransaction)
+    fn finds_value(&self) -> bool {
+        matches!(self.work, Work::Get | Work::GetInTransaction | Work::Replace)
     }
 
     fn sent_bytes(&self) -> u64 {
-        if self.reads() { 0 } else { self.bytes as u64 }
+        if self.finds_value() { 0 } else { self.bytes as u64 }
     }
 }
 
