@@ -1,6 +1,6 @@
 # Common tasks. `just` lists them.
 
-released := "987de49 c5df7a2 cf34405 a1455200 db21fbdf 8febdae2"
+released := "987de49 c5df7a2 cf34405 a1455200 db21fbdf 8febdae2 c70db95c"
 
 default:
     @just --list
@@ -77,7 +77,7 @@ upgrade +commits=released:
     THRIFTY_EARLIER_COMMITS="{{commits}}" bash .ci/long upgrade
 
 # Compare ordinary work with a release. Needs root: `just against-release db21fbdf --loads import`.
-against-release commit="8febdae2" *flags:
+against-release commit="c70db95c" *flags:
     [ -n "${PROGRAMS:-}" ] || cargo build --quiet --release
     earlier=$(.ci/earlier.sh {{commit}} release storeserver storectl storebench) && PYTHONPATH=benches python3 -B \
         -m against_release --programs "${PROGRAMS:-${CARGO_TARGET_DIR:-target}/release}" --earlier "$earlier" {{flags}}

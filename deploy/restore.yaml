@@ -24,7 +24,7 @@ spec:
         seccompProfile: { type: RuntimeDefault }
       containers:
         - name: restore
-          image: "localhost/thrifty:0.7.0"
+          image: "localhost/thrifty:0.8.0"
           # The path ends in `backup.folder`. Add --exactly to undo all writes since the backup.
           command: [storectl, restore, /backups/backup]
           env:

@@ -4,7 +4,7 @@
 #   check.sh             checks
 #   check.sh release     makes the current files the ones to compare with
 #
-# released.binpb holds the files of the last release, 0.6.0. They passed this check, so they cover the releases before.
+# released.binpb holds the files of the last release, 0.7.0. They passed this check, so they cover the releases before.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")"
 venv=../target/buf
