@@ -134,6 +134,11 @@ fn ring_of_version_0_6_0_comes_back_and_takes_its_backup() {
     comes_back_and_takes_its_backup("../released/0.6.0/ring.tgz");
 }
 
+#[test]
+fn ring_of_version_0_7_0_comes_back_and_takes_its_backup() {
+    comes_back_and_takes_its_backup("../released/0.7.0/ring.tgz");
+}
+
 fn comes_back_and_takes_its_backup(archive: &str) {
     let rig = Rig::new();
     let (ports, nodes) = recorded_ring(&rig, archive);

@@ -13,6 +13,8 @@ mod library_0_4_0;
 mod library_0_5_0;
 #[path = "../released/0.6.0/library.rs"]
 mod library_0_6_0;
+#[path = "../released/0.7.0/library.rs"]
+mod library_0_7_0;
 
 use crate::rig::http::{ask, connect};
 use crate::rig::{Rig, Signal, example};
@@ -23,7 +25,7 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::path::PathBuf;
 
 /// The released versions.
-const VERSIONS: [&str; 6] = ["0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0"];
+const VERSIONS: [&str; 7] = ["0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0"];
 
 fn recorded(version: &str, name: &str) -> String {
     fs::read_to_string(PathBuf::from_iter([env!("CARGO_MANIFEST_DIR"), "tests/released", version, name]))
@@ -153,4 +155,10 @@ fn program_for_the_library_of_version_0_5_0_still_runs() {
 #[ignore = "gate"]
 fn program_for_the_library_of_version_0_6_0_still_runs() {
     Rig::new().wait(library_0_6_0::run()).unwrap();
+}
+
+#[test]
+#[ignore = "gate"]
+fn program_for_the_library_of_version_0_7_0_still_runs() {
+    Rig::new().wait(library_0_7_0::run()).unwrap();
 }

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Records what the programs of a released version accept, answer and store: `record.py PROGRAMS 0.6.0`.
+"""Records what the programs of a released version accept, answer and store: `record.py PROGRAMS 0.7.0`.
 
 PROGRAMS is a folder with the programs of that version. `tests/it/released.rs` runs the same with the present ones, and
 `tests/it/earlier.rs` opens the data.
@@ -142,6 +142,13 @@ redis EVAL return(redis.call('get','a')) 0
 redis EVAL return(server.call('get','a')) 0
 redis EVAL return(pcall(function()return(misspelt)end)or'refused') 0
 redis EVAL return(type(cmsgpack)) 0
+storectl lock slots --holders 2 --wait 5s --text ann -- true
+* storectl locks
+* storectl unlock nope
+redis PUBLISH news hello
+redis PUBSUB NUMSUB news
+* redis SENTINEL GET-MASTER-ADDR-BY-NAME mymaster
+redis SCRIPT FLUSH
 storectl put one
 storectl nonsense
 storectl remove 127.0.0.1:1 --yes
