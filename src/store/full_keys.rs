@@ -1,7 +1,7 @@
 //! Remembers the hashes, sets and sorted sets that are nearly full. Some applications let one grow for ever, and hide
 //! the error when it is full.
 
-use crate::core::record::database::Database;
+use crate::core::record::redacted::Redacted;
 use crate::core::record::structure::Kind;
 use crate::core::record::{MAX_VALUE_BYTES, Record};
 use bytes::Bytes;
@@ -39,12 +39,12 @@ impl FullKeys {
             *known = bytes;
         } else if all.len() < MOST {
             all.push_back((Bytes::copy_from_slice(key), bytes));
-            let ((database, name), kind) = (Database::of(key), kind.name());
             tracing::warn!(
                 target: "thrifty::news",
-                "the {kind} \"{}\" of database {database} has {} % of the 1 MiB that a value may have, and commands \
-                 that add to it fail beyond that: divide it among several keys, or remove entries",
-                name.escape_ascii(),
+                "the {} {} has {} % of the 1 MiB that a value may have, and commands that add to it fail beyond that: \
+                 divide it among several keys, or remove entries. `storectl doctor` names it",
+                kind.name(),
+                Redacted(key),
                 100 * bytes / MAX_VALUE_BYTES
             );
         }

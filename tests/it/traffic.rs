@@ -5,6 +5,7 @@ use crate::rig::redis::{Connection, connect};
 use crate::rig::{Rig, keys_of, until};
 use redis::{Commands, Value, cmd};
 use rustix::process::Signal;
+use thrifty::core::record::redacted::Redacted;
 
 #[test]
 fn top_names_a_hot_key_and_a_client_with_huge_values_for_the_whole_ring() {
@@ -43,7 +44,8 @@ fn slow_and_failed_requests_show_with_their_client_and_the_owner_that_they_waite
     let mut redis = connect(&nodes[0]);
     nodes[1].signal(Signal::STOP);
     assert!(redis.set::<_, _, ()>(&key, "secret").is_err());
-    nodes[0].says(&format!("; key {key}"));
+    nodes[0].says(&format!("; key {}", Redacted(key.as_bytes())));
+    assert!(!nodes[0].stderr().contains(&format!("key {key}")), "{}", nodes[0].stderr());
 
     let slow = rig.tool("storectl", &["--peer", &peer, "slow", "--json", "--limit", "1"]);
     assert!(slow.stderr.contains(&format!("this leaves out {hanging}")), "{}", slow.stderr);

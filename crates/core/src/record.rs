@@ -10,6 +10,7 @@
 pub mod clock;
 pub mod database;
 pub mod intent;
+pub mod redacted;
 pub mod structure;
 pub mod ttl;
 pub mod wall;

@@ -1,6 +1,7 @@
 //! Slow requests and loads in words. Each text is one line, whatever the keys and other nodes contain.
 
 use thrifty_core::record::database::Database;
+use thrifty_core::record::redacted::{Redacted, without_quotations};
 use thrifty_wire::store::{Cause, SlowRequest, Wait};
 use thrifty_wire::text::{counted, escape, one_line};
 
@@ -70,8 +71,14 @@ pub fn why(slow: &SlowRequest) -> String {
     Vec::from_iter((!waits.is_empty()).then(|| waits.join(", ")).into_iter().chain(error)).join("; ")
 }
 
-/// A request for the log.
+/// A request for the log, without the names of its keys.
 pub fn line(slow: &SlowRequest) -> String {
-    let keys = if slow.keys == 0 { String::new() } else { format!("; key {}", keys(slow)) };
-    format!("{} from {} took {}: {}{keys}", name(slow), sender(slow), ms(slow.took_us), why(slow))
+    let key = Redacted(&slow.key);
+    let keys = match slow.keys {
+        0 => String::new(),
+        1 => format!("; key {key}"),
+        keys => format!("; key {key} and {}", counted(keys - 1, "more key")),
+    };
+    let why = without_quotations(&why(slow));
+    format!("{} from {} took {}: {why}{keys}", name(slow), sender(slow), ms(slow.took_us))
 }

@@ -1,6 +1,7 @@
 //! Logs and counts what upkeep reports.
 
 use super::Upkeep;
+use crate::core::record::redacted::Redacted;
 use crate::core::replica::repair::RepairProgress;
 use crate::core::upkeep::Event;
 use crate::text::counted;
@@ -36,11 +37,11 @@ pub(super) fn report(upkeep: &Upkeep, event: Event<'_>) {
             upkeep.scrubber.begin_soon();
         }
         Event::Unmended(left) => {
-            let named = left.iter().take(MOST_NAMED).map(|(_, key)| format!("\"{}\"", key.escape_ascii()));
+            let named = left.iter().take(MOST_NAMED).map(|(_, key)| Redacted(key).to_string());
             tracing::error!(
                 target: "thrifty::news",
                 "no other owner has sent a good copy of some damaged values, {} in all, such as those of {}: if all \
-                 owners are up, put these keys again, or delete them with `storectl del`",
+                 owners are up, put these keys again, or delete them with `storectl del`. `storectl export` names them",
                 left.len(),
                 named.collect::<Vec<_>>().join(", ")
             );

@@ -56,7 +56,7 @@ fn a_hash_that_is_nearly_full_is_named_to_those_who_may_read_it() {
         (0..82).map(|field| format!("HSET index {field} {}\nPING\n", "x".repeat(10_000))).collect();
     replies(&rig, &node, &fill);
     replies(&rig, &node, "HSET index last x");
-    node.says("the hash \"index\" of database 0 has 7");
+    node.says("the hash … (MD5 6a992d55) has 7");
     assert!(doctor(&rig, &node, &["--tls", "certs/admin"]).contains("\"index\" of database 0 has 78 %"));
     user(&rig, &node, "client", "other/");
     let limited = doctor(&rig, &node, &["--tls", "certs/client"]);

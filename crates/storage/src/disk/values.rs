@@ -8,6 +8,7 @@ use crate::engine::table::Hashed;
 use crate::engine::{Within, codec};
 use bytes::Bytes;
 use thrifty_core::record::Record;
+use thrifty_core::record::redacted::Redacted;
 use thrifty_core::ring::token::Slot;
 
 /// The most damaged values that are listed. The others are found again later.
@@ -70,8 +71,8 @@ impl DiskEngine {
             && damaged.insert(stored_key(slot, key))
             && damaged.len() <= MOST_LOGGED
         {
-            let key = key.escape_ascii();
-            tracing::error!(target: "thrifty::news", "the value of the key \"{key}\" can't be read: {why}");
+            let key = Redacted(key);
+            tracing::error!(target: "thrifty::news", "the value of the key {key} can't be read: {why}");
         }
         Ok(Some(decoded.0.lost()))
     }
