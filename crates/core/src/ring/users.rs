@@ -162,6 +162,23 @@ pub fn is_name(text: &str) -> bool {
 }
 
 impl Users {
+    /// Whether the ring has ever had users. If this ended with the last of them, removing that one would open the gates.
+    pub fn are_in_force(&self) -> bool {
+        self.revision > 0
+    }
+
+    /// Removes a user, and returns whether there was one. [`CERTIFIED`] stays without any right, because its
+    /// certificate would otherwise be unlimited again.
+    pub fn remove(&mut self, name: &str) -> bool {
+        if self.all.remove(name).is_none() {
+            return false;
+        }
+        if name == CERTIFIED {
+            self.all.insert(CERTIFIED.to_owned(), User::default());
+        }
+        true
+    }
+
     /// Whether this stays within all limits.
     pub fn is_valid(&self) -> bool {
         let fits = |right: &Right| {

@@ -174,10 +174,11 @@ impl UserCommand {
                     if std::mem::replace(&mut tried, true) { Ok(()) } else { removed }
                 })
                 .await?;
-                if right.is_none() && name == CERTIFIED {
-                    notice(TOOL, UNLIMITED);
-                }
                 cli::print(match right {
+                    None if name == CERTIFIED => {
+                        "user client may do nothing now: `storectl user add client` gives it a permission"
+                            .into()
+                    }
                     None => format!("user {name} is removed"),
                     Some(_) => format!("user {name} doesn't have this permission any more"),
                 })
@@ -317,7 +318,7 @@ fn add(
 /// Removes a user, or one of its rights.
 fn remove(users: &mut Users, name: &str, right: Option<&users::Right>) -> Result<(), Failure> {
     let Some(right) = right else {
-        return users.all.remove(name).map(drop).ok_or_else(|| no_user(name));
+        return if users.remove(name) { Ok(()) } else { Err(no_user(name)) };
     };
     let user = users.all.get_mut(name).ok_or_else(|| no_user(name))?;
     match user.rights.remove(right) {
