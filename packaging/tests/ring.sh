@@ -18,11 +18,11 @@ has_status() { [[ $("${@:2}" storectl status) == *"$1"* ]]; }
 until_true has_status "3 nodes, 3 replicas, may lose 1" "$@"
 
 set -x
-"$@" storeput --strict a apple
-[ "$("$@" storeget --strict a)" = apple ]
+"$@" storeput a apple
+[ "$("$@" storeget a)" = apple ]
 
 [ "$(cat "/proc/${nodes[0]}/comm")" = storeserver ]
 kill -KILL "${nodes[0]}"
 wait "${nodes[0]}" || true
-[ "$("$@" storeget --strict a)" = apple ]
+[ "$("$@" storeget a)" = apple ]
 [ -z "${CLIENT:-}" ] || [ "$("$@" sh -c "$CLIENT")" = apple ]

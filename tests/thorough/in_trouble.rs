@@ -28,7 +28,7 @@ fn a_strict_node_never_uses_a_single_owner() {
     let first = rig.node("1", &rig.any_port(), &["--bootstrap", "--strict"]);
     let mut second = rig.node("2", &rig.any_port(), &["--peer", &first.address(), "--strict"]);
     rig.settled_at(&[first.address(), second.address()]);
-    let put = || rig.tool("storeput", &["--peer", &first.address(), "a", "apple"]);
+    let put = || rig.tool("storeput", &["--peer", &first.address(), "--fallback", "one", "a", "apple"]);
     put().silent();
     second.kill();
     rig.sees_down(&first.address(), &second.address());
@@ -76,7 +76,8 @@ fn memory_node_that_cannot_hand_over_serves_until_the_second_ctrl_c() {
     last.interrupt();
     last.says("1 of 3 members are up, and a change of the ring needs the votes of 2");
     last.says("keeps serving");
-    assert_eq!(rig.tool("storeget", &["--peer", &last.address(), "Z"]).ok().trim(), "Zulu");
+    let read = rig.tool("storeget", &["--peer", &last.address(), "--fallback", "one", "Z"]);
+    assert_eq!(read.ok().trim(), "Zulu");
     last.interrupt();
     last.ends_well();
 }

@@ -268,7 +268,7 @@ fn node_keeps_its_id_and_segments_on_another_port() {
 }
 
 #[test]
-fn tools_fall_back_to_the_survivor_of_two_nodes_and_say_so() {
+fn tools_fall_back_to_the_survivor_of_two_nodes_if_asked_and_say_so() {
     let rig = Rig::new();
     let mut nodes = rig.ring_of(2);
     let peer = nodes[0].address();
@@ -277,23 +277,23 @@ fn tools_fall_back_to_the_survivor_of_two_nodes_and_say_so() {
     nodes[1].kill();
     // First before the survivor has noticed the death, then after.
     for value in ["almond", "apricot"] {
-        let put = rig.tool("storeput", &["--peer", &peer, "a", value]);
+        let put = rig.tool("storeput", &["--peer", &peer, "--fallback", "one", "a", value]);
         assert!(put.stderr.contains("stored at consistency one, not quorum"), "{put:?}");
         put.ok();
-        let got = rig.tool("storeget", &["--peer", &peer, "a"]);
+        let got = rig.tool("storeget", &["--peer", &peer, "--fallback", "one", "a"]);
         assert!(got.stderr.contains("read at consistency one, not quorum"), "{got:?}");
         assert_eq!(got.ok(), value);
         rig.sees_down(&peer, &gone);
     }
     // A list may lack keys that only the dead node has, so it warns. An incomplete export is refused.
-    let listed = rig.tool("storectl", &["--peer", &peer, "ls"]);
+    let listed = rig.tool("storectl", &["--peer", &peer, "ls", "--fallback", "one"]);
     assert_eq!((listed.code, &*listed.stdout), (Some(3), &b"a\n"[..]), "{listed:?}");
     assert!(listed.stderr.contains("some keys may be missing"), "{listed:?}");
     let exported = rig.tool("storectl", &["--peer", &peer, "--timeout", "1", "export"]);
     exported.fails(3, &["too few owners are up"]);
     assert!(rig.tool("storectl", &["--peer", &peer, "ls", "--consistency", "one"]).ok().contains('a'));
     for strict in [
-        rig.tool("storeput", &["--peer", &peer, "--strict", "--timeout", "1", "a", "avocado"]),
+        rig.tool("storeput", &["--peer", &peer, "--timeout", "1", "a", "avocado"]),
         rig.tool("storeget", &["--peer", &peer, "--strict", "--timeout", "1", "a"]),
     ] {
         assert!(matches!(strict.code, Some(3 | 5)), "{strict:?}");

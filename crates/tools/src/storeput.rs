@@ -15,7 +15,7 @@ Examples:
   storeput a apple                          store `apple` under `a`, in the ring on this machine
   storeput --peer 10.0.0.5:9900 a apple     in the ring that this node is a member of
   storeput photo - < photo.jpg              read the value from stdin, byte for byte
-  storeput --strict --timeout 2 a apple     fail unless a majority of the owners stored it
+  storeput --timeout 2 a apple              fail unless a majority of the owners stored it within 2 s
   storeput --ttl 30m session xyz            delete it after half an hour
   storeput --if-absent job-7 me             store it only if the key has no value
   storeput a -- --apple                     store `--apple`: after `--` there are no options

@@ -170,26 +170,58 @@ pub fn must_store(client: Client) -> Result<Client, Failure> {
 }
 
 /// How many owners a request needs.
-#[derive(Args, Clone, Debug)]
+#[derive(Args, Clone, Debug, Default)]
 pub struct Care {
     /// How many of the key's owners must answer
     #[arg(long, value_name = "LEVEL", value_enum, default_value_t = Level::Quorum)]
     pub consistency: Level,
 
-    /// Fail if no quorum of the owners is up. By default the request then uses one owner, with a warning
+    /// If no quorum of the owners is up, use a single one instead of failing. A read may then be stale, and a write
+    /// may be lost
+    #[arg(long, value_name = "LEVEL", value_enum)]
+    pub fallback: Option<Fallback>,
+
+    /// Ignore --fallback
     #[arg(long, env = "THRIFTY_STRICT", value_parser = yes)]
     pub strict: bool,
+}
+
+/// What a request may use while no quorum is up.
+#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Fallback {
+    /// A single owner
+    One,
 }
 
 impl Care {
     /// The client settings for these options.
     pub fn config(&self) -> ClientConfig {
         let consistency = self.consistency.into();
-        let fallback_to_one = !self.strict && consistency == Consistency::Quorum;
+        let fallback_to_one = self.fallback.is_some() && !self.strict && consistency == Consistency::Quorum;
         ClientConfig { consistency, fallback_to_one, ..ClientConfig::default() }
     }
 
-    /// Whether the achieved consistency is enough. Without `--strict`, one owner is enough while no quorum is up.
+    /// The failure of a request without a condition. It names the option that does without a quorum.
+    pub fn failure(&self, error: ClientError) -> Failure {
+        self.advise(error, "--fallback one uses a single owner, at the risk of a stale read or a lost write")
+    }
+
+    /// The same for a listing.
+    pub fn listing_failure(&self, error: ClientError) -> Failure {
+        self.advise(error, "--consistency one asks single owners, at the risk of missing or stale keys")
+    }
+
+    fn advise(&self, error: ClientError, advice: &str) -> Failure {
+        let needs_quorum = self.consistency == Level::Quorum && self.fallback.is_none() && !self.strict;
+        let may_lack_quorum = matches!(error, ClientError::Unavailable(_) | ClientError::OutcomeUnknown(_));
+        let mut failure = Failure::from(error);
+        if needs_quorum && may_lack_quorum {
+            failure.message = format!("{}. If most owners are down, {advice}", failure.message);
+        }
+        failure
+    }
+
+    /// Whether the achieved consistency is enough. With `--fallback`, one owner is enough.
     pub fn accepts(&self, achieved: Consistency) -> bool {
         achieved >= self.consistency.into() || self.config().fallback_to_one
     }
@@ -211,7 +243,7 @@ impl Care {
         }
     }
 
-    /// The same options with `--strict`.
+    /// The same options without a fallback.
     pub fn strictly(&self) -> Self {
         Care { strict: true, ..self.clone() }
     }
@@ -241,23 +273,19 @@ impl Care {
                 _ => "; only one owner has the value, and it may be lost if that node fails",
             };
             let or_full = if done == "read" { "" } else { " or had room" };
-            notice(
-                tool,
-                &format!(
-                    "{less}: too few of the key's owners answered{or_full} (--strict refuses this){risk}"
-                ),
-            );
+            notice(tool, &format!("{less}: too few of the key's owners answered{or_full}{risk}"));
         }
     }
 }
 
 /// [`Consistency`] as an option's value.
-#[derive(ValueEnum, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(ValueEnum, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[serde(rename_all = "lowercase")]
 pub enum Level {
     /// One owner: works while any owner is up, but reads may be stale
     One,
     /// A majority of the owners: reads return the latest value
+    #[default]
     Quorum,
     /// Every owner
     All,
@@ -295,7 +323,7 @@ mod tests {
     #[test]
     fn an_incomplete_list_is_a_failure_except_at_consistency_one() {
         let exit = |consistency, achieved| {
-            let care = Care { consistency, strict: false };
+            let care = Care { consistency, ..Care::default() };
             care.must_be_complete(achieved).err().map(|failure| failure.exit)
         };
         assert_eq!(exit(Level::Quorum, Consistency::One), Some(Exit::Unavailable));

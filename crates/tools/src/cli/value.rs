@@ -58,7 +58,7 @@ impl Get {
                 let node = connect.node("--local")?;
                 client.await?.get_local(&node, key.clone()).await?
             }
-            false => client.await?.get(key.clone()).await?,
+            false => client.await?.get(key.clone()).await.map_err(|error| self.care.failure(error))?,
         };
         let found = found.ok_or_else(|| Failure::no_value(&key))?;
         if !self.local {
@@ -79,7 +79,7 @@ impl Get {
         let (mut scan, mut lines, mut has_any) =
             (client.scan(options).ordered(Order::ascending()), Lines::default(), false);
         while let Some(Scanned { key, value, version, content_type, expires_at_ms }) =
-            scan.next().await.transpose()?
+            scan.next().await.transpose().map_err(|error| self.care.listing_failure(error))?
         {
             let line = if self.json {
                 let mut object = json!({ "version": version.to_string() });
@@ -179,7 +179,11 @@ impl Put {
         let condition = self.only.condition().or(self.if_absent.then_some(Condition::Absent));
         self.care.fits(condition)?;
         let options = PutOptions { ttl: self.ttl, condition, ..PutOptions::default() };
-        let written = client.await?.put_with(key, value, options).await?;
+        let written = client.await?.put_with(key, value, options).await;
+        let written = match condition {
+            Some(_) => written?,
+            None => written.map_err(|error| self.care.failure(error))?,
+        };
         self.care.check(tool, "stored", written.consistency);
         if self.json {
             let (version, consistency) = (written.version.to_string(), written.consistency.name());

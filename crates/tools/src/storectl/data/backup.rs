@@ -37,7 +37,7 @@ const NOTE_TIMEOUT: Duration = Duration::from_secs(5);
 
 const NOT_SAVED: &str = "the backup doesn't have it";
 
-const CARE: Care = Care { consistency: Level::Quorum, strict: true };
+const CARE: Care = Care { consistency: Level::Quorum, fallback: None, strict: true };
 
 #[derive(Args)]
 #[command(after_help = "\

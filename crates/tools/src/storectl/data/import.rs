@@ -220,7 +220,7 @@ impl Import {
 
     /// The import of a backup. Repeating it does no harm, because it skips what is stored already.
     pub(crate) fn of_backup(replaces: Replaces) -> Self {
-        let care = Care { consistency: Level::Quorum, strict: true };
+        let care = Care { consistency: Level::Quorum, fallback: None, strict: true };
         let (resume, keep_going, only_newer, json) = (false, true, replaces != Replaces::Different, false);
         Import {
             file: PathBuf::new(),

@@ -40,9 +40,7 @@ pub(super) fn whole_number(text: &str) -> Result<i64, &'static str> {
 }
 
 #[derive(Args)]
-#[command(
-    after_help = "Examples:\n  storectl del apple\n  storectl del --strict apple\n  storectl del --prefix session/"
-)]
+#[command(after_help = "Examples:\n  storectl del apple\n  storectl del --prefix session/")]
 pub(crate) struct Del {
     #[command(flatten)]
     key: Key,
@@ -83,7 +81,7 @@ impl Del {
         let client = target.store(&self.care).await?;
         let written = match condition {
             Some(condition) => client.delete_if(key, condition).await?,
-            None => client.delete(key).await?,
+            None => client.delete(key).await.map_err(|error| self.care.failure(error))?,
         };
         self.care.check(TOOL, "deleted", written.consistency);
         if self.json {

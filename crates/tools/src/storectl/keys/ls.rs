@@ -100,13 +100,16 @@ impl Ls {
             none.set(false);
             self.line(key)
         };
-        let achieved = match list(client.scan(options.clone()).ordered(order.clone()), limit, line).await {
-            Err(why) if why.message.contains(NOT_ORDERED) && none.get() && order == Order::ascending() => {
-                notice(TOOL, &why.message);
-                list(client.scan(options), limit, line).await?
-            }
-            listed => listed?,
-        };
+        let achieved =
+            match list(client.scan(options.clone()).ordered(order.clone()), &self.care, limit, line).await {
+                Err(why)
+                    if why.message.contains(NOT_ORDERED) && none.get() && order == Order::ascending() =>
+                {
+                    notice(TOOL, &why.message);
+                    list(client.scan(options), &self.care, limit, line).await?
+                }
+                listed => listed?,
+            };
         if none.get()
             && let Some(prefix) = self.prefix.strip_suffix('*')
         {
@@ -149,13 +152,15 @@ impl Ls {
 /// Prints a line for each key until the reader closes the pipe. Returns the lowest consistency of the list.
 pub(crate) async fn list(
     mut scan: Scan<'_>,
+    care: &Care,
     limit: u64,
     line: impl Fn(&Scanned) -> String,
 ) -> Result<Consistency, Failure> {
     let mut lines = Lines::default();
     for _ in 0..limit {
         let Some(key) = scan.next().await else { break };
-        if !lines.line(line(&key?))? {
+        let key = key.map_err(|error| care.listing_failure(error))?;
+        if !lines.line(line(&key))? {
             break;
         }
     }

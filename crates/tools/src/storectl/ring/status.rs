@@ -84,7 +84,7 @@ impl Status {
                 false => format!("{}  {}", text::utc(key.version.wall_ms()), text::escape(&key.key)),
             };
             let options = ScanOptions { keys_only: true, ..ScanOptions::default() };
-            let achieved = ls::list(client.scan(options), u64::MAX, line).await?;
+            let achieved = ls::list(client.scan(options), &self.care, u64::MAX, line).await?;
             self.care.must_be_complete(achieved)?;
         }
         match redundancy(&status, &layout).without_quorum {
