@@ -2,6 +2,8 @@
 //!
 //! The client then continues with the new ring, as it would after its own restart. It doesn't while a member of the old
 //! ring accepts connections, because other clients may still use that ring. A member behind a partition looks gone.
+//!
+//! A client never leaves a ring on disk. A node may have started without its disk, and would report all keys as absent.
 
 use super::routes::fetch_view;
 use futures_util::future::try_join_all;
@@ -17,7 +19,8 @@ struct MayRun;
 pub(super) async fn find(old: &Layout, seeds: &[Address], tls: Option<&Tls>) -> Option<Layout> {
     let addresses = seeds.iter().chain(old.members.iter().map(|member| &member.address));
     let found = try_join_all(addresses.map(|address| other_ring_at(address, old, tls))).await.ok()?;
-    found.into_iter().take(seeds.len()).flatten().find(|new| new.name == old.name && new.kind == old.kind)
+    let mut at_seeds = found.into_iter().take(seeds.len()).flatten();
+    at_seeds.find(|new| new.name == old.name && new.kind == old.kind && old.lets_clients_move_to(new))
 }
 
 async fn other_ring_at(address: &Address, old: &Layout, tls: Option<&Tls>) -> Result<Option<Layout>, MayRun> {

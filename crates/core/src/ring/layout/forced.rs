@@ -113,6 +113,13 @@ impl Layout {
         self.ring == ring || self.succeeds(ring)
     }
 
+    /// Whether a running client of this ring may go on with the ring of `other`. It may if the two are one ring, before
+    /// or after a forced removal. It may also if this ring kept nothing on disk, because its keys are gone anyway.
+    pub fn lets_clients_move_to(&self, other: &Layout) -> bool {
+        let is_same = other.continues(self.ring) || self.succeeds(other.ring);
+        is_same || !self.members.iter().any(|member| member.durable)
+    }
+
     /// Whether a member of this ring moves to the ring of `successor`, which came from it by a forced removal. It does
     /// not while this ring has a majority: the removal was a mistake then, and moving would lose writes that were
     /// acknowledged here.
