@@ -549,6 +549,7 @@ fn in_no_ring() -> Vec<Router> {
         tls: None,
         timeout: Duration::ZERO,
         cache: CacheConfig::default(),
+        fallback_to_one: false,
     });
     let gates = Dialect::ALL.map(|dialect| dialect.routes(gate.clone(), Hosts::default()));
     std::iter::once(native::routes(&location, Some(&store), &Hosts::default())).chain(gates).collect()

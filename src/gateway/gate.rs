@@ -1,7 +1,8 @@
 //! A gate: an HTTP frontend of a ring. It holds no data, so any number of gates can be started and stopped at any time.
 //!
 //! A gate uses the ring through a [`Client`], like any other program. While it can't reach any node of the ring, it
-//! answers every request with 503 and Retry-After, and keeps looking for the ring.
+//! answers every request with 503 and Retry-After, and keeps looking for the ring. A new ring of the same name takes the
+//! place of a ring in memory, but never of one on disk.
 
 use super::body::too_large;
 use super::failed::Failed;
@@ -15,15 +16,11 @@ use crate::location::tasks;
 use crate::wire::location::ProbeRequest;
 use crate::wire::tls::Tls;
 use crate::wire::{channel, convert};
-use arc_swap::{ArcSwap, ArcSwapOption};
+use arc_swap::ArcSwapOption;
 use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, Semaphore, SemaphorePermit, mpsc};
-
-/// How many owners must answer. If too few are up, one is enough, since the older stores favour availability as well.
-/// Reads may then be stale.
-const CONSISTENCY: Consistency = Consistency::Quorum;
 
 /// The most requests that a gate sends to the ring at the same time; it refuses others. A request counts only after its
 /// body has arrived, so that slow clients can't take up all of this limit.
@@ -42,6 +39,10 @@ const TAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The interval between two searches for the ring.
 const LOOK_AGAIN: Duration = Duration::from_millis(500);
 
+/// Ends the error of a request that may have found no quorum.
+const FALLBACK_ADVICE: &str = "If most owners are down, `storegate --fallback one` or `storeserver --gate-fallback one` \
+    uses a single owner, at the risk of a stale read or a lost write";
+
 /// The ring that a gate serves, and the settings of the gate.
 #[derive(Clone, Debug)]
 pub struct Wanted {
@@ -55,24 +56,31 @@ pub struct Wanted {
     pub timeout: Duration,
     /// The limits of the cache.
     pub cache: CacheConfig,
+    /// Whether one owner is enough while no quorum is up. Reads may then be stale, and writes may be lost.
+    pub fallback_to_one: bool,
 }
 
 impl Wanted {
-    /// Connects to that ring.
-    async fn find(&self, known: &Known) -> Result<Client, ClientError> {
-        let (consistency, timeout, tls) = (CONSISTENCY, self.timeout, self.tls.clone());
-        let config =
-            ClientConfig { consistency, fallback_to_one: true, timeout, tls, ..ClientConfig::default() };
-        let ring = self.ring.as_ref().or(known.ring.as_ref());
+    /// Connects to that ring. `last` is the client of the ring that the gate has served before.
+    async fn find(&self, last: Option<&Client>) -> Result<Client, ClientError> {
+        let config = ClientConfig {
+            fallback_to_one: self.fallback_to_one,
+            timeout: self.timeout,
+            tls: self.tls.clone(),
+            ..ClientConfig::default()
+        };
+        let last_name = last.map(|client| client.layout().name.clone());
+        let last_nodes = last.map(Client::addresses).unwrap_or_default();
+        let ring = self.ring.as_ref().or(last_name.as_ref());
         let mut seeds = self.peers.clone();
         if seeds.is_empty() {
             match find_on_loopback(Kind::Store, ring.map(String::as_str), self.tls.as_ref()).await {
                 Ok(found) => seeds = found,
-                Err(error) if known.nodes.is_empty() => return Err(error),
+                Err(error) if last.is_none() => return Err(error),
                 Err(_none_there) => {}
             }
         }
-        seeds.extend(known.nodes.iter().filter(|node| !self.peers.contains(node)).cloned());
+        seeds.extend(last_nodes.into_iter().filter(|node| !self.peers.contains(node)));
         let client = Client::connect(seeds, config).await?;
         let layout = client.layout();
         if layout.kind != Kind::Store {
@@ -95,20 +103,14 @@ impl Wanted {
     }
 }
 
-/// The ring that was found last. If it disappears, the gate waits for a ring of the same name, which may have other
-/// nodes.
-#[derive(Default, Debug)]
-struct Known {
-    ring: Option<String>,
-    nodes: Vec<Address>,
-}
-
 /// A gate; see the module's documentation. [`Gate::keep`] must run as long as the gate serves.
 #[derive(Debug)]
 pub struct Gate {
     wanted: Wanted,
+    /// `None` while no node can be reached.
     client: ArcSwapOption<Client>,
-    known: ArcSwap<Known>,
+    /// The client of the ring that was found last, also while that can't be reached.
+    last: ArcSwapOption<Client>,
     permits: Semaphore,
     cache: Cache,
     /// Notified after a failed request, to check whether the ring is still there.
@@ -123,7 +125,7 @@ impl Gate {
             cache: Cache::with_clock(CacheConfig { often: OFTEN, ..wanted.cache }, || None),
             wanted,
             client: ArcSwapOption::empty(),
-            known: ArcSwap::default(),
+            last: ArcSwapOption::empty(),
             permits: Semaphore::new(UNDER_WAY),
             doubt: Notify::new(),
         })
@@ -132,8 +134,8 @@ impl Gate {
     /// Looks for the ring once. Fails if it is not there, or is not a ring that the gate can serve.
     pub async fn look(&self) -> Result<(), ClientError> {
         let before = self.client.load_full();
-        let known = self.known.load();
-        let client = match self.wanted.find(&known).await {
+        let last = self.last.load_full();
+        let client = match self.wanted.find(last.as_deref()).await {
             Ok(client) => client,
             Err(error) => {
                 self.client.store(None);
@@ -141,11 +143,20 @@ impl Gate {
             }
         };
         let layout = client.layout();
-        let known = Known { ring: Some(layout.name.clone()), nodes: client.addresses() };
-        self.known.store(Arc::new(known));
+        if let Some(last) = last.filter(|last| !last.layout().lets_clients_move_to(&layout)) {
+            // That client avoids the other ring's nodes, and still reaches those of its own.
+            self.client.store(Some(last));
+            return Err(ClientError::Unavailable(format!(
+                "another ring, {:.8}, has taken the place of this gate's ring, whose keys are on disk: start its nodes \
+                 with their data directories, or restart the gate to use the new ring",
+                layout.ring
+            )));
+        }
         if before.is_none_or(|before| before.layout().ring != layout.ring) {
             news!("gate: found ring {} of {}", layout.name, layout.members.len());
-            self.client.store(Some(Arc::new(client)));
+            let client = Arc::new(client);
+            self.last.store(Some(client.clone()));
+            self.client.store(Some(client));
         }
         Ok(())
     }
@@ -287,10 +298,17 @@ impl Gate {
 
     fn checked<T>(&self, result: Result<T, ClientError>) -> Result<T, Failed> {
         use ClientError::{NoNode, OutcomeUnknown, Unavailable};
-        if let Err(NoNode(_) | Unavailable(_) | OutcomeUnknown(_)) = result {
-            self.doubt.notify_one();
-        }
-        Ok(result?)
+        result.map_err(|error| {
+            if matches!(error, NoNode(_) | Unavailable(_) | OutcomeUnknown(_)) {
+                self.doubt.notify_one();
+            }
+            let may_lack_quorum = matches!(error, Unavailable(_) | OutcomeUnknown(_));
+            let mut failed = Failed::from(error);
+            if may_lack_quorum && !self.wanted.fallback_to_one {
+                failed.message = format!("{}. {FALLBACK_ADVICE}", failed.message);
+            }
+            failed
+        })
     }
 }
 
@@ -300,7 +318,7 @@ mod tests {
 
     fn no_ring() -> Wanted {
         let (timeout, cache) = (Duration::from_secs(1), CacheConfig::default());
-        Wanted { peers: Vec::new(), ring: None, tls: None, timeout, cache }
+        Wanted { peers: Vec::new(), ring: None, tls: None, timeout, cache, fallback_to_one: false }
     }
 
     #[tokio::test]

@@ -5,7 +5,7 @@ use crate::cli;
 use crate::cli::caching::Caching;
 use crate::cli::hosts::AllowHosts;
 use crate::cli::logging::Logging;
-use crate::cli::options::Connect;
+use crate::cli::options::{Connect, Fallback};
 use crate::cli::signals::Signals;
 use crate::cli::socket::{BACKLOG, bound};
 use crate::cli::{Exit, Failure, listen};
@@ -65,6 +65,11 @@ struct Cli {
     #[arg(long)]
     insecure: bool,
 
+    /// If no quorum of a key's owners is up, use a single one instead of failing. A read may then be stale, and a write
+    /// may be lost
+    #[arg(long, value_name = "LEVEL", value_enum)]
+    fallback: Option<Fallback>,
+
     #[command(flatten)]
     caching: Caching,
 
@@ -85,7 +90,7 @@ pub fn main() -> ExitCode {
 }
 
 async fn run(cli: Cli) -> Result<(), Failure> {
-    let Cli { dialect, listen, insecure, caching, allow_hosts, connect, logging } = cli;
+    let Cli { dialect, listen, insecure, fallback, caching, allow_hosts, connect, logging } = cli;
     if !listen.ip().is_loopback() && !insecure {
         let why = "can be reached from other machines, and the traffic is not encrypted: add --insecure if that \
                    is what you want";
@@ -108,8 +113,14 @@ async fn run(cli: Cli) -> Result<(), Failure> {
         let _served_already = tell.send(());
         signals.recv().await;
     };
-    let (peers, ring, timeout) = (connect.peers(), connect.ring.clone(), connect.timeout());
-    let gate = Gate::new(Wanted { peers, ring, tls: connect.tls()?, timeout, cache: caching.config() });
+    let gate = Gate::new(Wanted {
+        peers: connect.peers(),
+        ring: connect.ring.clone(),
+        tls: connect.tls()?,
+        timeout: connect.timeout(),
+        cache: caching.of_gate(),
+        fallback_to_one: fallback.is_some(),
+    });
     let work = async {
         // The gate accepts no connections before it has looked for the ring, so that clients with a choice connect to
         // another gate.

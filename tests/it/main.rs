@@ -35,6 +35,8 @@ mod metrics;
 mod multicall;
 mod names;
 mod new_address;
+mod no_quorum;
+mod other_ring;
 mod pauses;
 mod pipeline;
 mod redis;

@@ -1,5 +1,6 @@
 //! Users that have the right to only some of the keys.
 
+use crate::rig::gates::{get, is, post, ready};
 use crate::rig::{Rig, until};
 use crate::tls::{certify, lone_node, ring};
 use std::sync::Arc;
@@ -127,4 +128,38 @@ fn metrics_name_only_the_groups_that_the_user_may_read() {
         })
     });
     assert!(!metrics.contains("secret"), "{metrics}");
+}
+
+#[test]
+#[ignore = "gate"]
+fn removing_a_user_grants_nothing() {
+    let rig = Rig::new();
+    certify(&rig, "certs");
+    let gate = rig.at(8000);
+    let options = ["--tls", "certs/node", "--bootstrap", "--gate", &format!("velour={gate}")];
+    let mut node = rig.node("1", &rig.any_port(), &options);
+    let at = node.address();
+    let run = |folder: &str, command: &str| {
+        let line = format!("--peer {at} --tls certs/{folder} {command}");
+        rig.tool("storectl", &Vec::from_iter(line.split(' ')))
+    };
+    ready(&gate);
+    is(&post(&gate, "/secret", b"4711"), 200, "");
+    let gate_refuses = || {
+        let answer = get(&gate, "/secret");
+        assert!(answer.status == 403 && answer.text().contains("--gate-all-keys"), "{}", answer.text());
+    };
+    run("admin", "user add jobs --right read --prefix jobs/").ok();
+    gate_refuses();
+    run("admin", "user rm jobs").ok();
+    gate_refuses();
+
+    run("admin", "user add client --right read --prefix public/").ok();
+    assert!(run("admin", "user rm client").ok().contains("may do nothing"));
+    run("client", "get secret").fails(3, &["may not read any key"]);
+
+    node.stop();
+    let _open = rig.node("1", &at, &[&options[..], &["--gate-all-keys"]].concat());
+    ready(&gate);
+    is(&get(&gate, "/secret"), 200, "4711");
 }

@@ -65,8 +65,7 @@ fn no_request_fails_while_velour_gates_restart() {
     let peers = addresses(&nodes);
     let frontends: Vec<String> = (8000..8003).map(|port| rig.at(port)).collect();
     let start = |at: &String| {
-        // Without a cache, each value can be read at once through another gate.
-        let mut arguments = vec!["--dialect", "velour", "--listen", at, "--cache-ttl", "0"];
+        let mut arguments = vec!["--dialect", "velour", "--listen", at];
         peers.iter().for_each(|peer| arguments.extend(["--peer", peer]));
         let mut gate = rig.spawn("storegate", &arguments);
         gate.says("gate listens on");

@@ -1,17 +1,16 @@
 //! The gates of `storeserver --gate`: frontends in the node's process. They speak plain HTTP, like those of
 //! `storegate`, or the protocol of Redis.
 
+use super::options::Options;
 use super::place::PlaceError;
-use crate::cache::CacheConfig;
 use crate::cli::listen;
 use crate::cli::socket;
 use crate::client::ClientConfig;
 use crate::gateway::cross_site::Hosts;
 use crate::gateway::dialects::{BadDialect, Dialect};
 use crate::gateway::gate::{Gate, Wanted};
-use crate::location::tasks;
+use crate::location::{Location, tasks};
 use crate::node::gate::{Serving, serve};
-use crate::wire::tls::Tls;
 use futures_util::future::join_all;
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -78,25 +77,36 @@ impl Gates {
         Ok(std::mem::take(&mut self.redis))
     }
 
-    /// Starts to serve the keys of the ring with this name, through the node that listens at `node`.
+    /// Starts to serve the keys of the ring, through the node that listens at `node`.
     pub(crate) fn open(
         self,
         node: SocketAddr,
-        ring: &str,
-        tls: Option<Tls>,
-        cache: CacheConfig,
+        location: &Location,
+        options: &Options,
         hosts: Hosts,
     ) -> std::io::Result<Option<Open>> {
         if self.http.is_empty() {
             return Ok(None);
         }
         let timeout = ClientConfig::default().timeout;
-        let (peers, ring) = (vec![own(node).into()], Some(ring.to_owned()));
-        let gate = Gate::new(Wanted { peers, ring, tls, timeout, cache });
+        let gate = Gate::new(Wanted {
+            peers: vec![own(node).into()],
+            ring: Some(options.ring.clone()),
+            tls: options.tls_for_calls(),
+            timeout,
+            cache: options.caching.of_gate(),
+            fallback_to_one: options.gate_fallback.is_some(),
+        });
+        // Without TLS, users don't count: the node's own port serves everybody, too.
+        let heeds_users = options.tls.is_some() && !options.gate_all_keys;
         let (mut end, mut serving) = (Vec::new(), Vec::new());
         for (dialect, listener) in self.http {
             news!("{dialect} gate listens on {}", listener.local_addr()?);
-            let (routes, (tell, told)) = (dialect.routes(gate.clone(), hosts.clone()), oneshot::channel());
+            let mut routes = dialect.routes(gate.clone(), hosts.clone());
+            if heeds_users {
+                routes = dialect.closed_by_users(routes, location.clone());
+            }
+            let (tell, told) = oneshot::channel();
             serving.push(tasks::spawn(async move {
                 let served = Serving { grace: timeout, beside_a_node: true };
                 if let Err(error) = serve(listener, routes, served, async { drop(told.await) }).await {

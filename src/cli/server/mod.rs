@@ -273,15 +273,7 @@ async fn run_node(
     let mut allow_hosts = options.allow_hosts.names();
     allow_hosts.push(address.host().to_owned());
     let redis_gates = gates.take_redis().context("a gate could not be opened")?;
-    let gates = gates
-        .open(
-            bound,
-            &options.ring,
-            options.tls_for_calls(),
-            options.caching.config(),
-            Hosts::new(allow_hosts.clone()),
-        )
-        .context("a gate could not be opened")?;
+    let hosts = Hosts::new(allow_hosts.clone());
     let config = LocationConfig { bootstrap, known, ..options.location_config() };
     let mut checking = std::pin::pin!(address::follow(address.clone(), bound, options));
     let node = Node { address, state, durable: directory.is_some(), config, role, allow_hosts };
@@ -306,6 +298,7 @@ async fn run_node(
     if options.allow_second_ring {
         location.allow_second_ring();
     }
+    let gates = gates.open(bound, &location, options, hosts).context("a gate could not be opened")?;
     let mut running = std::pin::pin!(running);
     let mut following = std::pin::pin!(manager.follow(&location));
     let mut advising = std::pin::pin!(former::follow(&location, former_data.clone()));
@@ -386,7 +379,7 @@ async fn open_role(kind: Kind, directory: Option<&Arc<DataDir>>, options: &Parse
         (Kind::Store, Some(directory)) => open_store(directory, options.limits.disk_reserve).await?,
         (Kind::Store, None) => StoreSettings::in_memory(options.limits.max_memory()),
     };
-    Ok(Role::Store(StoreSettings { cache: options.caching.config(), ..settings }))
+    Ok(Role::Store(StoreSettings { cache: options.caching.of_node(), ..settings }))
 }
 
 /// Opens the store in a directory. Logs a line if this takes longer than [`SLOW_OPEN`].

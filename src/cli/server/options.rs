@@ -122,6 +122,16 @@ pub(crate) struct Options {
     #[arg(long, value_name = "DIALECT=HOST:PORT", env = "THRIFTY_GATE", value_delimiter = ',', value_parser = gates::asked)]
     pub(crate) gate: Vec<gates::Asked>,
 
+    /// If no quorum of a key's owners is up, the HTTP gates use a single one instead of failing. A read may then be
+    /// stale, and a write may be lost.
+    #[arg(long, value_name = "LEVEL", env = "THRIFTY_GATE_FALLBACK", value_enum)]
+    pub(crate) gate_fallback: Option<cli::options::Fallback>,
+
+    /// Let the HTTP gates serve although the ring has users. Anyone who can reach such a gate can then read and change
+    /// all keys.
+    #[arg(long, env = "THRIFTY_GATE_ALL_KEYS", value_parser = yes)]
+    pub(crate) gate_all_keys: bool,
+
     /// Make a new ring with this node alone, without looking for an existing one. Give it for one start only: on a
     /// reinstalled machine, it makes a second ring.
     #[arg(long)]
@@ -234,8 +244,8 @@ pub(crate) struct Options {
     #[arg(long, value_name = "TIME", default_value = "0", env = "THRIFTY_DRAIN_FOR", value_parser = at_least::<0>)]
     drain_for: Duration,
 
-    /// Refuse requests that would use a single owner because no quorum is up, whatever the client allows. Otherwise the
-    /// command-line tools and the gates make such requests, and print a warning. Give all nodes the same value.
+    /// Refuse requests that would use a single owner because no quorum is up, even if the client asks for that
+    /// with a fallback. Give all nodes the same value.
     #[arg(long, env = "THRIFTY_STRICT", value_parser = yes)]
     pub(crate) strict: bool,
 
@@ -303,14 +313,14 @@ fn segments(text: &str) -> Result<SegmentCount, String> {
 const HEADINGS: &Headings = &[
     ("Settings", &["config", "print_config"]),
     ("Addresses", &["port", "listen", "advertise", "gate"]),
-    ("Security", &["tls", "tls_mode", "insecure", "names"]),
+    ("Security", &["tls", "tls_mode", "insecure", "names", "gate_all_keys"]),
     ("Finding the ring", &["peer", "discover", "bootstrap", "allow_second_ring", "expect", "ring"]),
     ("A new ring", &["replicas", "segments"]),
     ("This node", &["name", "zone", "weight", "service", "label", "threads"]),
     ("Data", &["data_dir", "memory", "replace", "salvage", "disk_reserve", "max_memory"]),
     ("Leaving", &["leave_timeout", "drain_for", "on_term"]),
     ("Upkeep", &["remove_after", "pull_timeout", "collect_every", "scrub_every", "accept_ahead"]),
-    ("Requests", &["strict", "sentinel_name", "cache_ttl", "cache_size"]),
+    ("Requests", &["strict", "gate_fallback", "sentinel_name", "cache_ttl", "cache_size"]),
     ("Logging", &["log_level", "log_format"]),
 ];
 
@@ -400,10 +410,12 @@ const LOCATION_HELP: [(&str, &str); 9] = [
 ];
 
 /// Options that a location node ignores or refuses, because it stores no keys. Its `--help` hides them.
-pub(super) const OF_THE_STORE: [&str; 11] = [
+pub(super) const OF_THE_STORE: [&str; 13] = [
     "strict",
     "sentinel_name",
     "gate",
+    "gate_fallback",
+    "gate_all_keys",
     "collect_every",
     "scrub_every",
     "salvage",

@@ -17,7 +17,7 @@
 //! | status | reason |
 //! | --- | --- |
 //! | 400 | the request is invalid |
-//! | 403 | the request comes from a web page of another origin |
+//! | 403 | the request comes from a web page of another origin, or the ring's users don't allow it |
 //! | 405 with Allow | the path doesn't support this method |
 //! | 408 | the body took too long to arrive |
 //! | 413 | the value is too large |
@@ -37,10 +37,11 @@ use super::body::{ENCODED, IS_FORM};
 use super::cross_site::{Hosts, only_local_pages};
 use super::failed::Failed;
 use super::gate::Gate;
+use crate::location::Location;
 use crate::wire::REQUEST_BYTES;
 use crate::wire::budget::Held;
 use axum::body::{Bytes, HttpBody};
-use axum::extract::Request;
+use axum::extract::{Request, State};
 use axum::http::{HeaderName, HeaderValue, Method, StatusCode, header};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
@@ -97,6 +98,12 @@ impl Dialect {
             _ => routes,
         }
     }
+
+    /// Makes the routes of a node's gate refuse all requests once the ring has users. Such a gate acts with the node's
+    /// certificate, and no dialect has a way to log in.
+    pub(crate) fn closed_by_users(self, routes: Router, location: Location) -> Router {
+        routes.layer(middleware::from_fn_with_state((self, location), only_without_users))
+    }
 }
 
 impl fmt::Display for Dialect {
@@ -116,6 +123,27 @@ impl FromStr for Dialect {
     fn from_str(text: &str) -> Result<Self, BadDialect> {
         let named = Dialect::ALL.into_iter().find(|dialect| dialect.name() == text);
         named.ok_or_else(|| BadDialect(text.to_owned()))
+    }
+}
+
+/// Middleware that refuses requests unless the node knows that its ring has no users.
+async fn only_without_users(
+    State((dialect, location)): State<(Dialect, Location)>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let failed = match location.layout() {
+        Some(layout) if !layout.users.are_in_force() => return next.run(request).await,
+        Some(_) => Failed::new(
+            StatusCode::FORBIDDEN,
+            "this ring has users, and this gate can't tell who calls it: run `storegate --tls DIR` with a user's \
+             directory, or start the node with --gate-all-keys to let everybody use all keys; nothing was done",
+        ),
+        None => Failed::unavailable("this node is not yet part of a ring; nothing was done"),
+    };
+    match dialect {
+        Dialect::SimpleStore => simplestore::errors_as_json(failed.into_response()).await,
+        Dialect::Velour | Dialect::DistStore => failed.into_response(),
     }
 }
 

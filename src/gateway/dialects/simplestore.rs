@@ -27,13 +27,16 @@ use super::IsValue;
 use super::text::{key, pairs, path_key};
 use axum::body::to_bytes;
 use axum::extract::{Request, State};
+use axum::http::uri::Authority;
 use axum::http::{Method, StatusCode, Uri, header};
+use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Extension, Router};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use serde_json::Value;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 /// The most pairs in one request. Each of them becomes a request to the ring.
@@ -49,6 +52,20 @@ pub(super) fn routes() -> Router<Arc<Gate>> {
         .route("/get/{*key}", get(read))
         .route("/del/", get(remove))
         .route("/del/{*key}", get(remove))
+        .layer(middleware::from_fn(only_specified_hosts))
+}
+
+/// Middleware that refuses the hosts `0.0.0.0` and `[::]`. They reach loopback, but browsers don't say for them that a
+/// request comes from a web page.
+async fn only_specified_hosts(request: Request, next: Next) -> Response {
+    let host = request.headers().get(header::HOST).and_then(|host| Authority::try_from(host.as_bytes()).ok());
+    let address = host.and_then(|host| host.host().trim_matches(['[', ']']).parse::<IpAddr>().ok());
+    if address.is_some_and(|address| address.to_canonical().is_unspecified()) {
+        let why =
+            "a web page may have sent this request, since its host is no address of a machine: use localhost";
+        return Failed::new(StatusCode::FORBIDDEN, why).into_response();
+    }
+    next.run(request).await
 }
 
 async fn remove(State(gate): State<Arc<Gate>>, method: Method, uri: Uri) -> Result<Response, Response> {

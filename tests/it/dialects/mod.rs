@@ -3,8 +3,9 @@
 mod bad_requests;
 
 use crate::rig::gates::{before, get, is, post, ready};
-use crate::rig::http::ask;
+use crate::rig::http::{answer, ask, connect};
 use crate::rig::{Rig, addresses, until};
+use std::io::Write;
 
 #[test]
 #[ignore = "gate"]
@@ -160,4 +161,35 @@ fn gate_caches_frequently_read_values_for_the_cache_ttl() {
     gate.interrupt();
     gate.says("of 11 reads 1 were answered from the cache");
     gate.ends_well();
+}
+
+#[test]
+fn gates_have_no_cache_by_default() {
+    let rig = Rig::new();
+    let of_node = rig.at(8001);
+    let nodes = [rig.node("1", &rig.any_port(), &["--bootstrap", "--gate", &format!("velour={of_node}")])];
+    ready(&of_node);
+    let (_runs, apart) = before(&rig, "velour", &nodes);
+    let client = rig.client(&addresses(&nodes));
+    for gate in [of_node, apart] {
+        rig.wait(client.put("session", "ann")).unwrap();
+        for _ in 0..20 {
+            is(&get(&gate, "/session"), 200, "ann");
+        }
+        rig.wait(client.delete("session")).unwrap();
+        is(&get(&gate, "/session"), 204, "");
+    }
+}
+
+#[test]
+fn simplestore_refuses_the_unspecified_address_as_a_host() {
+    let rig = Rig::new();
+    let nodes = rig.ring_of(1);
+    let (_runs, gate) = before(&rig, "simplestore", &nodes);
+    for host in ["0.0.0.0:8000", "[::]:8000", "[::ffff:0:0]"] {
+        let mut stream = connect(&gate).unwrap();
+        write!(stream, "GET /set?a=b HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n\r\n").unwrap();
+        assert_eq!(answer(stream).unwrap().status, 403, "{host}");
+    }
+    assert_eq!(get(&gate, "/get/a").status, 404);
 }
