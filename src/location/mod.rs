@@ -130,7 +130,7 @@ pub struct LocationConfig {
     /// Nodes to ask for the ring. If there are any, the loopback ports are not scanned.
     pub peers: Vec<Address>,
     /// Announce this node on the local network, and ask the nodes that are announced there instead of scanning the
-    /// loopback ports.
+    /// loopback ports. The node then makes a ring only with `bootstrap`, or if `expect` is at least 2.
     pub discover: bool,
     /// Make a new ring at once, without looking for one.
     pub bootstrap: bool,
@@ -418,6 +418,10 @@ struct Options {
     strict: AtomicBool,
     /// Whether this node keeps serving at the address of another ring's member.
     allows_second_ring: AtomicBool,
+    /// Whether this node listens for its old ring also with [`LocationConfig::bootstrap`].
+    listens_despite_bootstrap: AtomicBool,
+    /// Whether its operator expects a ring of one, although the node has [`LocationConfig::discover`].
+    expects_to_be_alone: AtomicBool,
     /// The time between two scrubs, unless it is the default.
     scrub_every: OnceLock<Duration>,
     /// The certificate of a node that also accepts connections without TLS.
