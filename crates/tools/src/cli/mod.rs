@@ -13,6 +13,7 @@ pub mod options;
 pub mod setting;
 pub mod signals;
 pub mod value;
+pub mod variables;
 
 use clap::Parser;
 use futures_util::FutureExt;
@@ -92,6 +93,7 @@ pub fn parse<T: Parser>() -> T {
 /// The same for a tool whose help has these headings.
 pub fn parse_under<T: Parser>(headings: &help::Headings) -> T {
     let matches = command_line::matches(T::command(), "1", headings, &|_, _| None);
+    variables::check(T::command());
     T::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
 }
 
