@@ -653,6 +653,8 @@ mutants! {
         ReplacedInTwoSteps,
         /// A new node with `--expect` is ready while members are down.
         MissingMembersIgnored,
+        /// A node on disk leaves although only members in memory get its segments.
+        LastDiskLeaves,
         /// A change that has filled a node is tried again without more space.
         LimitIgnored,
         /// Accepts of an older epoch still count at the next one.
