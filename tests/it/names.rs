@@ -79,6 +79,27 @@ fn live_member_of_the_same_name_is_never_replaced() {
 
 #[test]
 #[ignore = "gate"]
+fn successor_that_starts_first_is_not_ready_while_an_earlier_predecessor_is_a_dead_member() {
+    let rig = Rig::new();
+    let first = rig.first();
+    let mut old = vec![named(&rig, "2", "db2", &first), named(&rig, "3", "db3", &first)];
+    old.iter_mut().for_each(|node| node.says("joined ring"));
+    let second = named(&rig, "new-2", "db2", &first);
+    until("it is ready", || is_ready(&second).then_some(()));
+    old[0].kill();
+
+    let mut third = named(&rig, "new-3", "db3", &first);
+    third.says("not ready while the ring has 1 member down");
+    third.says("joined ring");
+    assert!(!is_ready(&third));
+    rig.sees_down(&first.address(), &old[0].address());
+    rig.tool("storectl", &["--peer", &first.address(), "remove", &old[0].id()]).ok();
+    until("it is ready", || is_ready(&third).then_some(()));
+    assert_eq!(rig.layout(&third.address()).unwrap().members.len(), 4);
+}
+
+#[test]
+#[ignore = "gate"]
 fn replaced_node_that_comes_back_stops_each_time() {
     let rig = Rig::new();
     let nodes = rig.ring_of(2);

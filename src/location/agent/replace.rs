@@ -97,7 +97,8 @@ impl Agent {
                 );
             }
             (Predecessor::Namesake, Step::Alive(id)) => format!(
-                "{} has the same name and is alive, so it is not replaced. Give each node a --name of its own",
+                "{} has the same name and is alive, so it is not replaced. If this node is its successor, let it leave. \
+                 Otherwise give each node a --name of its own",
                 self.name_of(id)
             ),
             (Predecessor::Id(id), Step::Gone) if self.replacement.is_none() => format!(

@@ -11,6 +11,10 @@
 //!
 //! If the predecessor is alive, the replacement was a mistake. It then ends for good, or that member would be removed the
 //! next time that it is down for a moment.
+//!
+//! A new node with a name or an expected size is not ready while any member is down, also one that it doesn't replace.
+//! A rollout may start each successor first, and delete the old machine when all are ready. That machine stays a member,
+//! so the next successor has to hold the rollout up until the ring has removed it.
 
 use super::layout::{Layout, Phase, Standing};
 use super::names::{Name, Names};
@@ -115,7 +119,7 @@ impl Successor<'_> {
         let is_unclear = self.layout.phase != Phase::Stable
             && !self.layout.is_member(self.me)
             && self.layout.ids().any(is_silent);
-        match self.step(predecessor, contact) {
+        match self.search(predecessor, contact) {
             Step::Alive(id) if was_removed && predecessor == Predecessor::Namesake => Entry::Superseded(id),
             _ if is_unclear => Entry::Wait,
             Step::Remove(id) => Entry::Join(Some(id)),
@@ -125,6 +129,22 @@ impl Successor<'_> {
 
     /// Decides what it does now, as a member.
     pub fn step(&self, predecessor: Predecessor, contact: impl Fn(NodeId) -> Contact) -> Step {
+        let step = self.search(predecessor, &contact);
+        let is_by_name = predecessor == Predecessor::Namesake && self.name.is_some();
+        if !is_by_name || !step.ends() {
+            return step;
+        }
+        if planted(Mutant::MissingMembersIgnored) {
+            return step;
+        }
+        match self.layout.ids().filter(|id| *id != self.me && contact(*id).is_down).count() {
+            0 => step,
+            down => Step::Incomplete(down),
+        }
+    }
+
+    /// The step, as far as it concerns the predecessor.
+    fn search(&self, predecessor: Predecessor, contact: impl Fn(NodeId) -> Contact) -> Step {
         let contact = |id| {
             let Contact { was_heard, is_down, is_unreachable } = contact(id);
             let was_heard = was_heard || self.names.has_answered(id);
@@ -224,16 +244,23 @@ mod tests {
     #[test]
     fn only_the_one_member_with_the_same_name_is_replaced() {
         assert_eq!(by_name(&[DOWN, DOWN, HEARD, HEARD], &[3]), Step::Remove(NodeId(3)));
-        assert_eq!(by_name(&[DOWN, DOWN, HEARD, HEARD], &[1, 9]), Step::Gone);
+        assert_eq!(by_name(&[DOWN, DOWN, HEARD, HEARD], &[1, 9]), Step::Incomplete(2));
+        assert_eq!(by_name(&[HEARD; 3], &[1, 9]), Step::Gone);
         assert_eq!(by_name(&[DOWN, DOWN, HEARD, HEARD], &[2, 3]), Step::Ambiguous(2));
-        assert_eq!(by_name(&[DOWN, HEARD, HEARD], &[2, 3]), Step::Alive(NodeId(3)));
+        assert_eq!(by_name(&[HEARD; 3], &[3]), Step::Alive(NodeId(3)));
+    }
+
+    #[test]
+    fn the_successor_of_a_live_member_waits_for_members_that_are_down() {
+        assert_eq!(by_name(&[DOWN, HEARD, HEARD], &[3]), Step::Incomplete(1));
+        assert_eq!(by_name(&[DOWN, HEARD, HEARD], &[2, 3]), Step::Incomplete(1));
     }
 
     #[test]
     fn nothing_is_concluded_before_a_majority_and_all_members_in_reach_have_answered() {
         assert_eq!(by_name(&[DOWN, EXPECTED, HEARD, HEARD], &[]), Step::Ask);
         assert_eq!(by_name(&[DOWN, DOWN, DOWN, HEARD], &[]), Step::Ask);
-        assert_eq!(by_name(&[DOWN, UNREACHABLE, HEARD, HEARD], &[]), Step::Gone);
+        assert_eq!(by_name(&[DOWN, UNREACHABLE, HEARD, HEARD], &[]), Step::Incomplete(1));
         assert_eq!(by_name(&[DOWN, HAS_DIED, HEARD, HEARD], &[2]), Step::Remove(NodeId(2)));
     }
 
