@@ -148,6 +148,13 @@ impl Agent {
         if let Some(obstacle) = Obstacle::to(layout, up) {
             return Some(obstacle.to_string());
         }
+        if self.membership.has_last_disk() {
+            return Some(
+                "it has the last copy on disk of some keys, and nodes with --memory would get them. Let those leave \
+                 first, or start another node with a disk"
+                    .into(),
+            );
+        }
         if since.elapsed() < EXPLAIN_AFTER {
             return None;
         }

@@ -1,9 +1,9 @@
-//! How long a leaving node waits for the others, and how far its handoff is.
+//! Whether a node leaves, how long it waits for the others, and how far its handoff is.
 
 use crate::ring::census::Census;
-use crate::ring::layout::{Layout, Phase};
+use crate::ring::layout::{Kind, Layout, Phase, Standing};
 use crate::ring::node::{Moment, NodeId};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
@@ -14,6 +14,37 @@ const STALL: Duration = Duration::from_secs(60);
 /// The timeout that stands for the default: the node stays while the handoff makes progress. Programs may read it as a
 /// minute. The extra nanosecond tells it from a minute that a user has set.
 pub const WHILE_PROGRESSING: Duration = STALL.saturating_add(Duration::from_nanos(1));
+
+/// Whether a member leaves when its machine shuts down, unless its operator has chosen. A member with keys on disk
+/// stays: if the machines shut down one after the other, leaves would move all keys to the last disk.
+pub fn leaves_at_shutdown(layout: &Layout, me: NodeId) -> bool {
+    let has_disk = layout.member(me).is_some_and(|member| member.durable);
+    if layout.kind != Kind::Store || !has_disk {
+        return true;
+    }
+    // The other member of a ring of two would have no quorum.
+    layout.members.len() == 2 && !has_last_disk(layout, me)
+}
+
+/// Whether the leave of a member of a store takes the last copy on disk from some segment. In a Dual, this asks about
+/// the leave that is under way, which may include other members.
+pub fn has_last_disk(layout: &Layout, me: NodeId) -> bool {
+    let has_disk = |id| layout.member(id).is_some_and(|member| member.durable);
+    let is_mixed = layout.members.iter().any(|member| !member.durable);
+    if layout.kind != Kind::Store || !is_mixed || !has_disk(me) {
+        return false;
+    }
+    let loses_disk = |dual: &Layout| {
+        let mut own = dual.segments.all().filter(|segment| dual.current_owners(*segment).any(|id| id == me));
+        own.any(|segment| !dual.next_owners(segment).any(has_disk))
+    };
+    let is_leaving = layout.member(me).is_some_and(|member| member.standing == Standing::Leaving);
+    match layout.phase {
+        Phase::Stable => layout.dual(&[], &BTreeSet::from([me])).is_some_and(|dual| loses_disk(&dual)),
+        Phase::Dual => is_leaving && loses_disk(layout),
+        Phase::ReadNew => false,
+    }
+}
 
 /// Says when a leaving node gives up.
 #[derive(Clone, Debug)]
@@ -119,6 +150,33 @@ mod tests {
     use super::*;
     use crate::ring::census::Vitals;
     use crate::testing::ring_of;
+
+    /// A ring with three replicas whose first members have a disk.
+    fn mixed(members: u128, disks: usize) -> Layout {
+        let mut ring = ring_of(members, 3, 16);
+        for member in &mut ring.members[disks..] {
+            member.durable = false;
+        }
+        ring
+    }
+
+    #[test]
+    fn a_member_on_disk_leaves_at_a_shutdown_only_in_a_ring_of_two() {
+        let leaves = |ring: Layout| leaves_at_shutdown(&ring, NodeId(1));
+        assert_eq!([1, 2, 3, 4].map(|members| leaves(ring_of(members, 3, 4))), [false, true, false, false]);
+        assert!(leaves(mixed(3, 0)) && !leaves(mixed(2, 1)));
+        assert!(leaves(Layout { kind: Kind::Location, ..ring_of(3, 3, 4) }));
+    }
+
+    #[test]
+    fn a_disk_is_the_last_one_if_only_members_in_memory_would_have_a_segment() {
+        let is_last = |ring: &Layout| has_last_disk(ring, NodeId(1));
+        assert!(is_last(&mixed(2, 1)) && is_last(&mixed(5, 1)));
+        assert!(!is_last(&mixed(3, 0)) && !is_last(&mixed(3, 2)) && !is_last(&mixed(1, 1)));
+        let without = |leavers: &[NodeId]| mixed(3, 2).dual(&[], &leavers.iter().copied().collect()).unwrap();
+        assert!(is_last(&without(&[NodeId(1), NodeId(2)])));
+        assert!(!is_last(&without(&[NodeId(1)])) && !is_last(&without(&[NodeId(2)])));
+    }
 
     /// The second at which a node gives up, if another one has made so many steps by each second.
     fn gives_up(timeout: Duration, steps: impl Fn(u64) -> u64) -> Option<u64> {

@@ -18,7 +18,8 @@ use crate::replica::collection::Found;
 use crate::ring::ballot::{Ballot, Mandate, Proposal, Vote};
 use crate::ring::census::Vitals;
 use crate::ring::joins::{Call, Join};
-use crate::ring::layout::{Layout, Member, Replicas};
+use crate::ring::layout::{Layout, Member, Phase, Replicas};
+use crate::ring::leave;
 use crate::ring::node::{Liveness, Moment, NodeId};
 use crate::ring::readiness::Lag;
 use crate::ring::token::Epoch;
@@ -163,6 +164,12 @@ pub struct Membership {
     /// See [`Membership::needs_layout`].
     needed: Option<(Epoch, RingChange)>,
     lag: Lag,
+    /// Whether this node was asked to leave. Its report says so only while it may.
+    wants_to_leave: bool,
+    /// See [`Membership::keep_on_disk`].
+    keeps_on_disk: bool,
+    /// See [`Membership::has_last_disk`].
+    has_last_disk: bool,
 }
 
 type View<'a> = &'a dyn Fn(NodeId) -> Liveness;
@@ -189,6 +196,9 @@ impl Membership {
             asked: None,
             needed: None,
             lag: Lag::default(),
+            wants_to_leave: false,
+            keeps_on_disk: false,
+            has_last_disk: false,
         }
     }
 
@@ -247,9 +257,43 @@ impl Membership {
         self.report.progress = KEEPS_NO_DATA;
     }
 
+    /// From now on this node hands no segment over whose last copy on disk it has. The leaving node checks that itself,
+    /// because the claimant may be of an earlier version.
+    pub fn keep_on_disk(&mut self) {
+        self.keeps_on_disk = true;
+    }
+
     /// From now on this node asks to leave.
     pub fn leave(&mut self) {
+        self.wants_to_leave = true;
         self.report.leaving = true;
+        self.check_disks();
+    }
+
+    /// Whether this node wants to leave, and can't because it [has the last disk](leave::has_last_disk).
+    pub fn has_last_disk(&self) -> bool {
+        self.has_last_disk
+    }
+
+    fn check_disks(&mut self) {
+        if planted(Mutant::LastDiskLeaves) {
+            return;
+        }
+        self.has_last_disk =
+            self.wants_to_leave && self.keeps_on_disk && leave::has_last_disk(&self.layout, self.me);
+        // Several members on disk leave at once. The claimant gives that up, and then lets the others go first.
+        if self.has_last_disk && self.layout.phase == Phase::Dual {
+            self.report.failed = self.layout.epoch;
+        }
+    }
+
+    /// Whether this node asks to leave now. With the last disk, it lets the members in memory leave first. Without a
+    /// live one, nobody can take over, and the node just stops.
+    fn asks_to_leave(&self, view: View) -> bool {
+        let is_held_back = self.has_last_disk
+            && self.layout.phase == Phase::Stable
+            && self.others().any(|id| view(id) != Liveness::Down);
+        self.wants_to_leave && !is_held_back
     }
 
     /// The progress of this node in the Dual of `epoch`: it gathers segments, or offers them if it is leaving.
@@ -262,7 +306,7 @@ impl Membership {
     /// This node has finished its part in the Dual of `epoch`: all segments are durable if `complete`, or else it
     /// failed.
     pub fn pull_ended(&mut self, epoch: Epoch, complete: bool) {
-        if complete {
+        if complete && !self.has_last_disk {
             self.report.synced = epoch;
         } else {
             self.report.failed = epoch;
@@ -319,6 +363,7 @@ impl Membership {
         self.highest_round = 0;
         self.doublings = self.doublings.saturating_sub(1);
         self.reported = None;
+        self.check_disks();
     }
 
     /// The live voter with the lowest id, which proposes changes. [Isolated](super::census::Census::isolated) ones come
@@ -352,6 +397,7 @@ impl Membership {
             self.planner.take_over(now);
         }
         self.claims = claims;
+        self.report.leaving = self.asks_to_leave(view);
         self.send_report(now, view, &mut out);
         let needed = self.own_change(now);
         if !claims && needed.is_none() {

@@ -1,7 +1,8 @@
-//! An operator who makes ordinary mistakes. Two rules hold all the time:
+//! An operator who makes ordinary mistakes. Three rules hold all the time:
 //!
 //! - Starting a node never makes a key unavailable, whatever is wrong with its address.
 //! - Neither does replacing the nodes one by one, if the operator waits each time until all running nodes are ready.
+//! - No leave hands the last copy on disk to members in memory.
 //!
 //! A key is *available* if each member can call one of its owners, and that one can call a quorum.
 
@@ -14,8 +15,9 @@ use check::rng::Rng;
 use std::time::Duration;
 use thrifty_core::mutants::{Mutant, plant};
 use thrifty_core::request::quorum::{Consistency, all_meet};
-use thrifty_core::ring::layout::Replicas;
+use thrifty_core::ring::layout::{Layout, Replicas};
 use thrifty_core::ring::node::NodeId;
+use thrifty_core::ring::token::Segment;
 use thrifty_core::ring::transition::Patience;
 
 /// Long enough for a node to join, if the ring lets it.
@@ -122,9 +124,18 @@ fn start_a_node_wrongly(seed: u64) -> Result<(), String> {
 /// The machines have names, or expect the size of the ring. Some new ones die before they are ready.
 fn replace_all_machines(seed: u64) -> Result<(), String> {
     let mut luck = Rng::new(seed);
-    let (nodes, has_names) = (luck.range(3, 6) as usize, luck.chance(500));
-    // A pod has to end before the next one of its name starts. An autoscaling group can do both.
-    let starts_first = !has_names && luck.chance(300);
+    let has_names = luck.chance(500);
+    let starts_first = luck.chance(300);
+    roll_out(seed, luck, has_names, starts_first)
+}
+
+/// Each machine's successor has its name, and starts before it is deleted.
+fn start_namesakes_first(seed: u64) -> Result<(), String> {
+    roll_out(seed, Rng::new(seed), true, true)
+}
+
+fn roll_out(seed: u64, mut luck: Rng, has_names: bool, starts_first: bool) -> Result<(), String> {
+    let nodes = luck.range(3, 6) as usize;
     let name = |index| (index, format!("pod-{index}").parse().expect("a name"));
     let names = (0..nodes).filter(|_| has_names).map(name).collect();
     let setup = Setup { names, expect: nodes, mistake: None };
@@ -154,19 +165,58 @@ fn replace_all_machines(seed: u64) -> Result<(), String> {
     cluster.end_with_operator()
 }
 
+fn segments_on_disk(layout: &Layout) -> Vec<Segment> {
+    let has_disk = |id| layout.member(id).is_some_and(|member| member.durable);
+    layout.segments.all().filter(|segment| layout.current_owners(*segment).any(has_disk)).collect()
+}
+
+/// The members on disk leave a ring that also has members in memory, at once or one after the other.
+///
+/// Only here do nodes protect their disks. In other runs, a member that is listed without one still keeps its data.
+fn let_the_disks_leave(seed: u64) -> Result<(), String> {
+    let mut luck = Rng::new(seed);
+    let nodes = luck.range(2, 5) as usize;
+    let mut cluster = Cluster::with_operator(seed, nodes, Replicas::Count(3), Setup::default());
+    let on_disk =
+        |cluster: &Cluster| segments_on_disk(cluster.env.checker.newest().expect("a ring has a layout"));
+    let before = on_disk(&cluster);
+    let is_lost = |cluster: &Cluster| {
+        let now = on_disk(cluster);
+        before.iter().any(|segment| !now.contains(segment))
+    };
+    let pause = luck.pick(&[0, JOINS_WITHIN]);
+    let leavers = Vec::from_iter((0..nodes).filter(|index| cluster.seats[*index].member.durable));
+    for index in &leavers {
+        if let Some(process) = &mut cluster.seats[*index].process {
+            process.membership.keep_on_disk();
+        }
+        cluster.leave(*index);
+        let end = cluster.env.now + pause;
+        cluster.run_until(|cluster| cluster.env.now >= end)?;
+    }
+    let end = cluster.env.now + 3 * JOINS_WITHIN;
+    cluster.run_until(|cluster| cluster.env.now >= end || is_lost(cluster))?;
+    if is_lost(&cluster) {
+        return Err(format!("keys are in memory only:\n{}", cluster.describe()));
+    }
+    // Those that could not leave give up, and are started again.
+    for index in leavers {
+        cluster.stop(index);
+        cluster.seats[index].wants_out = false;
+    }
+    cluster.end_with_operator()
+}
+
 fn first_failure(scene: Scene, seeds: u64) -> Option<String> {
     let first = crate::setting("THRIFTY_SIM_FIRST_SEED", 0);
     (first..first + seeds).find_map(|seed| Some(format!("seed {seed}: {}", scene(seed).err()?)))
 }
 
-fn finds(mutant: Mutant, scene: Scene) {
+fn finds(mutant: Mutant, scene: Scene, words: &str) {
     plant(Some(mutant));
     let failure = first_failure(scene, 200);
     plant(None);
-    assert!(
-        failure.as_ref().is_some_and(|why| why.contains("keys are unavailable")),
-        "{mutant:?}: {failure:?}"
-    );
+    assert!(failure.as_ref().is_some_and(|why| why.contains(words)), "{mutant:?}: {failure:?}");
 }
 
 #[test]
@@ -180,12 +230,24 @@ fn replacing_nodes_one_by_one_makes_no_key_unavailable() {
 }
 
 #[test]
+fn starting_each_namesake_first_makes_no_key_unavailable() {
+    assert_eq!(first_failure(start_namesakes_first, crate::seeds()), None);
+}
+
+#[test]
+fn no_leave_hands_the_last_copy_on_disk_to_memory() {
+    assert_eq!(first_failure(let_the_disks_leave, crate::seeds()), None);
+}
+
+#[test]
 #[ignore = "gate"]
-fn both_rules_fail_with_planted_bugs() {
+fn the_rules_fail_with_planted_bugs() {
     for mutant in [Mutant::JoinerNotCalled, Mutant::JoinersIdNotChecked, Mutant::MajorityOfCallersSuffices] {
-        finds(mutant, start_a_node_wrongly);
+        finds(mutant, start_a_node_wrongly, "keys are unavailable");
     }
     for mutant in [Mutant::MissingMembersIgnored, Mutant::ReplacedInTwoSteps] {
-        finds(mutant, replace_all_machines);
+        finds(mutant, replace_all_machines, "keys are unavailable");
     }
+    finds(Mutant::MissingMembersIgnored, start_namesakes_first, "keys are unavailable");
+    finds(Mutant::LastDiskLeaves, let_the_disks_leave, "keys are in memory only");
 }
