@@ -11,6 +11,7 @@ unless "partitions" unshare --net --mount ip link add probe type veth
 unless "a full (disk|ext4)|a memory limit" unshare --mount mount -t tmpfs probe /tmp
 unless "a full ext4" losetup --find
 unless "bad links" test -w /dev/net/tun
+unless "the ring of another user" setpriv --reuid=65534 --regid=65534 --clear-groups true
 unless "power cuts" test -w /dev/fuse
 unless "power cuts|host names" unshare --mount true
 unless "[0-9]+ connections" ulimit -n 10000

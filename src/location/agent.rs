@@ -10,7 +10,7 @@ mod calls;
 mod install;
 mod reachability;
 mod replace;
-mod second_ring;
+pub(super) mod second_ring;
 mod waiting;
 
 use super::Sources;
@@ -340,6 +340,9 @@ impl Agent {
         if !host.keeps_data() {
             membership.keep_no_data();
         }
+        if location.shared.durable {
+            membership.keep_on_disk();
+        }
         let mut agent = Agent {
             gossip: Gossip::new(identity, location.sources().random()),
             membership,
@@ -548,7 +551,7 @@ impl Agent {
         self.membership.leave();
         let is_up = |id: &NodeId| self.members.liveness(*id) != Liveness::Down;
         let others = self.membership.layout().ids().filter(|id| *id != self.state.id && is_up(id)).count();
-        if others > 0 {
+        if others > 0 && !self.membership.has_last_disk() {
             news!("leaving: handing over to {}", counted(others, "other node"));
         }
     }

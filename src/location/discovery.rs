@@ -24,6 +24,7 @@ use crate::wire::location::{self as pb, ProbeRequest, ProbeResponse};
 use crate::wire::probe::{Silent, ask};
 use bytes::Bytes;
 use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use thrifty_client::lan::Listener;
 use tokio::time::Instant;
@@ -40,6 +41,10 @@ const SAY_EVERY: Duration = Duration::from_secs(5);
 /// Why enough new nodes make no ring while a further peer is missing.
 const SPARE_PEER: &str = ". Each peer has to answer, whatever --expect says, because it may have a ring. If it was never a \
     member and won't start, leave it out of --peer on all nodes";
+
+/// What a node waits for that looks on the LAN, and doesn't know how many nodes to expect. Multicast packets get lost,
+/// so new nodes that don't hear each other would each make a ring.
+const NO_SIZE: &str = "a ring on the LAN. To make a new one, give all its nodes --expect with their number";
 
 /// The result of one round of probes.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -182,6 +187,14 @@ impl<'a> Surroundings<'a> {
     }
 }
 
+impl Location {
+    /// Lets the node make a ring alone, although it looks on the LAN. Call this before it runs.
+    #[cfg(feature = "bin")]
+    pub(crate) fn expect_to_be_alone(&self) {
+        self.shared.options.expects_to_be_alone.store(true, Ordering::Relaxed);
+    }
+}
+
 /// Looks for a ring until there is one to join. `None` means that this node has to make it. A node that
 /// `replaces` a member knows that there is a ring, so it waits for one.
 pub(super) async fn seek(
@@ -205,7 +218,10 @@ pub(super) async fn seek(
     let mut surroundings = Surroundings::new(config, lan)?;
     let mut said = Instant::now();
     shared.search.lock().asked = config.peers.clone();
-    let elects = known.is_none() && replaces.is_none();
+    let is_first = known.is_none() && replaces.is_none();
+    let has_size = config.expect > 1 || shared.options.expects_to_be_alone.load(Ordering::Relaxed);
+    let no_size = (is_first && config.discover && !has_size).then(|| NO_SIZE.to_owned());
+    let elects = is_first && no_size.is_none();
     shared.search.lock().elects = elects;
     let of_replaced = replaces.map(|member| {
         format!("the ring of node {member}, which this node replaces: name one of its members with --peer")
@@ -226,12 +242,16 @@ pub(super) async fn seek(
         others.extend(known.iter().flat_map(|ring| &ring.members).cloned());
         let (more, silent) = ask(&others, config.tls.as_ref(), &request).await;
         answers.extend(more);
+        if no_size.is_some() {
+            // The log then names the option, and not a lower node that waits for the same reason.
+            answers.retain(|answer| answer.stage() != pb::Stage::Seeking || answer.elects);
+        }
         let refused = known.and_then(|ring| refused_by(ring, &config.ring_name, &silent));
         let spare = if elects && config.expect > 1 && !missing.is_empty() { SPARE_PEER } else { "" };
         let unheard = waits_for(&config.ring_name, &missing, &silent)
             .map(|what| what + spare)
             .or(unheard.map(str::to_owned));
-        let unheard = unheard.or_else(|| of_replaced.clone());
+        let unheard = unheard.or_else(|| of_replaced.clone()).or_else(|| no_size.clone());
         // The decision and the new stage share one lock, because a lower seeker may probe this node at any time. It is
         // either counted in this decision, or gets the new stage as its answer.
         let found = {

@@ -3,12 +3,15 @@
 //! The node sends its request to join to one member after another until it is in the layout. If no member answers any
 //! more, it looks for the ring again.
 
+mod accident;
+mod old_ring;
+
 use super::agent::{Event, Input};
 use super::discovery::Known;
 use super::lan::Lan;
 use super::state::NodeState;
 use super::{DEFAULT_REPLICAS, Location, LocationError, Stage, discovery};
-use crate::core::ring::layout::{Kind, Layout, Member, Phase, Standing};
+use crate::core::ring::layout::{Layout, Member, Phase, Standing};
 use crate::core::ring::node::{Address, NodeId, RingId, ShortId};
 use crate::core::ring::protocol::Protocols;
 use crate::core::ring::replacement::Entry;
@@ -17,6 +20,7 @@ use crate::wire::convert::{self, id_bytes};
 use crate::wire::location::{JoinRequest, Settings};
 use futures_util::{StreamExt, future, stream};
 use std::collections::{BTreeSet, VecDeque};
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -46,39 +50,30 @@ pub(super) async fn enter_ring(
     if let Some(left) = &state.left {
         news!("this node was part of ring {} before: looking for that ring, to join it", left.name);
     }
-    let mut known = state.left.as_deref().or(location.shared.config.known.as_deref()).map(Known::from);
+    let config = &location.shared.config;
+    let mut known = state.left.as_deref().or(config.known.as_deref()).map(Known::from);
+    let was_told = known.is_some() || !config.peers.is_empty() || config.discover;
     loop {
         let found = tokio::select! {
             found = discovery::seek(location, lan, known.as_ref(), replaces) => found?,
             () = stop_requested(inbox) => return Ok(None),
         };
-        let Some(ring) = found else { return Ok(Some((make_ring(location), true))) };
+        let Some(ring) = found else {
+            return Ok(match old_ring::listen(location, state, inbox).await? {
+                ControlFlow::Continue(()) => Some((make_ring(location), true)),
+                ControlFlow::Break(()) => None,
+            });
+        };
         let joined = tokio::select! {
-            joined = join(location, &ring, state) => joined?,
+            joined = join(location, &ring, state, was_told) => joined?,
             () = stop_requested(inbox) => return Ok(None),
         };
         if let Some(layout) = joined {
-            warn_if_joined_by_accident(location, &layout);
             return Ok(Some((layout, false)));
         }
         // All members are gone. They may come back, and their ring may have data, so this node makes no other ring.
         known = Some(ring);
         location.shared.search.lock().stage = Stage::Seeking(Vec::new());
-    }
-}
-
-/// A test suite that starts a node in memory expects an empty store, and may delete all keys.
-fn warn_if_joined_by_accident(location: &Location, layout: &Layout) {
-    let config = &location.shared.config;
-    let has_disks = layout.kind == Kind::Store && layout.members.iter().any(|member| member.durable);
-    if has_disks && !location.shared.durable && config.peers.is_empty() {
-        tracing::warn!(
-            target: "thrifty::news",
-            "this node in memory joins ring {}, which has its data on disk, so its clients can read and delete that \
-             data. For an empty store, as in tests, stop this node and start it with --bootstrap. To join without \
-             this warning, give --peer",
-            layout.name
-        );
     }
 }
 
@@ -119,11 +114,13 @@ pub(super) fn myself(location: &Location) -> Member {
     }
 }
 
-/// Repeats the request to join until this node is in the layout. `None` if no member answers any more.
+/// Repeats the request to join until this node is in the layout. `None` if no member answers any more. Unless the
+/// node `was_told` of this ring, it first checks that the join is no accident.
 async fn join(
     location: &Location,
     ring: &Known,
     state: &NodeState,
+    was_told: bool,
 ) -> Result<Option<Arc<Layout>>, LocationError> {
     let (config, me) = (&location.shared.config, location.me());
     let predecessor = state.replaces.or(location.default_predecessor(state.was_removed));
@@ -182,6 +179,9 @@ async fn join(
                 continue;
             }
         };
+        if entry.is_none() && !was_told {
+            accident::check(location, &layout, &address).await?;
+        }
         for member in layout.members.iter().filter(|member| member.id != me) {
             if !addresses.contains(&member.address) && member.address != *location.address() {
                 addresses.push_back(member.address.clone());

@@ -1,7 +1,7 @@
-//! How a ring starts when its nodes get no flags.
+//! How a ring starts when its nodes get no flags, and that none starts or grows by accident.
 
 use crate::rig::load::Load;
-use crate::rig::{Node, Rig, program, until};
+use crate::rig::{Network, Node, Rig, Signal, addresses, program, until};
 use serde_json::json;
 use std::collections::BTreeSet;
 use thrifty::core::ring::layout::Layout;
@@ -44,21 +44,100 @@ fn server_turns_huge_pages_off_for_its_process() {
     assert!(status.contains("THP_enabled:\t0"), "{status}");
 }
 
+#[track_caller]
+fn stops_before_joining(mut node: Node<'_>, why: &str) {
+    assert_eq!(node.end(), Some(4), "{}", node.stderr());
+    for words in [why, "--peer 127.0.0.1:9900", "--bootstrap"] {
+        node.says(words);
+    }
+}
+
+#[test]
+fn nodes_in_memory_and_on_disk_are_in_one_ring_only_with_a_peer() {
+    for (first, second, why) in
+        [(&[][..], &["--memory"][..], "on disk, and"), (&["--memory"], &[], "memory only, and")]
+    {
+        let rig = Rig::without_flags();
+        let mut member = rig.plain("storeserver", &[first, &["--segments=16"]].concat());
+        member.says("started ring");
+        stops_before_joining(rig.plain("storeserver", second), why);
+        assert_eq!(rig.layout(&member.address()).unwrap().epoch, 1);
+        rig.plain("storeserver", &[second, &["--peer", "127.0.0.1:9900"]].concat()).says("joined ring");
+    }
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+#[ignore = "gate"]
+fn node_joins_the_ring_of_another_user_only_with_a_peer() {
+    const SETPRIV: &str = "/usr/bin/setpriv";
+    const AS_NOBODY: [&str; 3] = ["--reuid=65534", "--regid=65534", "--clear-groups"];
+    let switched = std::process::Command::new(SETPRIV).args(AS_NOBODY).arg("true").output();
+    if !switched.is_ok_and(|ran| ran.status.success()) {
+        return crate::rig::not_tested("the ring of another user, which needs root");
+    }
+    let rig = Rig::without_flags();
+    // That user may not be able to enter the directory of the build.
+    std::fs::copy(program("storeserver"), rig.data("storeserver")).unwrap();
+    std::fs::set_permissions(rig.folder(), std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
+    let mut theirs =
+        rig.plain(SETPRIV, &[&AS_NOBODY[..], &["./storeserver", "--memory", "--segments=16"]].concat());
+    theirs.says("started ring");
+    stops_before_joining(rig.plain("storeserver", &["--memory"]), "belongs to another user");
+    rig.plain("storeserver", &["--memory", "--peer", "127.0.0.1:9900"]).says("joined ring");
+}
+
+#[test]
+fn last_node_on_disk_lets_the_node_in_memory_leave_first() {
+    let rig = Rig::new();
+    let mut nodes = rig.ring_of(1);
+    let peer = nodes[0].address();
+    nodes.push(rig.node("2", &rig.any_port(), &["--memory", "--peer", &peer]));
+    rig.settled(&nodes);
+    rig.tool("storeput", &["--peer", &peer, "a", "apple"]).silent();
+    nodes[0].interrupt();
+    nodes[0].says("it has the last copy on disk");
+    nodes[1].interrupt();
+    nodes.iter_mut().for_each(Node::ends_well);
+    let again = [nodes.remove(0).start_again()];
+    rig.settled(&again);
+    assert_eq!(rig.tool("storeget", &["--peer", &peer, "a"]).silent(), "apple");
+}
+
 #[test]
 #[ignore = "gate"]
-fn node_in_memory_warns_if_it_joins_a_ring_on_disk_without_a_peer() {
-    let rig = Rig::without_flags();
-    let mut first = rig.plain("storeserver", &[]);
-    first.says("started ring");
-    let mut nodes = Vec::new();
-    for (options, warns) in
-        [(&["--memory"][..], true), (&["--memory", "--peer", "127.0.0.1:9900"], false), (&[], false)]
-    {
-        let mut node = rig.plain("storeserver", options);
-        node.says("joined ring");
-        assert_eq!(node.stderr().contains("start it with --bootstrap"), warns, "{options:?}");
-        nodes.push(node);
+fn first_node_that_has_lost_its_disk_makes_no_ring_on_a_network() {
+    let Some(network) = Network::make(3) else { return };
+    let rig = Rig::new();
+    let start = |place: usize, options: &[&str]| {
+        let options = [&["--insecure", "--segments", "64"], options].concat();
+        rig.node_in(Some(&network.namespace(place)), &place.to_string(), &network.address(place), &options)
+    };
+    let mut nodes = vec![start(0, &[])];
+    nodes.extend([1, 2].map(|place| start(place, &["--peer", &network.address(0)])));
+    rig.settled(&nodes);
+    rig.wait(rig.client(&addresses(&nodes)).put("a", "apple")).unwrap();
+    let replace = format!("--replace={}", nodes[0].id());
+    drop(nodes.remove(0));
+    let makes_no_ring = |options: &[&str]| {
+        let mut node = start(0, options);
+        assert_eq!(node.end(), Some(4), "{}", node.stderr());
+        node.says(&replace);
+        assert!(!node.stderr().contains("started ring"), "{}", node.stderr());
+    };
+    for options in [&[][..], &["--bootstrap"]] {
+        std::fs::remove_dir_all(rig.data("0")).unwrap();
+        makes_no_ring(options);
     }
+
+    // Nor at a later start, when the old ring doesn't call.
+    nodes.iter().for_each(|node| node.signal(Signal::STOP));
+    makes_no_ring(&[]);
+    nodes.iter().for_each(|node| node.signal(Signal::CONT));
+
+    nodes.push(start(0, &[&replace]));
+    rig.settled(&nodes);
+    assert_eq!(rig.tool("storeget", &["--peer", &network.address(0), "a"]).ok(), "apple");
 }
 
 /// The number of segment replicas that a change moves, and the lowest number that the new shares allow.

@@ -12,9 +12,10 @@ const HOW: [&str; 2] = ["--discover", "--insecure"];
 /// The multicast group of the announcements.
 const GROUP: (Ipv4Addr, u16) = (Ipv4Addr::new(224, 0, 0, 251), 5353);
 
-fn start<'r>(rig: &'r Rig, network: &Network, place: usize, port: u16) -> Node<'r> {
+fn start<'r>(rig: &'r Rig, network: &Network, place: usize, port: u16, more: &[&str]) -> Node<'r> {
     let name = format!("{place}-{port}");
-    rig.node_in(Some(&network.namespace(place)), &name, &format!("0.0.0.0:{port}"), &HOW)
+    let options = [&HOW[..], more].concat();
+    rig.node_in(Some(&network.namespace(place)), &name, &format!("0.0.0.0:{port}"), &options)
 }
 
 /// The number of nodes that have started a ring. Waits until the first one has logged it.
@@ -37,8 +38,9 @@ fn nodes_on_three_hosts_discover_each_other_and_tools_find_them() {
         .fails(3, &["no node is announced on the LAN", "storeserver --discover", "--peer"]);
 
     // All start at once, together with a node of another ring.
-    let mut nodes: Vec<Node<'_>> = (0..3).map(|place| start(&rig, &network, place, 9900)).collect();
-    let mut stranger = start(&other, &network, 0, 9901);
+    let mut nodes: Vec<Node<'_>> =
+        (0..3).map(|place| start(&rig, &network, place, 9900, &["--expect=3"])).collect();
+    let mut stranger = start(&other, &network, 0, 9901, &["--expect=1"]);
     rig.settled(&nodes);
     other.settled(slice::from_ref(&stranger));
     assert_eq!(addresses(&nodes), [0, 1, 2].map(|place| network.address(place)), "the hosts' own addresses");
@@ -62,10 +64,20 @@ fn nodes_on_three_hosts_discover_each_other_and_tools_find_them() {
     leaver.ends_well();
     rig.settled(&nodes);
     drop(leaver);
-    nodes.push(start(&rig, &network, 2, 9900));
+    nodes.push(start(&rig, &network, 2, 9900, &[]));
     rig.settled(&nodes);
     assert_eq!(founders(&nodes), 1);
     assert_eq!(tool("storeget", &["a"]).silent(), "apple");
+}
+
+#[test]
+fn nodes_that_are_not_told_how_many_to_expect_make_no_ring() {
+    let Some(network) = Network::make(2) else { return };
+    let rig = Rig::new();
+    for mut node in [0, 1].map(|place| start(&rig, &network, place, 9900, &[])) {
+        node.says("give all its nodes --expect");
+        assert!(!node.stderr().contains("started ring"), "{}", node.stderr());
+    }
 }
 
 /// Labels in the format of DNS.
@@ -101,7 +113,7 @@ fn forged(number: u16, ring: &str, ip: Ipv4Addr) -> Vec<u8> {
 fn forged_announcements_are_harmless_and_stopping_nodes_withdraw_theirs() {
     let Some(network) = Network::make(3) else { return };
     let rig = Rig::new();
-    let mut first = start(&rig, &network, 0, 9900);
+    let mut first = start(&rig, &network, 0, 9900, &["--expect=1"]);
     first.says("started ring");
     let (ip, ring) = (network.ip(2), rig.ring().to_owned());
     let mouth = network.inside(2, || UdpSocket::bind((ip, GROUP.1))).unwrap();
@@ -120,7 +132,7 @@ fn forged_announcements_are_harmless_and_stopping_nodes_withdraw_theirs() {
             }
         }
     });
-    let nodes = [first, start(&rig, &network, 1, 9900)];
+    let nodes = [first, start(&rig, &network, 1, 9900, &[])];
     rig.settled(&nodes);
     drop(stop);
     forger.join().unwrap();

@@ -280,7 +280,7 @@ fn nobody(kind: Kind, heard: &[Address]) -> ClientError {
     let program = program(kind);
     ClientError::NoNode(match heard.first() {
         None => format!(
-            "no node is announced on the LAN: start one with `{program} --discover --listen 0.0.0.0:9900 --insecure`, \
+            "no node is announced on the LAN: start one with `{program} --discover --expect 1 --listen 0.0.0.0:9900 --insecure`, \
              or say where one is with --peer HOST:PORT"
         ),
         Some(first) => format!(

@@ -3,7 +3,7 @@
 
 use super::{Agent, Input};
 use crate::core::ring::layout::Layout;
-use crate::core::ring::node::Address;
+use crate::core::ring::node::{Address, NodeId};
 use crate::core::ring::second_ring::{Founder, OtherRing, Reaction, Witness};
 use crate::location::peers::Peers;
 use crate::location::state::NodeState;
@@ -120,7 +120,11 @@ impl Agent {
 }
 
 /// Fetches the layout of the node at an address. With `probes`, also asks its members.
-async fn ring_at(location: &Location, address: &Address, probes: bool) -> Option<OtherRing> {
+pub(in crate::location) async fn ring_at(
+    location: &Location,
+    address: &Address,
+    probes: bool,
+) -> Option<OtherRing> {
     let (mut tls, mut fetched) = (location.tls(), location.peers().current_layout(address).await);
     // A node that accepts both may have been called by a ring that accepts only the other kind.
     if fetched.is_err() && location.tls_mode().accepts_both() {
@@ -151,10 +155,15 @@ pub(super) async fn may_resume(location: &Location, state: &NodeState) -> Result
     stops.map_or(Ok(()), |gave_way| Err(refusal(location, &gave_way)))
 }
 
+/// The addresses of a few members, as a value for `--peer`.
+pub(in crate::location) fn some_members(ring: &Layout, except: NodeId) -> String {
+    let others = ring.members.iter().filter(|other| other.id != except).take(3);
+    others.map(|other| other.address.as_str()).collect::<Vec<_>>().join(",")
+}
+
 /// The error with which a node gives way.
 fn refusal(location: &Location, GaveWay { member, ring, .. }: &GaveWay) -> LocationError {
-    let others = ring.members.iter().filter(|other| other.id != *member).take(3);
-    let others = others.map(|other| other.address.as_str()).collect::<Vec<_>>().join(",");
+    let others = some_members(ring, *member);
     let advice = match location.shared.durable {
         true => format!(
             "Its data is kept. If it is meant to be a ring of its own, start it at another address. To take that \

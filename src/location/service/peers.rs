@@ -121,7 +121,13 @@ impl LocationPeerService for Service {
     ) -> Result<Response<pb::GossipResponse>, Status> {
         let request = request.into_inner();
         let layout = self.same_ring(&request.ring_id);
-        if layout.as_ref().is_err_and(|refused| refused.code() == tonic::Code::FailedPrecondition)
+        // A node that is about to make a ring has no layout yet, and listens for such calls.
+        let is_stranger = |refused: &Status| {
+            refused.code() == tonic::Code::FailedPrecondition
+                || refused.code() == tonic::Code::Unavailable
+                    && matches!(self.location.shared.search.lock().stage, Stage::Member)
+        };
+        if layout.as_ref().is_err_and(is_stranger)
             && let Some(address) = request.packets.first().and_then(|packet| sender_of(packet))
         {
             self.tell(Input::Stranger(Stranger::Calls(address))).await?;

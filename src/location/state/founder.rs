@@ -55,11 +55,15 @@ pub(super) fn update(vault: &dyn Vault, layout: &Layout) -> Result<(), StorageEr
         true if layout.members.len() > 1 => {
             [GAVE_WAY, GAVE_WAY_AT, FOUNDED_AT, FOUNDED].into_iter().try_for_each(|name| vault.remove(name))
         }
+        // It has made no ring, and has joined one now.
+        false if GaveWay::load(vault).is_some() => {
+            [GAVE_WAY, GAVE_WAY_AT].into_iter().try_for_each(|name| vault.remove(name))
+        }
         _ => Ok(()),
     }
 }
 
-/// The node has stopped for another ring. Without this item, it would serve again whenever a service manager restarts
+/// The node has stopped for another ring, or has made none. Without this item, it would serve whenever a service manager restarts
 /// it, and for good once that ring has removed the member and calls no more.
 pub(crate) struct GaveWay {
     /// The member at whose address it served.
@@ -105,6 +109,14 @@ mod tests {
         GaveWay { member: NodeId(2), ring: ring_of(3, 3, 4), at: member(7).address }.save(&vault).unwrap();
         assert_eq!(GaveWay::load(&vault).unwrap().member, NodeId(2));
         assert!(!alone_at(5, 2) && !alone_at(8, 1));
+        assert!(GaveWay::load(&vault).is_none());
+    }
+
+    #[test]
+    fn a_node_that_joins_a_ring_forgets_that_it_has_given_way() {
+        let vault = MemoryVault::new();
+        GaveWay { member: NodeId(2), ring: ring_of(3, 3, 4), at: member(7).address }.save(&vault).unwrap();
+        save_layout(&vault, &Layout { epoch: 9, ..ring_of(4, 3, 4) }).unwrap();
         assert!(GaveWay::load(&vault).is_none());
     }
 

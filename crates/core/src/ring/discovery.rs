@@ -11,7 +11,11 @@
 //! **Never a second ring.** Two rings with parts of the data are much worse than a slow start. So a seeker makes no
 //! ring while some program may be a member that hangs or is starting. A seeker that has met a ring, or was in one
 //! before, makes none either. It waits for that ring, by its id.
+//!
+//! **No ring by accident.** A seeker that was told of no ring finds one only because it runs on the same machine. It
+//! doesn't join that ring if this would be an [`Accident`].
 
+use crate::ring::layout::{Kind, Layout};
 use crate::ring::node::{Address, NodeId, RingId};
 use crate::ring::token::Epoch;
 use std::collections::BTreeSet;
@@ -100,6 +104,35 @@ pub enum Doubt {
     TooFew(usize),
 }
 
+/// Why a node doesn't join a ring that it has found on its machine, and was not told of.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum Accident {
+    /// Each user would get the keys of the other.
+    #[error("belongs to another user of this machine")]
+    OtherUser,
+    /// A test suite that starts a node in memory expects an empty store, and may delete all keys.
+    #[error("keeps its keys on disk, and this node in memory only")]
+    OnDisk,
+    /// The clients of a node on disk expect their writes to outlast a restart.
+    #[error("keeps its keys in memory only, and this node on disk")]
+    InMemory,
+}
+
+impl Accident {
+    /// What it would be to join this ring, for a node that is `durable` or not.
+    pub fn of(ring: &Layout, durable: bool, is_of_other_user: bool) -> Option<Self> {
+        if is_of_other_user {
+            return Some(Accident::OtherUser);
+        }
+        let has_disks = ring.members.iter().any(|member| member.durable);
+        if ring.kind != Kind::Store || has_disks == durable {
+            return None;
+        }
+        Some(if has_disks { Accident::OnDisk } else { Accident::InMemory })
+    }
+}
+
 /// The order of seekers: by host, then by port as a number.
 fn rank(address: &Address) -> (String, u16) {
     let text = address.as_str();
@@ -186,6 +219,18 @@ mod tests {
     fn a_seeker_joins_the_ring_of_a_member_and_makes_one_if_nobody_answers() {
         assert_eq!(decided(&[], &[]), Decision::Make);
         assert_eq!(decided(&[answer(9900, Seeking, 0), answer(9920, Member, 1)], &[]), join(9920, 1));
+    }
+
+    #[test]
+    fn it_is_an_accident_to_join_another_users_ring_or_a_store_that_keeps_its_keys_otherwise() {
+        let mut ring = crate::testing::ring_of(2, 3, 4);
+        let accidents = |ring: &Layout| [true, false].map(|durable| Accident::of(ring, durable, false));
+        assert_eq!(Accident::of(&ring, true, true), Some(Accident::OtherUser));
+        ring.members[0].durable = false;
+        assert_eq!(accidents(&ring), [None, Some(Accident::OnDisk)]);
+        ring.members[1].durable = false;
+        assert_eq!(accidents(&ring), [Some(Accident::InMemory), None]);
+        assert_eq!(accidents(&Layout { kind: Kind::Location, ..ring }), [None; 2]);
     }
 
     #[test]

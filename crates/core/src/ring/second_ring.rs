@@ -4,6 +4,10 @@
 //! ring at a member's address. Clients that connect there miss all keys, and get locks that others hold. The first ring
 //! keeps calling that address, so the two meet.
 //!
+//! So a node that would make a ring alone first listens for such a call, if other machines can reach it. If one comes,
+//! it makes no ring. It doesn't join the caller either, because it may only have inherited the address.
+//!
+//! The first ring may be down or cut off during that time.
 //! Rings never merge, and stopping the wrong one is an outage. So a node gives way only if nothing but itself is at
 //! stake, and the other ring works without it. A call alone proves neither: the node fetches that ring's layout, and
 //! asks its members itself. In all other cases both rings warn, and an operator decides.
@@ -12,7 +16,7 @@
 //! do. So a node gives way only at the address at which it has made its ring, and stays stopped only there.
 
 use crate::ring::discovery::{Probed, Stage};
-use crate::ring::layout::{Layout, Member};
+use crate::ring::layout::{Kind, Layout, Member};
 use crate::ring::node::{Address, NodeId};
 use std::collections::BTreeMap;
 
@@ -47,6 +51,21 @@ pub struct OtherRing {
     pub answers: BTreeMap<NodeId, Probed>,
 }
 
+impl OtherRing {
+    /// The member at whose address the node `me` runs, if this ring has that name and kind. A ring of another name or
+    /// kind is meant to be another one, and the node could replace none of its members.
+    pub fn member_at(&self, me: NodeId, address: &Address, name: &str, kind: Kind) -> Option<NodeId> {
+        if self.layout.name != name || self.layout.kind != kind {
+            return None;
+        }
+        // This ring may know the machine by another name.
+        let is_here = |member: &&Member| {
+            member.address == *address || self.answers.get(&member.id).is_some_and(|answer| answer.node == me)
+        };
+        self.layout.members.iter().find(is_here).map(|member| member.id)
+    }
+}
+
 /// What a node does about another ring.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Reaction {
@@ -75,25 +94,18 @@ impl Witness<'_> {
     }
 
     /// Decides what it does about another ring.
-    pub fn reaction(&self, OtherRing { layout: other, answers }: &OtherRing) -> Reaction {
+    pub fn reaction(&self, ring: &OtherRing) -> Reaction {
+        let OtherRing { layout: other, answers } = ring;
         if other.continues(self.layout.ring) || self.layout.succeeds(other.ring) {
             return Reaction::Ignore;
         }
-        // A ring of another name or kind is meant to be another one, and this node could replace none of its members.
-        let is_alike = other.name == self.layout.name && other.kind == self.layout.kind;
         let serves = |id| {
             answers
                 .get(&id)
                 .is_some_and(|a| a.node == id && a.ring == Some(other.ring) && a.stage == Stage::Member)
         };
-        // The other ring may know this machine by another name.
-        let is_here = |member: &&Member| {
-            member.address == *self.address || answers.get(&member.id).is_some_and(|a| a.node == self.me)
-        };
-        match other.members.iter().find(is_here) {
-            Some(member) if self.may_give_way() && is_alike && other.has_majority(serves) => {
-                Reaction::GiveWay(member.id)
-            }
+        match ring.member_at(self.me, self.address, &self.layout.name, self.layout.kind) {
+            Some(member) if self.may_give_way() && other.has_majority(serves) => Reaction::GiveWay(member),
             _ => Reaction::Warn,
         }
     }
@@ -103,7 +115,6 @@ impl Witness<'_> {
 mod tests {
     use super::Reaction::{GiveWay, Ignore, Warn};
     use super::*;
-    use crate::ring::layout::Kind;
     use crate::ring::node::RingId;
     use crate::testing::{member, ring_of};
 
