@@ -16,6 +16,7 @@ import { Ring } from "./ring/ring";
 import { scan, watch } from "./streams";
 import * as transactions from "./transaction";
 import type * as api from "./types";
+import { checkVariables } from "./variables";
 import { MAX_TIMEOUT_MS, MAX_TTL_MS } from "./wire/protocol";
 import { Tls } from "./wire/tls";
 
@@ -44,6 +45,7 @@ export class Client {
       tls = process.env.THRIFTY_TLS || undefined,
       timeoutMs = DEFAULT_TIMEOUT_MS,
     } = check.options(options, ["peers", "tls", "timeoutMs"]);
+    if (peers === undefined) checkVariables();
     const settings = {
       tls: tls === undefined ? undefined : new Tls(check.string("tls, the path of a folder,", tls)),
       timeoutMs: check.integer("timeoutMs", timeoutMs, MIN_TIMEOUT_MS, MAX_TIMEOUT_MS),

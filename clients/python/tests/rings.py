@@ -53,7 +53,7 @@ class Node:
         self.process.send_signal(signal.SIGCONT)
 
     def leave(self) -> None:
-        self.process.terminate()
+        self.process.send_signal(signal.SIGINT)
         assert self.process.wait(TIMEOUT) == 0
 
 

@@ -7,7 +7,17 @@ from pathlib import Path
 import pytest
 from grpc import StatusCode
 
-from thrifty import AsyncClient, Client, ExhaustedError, Get, OutcomeUnknownError, Put, RefusedError, UnavailableError
+from thrifty import (
+    AsyncClient,
+    Client,
+    ExhaustedError,
+    Get,
+    InvalidError,
+    OutcomeUnknownError,
+    Put,
+    RefusedError,
+    UnavailableError,
+)
 from thrifty._core.pipeline import error_of
 from thrifty._core.streams import events_of
 from thrifty._core.view import View, segment_of
@@ -86,6 +96,19 @@ def test_marker_advances_with_the_last_event_of_a_message() -> None:
 def test_peers_come_from_the_argument_or_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("THRIFTY_PEER", "a, b:1,[::1]")
     assert Settings(None, None, 1).peers == ["a:9900", "b:1", "[::1]:9900"]
+    assert Settings(["c"], None, 1).peers == ["c:9900"]
+
+
+@pytest.mark.parametrize("name", ["THRIFTY_PEERS", "thrifty_peer", "TRIFTY_PEER", "THRIFTY_PERE", "THRIFTY_RING_NAME"])
+def test_misspelt_variable_keeps_a_client_from_the_ring_on_this_machine(
+    monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    monkeypatch.setenv("THRIFTY_PORT", "1")
+    monkeypatch.setenv("THRIFTY_PEER_SERVICE_HOST", "a")
+    assert Settings(None, None, 1).peers == []
+    monkeypatch.setenv(name, "a")
+    with pytest.raises(InvalidError, match=f"{name} has no effect: did you mean"):
+        Settings(None, None, 1)
     assert Settings(["c"], None, 1).peers == ["c:9900"]
 
 
