@@ -126,6 +126,40 @@ fn on_term_stop_keeps_the_node_a_member() {
 }
 
 #[test]
+fn sigterm_keeps_a_node_on_disk_a_member_except_in_a_ring_of_two() {
+    let rig = Rig::new();
+    let mut nodes = rig.ring_of(3);
+    let before = rig.settled(&nodes);
+    for node in &mut nodes {
+        node.signal(Signal::TERM);
+        node.ends_well();
+    }
+    let mut nodes = Vec::from_iter(nodes.into_iter().map(Node::start_again));
+    assert_eq!(rig.settled(&nodes).epoch, before.epoch, "the ring has changed");
+
+    for signal in [Signal::INT, Signal::TERM] {
+        let mut last = nodes.pop().unwrap();
+        last.signal(signal);
+        last.ends_well();
+        rig.settled(&nodes);
+    }
+}
+
+#[test]
+#[ignore = "gate"]
+fn sigterm_hands_over_with_memory_or_on_term_leave() {
+    let rig = Rig::new();
+    let nodes = rig.ring_of(2);
+    for option in ["--memory", "--on-term=leave"] {
+        let mut third = rig.node("3", &rig.any_port(), &["--peer", &nodes[0].address(), option]);
+        third.says("joined ring");
+        third.signal(Signal::TERM);
+        third.ends_well();
+        rig.settled(&nodes);
+    }
+}
+
+#[test]
 #[ignore = "gate"]
 fn second_signal_stops_a_node_at_once() {
     let rig = Rig::new();

@@ -2,7 +2,7 @@
 
 use crate::rig::http::{ask, connect};
 use crate::rig::{Node, Rig, addresses, until};
-use crate::tls::certify;
+use crate::tls::{certify, lone_node};
 use rustix::process::Signal;
 use std::io::{Read, Write};
 use std::sync::Arc;
@@ -189,6 +189,43 @@ fn a_certificate_of_another_ca_shows_before_nodes_depend_on_it() {
 
     let third = rig.node("3", &rig.any_port(), &["--tls=other/node", "--tls-mode=accept", &peer]);
     says(3, &format!("{} can't be called with TLS", third.address()));
+}
+
+#[test]
+fn a_node_that_has_required_tls_starts_without_it_only_if_told_to() {
+    let rig = Rig::new();
+    certify(&rig, "certs");
+    let serves = |options: &[&str]| rig.node("1", &rig.any_port(), options).says("resuming as a member");
+    let refuses = |options: &[&str]| {
+        let mut node = rig.node("1", &rig.any_port(), options);
+        assert_eq!(node.end(), Some(4), "{}", node.stderr());
+        node.says("has required TLS");
+    };
+    drop(lone_node(&rig));
+    refuses(&[]);
+    serves(&["--insecure"]);
+    serves(&[]);
+
+    // This option was there all the time.
+    serves(&["--tls=certs/node", "--insecure"]);
+    refuses(&["--insecure"]);
+    serves(&["--tls=certs/node", "--tls-mode=accept"]);
+    serves(&[]);
+}
+
+#[test]
+fn a_directory_of_an_earlier_version_with_users_needs_tls() {
+    let rig = Rig::new();
+    certify(&rig, "certs");
+    let node = lone_node(&rig);
+    rig.tool(
+        "storectl",
+        &[ADMIN, &["--peer", &node.address(), "user", "add", "jobs", "--right", "read"]].concat(),
+    )
+    .ok();
+    drop(node);
+    std::fs::remove_file(rig.data("1/vault/protection.blob")).unwrap();
+    assert_eq!(rig.node("1", &rig.any_port(), &[]).end(), Some(4));
 }
 
 #[test]

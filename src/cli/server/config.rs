@@ -3,7 +3,11 @@
 //! It is in TOML, and can have every option of the command line that is a lasting setting, by its long name. The
 //! command line wins over the environment, and both win over the file. So a setting in the file is ignored if an option
 //! is given that can't be combined with it.
+//!
+//! A relative `data-dir` starts at the file's directory, so that the node finds its data from any working directory.
 
+use super::place::is_new;
+use crate::cli::setting::stray;
 use crate::text::excerpt;
 use clap::builder::OsStr;
 use clap::parser::ValueSource;
@@ -128,7 +132,7 @@ impl Config {
             if value.is_float() && [TypeId::of::<u16>(), TypeId::of::<u32>()].into_iter().any(is_count) {
                 return Err(wrong(format!("{name} has to be a whole number")));
             }
-            let Some(values) = values(value) else {
+            let Some(mut values) = values(value) else {
                 let kinds = "a text, a number, true or false, or a list of these";
                 return Err(wrong(format!("{name} has to be {kinds}")));
             };
@@ -138,9 +142,15 @@ impl Config {
                 let takes_place = other.get_id() == PLACE.0 && PLACE.1.contains(&id);
                 takes_place || excludes(option, other) || excludes(other, option)
             };
-            if !command.get_arguments().any(|other| is_given(&given, other) && replaces(other)) {
-                settings.insert(id.to_owned(), values);
+            if command.get_arguments().any(|other| is_given(&given, other) && replaces(other)) {
+                continue;
             }
+            if id == "data_dir" && !is_given(&given, option) {
+                for value in &mut values {
+                    *value = data_dir_beside(&path, value)?;
+                }
+            }
+            settings.insert(id.to_owned(), values);
         }
         let with_defaults = |option: Arg| match settings.get(option.get_id().as_str()) {
             Some(values) => option.default_values(values.iter().map(OsStr::from).collect::<Vec<_>>()),
@@ -196,6 +206,30 @@ impl Config {
         }
         lines.join("\n")
     }
+}
+
+/// The data directory that a file names. Up to version 0.7.0, a relative one started at the working directory. Fails if
+/// only that one has data.
+fn data_dir_beside(file: &Path, value: &str) -> Result<String, String> {
+    // The option's parser deals with these, and the check for mistakes with the others.
+    if value.is_empty() || value.starts_with('~') || stray(value).is_some() || Path::new(value).is_absolute()
+    {
+        return Ok(value.to_owned());
+    }
+    let whole = |path: &Path| std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
+    let beside = whole(&file.with_file_name("").join(value));
+    let here = whole(Path::new(value));
+    if is_new(&beside) && !is_new(&here) {
+        return Err(format!(
+            "data-dir in {} is relative to that file, and {} has no data, but {} has: write the whole path in the file",
+            file.display(),
+            beside.display(),
+            here.display()
+        ));
+    }
+    let not_text =
+        |_path| format!("the path of {} is not UTF-8: write the whole path as its data-dir", file.display());
+    beside.into_os_string().into_string().map_err(not_text)
 }
 
 fn read(path: &Path) -> io::Result<String> {

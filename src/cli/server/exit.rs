@@ -28,6 +28,7 @@ fn known(cause: &(dyn std::error::Error + 'static)) -> Option<Exit> {
     }
     if let Some(error) = cause.downcast_ref::<PlaceError>() {
         return Some(match error {
+            PlaceError::Mistaken(_) => Exit::Usage,
             PlaceError::InUse(_)
             | PlaceError::GateInUse(_)
             | PlaceError::Unbound { .. }
@@ -35,6 +36,7 @@ fn known(cause: &(dyn std::error::Error + 'static)) -> Option<Exit> {
             PlaceError::OtherKind { .. }
             | PlaceError::OtherRing { .. }
             | PlaceError::NothingToReplace { .. }
+            | PlaceError::WithoutTls { .. }
             | PlaceError::Alone { .. }
             | PlaceError::Needed { .. }
             | PlaceError::Sound { .. } => Exit::Conflict,

@@ -1,79 +1,82 @@
-//! Warns of settings that a node accepts, but that hardly mean what the user wanted. Earlier versions started with
-//! them, so it still does.
+//! Finds settings that hardly mean what the user wanted.
+//!
+//! With some of them, a new node could begin an empty ring, so it doesn't start. A node that has its directory already
+//! only warns: the mistake may be on all machines, and would then stop the ring at an upgrade.
 
 use super::config::{Config, similar};
 use crate::cli::setting::stray;
+use crate::cli::variables::{self, PREFIX};
+use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Command};
 use std::path::Path;
 
-const PREFIX: &str = "THRIFTY_";
-
-/// The beginnings of variables that are not meant for a node: that of the Debian package, and those that `storectl`
-/// gives to a command.
-const OF_OTHERS: [&str; 4] = ["ARGS", "LOCK_", "SHARD", "WATCH_"];
-
-/// The options whose text is used as it is, and whether white space around it is dropped. Other options refuse what
-/// they don't understand.
+/// The options whose text is used as it is, and whether white space around it is dropped. Most other options refuse
+/// what they don't understand.
 const OF_ANY_TEXT: [(&str, bool); 5] =
     [("data_dir", false), ("ring", true), ("zone", true), ("service", true), ("label", true)];
 
-/// One line for each of these variables that looks like an option of `command`, but is none. It never shows a value,
-/// which may be a secret.
-pub(super) fn of_variables(
-    command: &Command,
-    variables: impl Iterator<Item = (String, String)>,
-) -> Vec<String> {
-    let is_known =
-        |name: &str| command.get_arguments().any(|option| option.get_env().is_some_and(|it| it == name));
-    let warning = |(name, value): (String, String)| {
-        let rest = name.to_ascii_uppercase().strip_prefix(PREFIX)?.to_owned();
-        let is_of_others =
-            OF_OTHERS.iter().any(|start| rest.starts_with(start)) || is_of_kubernetes(&rest, &value);
-        if value.is_empty() || is_of_others || is_known(&name) {
-            return None;
+/// A setting that hardly means what the user wanted.
+#[derive(Debug)]
+pub(super) struct Mistake {
+    /// What the log says.
+    pub(super) warning: String,
+    /// Why a new node doesn't start with it, if it doesn't.
+    pub(super) refusal: Option<String>,
+}
+
+impl From<String> for Mistake {
+    fn from(warning: String) -> Self {
+        Mistake { warning, refusal: None }
+    }
+}
+
+/// The mistake in a variable that looks like an option of `command`, but is none.
+pub(super) fn of_variable(command: &Command, name: &str, value: &str) -> Option<Mistake> {
+    if let Some(why) = variables::misspelt(command, name, value) {
+        return Some(Mistake { warning: why.clone(), refusal: Some(why) });
+    }
+    let rest = name.to_ascii_uppercase().strip_prefix(PREFIX)?.to_owned();
+    if variables::is_of_others(name, value) || variables::is_read_by(command, name) {
+        return None;
+    }
+    let advice = match similar(command, &rest).map(|option| (option.get_env(), option.get_long())) {
+        Some((Some(variable), _)) => format!("did you mean {}?", variable.display()),
+        Some((None, Some(long))) => format!("give --{long} on the command line"),
+        _ => "--help lists the variables".into(),
+    };
+    Some(variables::without_effect(name, &advice).into())
+}
+
+/// The mistake in an option whose value has more in it than the user meant.
+pub(super) fn of_value(option: &Arg, matches: &ArgMatches, config: &Config) -> Option<Mistake> {
+    let id = option.get_id().as_str();
+    let is_variable = matches.value_source(id) == Some(ValueSource::EnvVariable);
+    let any_text = OF_ANY_TEXT.into_iter().find(|(of, _)| *of == id);
+    let mut values = matches.get_raw(id)?.filter_map(|value| value.to_str());
+    let (what, value) = values.find_map(|value| {
+        let what = match any_text {
+            Some((_, is_trimmed)) => stray(if is_trimmed { value.trim() } else { value }),
+            None => (is_variable && variables::has_quotes(value)).then_some("quotes"),
+        };
+        Some((what?, value))
+    })?;
+    let advice = match id {
+        "data_dir" => {
+            let whole = std::path::absolute(value).unwrap_or_else(|_| value.into());
+            format!(
+                "the data is in {whole:?}. Stop the node, move that directory, and then correct the setting"
+            )
         }
-        let advice = match similar(command, &rest).map(|option| (option.get_env(), option.get_long())) {
-            Some((Some(variable), _)) => format!("did you mean {}?", variable.display()),
-            Some((None, Some(long))) => format!("give --{long} on the command line"),
-            _ => "--help lists the variables".into(),
-        };
-        Some(format!("the environment variable {name} is no option, and has no effect: {advice}"))
+        "ring" => "nodes and tools have to use the same name. Correct it only for a new ring".into(),
+        _ => format!("the node uses {value:?}. Correct the setting, and restart it"),
     };
-    variables.filter_map(warning).collect()
-}
-
-/// Whether Kubernetes has set it for a service whose name begins with `thrifty`.
-fn is_of_kubernetes(rest: &str, value: &str) -> bool {
-    rest.contains("SERVICE_HOST")
-        || rest.contains("SERVICE_PORT")
-        || rest.contains("_TCP")
-        || value.starts_with("tcp://")
-}
-
-/// One line for each value that has more in it than the user meant.
-pub(super) fn of_values(command: &Command, matches: &ArgMatches, config: &Config) -> Vec<String> {
-    let warning = |option: &Arg| {
-        let (id, is_trimmed) = OF_ANY_TEXT.into_iter().find(|(id, _)| option.get_id() == id)?;
-        let (what, value) = matches.get_raw(id)?.find_map(|value| {
-            let value = value.to_str()?;
-            Some((stray(if is_trimmed { value.trim() } else { value })?, value))
-        })?;
-        let advice = match id {
-            "data_dir" => {
-                let whole = std::path::absolute(value).unwrap_or_else(|_| value.into());
-                format!(
-                    "the data is in {whole:?}. Stop the node, move that directory, and then correct the setting"
-                )
-            }
-            "ring" => "nodes and tools have to use the same name. Correct it only for a new ring".into(),
-            _ => format!("the node uses {value:?}. Correct the setting, and restart it"),
-        };
-        Some(format!(
-            "{} has {what}, which counts as part of the value: {advice}",
-            config.name_of(option, matches)
-        ))
-    };
-    command.get_arguments().filter_map(warning).collect()
+    let found = format!("{} has {what}, which counts as part of the value", config.name_of(option, matches));
+    // The command line is the way into a ring that has such a name already.
+    let is_typed = matches.value_source(id) == Some(ValueSource::CommandLine);
+    let is_refused =
+        id == "data_dir" || id == "ring" && !is_typed || is_variable && variables::has_quotes(value);
+    let refusal = is_refused.then(|| format!("{found}: correct the setting"));
+    Some(Mistake { warning: format!("{found}: {advice}"), refusal })
 }
 
 /// What to say if a node is about to make the directory that `setting` names. A relative path leads elsewhere after a
@@ -93,22 +96,24 @@ mod tests {
     use crate::cli::server::options::Options;
     use crate::core::ring::layout::Kind;
 
-    fn warning(name: &str, value: &str) -> String {
-        of_variables(&Options::command_of(Kind::Store), [(name.into(), value.into())].into_iter()).concat()
+    fn mistake(name: &str, value: &str) -> Option<Mistake> {
+        of_variable(&Options::command_of(Kind::Store), name, value)
     }
 
     #[test]
-    fn a_misspelt_variable_is_named_with_its_correction() {
-        for (name, advice) in [
-            ("THRIFTY_PEERS", "did you mean THRIFTY_PEER?"),
-            ("THRIFTY_DATADIR", "did you mean THRIFTY_DATA_DIR?"),
-            ("thrifty_listen", "did you mean THRIFTY_LISTEN?"),
-            ("THRIFTY_ALLOW_HOSTS", "did you mean THRIFTY_ALLOW_HOST?"),
-            ("THRIFTY_DISCOVER", "give --discover on the command line"),
-            ("THRIFTY_QUORUM", "--help lists the variables"),
+    fn an_unknown_variable_is_named_and_a_near_miss_is_refused() {
+        for (name, advice, is_refused) in [
+            ("THRIFTY_PEERS", "did you mean THRIFTY_PEER?", true),
+            ("THRIFTY_DATADIR", "did you mean THRIFTY_DATA_DIR?", true),
+            ("thrifty_listen", "did you mean THRIFTY_LISTEN?", true),
+            ("THRIFTY_ALLOW_HOSTS", "did you mean THRIFTY_ALLOW_HOST?", true),
+            ("THRIFTY_DISCOVER", "give --discover on the command line", true),
+            ("THRIFTY_MEMORY", "give --memory on the command line", false),
+            ("THRIFTY_QUORUM", "--help lists the variables", false),
         ] {
-            let said = warning(name, "secret");
+            let Mistake { warning: said, refusal } = mistake(name, "secret").unwrap();
             assert!(said.contains(name) && said.ends_with(advice) && !said.contains("secret"), "{said}");
+            assert_eq!(refusal.is_some(), is_refused, "{name}");
         }
     }
 
@@ -117,11 +122,19 @@ mod tests {
         for name in
             ["THRIFTY_PEER", "PEERS", "THRIFTY_ARGS", "THRIFTY_LOCK_TOKEN", "THRIFTY_PORT_9900_TCP_ADDR"]
         {
-            assert_eq!(warning(name, "1"), "");
+            assert!(mistake(name, "1").is_none(), "{name}");
         }
-        assert_eq!(
-            [warning("THRIFTY_PEERS", ""), warning("THRIFTY_CLIENT_PORT", "tcp://10.0.0.1:9900")],
-            [""; 2]
-        );
+        assert!(mistake("THRIFTY_CLIENT_PORT", "tcp://10.0.0.1:9900").is_none());
+    }
+
+    #[test]
+    fn no_variable_of_a_node_ends_a_tool() {
+        use crate::cli::options::{Care, Connect};
+        use clap::Args;
+        let tool = Care::augment_args(Connect::augment_args(Command::new("tool")));
+        let node = Options::command_of(Kind::Store);
+        for variable in node.get_arguments().filter_map(Arg::get_env) {
+            assert_eq!(variables::misspelt(&tool, variable.to_str().unwrap(), "1"), None);
+        }
     }
 }

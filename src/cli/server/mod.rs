@@ -13,14 +13,16 @@ mod mistakes;
 mod notify;
 mod options;
 mod place;
+mod protection;
 
 use crate::cli::logging::program;
 use crate::cli::signals::Signals;
 use crate::cli::{notice, runtime};
 use crate::core::ring::layout::Kind;
+use crate::core::ring::leave::leaves_at_shutdown;
 use crate::gateway::cross_site::Hosts;
 use crate::location::state::{Memory, NodeState, peek, removed_from, save_departure, save_was_removed};
-use crate::location::{Departure, FormerData, LocationConfig, LocationError};
+use crate::location::{Departure, FormerData, Location, LocationConfig, LocationError};
 use crate::node::{self, Command, Extras, Node, NodeError, Role, StoreSettings};
 use crate::storage::data_dir::{DataDir, DataDirError, MARKER};
 use crate::storage::disk::DiskEngine;
@@ -56,15 +58,6 @@ pub fn main(kind: Kind) -> ExitCode {
     if let Err(error) = rustix::thread::disable_transparent_huge_pages(true) {
         tracing::debug!(%error, "could not turn huge pages off");
     }
-    for warning in &options.warnings {
-        tracing::warn!(target: "thrifty::news", "{warning}");
-    }
-    let directory = options.data_dir.as_ref().filter(|_| !options.memory);
-    if let Some(note) =
-        directory.and_then(|path| mistakes::of_new_directory(options.name_of("data_dir"), path))
-    {
-        news!("{note}");
-    }
     open_files::raise_limit();
     let has_disk = kind == Kind::Store && !options.memory;
     if let Some(why) = memory_limit::limit().filter(|_| has_disk).and_then(memory_limit::too_low) {
@@ -90,8 +83,8 @@ pub fn main(kind: Kind) -> ExitCode {
 ///
 /// Each run has its own runtime, so that no task of the old one keeps working in the directory.
 fn run_nodes(kind: Kind, options: &Parsed, threads: usize) -> anyhow::Result<()> {
-    let (commands, mut inbox) = mpsc::channel(4);
-    listen_to_signals(commands, options.on_term)?;
+    let (signals, mut inbox) = mpsc::channel(4);
+    listen_to_signals(signals)?;
     let manager = Manager::of(&options.ring);
     let mut memory = Arc::new(MemoryVault::new());
     let (mut again, mut damaged_at, mut told_full) = (None, None::<Instant>, None::<Instant>);
@@ -204,11 +197,13 @@ async fn run_node(
     options: &Parsed,
     memory: &Arc<MemoryVault>,
     again: Option<&Former>,
-    inbox: &mut mpsc::Receiver<Command>,
+    inbox: &mut mpsc::Receiver<SignalKind>,
     manager: &Manager,
 ) -> anyhow::Result<Run> {
     // The gates bind first, so that a start that fails because of a gate changes nothing.
     let mut gates = Gates::bind(&options.gate)?;
+    let data_dir = options.data_dir.as_ref().filter(|_| !options.memory);
+    let note = data_dir.and_then(|path| mistakes::of_new_directory(options.name_of("data_dir"), path));
     let Place { listener, address, directory, bootstrap, known } = match place::choose(kind, options, again) {
         Err(error) if lacks_space(&error) => {
             let (place, directory, former_data) = Default::default();
@@ -216,6 +211,13 @@ async fn run_node(
         }
         place => place?,
     };
+    // Only now, because their advice is for a node that starts.
+    for mistake in options.mistakes.iter().filter(|_| again.is_none()) {
+        tracing::warn!(target: "thrifty::news", "{}", mistake.warning);
+    }
+    if let Some(note) = note {
+        news!("{note}");
+    }
     let bound = listener.local_addr().context("the bound address can't be read")?;
     let former_data = directory.as_deref().map(former::find).unwrap_or_default();
     let run = |end| {
@@ -241,7 +243,12 @@ async fn run_node(
     // The store opens before the node's state, because opening the state writes to the directory, and a damaged one
     // must stay as it is.
     let opened = open_role(kind, directory.as_ref(), options).await;
-    let (role, state) = match opened.and_then(|role| Ok((role, NodeState::open(vault.clone())?))) {
+    let with_state = |role| {
+        let state = NodeState::open(vault.clone())?;
+        protection::remember(&*vault, options)?;
+        Ok((role, state))
+    };
+    let (role, state) = match opened.and_then(with_state) {
         Err(error) if lacks_space(&error) && has_ring(&*vault, &former_data)? => {
             return Ok(run(End::NoSpace(error)));
         }
@@ -306,6 +313,10 @@ async fn run_node(
     if options.allow_second_ring {
         location.allow_second_ring();
     }
+    if options.expect == Some(1) {
+        location.expect_to_be_alone();
+    }
+    location.listen_despite_bootstrap();
     let mut running = std::pin::pin!(running);
     let mut following = std::pin::pin!(manager.follow(&location));
     let mut advising = std::pin::pin!(former::follow(&location, former_data.clone()));
@@ -316,7 +327,8 @@ async fn run_node(
             never = &mut following => match never {},
             never = &mut advising => match never {},
             never = &mut checking => match never {},
-            Some(command) = inbox.recv() => {
+            Some(signal) = inbox.recv() => {
+                let command = command_for(signal, options, &location);
                 told_to_end = true;
                 manager.report_end(if command == Command::Leave { "leaving" } else { STOPPING }).await;
                 // Waiting here would block forever on a full queue, because only this loop drives the node that empties
@@ -356,6 +368,15 @@ async fn run_node(
         _ => {}
     }
     Ok(run(end))
+}
+
+/// What a signal asks of the node.
+fn command_for(signal: SignalKind, options: &Parsed, location: &Location) -> Command {
+    if signal == SignalKind::interrupt() {
+        return Command::Leave;
+    }
+    let leaves = location.layout().is_some_and(|layout| leaves_at_shutdown(&layout, location.me()));
+    options.on_term.unwrap_or(if leaves { Command::Leave } else { Command::Stop })
 }
 
 /// Whether a node is a member, or returns to its ring in the place of a former one. Such a node waits for space.
@@ -419,7 +440,7 @@ const SLOW_OPEN: Duration = Duration::from_millis(500);
 
 /// Handles SIGINT and SIGTERM. The first signal asks the node to leave or stop. The second one ends the process at
 /// once, like a crash, which loses no data.
-fn listen_to_signals(commands: mpsc::Sender<Command>, on_term: Command) -> anyhow::Result<()> {
+fn listen_to_signals(node: mpsc::Sender<SignalKind>) -> anyhow::Result<()> {
     let runtime = runtime(1).context("the async runtime could not be started")?;
     let mut signals = {
         let _of_this_runtime = runtime.enter();
@@ -427,8 +448,7 @@ fn listen_to_signals(commands: mpsc::Sender<Command>, on_term: Command) -> anyho
             .context("signals can't be handled")?
     };
     let listen = async move {
-        let first = if signals.recv().await == SignalKind::interrupt() { Command::Leave } else { on_term };
-        let _node_gone = commands.send(first).await;
+        let _node_gone = node.send(signals.recv().await).await;
         signals.recv().await;
         news!("stopping at once; this node stays a member, unless the ring has begun to remove it");
         std::process::exit(0);

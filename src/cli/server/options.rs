@@ -2,13 +2,14 @@
 
 use super::config::Config;
 use super::limits::Limits;
-use super::{gates, ignored, mistakes};
+use super::mistakes::{self, Mistake};
+use super::{gates, ignored};
 use crate::cli::caching::Caching;
 use crate::cli::help::Headings;
 use crate::cli::hosts::AllowHosts;
 use crate::cli::logging::Logging;
 use crate::cli::setting::{List, name, path, replicas, yes};
-use crate::cli::{self, command_line, duration, hosts, listen};
+use crate::cli::{self, command_line, duration, hosts, listen, variables};
 use crate::core::record::clock::{ACCEPT_AHEAD, MOST_ACCEPT_AHEAD};
 use crate::core::record::ttl::Ttl;
 use crate::core::redis::sentinel;
@@ -26,7 +27,6 @@ use clap::builder::TypedValueParser;
 use clap::error::ErrorKind;
 use clap::{CommandFactory, FromArgMatches, Parser, ValueEnum};
 use std::collections::BTreeMap;
-use std::ffi::OsString;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -64,7 +64,7 @@ enum Mode {
 #[command(version)]
 pub(crate) struct Options {
     /// Read settings from a TOML file. It can have the long options below, such as `listen = "10.0.0.7:9900"`. Options
-    /// on the command line and in the environment win over it.
+    /// on the command line and in the environment win over it. A relative `data-dir` starts at the file's directory.
     #[arg(long, value_name = "FILE", env = "THRIFTY_CONFIG", value_parser = path())]
     config: Option<PathBuf>,
 
@@ -104,7 +104,7 @@ pub(crate) struct Options {
     /// Allow addresses other than loopback without --tls, or with a --tls-mode that doesn't require it. Anyone who can
     /// reach the port can then read and change everything.
     #[arg(long, env = "THRIFTY_INSECURE", value_parser = yes)]
-    insecure: bool,
+    pub(super) insecure: bool,
 
     /// A node of the ring to join, instead of scanning the ports of this machine. The default port is 9900. May be
     /// given several times. A name stands for all of its addresses, so that one name may be enough for all nodes.
@@ -112,7 +112,8 @@ pub(crate) struct Options {
     peer: Vec<List<Address>>,
 
     /// Announce this node on the local network (mDNS), and ask other announced nodes instead of scanning the ports of
-    /// this machine. The node has to listen on an address that they can reach: see --listen.
+    /// this machine. The node has to listen on an address that they can reach: see --listen. It makes a new ring only
+    /// with --expect.
     #[arg(long)]
     discover: bool,
 
@@ -127,17 +128,18 @@ pub(crate) struct Options {
     #[arg(long)]
     pub(crate) bootstrap: bool,
 
-    /// Keep serving a ring that this node has made, although a running ring of the same name has a member at this
-    /// address. Otherwise the node stops, because clients of that ring would get the wrong keys and locks.
+    /// Make or keep serving a ring, although a running ring of the same name has a member at this address. Otherwise
+    /// the node stops, because clients of that ring would get the wrong keys and locks. The node then doesn't listen
+    /// for such a ring before it makes one.
     #[arg(long, env = "THRIFTY_ALLOW_SECOND_RING", value_parser = yes)]
     pub(crate) allow_second_ring: bool,
 
     /// The size of the ring. Make a new ring only after this many new nodes have found each other, and after each
     /// --peer has answered, even if there are more of those. A new node without --name replaces the one member that is
-    /// down in a ring of this size, and is not ready while any member is down.
-    #[arg(long, value_name = "N", default_value_t = 1, env = "THRIFTY_EXPECT", conflicts_with = "bootstrap",
+    /// down in a ring of this size, and is not ready while any member is down. [default: 1]
+    #[arg(long, value_name = "N", env = "THRIFTY_EXPECT", conflicts_with = "bootstrap",
           value_parser = clap::value_parser!(u16).range(1..=MAX_EXPECTED))]
-    expect: u16,
+    pub(super) expect: Option<u16>,
 
     /// The ring's name.
     #[arg(long, value_name = "NAME", default_value = "thrifty", env = "THRIFTY_RING", value_parser = name)]
@@ -154,8 +156,8 @@ pub(crate) struct Options {
     segments: Option<SegmentCount>,
 
     /// A name that outlasts the data directory, such as that of this node's pod. Give each node another one. A new node
-    /// replaces the member that has its name, if that is down. It is ready only when it has joined, and that member is
-    /// gone.
+    /// replaces the member that has its name, if that is down. It is ready only when it has joined, and no member is
+    /// down.
     #[arg(long, value_name = "NAME", env = "THRIFTY_NAME")]
     pub(crate) name: Option<Name>,
 
@@ -257,9 +259,10 @@ pub(crate) struct Options {
     pub(crate) logging: Logging,
 
     /// What SIGTERM does: `leave` hands this node's keys to the others and leaves the ring. `stop` keeps it a member,
-    /// for a service manager that starts the node again. Ctrl-C always leaves.
-    #[arg(long, value_name = "HOW", value_enum, default_value = "leave", env = "THRIFTY_ON_TERM")]
-    on_term: OnTerm,
+    /// for a service manager that starts the node again. Ctrl-C always leaves. [default: `stop`, but `leave` with
+    /// --memory and in a ring of two]
+    #[arg(long, value_name = "HOW", value_enum, env = "THRIFTY_ON_TERM")]
+    on_term: Option<OnTerm>,
 
     /// Threads that serve requests. [default: 1 on a machine with up to 4 cores, otherwise one per core up to 8]
     #[arg(long, value_name = "N", env = "THRIFTY_THREADS", value_parser = clap::value_parser!(u16).range(1..=256))]
@@ -326,19 +329,19 @@ Examples:
   storeserver --port 9950            on this port
   storeserver --peer 10.0.0.7:9900 --listen 10.0.0.8:9900 --insecure
                                      joins a ring that spans machines
-  storeserver --discover --listen 0.0.0.0:9900 --insecure
-                                     run this on every machine of a LAN: the nodes find each other
+  storeserver --discover --expect 3 --listen 0.0.0.0:9900 --insecure
+                                     run this on three machines of a LAN: the nodes find each other
   storeserver --gate velour=127.0.0.1:8000
                                      also serves the HTTP dialect that `storegate` would serve
   storeserver --memory               writes nothing to disk
   storeserver --data-dir old/9901 --port 9955
                                      moves a member to another port
 
-Ctrl-C hands this node's keys to the others and leaves the ring.
+Ctrl-C hands this node's keys to the others and leaves the ring. After SIGTERM, it stays a member: see --on-term.
 If a service manager such as systemd sets NOTIFY_SOCKET, the node reports its readiness, status and liveness there.
 
 Exit codes: 0 ok, 2 wrong usage, 3 unavailable (a port or directory in use, a disk that fails), 4 conflict
-(a directory or a ring of another name, kind or format, or a second ring).";
+(a directory or a ring of another name, kind, format or user, a second ring, or a missing --tls).";
 
 const LOCATION_EXAMPLES: &str = "\
 Examples:
@@ -395,7 +398,7 @@ const LOCATION_HELP: [(&str, &str); 9] = [
     (
         "on_term",
         "What SIGTERM does: `leave` hands this node's segments to the others and leaves the ring. `stop` keeps it a \
-         member, for a service manager that starts the node again. Ctrl-C always leaves",
+         member, for a service manager that starts the node again. Ctrl-C always leaves [default: leave]",
     ),
 ];
 
@@ -463,16 +466,17 @@ impl Options {
         });
         let options = Options::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
         let print = options.print_config;
-        let text = |it: OsString| it.to_string_lossy().into_owned();
-        let variables = std::env::vars_os().map(|(name, value)| (text(name), text(value)));
-        let warnings = [
-            mistakes::of_variables(&Options::command(), variables),
-            mistakes::of_values(&plain, &matches, &config),
-            ignored::warnings(kind, &plain, &matches),
-        ];
+        // `plain` lacks the variables that are empty.
+        let declared = Options::command();
+        let of_variables =
+            variables::all().filter_map(|(name, value)| mistakes::of_variable(&declared, &name, &value));
+        let of_values =
+            plain.get_arguments().filter_map(|option| mistakes::of_value(option, &matches, &config));
+        let ignored = ignored::warnings(kind, &plain, &matches).into_iter().map(Mistake::from);
+        let mistakes = of_variables.chain(of_values).chain(ignored).collect();
         let names = plain.get_arguments().map(|it| (it.get_id().to_string(), config.name_of(it, &matches)));
-        let parsed = Parsed::new(kind, options, warnings.concat(), names.collect())
-            .unwrap_or_else(|Usage(why)| fail(why));
+        let parsed =
+            Parsed::new(kind, options, mistakes, names.collect()).unwrap_or_else(|Usage(why)| fail(why));
         if print {
             let printed = cli::print(config.describe(&command, &matches));
             std::process::exit(printed.map_or_else(|failure| failure.exit as i32, |()| 0));
@@ -498,10 +502,11 @@ pub(crate) struct Parsed {
     pub(crate) host: Option<Ipv4Addr>,
     pub(crate) peers: Vec<Address>,
     pub(crate) threads: Option<usize>,
-    pub(crate) on_term: Command,
+    /// What SIGTERM does, if an option says so.
+    pub(crate) on_term: Option<Command>,
     pub(crate) announcement: Announcement,
-    /// A line for each setting that has no effect, or hardly the one that the user wanted.
-    pub(crate) warnings: Vec<String>,
+    /// The settings that have no effect, or hardly the one that the user wanted.
+    pub(super) mistakes: Vec<Mistake>,
     /// See [`Parsed::name_of`].
     names: BTreeMap<String, String>,
 }
@@ -575,7 +580,7 @@ impl Parsed {
     fn new(
         kind: Kind,
         options: Options,
-        warnings: Vec<String>,
+        mistakes: Vec<Mistake>,
         names: BTreeMap<String, String>,
     ) -> Result<Self, Usage> {
         let mut peers: Vec<Address> = options.peer.iter().flat_map(|peers| peers.0.clone()).collect();
@@ -646,12 +651,12 @@ impl Parsed {
             ));
         }
         let threads = options.threads.map(usize::from);
-        let on_term = match options.on_term {
+        let on_term = options.on_term.map(|how| match how {
             OnTerm::Leave => Command::Leave,
             OnTerm::Stop => Command::Stop,
-        };
+        });
         let announcement = announcement(&options)?;
-        Ok(Parsed { listen, host, peers, threads, on_term, announcement, warnings, names, options })
+        Ok(Parsed { listen, host, peers, threads, on_term, announcement, mistakes, names, options })
     }
 
     /// The settings that don't depend on the data directory.
@@ -664,7 +669,7 @@ impl Parsed {
             weight: self.weight,
             peers: self.peers.clone(),
             discover: self.discover,
-            expect: self.expect.into(),
+            expect: self.expect.unwrap_or(1).into(),
             patience: Patience {
                 pull_timeout: self.pull_timeout,
                 remove_after: self.remove_after.unwrap_or(Patience::default().remove_after),

@@ -10,6 +10,7 @@
 
 use super::damage::Damaged;
 use super::options::Parsed;
+use super::protection;
 use crate::cli::socket;
 use crate::core::ring::layout::{Kind, Layout};
 use crate::core::ring::node::{Address, NodeId, ShortId};
@@ -42,6 +43,24 @@ fn root(kind: Kind) -> &'static Path {
 /// Why a node can't use a directory or port. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PlaceError {
+    /// The node is new, and a setting has a mistake with which it could begin an empty ring.
+    #[error("{0}")]
+    Mistaken(String),
+
+    /// The directory's node has required TLS, and has no certificate now.
+    #[error(
+        "the node in {} has required TLS, and would now let every client do everything: add --tls DIR. To turn TLS \
+         off, take the steps of `storectl tls status --back`{}",
+        path.display(),
+        if *may_add_insecure { ", or add --insecure" } else { "" }
+    )]
+    WithoutTls {
+        /// The directory.
+        path: PathBuf,
+        /// Whether `--insecure` would make the node start.
+        may_add_insecure: bool,
+    },
+
     /// Another program listens on the node's port.
     #[error("{0} is in use: choose another port with --port, or leave it out to take the next free one")]
     InUse(SocketAddr),
@@ -157,6 +176,9 @@ pub(crate) struct Place {
 pub(crate) fn choose(kind: Kind, options: &Parsed, again: Option<&Former>) -> anyhow::Result<Place> {
     let listen = again.map(|former| former.bound).or(options.listen);
     if options.memory {
+        if again.is_none() {
+            check_settings(options)?;
+        }
         let listener = match listen {
             Some(address) => bind(address)?,
             None => next_free_port(|_| true)?,
@@ -175,7 +197,7 @@ pub(crate) fn choose(kind: Kind, options: &Parsed, again: Option<&Former>) -> an
             Some(address) => bind(address)?,
             None => next_free_port(|_| true)?,
         };
-        let directory = DataDir::open(path)?;
+        let directory = open(options, path)?;
         fits(kind, options, &directory)?;
         return place(options, listener, Some(directory));
     }
@@ -183,7 +205,7 @@ pub(crate) fn choose(kind: Kind, options: &Parsed, again: Option<&Former>) -> an
     if let Some(address) = listen {
         let listener = bind(address)?;
         let port = listener.local_addr()?.port();
-        let directory = DataDir::open(root.join(port.to_string()))?;
+        let directory = open(options, &root.join(port.to_string()))?;
         fits(kind, options, &directory)?;
         return place_in(root, kind, options, listener, directory);
     }
@@ -211,6 +233,7 @@ pub(crate) fn choose(kind: Kind, options: &Parsed, again: Option<&Former>) -> an
             return place(options, listener, Some(directory));
         }
     }
+    check_settings(options)?;
     loop {
         let mut directory = None;
         let listener = next_free_port(|port| {
@@ -223,6 +246,31 @@ pub(crate) fn choose(kind: Kind, options: &Parsed, again: Option<&Former>) -> an
         if let Some(directory) = directory {
             return place_in(root, kind, options, listener, directory);
         }
+    }
+}
+
+/// Fails if a new node must not start with these settings.
+fn check_settings(options: &Parsed) -> Result<(), PlaceError> {
+    let refusal = options.mistakes.iter().find_map(|mistake| mistake.refusal.clone());
+    refusal.map_or(Ok(()), |why| Err(PlaceError::Mistaken(why)))
+}
+
+/// Opens a directory, or makes it.
+fn open(options: &Parsed, path: &Path) -> anyhow::Result<DataDir> {
+    if let Err(mistaken) = check_settings(options)
+        && is_new(path)
+    {
+        return Err(mistaken.into());
+    }
+    Ok(DataDir::open(path)?)
+}
+
+/// Whether a directory is missing, or no node in it was ever in a ring.
+pub(super) fn is_new(path: &Path) -> bool {
+    match DataDir::facts(path) {
+        Ok(Some(vault)) => peek(&vault).is_ok_and(|(memory, _)| memory == Memory::Fresh),
+        Ok(None) => true,
+        Err(_) => false,
     }
 }
 
@@ -254,6 +302,9 @@ fn ring_under(root: &Path, kind: Kind, name: &str) -> anyhow::Result<Option<Arc<
 }
 
 fn place(options: &Parsed, listener: TcpListener, directory: Option<DataDir>) -> anyhow::Result<Place> {
+    if let Some(directory) = &directory {
+        protection::check(directory, options)?;
+    }
     let directory = match (directory, options.replace) {
         (Some(directory), Some(of)) => Some(replaced(directory, of, options.bootstrap)?),
         (Some(directory), None) => match Damaged::of(&directory) {
