@@ -58,8 +58,9 @@ async fn other_than_redis<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
     authorizer.note(&accepted, "Redis", || false);
     let budget = accepted.budgets.of_redis();
     budget.charge_to(Access::FULL.at(accepted.origin).account(Purpose::Requests));
-    let client =
-        Client { store, budget, address: accepted.origin, login: login(authorizer, accepted), memory };
+    let address = accepted.origin;
+    let period = accepted.progress.began_in().clone();
+    let client = Client { store, budget, address, login: login(authorizer, accepted), memory, period };
     serve(connection, client).await;
     None
 }
