@@ -16,6 +16,8 @@
 //! - `guard`: the memory of all messages, with `arrival` for requests and `delivery` for answers
 //! - `protocols`: keeps web pages away from the gRPC services
 //!
+//! `catching_up` drops the requests whose clients have gone while the node was paused or cut off.
+//!
 //! `redis` takes out the connections that speak the protocol of Redis.
 //!
 //! With TLS, `secured` encrypts the connections, and `access` decides who may call what.
@@ -24,6 +26,7 @@
 
 mod access;
 mod arrival;
+mod catching_up;
 mod connection_limits;
 mod delivery;
 #[cfg(feature = "store")]
@@ -41,6 +44,7 @@ mod secured;
 mod store;
 
 use crate::core::ring::node::Address;
+use crate::location::interruptions::Interruptions;
 use crate::location::service::{location_service, peer_service};
 use crate::location::state::NodeState;
 use crate::location::tasks;
@@ -202,12 +206,16 @@ async fn serve(
     let budgets = Budgets::new(extension.budget());
     let most = open_files::for_connections();
     let is_optional = location.tls_mode().accepts_both();
+    let interruptions = Interruptions::default();
+    #[cfg(feature = "store")]
+    let interruptions = extension.redis().map_or(interruptions, |store| store.ring.interruptions().clone());
     let incoming = connection_limits::incoming(
         listeners,
         location.certificate().cloned().map(|certificate| Encryption { certificate, is_optional }),
         budgets.clone(),
         most,
         Silent::default(),
+        interruptions.period(),
     );
     let (stop_serving, stopped) = oneshot::channel::<()>();
     let authorizer = Arc::new(Authorizer(location.clone()));

@@ -32,6 +32,7 @@
 //! - `encryption`: the node's TLS mode, and its clients while TLS is turned on or off
 //! - `sources`: the machine's clocks and random numbers, or those of a test
 //! - `clocks`: the node's time, and the limit for stamps of other nodes
+//! - `interruptions`: when the node was paused or cut off
 //! - `census`: what the members say about their copies
 //! - `room`: what a node knows and says about a lack of space
 //! - [`pulse`]: status, liveness and readiness
@@ -52,6 +53,8 @@ mod encryption;
 mod entry;
 mod fetches;
 pub mod gossip;
+#[cfg_attr(not(feature = "store"), allow(dead_code, reason = "only a store has such clients"))]
+pub(crate) mod interruptions;
 mod joiners;
 pub mod lan;
 mod names;

@@ -45,6 +45,11 @@ impl Sources {
         self.clock.as_ref().map_or_else(crate::text::now_ms, |(wall, _)| wall())
     }
 
+    /// Whether the clocks are those of the machine.
+    pub(super) fn has_real_time(&self) -> bool {
+        self.clock.is_none()
+    }
+
     /// The steady clock.
     pub(super) fn steady(&self) -> Moment {
         self.clock.as_ref().map_or_else(machine_steady, |(_, start)| start.elapsed())

@@ -325,6 +325,7 @@ mod tests {
                 caller: Some(Caller::of(holder)),
                 origin: None,
                 begun: Default::default(),
+                progress: Default::default(),
                 listed: Default::default(),
             };
             authorizer.admit(&request, Some(&from)).err().map(|status| status.code())
@@ -367,6 +368,7 @@ mod tests {
             caller,
             origin: None,
             begun: Default::default(),
+            progress: Default::default(),
             listed: Default::default(),
         };
         for header in ["Bearer test~jobs~1", "Bearer test~jobs", &bearer, "Basic YTpi"] {

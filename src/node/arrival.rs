@@ -1,12 +1,15 @@
 //! The body of a request. Its bytes count against the memory budget while they arrive, and it has a deadline until it
 //! is complete. In a pipeline, both apply to each message.
 
+use super::catching_up::Received;
 use super::protocols::is_grpc;
 use crate::wire::arrival::{ARRIVAL, Late, renews_timeout};
 use crate::wire::budget::{Held, Wanted};
 use crate::wire::progress::Observed;
 use crate::wire::upload::Upload;
 use crate::wire::{MAX_MESSAGE_BYTES, status};
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -38,6 +41,10 @@ pub(super) struct Arriving {
     arrival: Option<Arrival>,
     /// Whether the client may send the whole request before it reads the answer.
     sends_first: bool,
+    /// Set for the request of a client, until its end has arrived.
+    received: Option<Received>,
+    /// Holds back the end of a request that may be old.
+    held_end: Option<BoxFuture<'static, ()>>,
 }
 
 /// How a request is limited while it arrives.
@@ -63,7 +70,13 @@ impl Arriving {
         // for permission before it sends the body.
         let sends_first =
             request.version() < Version::HTTP_2 && !request.headers().contains_key(header::EXPECT);
-        Arriving { body: std::mem::take(request.body_mut()), arrival: None, sends_first }
+        let body = std::mem::take(request.body_mut());
+        Arriving { body, arrival: None, sends_first, received: None, held_end: None }
+    }
+
+    /// Makes the end of the request wait if there was an [interruption](super::catching_up) before it.
+    pub(super) fn check_at_end(&mut self, received: Option<Received>) {
+        self.received = received;
     }
 
     /// Follows how the messages of a pipe arrive.
@@ -290,15 +303,25 @@ impl HttpBody for Arriving {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let Arriving { body, arrival, sends_first } = &mut *self;
+        let Arriving { body, arrival, sends_first, received, held_end } = &mut *self;
+        if let Some(wait) = held_end {
+            std::task::ready!(wait.poll_unpin(context));
+            *held_end = None;
+            return Poll::Ready(None);
+        }
         let frame = match arrival {
             Some(Arrival::Request(whole)) => whole.poll(body, context),
             Some(Arrival::Pipeline(messages)) => messages.poll(body, context),
             None => Pin::new(body).poll_frame(context),
         };
+        if !matches!(frame, Poll::Ready(None)) {
+            return frame;
+        }
         // After its end there is nothing to discard.
-        *sends_first &= !matches!(frame, Poll::Ready(None));
-        frame
+        *sends_first = false;
+        let Some(old) = received.take().filter(Received::may_be_old) else { return frame };
+        *held_end = Some(old.wait_for_cancellation().boxed());
+        self.poll_frame(context)
     }
 
     fn is_end_stream(&self) -> bool {
@@ -344,11 +367,16 @@ async fn discard(mut body: Body, most: u64) {
 mod tests {
     use super::*;
     use crate::wire::budget::Budget;
-    use futures_util::{FutureExt, StreamExt};
+    use futures_util::StreamExt;
 
     fn arrival(budget: usize, announced: usize) -> PartialRequest {
         let held = Arc::new(Budget::new(budget).hold(announced).unwrap());
         PartialRequest { held, announced, gathering: Some(Vec::new()), late: Deadline::default() }
+    }
+
+    fn arriving(body: Body, request: PartialRequest) -> Arriving {
+        let arrival = Some(Arrival::Request(request));
+        Arriving { body, arrival, sends_first: false, received: None, held_end: None }
     }
 
     #[test]
@@ -359,8 +387,7 @@ mod tests {
         for at in 0..6 {
             assert_eq!(drops.take_in(whole.slice(at..=at)), None);
         }
-        let mut arriving =
-            Arriving { body: Body::empty(), arrival: Some(Arrival::Request(drops)), sends_first: false };
+        let mut arriving = arriving(Body::empty(), drops);
         assert!(!arriving.is_end_stream(), "some bytes were not passed on yet");
         let Some(Arrival::Request(drops)) = &mut arriving.arrival else { unreachable!() };
         assert_eq!(drops.take_in(whole.slice(6..)), Some(whole));
@@ -478,8 +505,8 @@ mod tests {
                 Ok::<_, Status>(vec![0; bytes_per_second])
             });
             let body = Body::new(axum::body::Body::from_stream(parts));
-            let arrival = Some(Arrival::Request(PartialRequest { gathering: None, ..arrival(1 << 20, 0) }));
-            let arriving = axum::body::Body::new(Arriving { body, arrival, sends_first: false });
+            let request = PartialRequest { gathering: None, ..arrival(1 << 20, 0) };
+            let arriving = axum::body::Body::new(arriving(body, request));
             assert_eq!(axum::body::to_bytes(arriving, usize::MAX).await.is_ok(), arrives);
         }
     }
@@ -487,8 +514,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_request_that_does_not_end_after_its_message_times_out() {
         let whole = &[0, 0, 0, 0, 2, 7, 8];
-        let arrival = Some(Arrival::Request(arrival(100, 0)));
-        let mut arriving = Arriving { body: endless(whole), arrival, sends_first: false };
+        let mut arriving = arriving(endless(whole), arrival(100, 0));
         let mut next = async || std::future::poll_fn(|cx| Pin::new(&mut arriving).poll_frame(cx)).await;
         assert_eq!(next().await.unwrap().unwrap().into_data().unwrap(), &whole[..]);
         assert!(next().now_or_never().is_none(), "the request has not ended");

@@ -8,11 +8,16 @@
 //! - A new connection may be silent like any idle one, because pools open theirs early. Once it has begun, its first
 //!   bytes have to arrive in time. So does the handshake of TLS.
 //! - A client has to read its answers in time.
+//!
+//! Each connection gets the [period](crate::location::interruptions) in which the listener's queue was last known to be
+//! empty. So one that has waited there during a pause counts as older than the pause.
 
+use super::catching_up::{CatchingUp, Progress};
 use super::guard::Budgets;
 use super::intake::{Begun, Intake, Turns};
 use super::secured::{Caller, Encryption, Secured};
 use crate::location;
+use crate::location::interruptions::{Interruptions, Period};
 use crate::wire::tls::Holder;
 use bytes::Bytes;
 use futures_util::Stream;
@@ -54,6 +59,14 @@ const LOOK_FOR_STALLED: Duration = Duration::from_secs(1);
 /// The pause after the system could not accept a connection, for example because the process has too many open files.
 const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
 
+/// The most connections that wait to be accepted. No system has a longer queue.
+pub(super) const MAX_QUEUED: usize = 1 << 16;
+
+/// After an interruption, a connection that has sent nothing yet is closed unless it does so within this time. If it is
+/// one of Redis, a later command would fail, whereas a pool replaces a connection that is closed.
+#[cfg(feature = "store")]
+const SILENT_AFTER_INTERRUPTION: Duration = Duration::from_secs(1);
+
 /// A source of incoming connections.
 pub trait Listener: Send + 'static {
     /// The byte stream of a connection.
@@ -61,6 +74,12 @@ pub trait Listener: Send + 'static {
 
     /// Waits for the next connection.
     fn accept(&self) -> impl Future<Output = io::Result<Self::Stream>> + Send;
+
+    /// The next connection that waits in the system's queue right now. Fails with [`ErrorKind::WouldBlock`] if there is
+    /// none. After a pause of the process, the node finds the connections with it that may have old requests.
+    fn try_accept(&self) -> io::Result<Self::Stream> {
+        Err(ErrorKind::WouldBlock.into())
+    }
 
     /// The address from which a connection comes, for messages.
     fn origin(_stream: &Self::Stream) -> Option<SocketAddr> {
@@ -77,6 +96,13 @@ impl Listener for TcpListener {
 
     async fn accept(&self) -> io::Result<TcpStream> {
         Ok(configured(TcpListener::accept(self).await?.0))
+    }
+
+    fn try_accept(&self) -> io::Result<TcpStream> {
+        // Tokio would only tell what the system reported before the pause.
+        let (socket, _) = SockRef::from(self).accept()?;
+        socket.set_nonblocking(true)?;
+        TcpStream::from_std(socket.into()).map(configured)
     }
 
     fn origin(stream: &TcpStream) -> Option<SocketAddr> {
@@ -104,15 +130,17 @@ impl Silent {
 }
 
 /// The connections of a listener and of the gates for Redis, at most `most` at a time. Each gets its share of the
-/// budgets, and is counted in `silent` until it has sent its first bytes.
+/// budgets, and is counted in `silent` until it has sent its first bytes. `period` is the present one.
 pub(super) fn incoming<L: Listener>(
     (listener, gates): (L, Vec<Arc<TcpListener>>),
     tls: Option<Encryption>,
     budgets: Arc<Budgets>,
     most: usize,
     silent: Silent,
+    period: Period,
 ) -> impl Stream<Item = io::Result<Connection<L::Stream>>> {
-    let acceptor = Acceptor { gates, silent, tls, ..Acceptor::new(listener, budgets, most, GREETING) };
+    let acceptor =
+        Acceptor { gates, silent, tls, period, ..Acceptor::new(listener, budgets, most, GREETING) };
     futures_util::stream::unfold(acceptor, |mut acceptor| async move {
         let connection = acceptor.next().await;
         Some((Ok(connection), acceptor))
@@ -151,6 +179,10 @@ struct Acceptor<L> {
     silent: Silent,
     rejected: u64,
     said: Option<Instant>,
+    /// No connection that it accepts from now on began before this period.
+    period: Period,
+    /// How many connections it has taken from the queues since that ended.
+    drained: usize,
 }
 
 /// An accepted connection, as the acceptor sees it.
@@ -188,12 +220,18 @@ impl<L: Listener> Acceptor<L> {
             look_for_stalled,
             rejected: 0,
             said: None,
+            period: Interruptions::default().period(),
+            drained: 0,
         }
     }
 
     async fn next(&mut self) -> Connection<L::Stream> {
         loop {
             let accepted = tokio::select! {
+                () = self.period.ended() => match self.drain() {
+                    Some(accepted) => accepted,
+                    None => continue,
+                },
                 accepted = self.listener.accept() => accepted.map(Arrived::AtPort),
                 accepted = accept_any(&self.gates) => accepted.map(Arrived::AtGate),
                 _ = self.look_for_stalled.tick() => {
@@ -216,6 +254,23 @@ impl<L: Listener> Acceptor<L> {
                 }
             }
         }
+    }
+
+    /// After an interruption, returns the next connection that has waited in a queue. When there is none left, further
+    /// ones belong to the present period.
+    fn drain(&mut self) -> Option<io::Result<Arrived<L::Stream>>> {
+        let present = self.period.interruptions.period();
+        let at_port = std::iter::once_with(|| self.listener.try_accept().map(Arrived::AtPort));
+        let at_gates = self.gates.iter().map(|gate| gate.try_accept().map(Arrived::AtGate));
+        let is_empty = |error: &io::Error| error.kind() == ErrorKind::WouldBlock;
+        let next = at_port.chain(at_gates).find(|accepted| !accepted.as_ref().is_err_and(is_empty));
+        self.drained += 1;
+        // Clients that connect again at once may never let the queues become empty.
+        if next.is_none() || self.drained > MAX_QUEUED {
+            self.period = present;
+            self.drained = 0;
+        }
+        next
     }
 
     /// Closes the connections of clients that don't read their answers. Otherwise the memory of these answers would
@@ -274,12 +329,14 @@ impl<L: Listener> Acceptor<L> {
             _tracked: self.silent.0.subscribe(),
         };
         let begun = Begun::default();
+        let progress = Progress::new(self.period.clone());
         Connection {
             stream,
             intake: Intake::new(self.turns.clone(), begun.clone()),
+            catching_up: CatchingUp::new(progress.clone()),
             peeked: Bytes::new(),
             is_of_gate,
-            accepted: Accepted { budgets, caller, origin, begun, listed: Arc::default() },
+            accepted: Accepted { budgets, caller, origin, begun, progress, listed: Arc::default() },
             first_bytes: Some(first_bytes),
             close_requested,
             closes: false,
@@ -305,6 +362,7 @@ impl<L: Listener> Acceptor<L> {
 pub(super) struct Connection<S> {
     stream: Secured<S>,
     intake: Intake,
+    catching_up: CatchingUp,
     /// What was received and is read next.
     peeked: Bytes,
     #[cfg_attr(not(feature = "store"), allow(dead_code, reason = "only a store has gates"))]
@@ -328,6 +386,7 @@ pub(super) struct Accepted {
     /// The address from which it comes.
     pub(super) origin: Option<SocketAddr>,
     pub(super) begun: Begun,
+    pub(super) progress: Progress,
     /// Its entry among the clients, after its first request. Nodes have none.
     pub(super) listed: Arc<OnceLock<Option<location::Connected>>>,
 }
@@ -387,7 +446,16 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin + 'static> Connection<S> {
     /// Reads until the first bytes tell `judge` enough. They stay there for the next read.
     pub(super) async fn peek<T>(&mut self, judge: impl Fn(&[u8]) -> Option<T>) -> io::Result<T> {
         let mut first = Vec::new();
-        self.read_buf(&mut first).await?;
+        let period = self.accepted.progress.began_in().clone();
+        let stays_silent = async {
+            period.ended().await;
+            tokio::time::sleep(SILENT_AFTER_INTERRUPTION).await;
+        };
+        tokio::select! {
+            biased;
+            read = self.read_buf(&mut first) => read?,
+            () = stays_silent => return Err(ErrorKind::TimedOut.into()),
+        };
         let enough = async {
             loop {
                 match judge(&first) {
@@ -400,6 +468,7 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin + 'static> Connection<S> {
             }
         };
         let verdict = tokio::time::timeout(GREETING, enough).await??;
+        first.extend_from_slice(&self.peeked);
         self.peeked = first.into();
         Ok(verdict)
     }
@@ -426,11 +495,11 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin + 'static> AsyncRead for Connectio
             buffer.put_slice(&self.peeked.split_to(length));
             return Poll::Ready(Ok(()));
         }
-        let Connection { stream, intake, first_bytes, .. } = &mut *self;
+        let Connection { stream, intake, catching_up, peeked, first_bytes, .. } = &mut *self;
         ready!(intake.poll_ready(context));
         let before = buffer.filled().len();
-        let read = Pin::new(stream).poll_read(context, buffer);
-        let received = buffer.filled().len() - before;
+        let read = catching_up.poll_read(stream, context, buffer, peeked);
+        let received = buffer.filled().len() - before + peeked.len();
         intake.has_read(received);
         if let Some(waiting) = first_bytes {
             waiting.received += received;
@@ -582,6 +651,24 @@ mod tests {
             other.write_u8(1).await.unwrap();
             drop(held);
         });
+    }
+
+    #[cfg(feature = "store")]
+    #[tokio::test]
+    async fn connections_that_wait_in_a_queue_belong_to_the_period_before_an_interruption() {
+        let (mut acceptor, address) = acceptor(9, LONG).await;
+        let gate = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let addresses = [address, gate.local_addr().unwrap(), address];
+        acceptor.gates.push(Arc::new(gate));
+        let old = addresses.map(|address| std::net::TcpStream::connect(address).unwrap());
+        acceptor.period.interruptions.end_period();
+        for _ in &old {
+            assert!(acceptor.next().await.accepted.progress.began_in().has_ended());
+        }
+        let mut next = std::pin::pin!(acceptor.next());
+        assert!(futures_util::poll!(&mut next).is_pending());
+        let _new = TcpStream::connect(address).await.unwrap();
+        assert!(!next.await.accepted.progress.began_in().has_ended());
     }
 
     #[tokio::test]

@@ -8,8 +8,9 @@
 //! 3. Answers on HTTP/1 connections say `Connection: close`, so clients send their next request to another gate.
 //! 4. After a short wait it closes the idle connections and completes the requests in progress.
 
-use super::connection_limits::{self, Listener, Silent};
+use super::connection_limits::{self, Listener, MAX_QUEUED, Silent};
 use super::guard::{Budgets, Limits};
+use crate::location::interruptions::Interruptions;
 use crate::storage::open_files;
 use axum::Router;
 use axum::extract::Request;
@@ -41,9 +42,6 @@ const LAST_REQUEST: Duration = Duration::from_secs(2);
 /// gets `Connection: close` with the next answer in this time.
 const GOODBYE: Duration = Duration::from_secs(1);
 
-/// The most waiting connections that are accepted when the listener closes. No system has a longer queue.
-const MOST_LAST: usize = 1 << 16;
-
 /// How a gate is served.
 #[derive(Clone, Copy, Debug)]
 pub struct Serving {
@@ -65,8 +63,15 @@ pub async fn serve(
     let (budgets, stop) = (Budgets::new(None), stop.boxed().shared());
     let (silent, all_accepted) = (Silent::default(), Arc::new(Notify::new()));
     let listener = Closing::new(listener, stop.clone(), all_accepted.clone());
-    let incoming =
-        connection_limits::incoming((listener, Vec::new()), None, budgets.clone(), most, silent.clone());
+    let period = Interruptions::of_gate().period();
+    let incoming = connection_limits::incoming(
+        (listener, Vec::new()),
+        None,
+        budgets.clone(),
+        most,
+        silent.clone(),
+        period,
+    );
     // Set when all waiting connections are accepted. Before that, no connection is closed.
     let closing = Arc::new(AtomicBool::new(false));
     let set_closing = closing.clone();
@@ -157,13 +162,18 @@ impl Listener for Closing {
         stream.set_nonblocking(true)?;
         TcpStream::from_std(stream).map(super::connection_limits::configured)
     }
+
+    fn try_accept(&self) -> io::Result<TcpStream> {
+        let state = self.state.try_lock().map_err(io::Error::other)?;
+        state.open.as_ref().ok_or(ErrorKind::WouldBlock)?.try_accept()
+    }
 }
 
 /// Closes a listener, and returns the connections that were waiting in the system's queue. They have to be accepted
 /// before the listener closes, because closing resets them.
 fn close(listener: std::net::TcpListener) -> VecDeque<std::net::TcpStream> {
     let mut last = VecDeque::new();
-    while last.len() < MOST_LAST {
+    while last.len() < MAX_QUEUED {
         match listener.accept() {
             Ok((stream, _)) => last.push_back(stream),
             Err(error) if error.kind() == ErrorKind::ConnectionAborted => {}

@@ -11,6 +11,7 @@
 
 use super::access::{self, Authorizer};
 use super::arrival::Arriving;
+use super::catching_up::Received;
 use super::connection_limits::Accepted;
 use super::delivery::{Delivery, Leaving};
 use super::protocols::is_grpc;
@@ -263,9 +264,7 @@ where
         accept_password(request.headers_mut());
         let mut arriving = Arriving::of(&mut request);
         let accepted = request.extensions().get::<Accepted>();
-        if let Some(accepted) = accepted.filter(|_| !is_of_a_peer(request.uri().path())) {
-            accepted.begun.add();
-        }
+        let received = accepted.and_then(|accepted| note_request(accepted, &request));
         let budgets = accepted.map_or(&self.limits.budgets, |accepted| &accepted.budgets).clone();
         let admitted = self.limits.authorizer.as_ref().map(|authorizer| authorizer.admit(&request, accepted));
         if let Some(Ok(access)) = &admitted {
@@ -295,12 +294,17 @@ where
         if may_wait && request.version() == Version::HTTP_2 {
             request.extensions_mut().insert(budgets.watches.clone());
         }
+        let old = received.as_ref().filter(|received| received.may_be_old()).cloned();
+        arriving.check_at_end(received);
         *request.body_mut() = Body::new(arriving);
         request.extensions_mut().insert(own.clone());
         // Calls that need no certificate must not fill the log.
         let trace = trace.filter(|_| !access::is_open(request.uri().path()));
         let (answered, begun) = (self.inner.call(request), Instant::now());
         Box::pin(async move {
+            if let Some(old) = old {
+                Box::pin(old.wait_for_cancellation()).await;
+            }
             let mut response = Trace::follow(trace, answered).await?;
             if let Some(trace) = trace {
                 let (took, outcome) = (begun.elapsed().as_secs_f64() * 1e3, outcome(&response));
@@ -312,6 +316,16 @@ where
             Ok(response.map(|body| Body::new(Leaving { body, delivery, _watch: watch })))
         })
     }
+}
+
+/// Tells a connection that it has begun a request. Returns `None` for that of a node, which carries its own deadline.
+fn note_request(accepted: &Accepted, request: &Request<Body>) -> Option<Received> {
+    if is_of_a_peer(request.uri().path()) {
+        accepted.progress.stop_counting_as_client();
+        return None;
+    }
+    accepted.begun.add();
+    Some(accepted.progress.receive(request.version()))
 }
 
 fn is_of_a_peer(path: &str) -> bool {

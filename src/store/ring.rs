@@ -5,6 +5,7 @@ use crate::core::ring::layout::Layout;
 use crate::core::ring::node::{Moment, NodeId};
 use crate::core::ring::token::Epoch;
 use crate::location::Location;
+use crate::location::interruptions::Interruptions;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -18,6 +19,7 @@ pub(crate) struct Ring {
     pub(super) me: NodeId,
     /// The location service needs the store to start, so it comes later.
     location: OnceLock<Location>,
+    interruptions: OnceLock<Interruptions>,
     started: Instant,
 }
 
@@ -28,7 +30,7 @@ pub(super) fn no_member() -> StoreError {
 
 impl Ring {
     pub(super) fn new(me: NodeId) -> Self {
-        Ring { me, location: OnceLock::new(), started: Instant::now() }
+        Ring { me, location: OnceLock::new(), interruptions: OnceLock::new(), started: Instant::now() }
     }
 
     pub(super) fn attach(&self, location: Location) {
@@ -40,6 +42,11 @@ impl Ring {
             Some(location) => location,
             None => unreachable!("a store is attached to its location before it is asked anything"),
         }
+    }
+
+    /// The pauses and cuts of this node.
+    pub(crate) fn interruptions(&self) -> &Interruptions {
+        self.interruptions.get_or_init(|| Interruptions::of_node(self.location().clone()))
     }
 
     pub(crate) fn layout(&self) -> Result<Arc<Layout>, StoreError> {

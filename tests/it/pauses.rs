@@ -1,11 +1,12 @@
 //! A node that is paused for a while, and the requests that it receives meanwhile.
 
-use crate::rig::http::{ask, connect};
-use crate::rig::{Node, Rig, Signal, addresses, keys_of, until};
+use crate::rig::http::{answer, ask, connect};
+use crate::rig::{Node, Rig, Signal, addresses, gates, keys_of, redis, until};
 use std::io::Write;
 use std::net::TcpStream;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use thrifty::client::ClientConfig;
+use thrifty::core::interruption::INTERRUPTION;
 use thrifty::core::ring::layout::Layout;
 use thrifty::core::ring::node::NodeId;
 use thrifty::wire::channel;
@@ -207,4 +208,91 @@ fn tools_work_around_a_hanging_node() {
     tool("storeput", &[&key, "apple"]);
     assert_eq!(tool("storeget", &[&key]), "apple");
     assert_eq!(tool("storectl", &["ls"]), format!("{key}\n"));
+}
+
+/// Pauses a process for so long that this is an interruption, and runs `meanwhile` first.
+fn interrupt<T>(process: &Node<'_>, meanwhile: impl FnOnce() -> T) -> T {
+    process.signal(Signal::STOP);
+    // The signal reaches one thread after the other.
+    until("all its threads have stopped", || is_stopped(process).then_some(()));
+    let stopped = Instant::now();
+    let result = meanwhile();
+    until("the pause is long enough", || (stopped.elapsed() >= INTERRUPTION).then_some(()));
+    process.signal(Signal::CONT);
+    result
+}
+
+fn is_stopped(process: &Node<'_>) -> bool {
+    let threads = std::fs::read_dir(format!("/proc/{}/task", process.pid())).into_iter().flatten();
+    let mut states = threads.flatten().filter_map(|it| std::fs::read_to_string(it.path().join("stat")).ok());
+    states.all(|state| state.contains(") T "))
+}
+
+#[test]
+#[ignore = "gate"]
+fn a_node_that_wakes_carries_out_no_command_that_was_sent_to_it_before() {
+    let rig = Rig::new();
+    let gate = rig.at(6379);
+    let mut nodes = rig.ring_of(2);
+    nodes.push(rig.node(
+        "3",
+        &rig.any_port(),
+        &["--peer", &nodes[0].address(), "--gate", &format!("redis={gate}")],
+    ));
+    rig.settled(&nodes);
+    let mut other = redis::connect(&nodes[0]);
+    let mut used = redis::connect(&nodes[2]);
+    let mut idle = redis::connect(&nodes[2]);
+    let mut unused = redis::connect(&nodes[2]);
+    assert_eq!([used.say("PING"), idle.say("PING")], ["PONG"; 2]);
+    let senders = interrupt(&nodes[2], || {
+        let mut senders = [used, redis::connect(&nodes[2]), redis::connect_to(&gate)];
+        for sender in &mut senders {
+            sender.send_packed_command(b"SET cart old\r\nSET session old\r\nFLUSHALL\r\n").unwrap();
+        }
+        until("a newer value is written", || (other.say("SET cart new") == "OK").then_some(()));
+        senders
+    });
+    for mut sender in senders {
+        assert_eq!(sender.next(), "closed");
+    }
+    assert_eq!([idle.next(), unused.next()], ["closed"; 2]);
+    assert_eq!(redis::connect(&nodes[2]).say("PING"), "PONG");
+    until("it has the newer value", || (other.say("MGET cart session") == "new nil").then_some(()));
+}
+
+#[test]
+#[ignore = "gate"]
+fn a_lone_node_keeps_its_connections_after_a_pause() {
+    let rig = Rig::new();
+    let nodes = rig.ring_of(1);
+    let mut redis = redis::connect(&nodes[0]);
+    interrupt(&nodes[0], || redis.send_packed_command(b"INCR n\r\n").unwrap());
+    assert_eq!([redis.next(), redis.say("INCR n")], ["1", "2"]);
+}
+
+#[test]
+#[ignore = "gate"]
+fn a_gate_that_wakes_serves_only_the_clients_that_still_wait() {
+    let rig = Rig::new();
+    let nodes = rig.ring_of(1);
+    let (gate, address) = gates::before(&rig, "simplestore", &nodes);
+    gates::ready(&address);
+    let set = |mut stream: TcpStream, key: &str, count: usize| {
+        let close = if count == 1 { "connection: close\r\n" } else { "" };
+        let request = format!("GET /set?{key}=old HTTP/1.1\r\nhost: {address}\r\n{close}\r\n");
+        stream.write_all(request.repeat(count).as_bytes()).unwrap();
+        stream
+    };
+    let accepted = [1, 2].map(|count| (connect(&address).unwrap(), count));
+    gates::ready(&address);
+    let waits = interrupt(&gate, || {
+        let queued = [1, 2].map(|count| (connect(&address).unwrap(), count));
+        for (stream, count) in accepted.into_iter().chain(queued) {
+            drop(set(stream, "gone", count));
+        }
+        set(connect(&address).unwrap(), "waits", 1)
+    });
+    assert_eq!(answer(waits).unwrap().status, 200);
+    assert_eq!(gates::get(&address, "/get/gone").status, 404);
 }

@@ -17,6 +17,7 @@
 //! | [`replica`] | what a node does with its own copies: serve, compare, hand over and forget them |
 //! | [`transaction`] | what a request for several keys consists of, and why it takes effect at one moment |
 //! | [`coordinator`] | where and when a client's request runs, and which result it returns |
+//! | [`interruption`] | whether a node was paused or cut off for so long that its clients may have gone elsewhere |
 //! | [`accounts`] | how much of a node's memory each client may have |
 //! | [`upkeep`] | when and in which order a node copies, mends and collects records in the background |
 //! | [`backup`] | how all nodes take snapshots of one moment, and what a backup reads from them |
@@ -32,6 +33,7 @@ pub mod accounts;
 pub mod backup;
 pub mod coordinator;
 pub mod group;
+pub mod interruption;
 pub mod mutants;
 #[doc(hidden)]
 pub mod prefetch;

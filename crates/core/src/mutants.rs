@@ -601,6 +601,8 @@ mutants! {
         TombstoneOfOneTrusted,
         /// The last request of a flow begins first.
         QueueReorders,
+        /// A node never finds that it is cut off, so it carries out what its clients have given up meanwhile.
+        CutUnnoticed,
         /// After a refusal and a pause, a coordinator takes the very next stamp.
         NoLeap,
         /// A node that stops in order keeps its mark, and so starts ahead of the ring.

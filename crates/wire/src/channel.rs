@@ -119,6 +119,13 @@ async fn open(to: &Uri, options: Options) -> io::Result<Box<dyn Stream>> {
     }
 }
 
+/// Opens a connection and closes it again. The kernel of the other machine answers that, even if its process doesn't.
+#[cfg(feature = "location")]
+pub async fn try_connection(address: &Address) -> io::Result<()> {
+    let to = format!("http://{address}").parse().map_err(io::Error::other)?;
+    open(&to, NO_OPTIONS).await.map(drop)
+}
+
 impl Service<Uri> for Connector {
     type Response = TokioIo<Box<dyn Stream>>;
     type Error = io::Error;

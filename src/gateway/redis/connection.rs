@@ -124,11 +124,13 @@ impl Connection {
     ) {
         let (mut reader, mut writer) = tokio::io::split(stream);
         let mut closing = self.client.store.redis.sentinel.closing.subscribe();
+        let period = self.client.period.clone();
         let mut stopping = pin!(async {
             tokio::select! {
                 biased;
                 () = changed(&mut stage, |stage| stage != Stage::Open) => {}
                 _ = closing.changed() => {}
+                () = period.ended() => {}
             }
         });
         let mut probe = pin!(sleep(PROBE_EVERY));
@@ -326,6 +328,9 @@ impl Connection {
     /// Delivers the replies that are ready, and begins the commands that have arrived.
     fn advance(&mut self) {
         self.now = Instant::now();
+        if !matches!(self.input, Input::Closed) && self.client.period.has_ended() {
+            self.close();
+        }
         if let Some(arrival) = self.input.arrival().filter(|_| self.pipeline.is_behind()) {
             arrival.since = self.now;
         }

@@ -19,6 +19,7 @@ use crate::core::redis::reply::{Reply, Version};
 use crate::core::ring::users::Level;
 use crate::gateway::offload::{self, processor_time};
 use crate::location::access::Access;
+use crate::location::interruptions::Period;
 use crate::store::calls::{Call, Holding, Recipient, ResultSender, check};
 use crate::store::error::StoreError;
 use crate::store::traffic::Work;
@@ -41,6 +42,33 @@ const READ_TIME: Duration = Duration::from_secs(2);
 const TOO_LONG: &str =
     "ERR this command and those before it need more than 2 s of CPU time: send fewer at once";
 
+const INTERRUPTED: &str =
+    "this node was paused or cut off, so the command may be outdated; nothing was done: connect again";
+
+const CUT_OFF: &str = "this node is cut off from the owners of the key; nothing was done: use another node";
+
+const FLUSH_INTERRUPTED: &str =
+    "UNKNOWN this node was paused or cut off, and the command may have deleted some keys; repeat it";
+
+/// Takes the results of a connection. After an interruption its client counts as gone, so no further request begins.
+struct Results {
+    sender: ResultSender,
+    period: Period,
+}
+
+impl Recipient for Results {
+    fn receive(&self, number: u64, mut result: Result<Box<Stored>, StoreError>) {
+        if matches!(result, Err(StoreError::Unavailable(_))) && self.period.had_ended() {
+            result = Err(StoreError::unavailable(INTERRUPTED));
+        }
+        self.sender.receive(number, result);
+    }
+
+    fn is_gone(&self, number: u64) -> bool {
+        self.sender.is_gone(number) || self.period.had_ended()
+    }
+}
+
 /// What has ended, other than requests.
 enum Made {
     Output(u64, Bytes),
@@ -59,7 +87,7 @@ pub(super) struct Host {
     sequence: u64,
     /// The requests that are submitted together next.
     calls: Vec<Call>,
-    recipient: Arc<Holding<ResultSender>>,
+    recipient: Arc<Holding<Results>>,
     results: mpsc::UnboundedReceiver<(u64, Result<Box<Stored>, StoreError>)>,
     /// The results of messages; `None` until the first one.
     publications: Option<(mpsc::UnboundedSender<Published>, mpsc::UnboundedReceiver<Published>)>,
@@ -85,7 +113,8 @@ impl Host {
             (mpsc::unbounded_channel(), client.store.ring.location().sources().random());
         let (sequence, reservation) =
             (client.store.requests.new_sequence(), Reservation::new(&client.budget));
-        let (recipient, (calls, local, arrived, made, loan)) = (Holding::new(sender), Default::default());
+        let recipient = Holding::new(Results { sender, period: client.period.clone() });
+        let (calls, local, arrived, made, loan) = Default::default();
         let host = Host {
             client,
             access,
@@ -107,9 +136,22 @@ impl Host {
     pub(super) fn begin(pipeline: &mut Pipeline<Host>, frees_memory: bool) {
         pipeline.node.calls = Vec::with_capacity(pipeline.new_requests().min(REQUESTS_AT_ONCE));
         pipeline.begin(frees_memory);
-        let (calls, host) = (take(&mut pipeline.node.calls), &pipeline.node);
+        let (mut calls, host) = (take(&mut pipeline.node.calls), &pipeline.node);
         if !calls.is_empty() {
+            host.refuse_unreachable(&mut calls);
             host.client.store.requests.submit(calls, host.access(), &(host.recipient.clone() as _));
+        }
+    }
+
+    /// Takes out the writes whose owners this node is cut off from. They would wait in its links, and take effect when
+    /// the cut ends, after their client has gone to another node.
+    fn refuse_unreachable(&self, calls: &mut Vec<Call>) {
+        let Some(cut) = self.client.period.interruptions.cut() else { return };
+        let is_unreachable = |call: &mut Call| {
+            !call.request.reads() && call.request.keys().any(|(_, token, _)| !cut.leaves_quorum_for(token))
+        };
+        for call in calls.extract_if(.., is_unreachable) {
+            self.recipient.receive(call.number, Err(StoreError::unavailable(CUT_OFF)));
         }
     }
 
@@ -269,8 +311,14 @@ impl Node for Host {
     fn list(&mut self, listing: Listing, version: Version) {
         let (client, access) = (self.client.clone(), self.access().clone());
         let listed = async move {
+            let is_flush = matches!(listing, Listing::Flush(_));
             let (what, work) = (Work::Listing(listing.name()), listing.carry_out(&client, &access));
-            let reply = client.store.requests.traffic.timed(what, &access, work).await;
+            let reply = tokio::select! {
+                biased;
+                // It would delete what was written during the interruption.
+                () = client.period.ended(), if is_flush => Reply::Error(FLUSH_INTERRUPTED.into()),
+                reply = client.store.requests.traffic.timed(what, &access, work) => reply,
+            };
             Made::Listing(offload::run(reply.bytes(), move || reply.compact(version)).await)
         };
         self.local.push_back(listed.boxed());

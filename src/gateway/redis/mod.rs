@@ -51,6 +51,7 @@ use crate::core::redis::program::MAX_PROGRAM_BYTES;
 use crate::core::redis::resp::MAX_COMMAND_BYTES;
 use crate::core::ring::protocol::TRANSACTIONS;
 use crate::location::access::Access;
+use crate::location::interruptions::Period;
 use crate::store::Store;
 use crate::wire::bearer::BearerToken;
 use crate::wire::budget::Budget;
@@ -82,6 +83,9 @@ pub(crate) struct Client {
     pub(crate) login: Option<Login>,
     pub(crate) memory: Arc<Memory>,
     pub(crate) address: Option<SocketAddr>,
+    /// When its connection began. After the next [interruption](crate::core::interruption), none of its commands begins,
+    /// and the connection closes. A client that has given up can't be told from one that has only shut its sending side.
+    pub(crate) period: Period,
 }
 
 impl Client {

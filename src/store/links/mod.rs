@@ -6,9 +6,10 @@
 //!
 //! The usual requests and answers travel in [`flat`] buffers. [`messages`] and `steps` convert the others from and to
 //! protobuf. [`older`] says what nodes of earlier versions know, and `programs` runs the programs that their
-//! coordinator can't. `probes` measures the links. `redis` carries messages of pub/sub, and other questions for clients
-//! of Redis.
+//! coordinator can't. `probes` measures the links, and `contact` finds out whether this node is cut off. `redis`
+//! carries messages of pub/sub, and other questions for clients of Redis.
 
+mod contact;
 pub(crate) mod flat;
 pub(crate) mod messages;
 pub(crate) mod older;
@@ -256,7 +257,7 @@ impl Links {
 
     /// Keeps up the links for as long as the node runs.
     pub(super) async fn run(self: &Arc<Self>) {
-        tokio::join!(self.probe_all(), self.close_former());
+        tokio::join!(self.probe_all(), self.check_contact(), self.close_former());
     }
 
     /// When the pipes to a node last brought any part of an answer.

@@ -231,6 +231,8 @@ impl Task {
 
     fn step<'c>(&mut self, coordinator: &'c mut Coordinator<Caller>) -> &'c mut Outputs<Caller> {
         let (layout, location) = (&self.layout, self.requests.ring.location());
+        // The step asks whether the clients of its requests have gone, and a pause changes the answer.
+        self.requests.ring.interruptions().look_for_pause();
         let liveness = location.present_liveness();
         let (known, (time, knows_time)) = (location.topology(), location.read_time());
         let now = Now {

@@ -1,9 +1,19 @@
 //! Messages that a broken network holds back, and delivers seconds later.
 
-use crate::redis::{Connection, Reply, ask, connect};
+use crate::redis::{Connection, Reply, ask, command, connect, exchange};
 use crate::rig::{story, until};
-use crate::ring::name;
+use crate::ring::{CLIENT, name};
 use futures_util::future::join;
+use std::time::Duration;
+use thrifty::core::mutants::{Mutant, plant};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::time::sleep;
+
+/// The timeout of a client, and a little more.
+const GIVEN_UP: Duration = Duration::from_millis(1_100);
+
+/// Longer than all timeouts of a node, so that whatever it has received has ended.
+const ALL_ENDED: Duration = Duration::from_secs(10);
 
 /// Sends a command until it gets no error.
 async fn insist(redis: &mut Connection, words: &[&str]) -> Reply {
@@ -32,6 +42,7 @@ fn late_write_does_not_replace_a_newer_one(unreached: &'static [usize], is_repea
         unreached.iter().for_each(|node| turmoil::release(name(1), name(*node)));
         rig.settled(&nodes).await;
         // This follows the late write on its link, and then waits for the key's turn.
+        let mut cut_off = connect(1).await;
         assert_eq!(insist(&mut cut_off, &["SETNX", key, "other"]).await, Reply::Integer(0));
         assert_eq!(insist(&mut other, &["GET", key]).await, text("new"));
     });
@@ -78,5 +89,83 @@ fn two_owners_read_a_key_that_a_dead_coordinator_has_locked_at_one_of_them() {
         assert!(matches!(ask(&mut redis, &["INCR", key]).await, Reply::Error(_)));
         rig.crash(0).await;
         assert_eq!(ask(&mut connect(1).await, &["GET", key]).await, text("1"));
+    });
+}
+
+/// A client sends a request that would store `old` to a node that is cut off, gives up, and stores `new` through another
+/// one. Its request arrives some time after the end of the cut.
+fn value_after_a_cut(request: &'static str, delay: Duration, expected: &'static str) {
+    story(async move |rig| {
+        rig.ring_of(3).await;
+        let mut gone = connect(0).await;
+        let mut other = connect(1).await;
+        rig.pause(0);
+        gone.write_all(request.as_bytes()).await.unwrap();
+        sleep(GIVEN_UP).await;
+        drop(gone);
+        insist(&mut other, &["SET", "k", "new"]).await;
+        [1, 2].into_iter().for_each(|other| turmoil::release(name(0), name(other)));
+        sleep(delay).await;
+        turmoil::release(name(0), CLIENT);
+        sleep(ALL_ENDED).await;
+        assert_eq!(ask(&mut other, &["GET", "k"]).await, text(expected), "{request} after {delay:?}");
+    });
+}
+
+#[test]
+fn node_that_was_cut_off_does_not_carry_out_what_its_clients_have_given_up() {
+    // A server of HTTP/1 doesn't look for the end of a connection while it has a further request.
+    let twice = "PUT /v1/kv/k HTTP/1.1\r\nhost: localhost\r\ncontent-length: 3\r\n\r\nold\
+                 PUT /v1/kv/k HTTP/1.1\r\nhost: localhost\r\ncontent-length: 3\r\n\r\nold";
+    for request in ["SET k old\r\n", twice] {
+        for delay in [Duration::ZERO, GIVEN_UP / 2] {
+            value_after_a_cut(request, delay, "new");
+        }
+        plant(Some(Mutant::CutUnnoticed));
+        value_after_a_cut(request, Duration::ZERO, "old");
+        plant(None);
+    }
+}
+
+#[test]
+fn node_that_is_cut_off_drops_the_commands_that_wait_and_refuses_new_writes() {
+    story(async |rig| {
+        let nodes = rig.ring_of(3).await;
+        let mut first = connect(0).await;
+        let mut other = connect(1).await;
+        insist(&mut first, &["SET", "k", "first"]).await;
+        [1, 2].into_iter().for_each(|other| turmoil::hold(name(0), name(other)));
+        // Each waits for the one before it, and has the whole timeout then.
+        first.write_all("MSET k old other old\r\n".repeat(20).as_bytes()).await.unwrap();
+        first.write_all(b"FLUSHALL\r\n").await.unwrap();
+        sleep(GIVEN_UP).await;
+        let mut second = connect(0).await;
+        let refused = ask(&mut second, &["SET", "k", "old"]).await;
+        assert!(matches!(&refused, Reply::Error(why) if why.contains("cut off")), "{refused:?}");
+        insist(&mut other, &["SET", "k", "new"]).await;
+        [1, 2].into_iter().for_each(|other| turmoil::release(name(0), name(other)));
+        let mut replies = String::new();
+        first.read_to_string(&mut replies).await.unwrap();
+        assert!(replies.contains("-TRYAGAIN this node was paused or cut off"), "{replies}");
+        rig.settled(&nodes).await;
+        sleep(ALL_ENDED).await;
+        assert!(exchange(&mut second, &[vec![command(&[b"PING"])]]).await.is_err());
+        assert_eq!(ask(&mut connect(0).await, &["GET", "k"]).await, text("new"));
+    });
+}
+
+#[test]
+fn neither_a_short_cut_nor_the_death_of_the_others_closes_a_connection() {
+    story(async |rig| {
+        rig.ring_of(3).await;
+        let mut redis = connect(0).await;
+        rig.pause(0);
+        sleep(GIVEN_UP / 2).await;
+        rig.resume(0);
+        sleep(ALL_ENDED).await;
+        rig.crash(1).await;
+        rig.crash(2).await;
+        sleep(ALL_ENDED).await;
+        assert_eq!(ask(&mut redis, &["PING"]).await, Reply::Status("PONG".into()));
     });
 }

@@ -36,7 +36,8 @@ async fn store() -> Store {
 async fn client(budget: usize) -> Client {
     let (budget, memory) = (Budget::new(budget), Arc::default());
     let store = store().await;
-    Client { store, budget, login: None, memory, address: None }
+    let period = store.ring.interruptions().period();
+    Client { store, budget, login: None, memory, address: None, period }
 }
 
 #[tokio::test(start_paused = true)]
