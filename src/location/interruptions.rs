@@ -119,7 +119,7 @@ impl Interruptions {
     }
 
     /// Ends the period if the process has just been paused. Usually this only reads the clock.
-    pub(crate) fn look_for_pause(&self) {
+    fn look_for_pause(&self) {
         let Some(noted) = &self.0.pauses else { return };
         let pauses = PAUSES.count();
         if noted.load(Ordering::Acquire) >= pauses {
@@ -186,7 +186,7 @@ impl Period {
         self.interruptions.period_number() != self.number
     }
 
-    /// The same up to the last [look](Interruptions::look_for_pause), which saves reading the clock.
+    /// The same without reading the clock. It knows a pause only after any thread has asked for the present period.
     pub(crate) fn had_ended(&self) -> bool {
         self.interruptions.0.period.load(Ordering::Acquire) != self.number
     }

@@ -4,7 +4,7 @@
 //! may deliver both long after the interruption. So an older connection is *behind* until its next bytes have come, and
 //! it has read all that follows them. Until then, two rules hold:
 //!
-//! - The connection reads ahead. If its end follows the bytes at once, the server never gets them.
+//! - The connection holds these bytes back for a moment, and reads ahead. If it ends then, the server never gets them.
 //! - A request waits a moment before it begins, and again at the end of its body. The server drops it meanwhile if its
 //!   client has gone.
 //!
@@ -26,8 +26,11 @@ use tonic::codegen::http::Version;
 /// The time in which the sign that a client has gone follows its request. TCP may need a round trip for that.
 const GONE_BY: Duration = Duration::from_millis(50);
 
-/// The most bytes that a connection reads ahead. They count against no budget.
+/// A connection reads no further ahead when it holds so many bytes. They count against no budget.
 const READ_AHEAD_BYTES: usize = 16 << 10;
+
+/// The size of each of these reads. Most requests are smaller.
+const READ_BYTES: usize = 1 << 10;
 
 /// How far a connection has caught up, for its requests. Cheap to clone.
 #[derive(Clone)]
@@ -106,8 +109,17 @@ impl Received {
 /// Follows the reads of a connection.
 pub(super) struct CatchingUp {
     progress: Progress,
-    /// Set while it reads what may be old: the number of the period, and the earliest time at which it has caught up.
-    reading: Option<(u64, Pin<Box<Sleep>>)>,
+    /// Set from its first bytes after an interruption until it has caught up.
+    reading: Option<Box<Reading>>,
+}
+
+struct Reading {
+    /// The number of the period in which these bytes came.
+    period: u64,
+    /// The bytes that the server has not got yet.
+    held: Vec<u8>,
+    /// Until when they are held. After that, the earliest time at which the connection has caught up.
+    timer: Pin<Box<Sleep>>,
 }
 
 impl CatchingUp {
@@ -115,50 +127,72 @@ impl CatchingUp {
         CatchingUp { progress, reading: None }
     }
 
-    /// Reads from the stream. What it has read ahead goes to `ahead`, which has to be empty.
+    /// Reads from the stream. What doesn't fit into the buffer goes to `rest`, which has to be empty.
     pub(super) fn poll_read(
         &mut self,
         stream: &mut (impl AsyncRead + Unpin),
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
-        ahead: &mut Bytes,
+        rest: &mut Bytes,
     ) -> Poll<io::Result<()>> {
+        if let Some(reading) = self.reading.as_mut().filter(|reading| !reading.held.is_empty()) {
+            *rest = ready!(reading.poll_release(stream, context))?;
+            buffer.put_slice(&rest.split_to(rest.len().min(buffer.remaining())));
+            return Poll::Ready(Ok(()));
+        }
         let before = buffer.filled().len();
         if Pin::new(&mut *stream).poll_read(context, buffer)?.is_pending() {
-            let Some((period, time)) = &mut self.reading else { return Poll::Pending };
-            ready!(time.as_mut().poll(context));
-            self.progress.0.caught_up_in.store(*period, Ordering::Release);
-            self.progress.0.is_reading.store(false, Ordering::Release);
-            self.reading = None;
+            self.note_all_read(context);
             return Poll::Pending;
         }
         let period = self.progress.period_number();
-        if buffer.filled().len() == before || period == self.progress.0.caught_up_in.load(Ordering::Acquire) {
+        if buffer.filled().len() == before || !self.are_first_bytes_of(period) {
             return Poll::Ready(Ok(()));
         }
-        if self.reading.as_ref().is_none_or(|(began_in, _)| *began_in != period) {
-            self.reading = Some((period, Box::pin(sleep(GONE_BY))));
-            self.progress.0.is_reading.store(true, Ordering::Release);
+        let held = buffer.filled()[before..].to_vec();
+        buffer.set_filled(before);
+        self.reading = Some(Box::new(Reading { period, held, timer: Box::pin(sleep(GONE_BY)) }));
+        self.progress.0.is_reading.store(true, Ordering::Release);
+        self.poll_read(stream, context, buffer, rest)
+    }
+
+    /// Whether bytes that arrive in this period are the first of a client since an interruption.
+    fn are_first_bytes_of(&self, period: u64) -> bool {
+        period != self.progress.0.caught_up_in.load(Ordering::Acquire)
+            && self.reading.as_ref().is_none_or(|reading| reading.period != period)
+            && self.progress.0.client.lock().is_some()
+    }
+
+    fn note_all_read(&mut self, context: &mut Context<'_>) {
+        if let Some(read) = self.reading.take_if(|reading| reading.timer.as_mut().poll(context).is_ready()) {
+            self.progress.0.caught_up_in.store(read.period, Ordering::Release);
+            self.progress.0.is_reading.store(false, Ordering::Release);
         }
-        let read = read_ahead(stream, context).inspect_err(|_| buffer.set_filled(before));
-        Poll::Ready(read.map(|bytes| *ahead = bytes))
     }
 }
 
-/// The next bytes that have arrived. Fails if the end of the stream follows them.
-fn read_ahead(stream: &mut (impl AsyncRead + Unpin), context: &mut Context<'_>) -> io::Result<Bytes> {
-    let mut bytes = vec![0; READ_AHEAD_BYTES];
-    let mut buffer = ReadBuf::new(&mut bytes);
-    while buffer.remaining() > 0 {
-        let before = buffer.filled().len();
-        if Pin::new(&mut *stream).poll_read(context, &mut buffer)?.is_pending() {
-            break;
+impl Reading {
+    /// Reads ahead until its time is over, and returns all that it holds. Fails if the stream ends meanwhile.
+    fn poll_release(
+        &mut self,
+        stream: &mut (impl AsyncRead + Unpin),
+        context: &mut Context<'_>,
+    ) -> Poll<io::Result<Bytes>> {
+        while self.held.len() < READ_AHEAD_BYTES {
+            let mut bytes = [0; READ_BYTES];
+            let mut buffer = ReadBuf::new(&mut bytes);
+            if Pin::new(&mut *stream).poll_read(context, &mut buffer)?.is_pending() {
+                break;
+            }
+            if buffer.filled().is_empty() {
+                return Poll::Ready(Err(ErrorKind::ConnectionAborted.into()));
+            }
+            self.held.extend_from_slice(buffer.filled());
         }
-        if buffer.filled().len() == before {
-            return Err(ErrorKind::ConnectionAborted.into());
-        }
+        ready!(self.timer.as_mut().poll(context));
+        self.timer.set(sleep(GONE_BY));
+        Poll::Ready(Ok(std::mem::take(&mut self.held).into()))
     }
-    Ok(Bytes::copy_from_slice(buffer.filled()))
 }
 
 #[cfg(test)]
@@ -209,12 +243,12 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn the_last_bytes_of_a_client_are_dropped_only_after_an_interruption() {
         for is_interrupted in [false, true] {
             let (mut server, mut client) = Server::new();
             client.write_all(b"request").await.unwrap();
-            drop(client);
+            tokio::spawn(sleep(GONE_BY / 2).map(|()| drop(client)));
             if is_interrupted {
                 server.interrupt();
             }

@@ -65,6 +65,7 @@ impl Recipient for Results {
     }
 
     fn is_gone(&self, number: u64) -> bool {
+        // The coordinator has looked for a pause at the start of its step.
         self.sender.is_gone(number) || self.period.had_ended()
     }
 }

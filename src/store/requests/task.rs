@@ -83,6 +83,8 @@ struct Task {
     held: Held,
     /// When the last step began.
     now: Moment,
+    /// The number of the [period](crate::location::interruptions) of that step.
+    period: u64,
 }
 
 impl Requests {
@@ -108,6 +110,7 @@ impl Requests {
             sampler: Sampler::default(),
             held: self.budget.nothing(),
             now: Moment::ZERO,
+            period: self.ring.interruptions().period_number(),
         };
         let mut running = Box::new(Running { coordinator, task });
         running.count_memory();
@@ -224,15 +227,17 @@ impl Task {
             Input::Judged(_, judged) => {
                 self.items += judged.record.value.as_ref().map_or(0, |value| value.len() / ITEM_BYTES)
             }
-            Input::Ran(..) | Input::Stopping | Input::Tick => {}
+            Input::Ran(..) | Input::Stopping | Input::Interrupted | Input::Tick => {}
         }
         self.inputs.push(input);
     }
 
     fn step<'c>(&mut self, coordinator: &'c mut Coordinator<Caller>) -> &'c mut Outputs<Caller> {
         let (layout, location) = (&self.layout, self.requests.ring.location());
-        // The step asks whether the clients of its requests have gone, and a pause changes the answer.
-        self.requests.ring.interruptions().look_for_pause();
+        let period = self.requests.ring.interruptions().period_number();
+        if std::mem::replace(&mut self.period, period) != period {
+            self.inputs.insert(0, Input::Interrupted);
+        }
         let liveness = location.present_liveness();
         let (known, (time, knows_time)) = (location.topology(), location.read_time());
         let now = Now {

@@ -128,21 +128,24 @@ fn node_that_was_cut_off_does_not_carry_out_what_its_clients_have_given_up() {
 }
 
 #[test]
-fn node_that_is_cut_off_drops_the_commands_that_wait_and_refuses_new_writes() {
+fn node_that_is_cut_off_drops_the_commands_in_progress_and_refuses_new_writes() {
     story(async |rig| {
         let nodes = rig.ring_of(3).await;
         let mut first = connect(0).await;
         let mut other = connect(1).await;
+        let mut conditional = connect(0).await;
+        let own = &rig.keys_of(0).next().unwrap();
         insist(&mut first, &["SET", "k", "first"]).await;
         [1, 2].into_iter().for_each(|other| turmoil::hold(name(0), name(other)));
         // Each waits for the one before it, and has the whole timeout then.
         first.write_all("MSET k old other old\r\n".repeat(20).as_bytes()).await.unwrap();
+        conditional.write_all(format!("GETSET \"{own}\" old\r\n").as_bytes()).await.unwrap();
         first.write_all(b"FLUSHALL\r\n").await.unwrap();
         sleep(GIVEN_UP).await;
         let mut second = connect(0).await;
         let refused = ask(&mut second, &["SET", "k", "old"]).await;
         assert!(matches!(&refused, Reply::Error(why) if why.contains("cut off")), "{refused:?}");
-        insist(&mut other, &["SET", "k", "new"]).await;
+        insist(&mut other, &["MSET", "k", "new", own, "new"]).await;
         [1, 2].into_iter().for_each(|other| turmoil::release(name(0), name(other)));
         let mut replies = String::new();
         first.read_to_string(&mut replies).await.unwrap();
@@ -150,7 +153,8 @@ fn node_that_is_cut_off_drops_the_commands_that_wait_and_refuses_new_writes() {
         rig.settled(&nodes).await;
         sleep(ALL_ENDED).await;
         assert!(exchange(&mut second, &[vec![command(&[b"PING"])]]).await.is_err());
-        assert_eq!(ask(&mut connect(0).await, &["GET", "k"]).await, text("new"));
+        let found = ask(&mut connect(0).await, &["MGET", "k", own]).await;
+        assert_eq!(found, Reply::List(vec![text("new"), text("new")]));
     });
 }
 

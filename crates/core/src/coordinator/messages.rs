@@ -107,6 +107,9 @@ pub enum Input<W> {
     Provided(Need),
     /// The node stops. From now on, no put waits here.
     Stopping,
+    /// The node was [interrupted](crate::interruption). The writes in progress whose clients have gone time out now:
+    /// they could still get a new version, and replace what these clients have written since.
+    Interrupted,
     /// Time has passed, see [`Coordinator::tick_every`](super::Coordinator::tick_every).
     Tick,
 }
