@@ -187,6 +187,10 @@ impl<W: Waiter> Coordinator<W> {
             Input::Ran(lead, ran) => self.leader.ran(lead, ran, &mut self.context),
             Input::Provided(need) => self.provided(need, now),
             Input::Stopping => self.router.stop(),
+            Input::Interrupted => {
+                self.leader.time_out_abandoned(&mut self.context, now.moment);
+                self.executor.time_out_abandoned(&mut self.context, now);
+            }
             Input::Tick => self.tick(now),
         }
     }
