@@ -290,6 +290,21 @@ impl Leader {
         }
     }
 
+    /// Ends the time of the transactions whose clients have gone. They abort, unless they have sent their commit.
+    pub(crate) fn time_out_abandoned(&mut self, cx: &mut Context<impl Waiter>, now: Moment) {
+        for (id, lead) in &mut self.leads {
+            let Some(request) = lead.request else { continue };
+            let pending = &mut cx.requests[request];
+            if pending.is_waiter_gone() {
+                // Under backpressure, each answer would extend the deadline again.
+                pending.limit = Limit::Deadline(now);
+                pending.deadline = now;
+                lead.deadline = now;
+                lead.wake(id, cx);
+            }
+        }
+    }
+
     pub(crate) fn tick<W>(&mut self, cx: &mut Context<W>) {
         self.leads.iter_mut().for_each(|(id, lead)| lead.wake(id, cx));
     }
