@@ -396,6 +396,22 @@ impl Executor {
         }
     }
 
+    /// Lets the rounds time out that may still take a version for a client that has gone.
+    pub(crate) fn time_out_abandoned(&mut self, cx: &mut Context<impl Waiter>, now: &Now<'_>) {
+        let is_gone = |id: &RequestId| cx.requests.get(*id).is_some_and(|pending| pending.is_waiter_gone());
+        let writes = |round: &Round| round.latch == Some(LatchMode::Write);
+        for id in self.select_rounds(|round| writes(round) && round.requests.iter().any(is_gone)) {
+            let round = &self.rounds[id];
+            let deadline = now.moment.max(round.terms.deadline);
+            match round.task {
+                Task::Unstamped => self.abandon(id, &Failure::Late, cx, now),
+                Task::Update(_) => self.tell(id, cx, now, |machine, out| machine.tick(deadline, out)),
+                // A plain write gets another version only in a new round.
+                _ => {}
+            }
+        }
+    }
+
     /// The ids of the rounds that meet a condition.
     pub(super) fn select_rounds(&self, is_it: impl Fn(&Round) -> bool) -> Vec<RoundId> {
         self.rounds.iter().filter(|(_, round)| is_it(round)).map(|(id, _)| id).collect()
