@@ -2,12 +2,15 @@
 
 use crate::redis::{Connection, Reply, ask, command, connect, exchange};
 use crate::rig::{story, until};
-use crate::ring::{CLIENT, name};
+use crate::ring::{CLIENT, address, name};
 use futures_util::future::join;
 use std::time::Duration;
 use thrifty::core::mutants::{Mutant, plant};
+use thrifty::wire::channel;
+use thrifty::wire::store::PutRequest;
+use thrifty::wire::store::store_service_client::StoreServiceClient;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 /// The timeout of a client, and a little more.
 const GIVEN_UP: Duration = Duration::from_millis(1_100);
@@ -125,6 +128,33 @@ fn node_that_was_cut_off_does_not_carry_out_what_its_clients_have_given_up() {
         value_after_a_cut(request, Duration::ZERO, "old");
         plant(None);
     }
+}
+
+#[test]
+fn call_that_was_cancelled_during_a_cut_does_not_begin_and_its_connection_stays() {
+    story(async |rig| {
+        rig.ring_of(3).await;
+        let client = StoreServiceClient::new(channel::lazy(&address(0), None));
+        let put = async |key: &'static str, value: String| {
+            let put = PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() };
+            client.clone().put(put).await
+        };
+        put("k", "first".into()).await.unwrap();
+        let mut other = connect(1).await;
+        rig.pause(0);
+        // The cancellation is far behind its call.
+        let gives_up = timeout(GIVEN_UP, put("k", "old".into()));
+        let waits = put("large", "x".repeat(500_000));
+        let meanwhile = async {
+            gives_up.await.unwrap_err();
+            insist(&mut other, &["SET", "k", "new"]).await;
+            rig.resume(0);
+        };
+        let ((), waited) = join(meanwhile, waits).await;
+        waited.unwrap();
+        sleep(ALL_ENDED).await;
+        assert_eq!(ask(&mut other, &["GET", "k"]).await, text("new"));
+    });
 }
 
 #[test]
