@@ -340,6 +340,8 @@ mutants! {
         SlowClockOverlooked,
         /// A restore takes a backup whose clocks were ahead for a later one.
         FastBackupTakenAsLater,
+        /// A plain restore merges its backup into a ring that has changed.
+        ChangedRingRestored,
     }
 
     /// The bugs of groups.
@@ -728,6 +730,10 @@ mutants! {
         DigestKeptWithIntent,
         /// A backup reads a decision again for each intent.
         DecisionReadEachTime,
+        /// A resumed export reads the decisions again that its first run has followed.
+        DecisionsForgottenOnResume,
+        /// An export keeps the keys of snapshots that are gone, and adds those of new ones.
+        ExportOfTwoMoments,
         /// A transaction keeps a key for which an older one waits.
         YoungerKeepsKeys,
         /// A read takes over the lock of a coordinator that is alive.
