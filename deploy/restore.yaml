@@ -25,7 +25,8 @@ spec:
       containers:
         - name: restore
           image: "localhost/thrifty:0.8.0"
-          # The path ends in `backup.folder`. Add --exactly to undo all writes since the backup.
+          # The path ends in `backup.folder`. This is for a new, empty ring, and fails in one that has changed. There, add
+          # --exactly to undo all writes since the backup, or --merge to keep them and bring deleted keys back.
           command: [storectl, restore, /backups/backup]
           env:
             - { name: THRIFTY_PEER, value: thrifty-client }

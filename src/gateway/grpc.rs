@@ -289,9 +289,11 @@ impl StoreService for Service {
 
     async fn take_snapshots(
         &self,
-        _: Request<pb::TakeSnapshotsRequest>,
+        request: Request<pb::TakeSnapshotsRequest>,
     ) -> Result<Response<pb::TakeSnapshotsResponse>, Status> {
-        Ok(Response::new(convert::snapshots_to(self.store.backups.take().await?)))
+        let access = Access::of(request.extensions())?;
+        let snapshots = self.store.backups.take(request.into_inner(), &access).await?;
+        Ok(Response::new(convert::snapshots_to(snapshots)))
     }
 
     async fn ask_snapshot(
@@ -299,7 +301,11 @@ impl StoreService for Service {
         request: Request<pb::AskSnapshotRequest>,
     ) -> Result<Response<pb::AskSnapshotResponse>, Status> {
         let timeout = timeout(&request);
-        self.store.backups.answer(request.into_inner(), timeout).await.map(Response::new)
+        let held = held(&request);
+        let access = Access::of(request.extensions())?;
+        let response =
+            self.store.backups.serve(request.into_inner(), timeout, &access, held.as_deref()).await?;
+        Ok(Response::new(response))
     }
 
     async fn note_backup(

@@ -79,11 +79,11 @@ const CALLS: [(&str, Needs); 43] = [
     ("thrifty.store.v1.StoreService/Watch", READ),
     // The store leaves out what a user may not see.
     ("thrifty.store.v1.StoreService/Traffic", READ),
+    ("thrifty.store.v1.StoreService/TakeSnapshots", READ),
+    ("thrifty.store.v1.StoreService/AskSnapshot", READ),
     ("thrifty.store.v1.StoreService/Digests", ADMIN),
     ("thrifty.store.v1.StoreService/Repair", ADMIN),
     ("thrifty.store.v1.StoreService/Scrub", ADMIN),
-    ("thrifty.store.v1.StoreService/TakeSnapshots", ADMIN),
-    ("thrifty.store.v1.StoreService/AskSnapshot", ADMIN),
     ("thrifty.store.v1.StoreService/NoteBackup", ADMIN),
     ("thrifty.store.v1.StoreService/", Needs::Action),
     ("thrifty.store.v1.StorePeerService/", Needs::Node),

@@ -1,13 +1,17 @@
-//! A node's part in backups. It serves its own snapshots, takes those of the whole ring for a tool, and passes requests
-//! on to members that the tool can't reach. The core's [`backup`] has the rules.
+//! A node's part in backups and exports. It serves its own snapshots, takes those of the whole ring for a tool, and passes
+//! requests on to members that the tool can't reach. The core's [`backup`] has the rules.
 
 use super::error::StoreError;
 use super::links::Links;
 use super::owner::Owner;
+use super::requests::check_unreserved;
 use super::ring::Ring;
-use crate::core::backup::{self, Driver, LastBackup, Refused, Snapshots};
-use crate::core::replica::snapshots::{SnapshotAnswer, SnapshotAsk};
+use crate::core::backup::{self, Driver, LastBackup, Refused, Selection, Snapshots};
+use crate::core::replica::snapshots::{Priority, SnapshotAnswer, SnapshotAsk};
 use crate::core::ring::node::{Moment, NodeId, RingId};
+use crate::core::ring::users::Level;
+use crate::location::access::Access;
+use crate::wire::budget::Held;
 use crate::wire::channel::{Channel, within};
 use crate::wire::store as pb;
 use crate::wire::store::store_service_client::StoreServiceClient;
@@ -15,6 +19,7 @@ use crate::wire::{MAX_MESSAGE_BYTES, convert};
 use bytes::Buf;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
+use prost::Message;
 use std::sync::Arc;
 use std::time::Duration;
 use tonic::{Response, Status};
@@ -68,17 +73,55 @@ impl Backups {
     }
 
     /// Makes one attempt to take the snapshots of one moment.
-    pub(crate) async fn take(&self) -> Result<Snapshots, StoreError> {
+    pub(crate) async fn take(
+        &self,
+        request: pb::TakeSnapshotsRequest,
+        access: &Access,
+    ) -> Result<Snapshots, StoreError> {
+        let priority = priority(access);
+        permitted(request.keys, access)?;
         let (time_ms, layout) = (self.owner.time_for_all().await?, self.ring.layout()?);
-        match backup::take(self, &layout).await {
+        match backup::take(self, &layout, priority).await {
             Ok(ids) => Ok(Snapshots { layout, time_ms, ids }),
             Err(Refused::ForNow(why)) => Err(StoreError::Unavailable(why)),
             Err(Refused::ForGood(why)) => Err(StoreError::Unsupported(why)),
         }
     }
 
+    /// Answers a client. This node removes what a user must not see, because other members answer it as a node.
+    pub(crate) async fn serve(
+        &self,
+        request: pb::AskSnapshotRequest,
+        timeout: Duration,
+        access: &Access,
+        held: Option<&Held>,
+    ) -> Result<pb::AskSnapshotResponse, Status> {
+        if priority(access) == Priority::Admin {
+            return self.answer(request, timeout).await;
+        }
+        let node = convert::node_id(&request.to).map_err(StoreError::from)?;
+        let mut ask = convert::snapshot_ask(&request).map_err(StoreError::from)?;
+        let selection = permitted(request.keys, access)?;
+        if !selection.permits(&ask) {
+            return Err(Status::permission_denied(
+                "only administrators may ask this of a snapshot; nothing was done",
+            ));
+        }
+        loop {
+            let response = self.answer(convert::snapshot_ask_to(node, ask.clone()), timeout).await?;
+            let mut answer = convert::snapshot_answer(response).map_err(StoreError::from)?;
+            if let Some(next) = selection.redact(node, &ask, &mut answer) {
+                ask = next;
+                continue;
+            }
+            let response = convert::snapshot_answer_to(answer);
+            held.map_or(Ok(()), |held| held.grow(response.encoded_len()))?;
+            return Ok(response);
+        }
+    }
+
     /// Answers a request, or passes it on to the member that it is for.
-    pub(crate) async fn answer(
+    async fn answer(
         &self,
         request: pb::AskSnapshotRequest,
         timeout: Duration,
@@ -139,6 +182,18 @@ impl Backups {
         let channel = self.links.for_pages(node)?.0.for_ring(self.ring.layout()?.ring);
         Ok(StoreServiceClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES))
     }
+}
+
+fn priority(access: &Access) -> Priority {
+    if access.check_some(Level::Admin).is_ok() { Priority::Admin } else { Priority::User }
+}
+
+/// The keys that a client asks for. Fails unless it may read all of them.
+fn permitted(keys: Option<pb::SnapshotKeys>, access: &Access) -> Result<Selection, StoreError> {
+    let selection = convert::selection(keys)?;
+    check_unreserved(&selection.prefix)?;
+    access.check_scan(selection.needed_right())?;
+    Ok(selection)
 }
 
 impl Driver for Backups {

@@ -1,5 +1,7 @@
 //! Backups, from the first one to the restore after everything was lost.
 
+mod exports;
+
 use crate::rig::http::metrics;
 use crate::rig::{Node, Rig, Signal, until};
 use crate::tls;
@@ -48,7 +50,7 @@ fn backup_reads_what_has_changed_and_restores_a_lost_ring() {
     let said = rig.tool("storectl", &["restore", "b", "--check"]).ok();
     assert!(said.contains("500 keys") && said.contains("undamaged"), "{said}");
     assert_eq!(
-        tool(&there, &["restore", "b"]).ok(),
+        tool(&there, &["restore", "b", "--merge"]).ok(),
         "stored 499 keys, left out 1 that is not newer than in the ring\n"
     );
     assert_eq!(sorted(&there), before);
@@ -57,7 +59,7 @@ fn backup_reads_what_has_changed_and_restores_a_lost_ring() {
     tool(&there, &["put", "k3", "newer"]).ok();
     tool(&there, &["put", "only-here", "x"]).ok();
     tool(&there, &["del", "k4"]).ok();
-    tool(&there, &["restore", "b"]).ok();
+    tool(&there, &["restore", "b", "--merge"]).ok();
     assert_eq!(tool(&there, &["get", "k3"]).ok(), "newer");
     tool(&there, &["restore", "b", "--exactly"]).fails(4, &["from another ring", "--ring"]);
     let exactly = tool(&there, &["--ring", rig.ring(), "restore", "b", "--exactly"]).ok();
@@ -248,8 +250,8 @@ fn tools_get_nothing_from_another_ring_at_the_address_of_a_member() {
     let second = rig.node("new", &nodes[0].address(), &["--bootstrap", "--memory", "--segments", "64"]);
     rig.settled(std::slice::from_ref(&second));
 
-    tool(&peer, &["--timeout", "1", "backup", "--one-moment", "b"])
-        .fails(3, &["the last backup is as it was"]);
+    tool(&peer, &["--timeout", "1", "backup", "b"])
+        .fails(3, &["the last backup is as it was", "--allow-scan"]);
     tool(&second.address(), &["backup", "b"]).fails(4, &["another ring"]);
     let both = format!("{},{peer}", second.address());
     tool(&both, &["backup", "new-folder"]).fails(4, &["two rings"]);
@@ -280,8 +282,8 @@ fn backup_from_before_a_forced_removal_stays_and_brings_the_lost_keys_back() {
     rig.settled(&nodes);
     assert!(keys() < 50);
 
-    tool(&["backup", "b"]).fails(4, &["before a forced removal", "storectl restore b"]);
-    tool(&["restore", "b"]).ok();
+    tool(&["backup", "b"]).fails(4, &["before a forced removal", "storectl restore b --merge"]);
+    tool(&["restore", "b", "--merge"]).ok();
     assert_eq!(keys(), 50);
     tool(&["backup", "c"]).ok();
 }
@@ -321,7 +323,7 @@ fn all_nodes_show_the_age_of_the_last_backup_also_after_a_restart() {
 
 #[test]
 #[ignore = "gate"]
-fn backup_without_the_right_warns_and_keeps_the_users() {
+fn backup_of_a_user_is_of_one_moment_and_keeps_the_users() {
     let rig = Rig::new();
     let nodes = tls::ring(&rig);
     let tool = |who: &str, arguments: &[&str]| {
@@ -336,27 +338,19 @@ fn backup_without_the_right_warns_and_keeps_the_users() {
     tool("admin", &["backup", "b", "--one-moment"]).silent();
     tool("admin", &["put", "b", "banana"]).ok();
 
-    let refused = tool("client", &["backup", "b", "--one-moment"]);
-    assert!(refused.code == Some(3) && refused.stderr.contains("administrators"), "{refused:?}");
-    assert!(checked().silent().contains("1 key of"));
-
     let warned = tool("client", &["backup", "b"]);
-    assert!(
-        warned.stderr.contains("not of one moment") && warned.stderr.contains("keeps the users of"),
-        "{warned:?}"
-    );
+    assert!(warned.stderr.contains("keeps the users of"), "{warned:?}");
     assert!(!warned.stderr.contains("nothing was done"), "{warned:?}");
     assert!(warned.ok().starts_with("b has 2 keys"));
     let said = checked();
     assert!(said.stderr.contains("the users in the backup are older than its keys"), "{said:?}");
-    assert!(said.ok().contains("so not as of one moment"));
+    assert!(said.ok().contains(", as of one moment"));
 
     for command in ["verify", "repair", "scrub"] {
         tool("client", &[command]).fails(4, &["administrators"]);
     }
 
-    // No part of such a backup is reused.
-    assert!(tool("admin", &["backup", "b"]).silent().contains("64 of 64 parts"));
+    tool("admin", &["backup", "b"]).silent();
     assert!(checked().silent().contains(", as of one moment"));
 }
 
@@ -387,6 +381,6 @@ fn restore_of_a_later_backup_notices_keys_that_were_deleted_in_between() {
     }
     tool(&new[0], "restore monday").ok();
     assert!(metrics(&new[0]).contains_key("thrifty_backup_timestamp_seconds"), "its alert can fire");
-    let refused = tool(&new[0], "restore tuesday");
+    let refused = tool(&new[0], "restore tuesday --merge");
     assert!(refused.code == Some(4) && refused.stderr.contains("--exactly"), "{refused:?}");
 }

@@ -69,8 +69,8 @@ fn damaged_value_is_copied_from_another_owner() {
     File::options().write(true).open(&journal).unwrap().write_all_at(b"THE", at as u64).unwrap();
     // A scan reads the value from both owners.
     let peer = nodes[0].address();
-    let exported = rig.tool("storectl", &["--peer", &peer, "export"]).ok();
-    assert!(exported.contains(&value), "{exported}");
+    let scanned = rig.tool("storectl", &["--peer", &peer, "get", "--prefix", "k"]).ok();
+    assert!(scanned.contains(&value), "{scanned}");
     nodes[1].says("replaced 1 damaged value with a good copy");
     rig.tool("storectl", &["--peer", &peer, "scrub"]).ok();
     nodes[0].kill();

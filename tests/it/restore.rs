@@ -1,5 +1,7 @@
 //! What a ring has stored comes back from its backup, and a restore that can't do this says so.
 
+mod changed;
+
 use crate::rig::http::ask;
 use crate::rig::redis::{Connection, connect};
 use crate::rig::{Node, Ran, Rig, addresses, setting, until};
@@ -93,7 +95,7 @@ fn restore_fails_if_it_may_have_kept_values_of_an_older_backup() {
     // A ring that was set back to Monday is like a new one that has got Monday's backup.
     for (node, first) in [(&new, &["restore", "monday"][..]), (&old, &["restore", "monday", "--exactly"])] {
         storectl(&rig, node, first).ok();
-        let later = storectl(&rig, node, &["restore", "tuesday"]);
+        let later = storectl(&rig, node, &["restore", "tuesday", "--merge"]);
         assert!(later.code == Some(4) && later.stderr.contains("add --exactly --ring"), "{later:?}");
         storectl(&rig, node, &["restore", "tuesday", "--exactly", "--ring", rig.ring()]).ok();
         assert_eq!(day(node), "tuesday");
@@ -101,7 +103,7 @@ fn restore_fails_if_it_may_have_kept_values_of_an_older_backup() {
         // No value of Monday is left. So what programs write stays without a failure.
         storectl(&rig, node, &["put", "day", "wednesday"]).ok();
         for backup in ["tuesday", "monday"] {
-            let ran = storectl(&rig, node, &["restore", backup]);
+            let ran = storectl(&rig, node, &["restore", backup, "--merge"]);
             assert!(
                 ran.code == Some(0) && ran.stderr.contains("for 1 key, because they were stored later"),
                 "{ran:?}"
@@ -113,7 +115,7 @@ fn restore_fails_if_it_may_have_kept_values_of_an_older_backup() {
     // Restores don't matter for a backup that was made of this ring after them.
     storectl(&rig, &new, &["backup", "wednesday"]).ok();
     storectl(&rig, &new, &["put", "day", "thursday"]).ok();
-    storectl(&rig, &new, &["restore", "wednesday"]).ok();
+    storectl(&rig, &new, &["restore", "wednesday", "--merge"]).ok();
     assert_eq!(day(&new), "thursday");
 }
 
@@ -137,7 +139,9 @@ fn record_that_no_ring_accepts_fails_the_check_and_costs_no_other_key() {
     fs::write(file, lines).unwrap();
     fs::write(rig.data("b/backup.json"), index.to_string()).unwrap();
 
-    for command in [&["restore", "b", "--check"][..], &["restore", "b"], &["restore", "b", "--exactly"]] {
+    for command in
+        [&["restore", "b", "--check"][..], &["restore", "b", "--merge"], &["restore", "b", "--exactly"]]
+    {
         let ran = storectl(&rig, &node, command);
         let says = |words| ran.stderr.contains(words);
         assert!(ran.code == Some(4) && says("line 1 of 000.") && says("all but 1 invalid record"), "{ran:?}");
@@ -189,7 +193,9 @@ fn restore_and_import_judge_expiry_by_the_time_of_the_ring() {
     let with_clock = |arguments: &[&str]| {
         clock.spawn("storectl", &[&["--peer", &node.address()], arguments].concat()).ends_well();
     };
-    for command in [&["restore", "b"][..], &["restore", "b", "--exactly"], &["import", "all.jsonl"]] {
+    for command in
+        [&["restore", "b", "--merge"][..], &["restore", "b", "--exactly"], &["import", "all.jsonl"]]
+    {
         storectl(&rig, &node, &["del", "a"]).ok();
         with_clock(command);
         assert_same(&command.join(" "), &contents(&rig, &node), &expected);
@@ -236,7 +242,7 @@ fn restore_into_another_ring_keeps_later_writes_although_the_clock_of_the_backup
     storectl(&rig, &new, &["put", "a", "earlier"]).ok();
     storectl(&rig, &old, &["put", "a", "saved"]).ok();
     storectl(&rig, &old, &["backup", "right"]).ok();
-    storectl(&rig, &new, &["restore", "right"]).ok();
+    storectl(&rig, &new, &["restore", "right", "--merge"]).ok();
     assert_eq!(get("a"), "saved");
 
     clock.set(2);
@@ -251,7 +257,7 @@ fn restore_into_another_ring_keeps_later_writes_although_the_clock_of_the_backup
     for backup in ["fast", "all-fast"] {
         let new = alone(&rig, backup, &[]);
         storectl(&rig, &new, &["put", "b", "later"]).ok();
-        let ran = storectl(&rig, &new, &["restore", backup]);
+        let ran = storectl(&rig, &new, &["restore", backup, "--merge"]);
         assert!(ran.code == Some(0) && ran.stderr.contains("a clock is wrong"), "{ran:?}");
         assert_eq!(storectl(&rig, &new, &["get", "b"]).ok(), "later");
     }

@@ -237,10 +237,10 @@ fn value_without_a_good_copy_is_named_handed_on_and_restored() {
     let other = rig.data("other");
     assert!(names_it(&storectl(&peer, &["backup", other.to_str().unwrap()])));
     assert!(names_it(&storectl(&peer, &["restore", "--check", other.to_str().unwrap()])));
-    assert!(storectl(&peer, &["restore", backup[1]]).ok().contains("stored 1 key"));
+    assert!(storectl(&peer, &["restore", "--merge", backup[1]]).ok().contains("stored 1 key"));
     // The value has a newer version now than in the backup.
     flip_text(&rig, "2", &value);
-    assert!(storectl(&peer, &["restore", backup[1]]).ok().contains("stored 1 key"));
+    assert!(storectl(&peer, &["restore", "--merge", backup[1]]).ok().contains("stored 1 key"));
     storectl(&peer, &["restore", "--exactly", other.to_str().unwrap()]).ok();
     assert_eq!(rig.tool("storeget", &["--peer", &peer, "cold"]).ok().trim_end(), value.trim_end());
     storectl(&peer, &["scrub"]).ok();

@@ -20,7 +20,8 @@ pub use scan::{
     Cursor, order, order_to, page, page_to, page_token, page_token_to, prefix, stretch, stretch_to,
 };
 pub use snapshots::{
-    refused, snapshot_answer, snapshot_answer_to, snapshot_ask, snapshot_ask_to, snapshots, snapshots_to,
+    refused, selection, selection_to, snapshot_answer, snapshot_answer_to, snapshot_ask, snapshot_ask_to,
+    snapshots, snapshots_to,
 };
 
 pub use users::{users, users_to};

@@ -114,8 +114,12 @@ impl SpaceGuard {
     pub fn look(&self, replica: &Replica<AnyEngine>) {
         let Some(free_space) = &self.free_space else { return };
         let mut free = (free_space.bytes)();
-        if free.as_ref().is_ok_and(|free| *free < free_space.reserve + free_space.reserve / 4) {
-            if replica.drop_large_snapshots() {
+        let mut has_dropped = true;
+        while has_dropped
+            && free.as_ref().is_ok_and(|free| *free < free_space.reserve + free_space.reserve / 4)
+        {
+            has_dropped = replica.drop_large_snapshots();
+            if has_dropped {
                 tracing::warn!("the snapshot of a backup was dropped, because space is short");
             }
             // Another thread may have dropped it meanwhile.

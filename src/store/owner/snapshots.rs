@@ -14,7 +14,7 @@ impl Owner {
         ask: SnapshotAsk,
     ) -> Result<SnapshotAnswer, StoreError> {
         match ask {
-            SnapshotAsk::Digests(_) | SnapshotAsk::Page(..) => {
+            SnapshotAsk::Digests(..) | SnapshotAsk::Page(..) => {
                 let _being_read = self.pages.try_acquire().map_err(busy)?;
                 let read = self.read_pages(move |owner| owner.answer_backup_here(&ask, StoreError::Missing));
                 self.giving_way(read).await

@@ -341,7 +341,7 @@ impl Driver for Upkeep {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::replica::snapshots::{BARRIER, SnapshotAnswer, SnapshotAsk};
+    use crate::core::replica::snapshots::{BARRIER, Priority, SnapshotAnswer, SnapshotAsk};
     use crate::core::testing::ring_of;
     use crate::store::tests::member_of;
     use tonic::transport::Server;
@@ -352,7 +352,9 @@ mod tests {
         let layout = ring_of(1, 1, 4);
         let store = member_of(layout.clone()).await;
         let ask = |ask| store.owner.answer_backup(ask);
-        let Ok(SnapshotAnswer::Raised(id)) = ask(SnapshotAsk::Raise(layout.ring, layout.epoch)).await else {
+        let Ok(SnapshotAnswer::Raised(id)) =
+            ask(SnapshotAsk::Raise(layout.ring, layout.epoch, Priority::Admin)).await
+        else {
             panic!("no barrier")
         };
         let page = (layout.slots(NodeId(1))[0], SnapshotPage { records: Vec::new(), next: None, clock: 0 });

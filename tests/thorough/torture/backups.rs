@@ -45,9 +45,9 @@ impl<'r> Backups<'r> {
     }
 
     pub(super) fn begin(&mut self, ring: &Ring<'r>, one_moment: bool) {
-        let (words, now) = (["backup", FOLDER, "--one-moment"], self.history.now());
-        (self.running, self.has_failed) =
-            (Some((ring.command(&words[..2 + usize::from(one_moment)]), now)), false);
+        let flag = if one_moment { "--one-moment" } else { "--allow-scan" };
+        self.running = Some((ring.command(&["backup", FOLDER, flag]), self.history.now()));
+        self.has_failed = false;
     }
 
     pub(super) fn is_running(&self) -> bool {
@@ -59,7 +59,9 @@ impl<'r> Backups<'r> {
         let Some((command, begun)) = &mut self.running else { return false };
         let Some(ended) = command.poll() else { return false };
         if self.is_under_load {
-            command.arguments.retain(|argument| argument != "--one-moment");
+            for flag in command.arguments.iter_mut().filter(|argument| *argument == "--one-moment") {
+                *flag = "--allow-scan".into();
+            }
         }
         let now = self.history.now();
         let begun = std::mem::replace(begun, now);
@@ -149,7 +151,7 @@ fn rewritten() -> String {
 fn restored(rig: &Rig, folder: &str, is_of_one_moment: bool) -> Keys {
     let (node, client) = spare_ring(rig);
     rig.wait(client.put(rewritten(), cold::LATER)).unwrap();
-    rig.tool("storectl", &["--peer", &node.address(), "restore", folder]).ok();
+    rig.tool("storectl", &["--peer", &node.address(), "restore", folder, "--merge"]).ok();
     let keys = until("the restored keys are listed", || scan(rig, &client, ""));
     assert_eq!(keys[&rewritten()], cold::LATER, "the restore of {folder} has replaced a later write");
     if is_of_one_moment {

@@ -201,7 +201,7 @@ impl<'r> Run<'r> {
                 cold::write_expiring(self.rig, &self.client, 1_000, 4_000, Duration::from_secs(4))
             }
             Act::Backup { one_moment } => self.backups.begin(&self.ring, one_moment),
-            Act::Restore => self.order(&["restore", cold::ARCHIVE]),
+            Act::Restore => self.order(&["restore", cold::ARCHIVE, "--merge"]),
             Act::Handover { worker, how } => {
                 let signal = match how {
                     Handover::Interrupt => Signal::INT,

@@ -24,24 +24,30 @@
 //! 8. The last backup, the tool and the snapshots are all of one ring ([`may_replace`]). So are the tool's peers when it
 //!    begins a new folder ([`may_begin`]).
 //!
-//! [`restore`] brings a backup into a ring, and [`LastBackup`] is what the nodes remember of it.
+//! [`restore`] brings a backup into a ring, and [`LastBackup`] is what the nodes remember of it. An [`export`] reads a
+//! [`Selection`] of the keys by rules 1 to 6.
 //!
 //! Like [`upkeep`](crate::upkeep), these are `async` functions that call a driver. So the simulator runs them, too.
 
+pub mod export;
 mod last;
 mod reading;
 pub mod restore;
+mod selection;
 mod taking;
 #[cfg(test)]
 mod tests;
 
 pub use last::LastBackup;
+pub use selection::Selection;
 pub use taking::take;
 
 use crate::mutants::{Mutant, planted};
 use crate::record::Record;
+use crate::record::intent::AttemptId;
 use crate::replica::digest::Digest;
 use crate::replica::snapshots::{SnapshotAnswer, SnapshotAsk, SnapshotId};
+use crate::request::quorum::Consistency;
 use crate::ring::layout::Layout;
 use crate::ring::node::{Moment, NodeId, RingId};
 use crate::ring::token::SegmentCount;
@@ -68,6 +74,12 @@ const BACKOFF: Duration = Duration::from_millis(100);
 /// How often a backup begins to read before it gives up. Each restart of a node ends its snapshot.
 const READINGS: u32 = 3;
 
+/// How long a backup asks for a page again while too few owners answer.
+const RETRY_FOR: Duration = Duration::from_secs(30);
+
+/// Whether each attempt of a transaction has committed, as far as its decision was read.
+pub type Decisions = BTreeMap<AttemptId, bool>;
+
 /// The clock and the network.
 pub trait Driver: Sync {
     /// The steady clock.
@@ -84,19 +96,22 @@ pub trait Driver: Sync {
     ) -> impl Future<Output = Result<SnapshotAnswer, Refused>> + Send;
 }
 
-/// The program that makes a backup, with the folder in which it saves it.
-pub trait Tool: Driver {
-    /// A part that is being written.
-    type Writer;
-
-    /// Why the folder can't be written, or a scan has failed.
-    type Error;
-
+/// The nodes of a ring, as a tool reaches them.
+pub trait Nodes: Driver {
     /// The size of the pages that it asks for.
     fn page_bytes(&self) -> usize;
 
     /// Lets any node [take] snapshots.
     fn take(&self) -> impl Future<Output = Result<Snapshots, Refused>>;
+}
+
+/// The program that makes a backup, with the folder in which it saves it.
+pub trait Tool {
+    /// A part that is being written.
+    type Writer;
+
+    /// Why the folder can't be written, or a scan has failed.
+    type Error;
 
     /// Tells the user that snapshots were lost while they were read, and that the backup begins again.
     fn begins_again(&self, why: &Refused);
@@ -118,6 +133,19 @@ pub trait Tool: Driver {
 
     /// Replaces the last backup with the new one.
     fn publish(&self, source: &Source) -> Result<(), Self::Error>;
+}
+
+/// What is read from snapshots, and how.
+#[derive(Clone, Debug)]
+pub struct Wanted {
+    /// The ring that they have to be of.
+    pub ring: RingId,
+    /// The keys.
+    pub selection: Selection,
+    /// Whose snapshots count: those of a majority of the owners, or of all.
+    pub consistency: Consistency,
+    /// How long a page is asked for again while too few owners answer.
+    pub retry_for: Duration,
 }
 
 /// What the parts of a backup were read from.
@@ -167,7 +195,7 @@ impl Summary {
     }
 }
 
-/// What a backup does if it gets no snapshots.
+/// What a backup or an export does if it gets no snapshots.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Fallback {
     /// It fails, and keeps the last backup.
@@ -218,11 +246,14 @@ pub fn may_begin(layout: &Layout, of_peer: RingId) -> bool {
 /// Makes a backup of a ring that [may replace](may_replace) the last one. Returns the snapshots that it has read, which
 /// are dropped by then; `None` after a scan.
 pub async fn run<T: Tool>(
+    nodes: &impl Nodes,
     tool: &T,
     ring: RingId,
     fallback: Fallback,
 ) -> Result<Option<Snapshots>, Failed<T::Error>> {
-    match of_one_moment(tool, ring).await {
+    let wanted =
+        Wanted { ring, selection: Selection::all(), consistency: Consistency::Quorum, retry_for: RETRY_FOR };
+    match of_one_moment(nodes, tool, &wanted).await {
         Err(Failed::Ring(why)) if fallback == Fallback::Scan => {
             let source = tool.scan(&why).await.map_err(Failed::Tool)?;
             if !may_replace(&source.layout, ring) {
@@ -234,13 +265,17 @@ pub async fn run<T: Tool>(
     }
 }
 
-async fn of_one_moment<T: Tool>(tool: &T, ring: RingId) -> Result<Snapshots, Failed<T::Error>> {
+async fn of_one_moment<T: Tool>(
+    nodes: &impl Nodes,
+    tool: &T,
+    wanted: &Wanted,
+) -> Result<Snapshots, Failed<T::Error>> {
     let mut readings = 0;
     loop {
-        let reader = open(tool, ring).await.map_err(Failed::Ring)?;
+        let reader = open(nodes, wanted, |attempts| attempts < ATTEMPTS).await.map_err(Failed::Ring)?;
         let saved = save(tool, &reader).await;
         let snapshots = reader.into_snapshots();
-        drop_all(tool, &snapshots.ids).await;
+        drop_all(nodes, &snapshots.ids).await;
         readings += 1;
         match saved {
             Err(Failed::Ring(why)) if readings < READINGS => tool.begins_again(&why),
@@ -249,28 +284,32 @@ async fn of_one_moment<T: Tool>(tool: &T, ring: RingId) -> Result<Snapshots, Fai
     }
 }
 
-/// Gets snapshots of which all segments can be read.
-async fn open<T: Tool>(tool: &T, ring: RingId) -> Result<Reader<'_, T>, Refused> {
+/// Gets snapshots of which all segments can be read. `may_retry` gets the number of attempts that have failed.
+async fn open<'a, N: Nodes>(
+    nodes: &'a N,
+    wanted: &'a Wanted,
+    may_retry: impl Fn(u32) -> bool,
+) -> Result<Reader<'a, N>, Refused> {
     let mut attempts = 0;
     loop {
-        let opened = match tool.take().await {
-            Ok(taken) if taken.layout.ring == ring || planted(Mutant::SnapshotsOfOtherRingSaved) => {
-                Reader::open(tool, taken, tool.page_bytes()).await
+        let opened = match nodes.take().await {
+            Ok(taken) if taken.layout.ring == wanted.ring || planted(Mutant::SnapshotsOfOtherRingSaved) => {
+                Reader::open(nodes, taken, Decisions::new(), wanted).await
             }
             Ok(_) => Err(Refused::ForNow("a node of another ring has answered".into())),
             Err(why) => Err(why),
         };
         attempts += 1;
         match opened {
-            Err(Refused::ForNow(_)) if attempts < ATTEMPTS => {
-                tool.sleep_until(tool.now() + BACKOFF * attempts).await;
+            Err(Refused::ForNow(_)) if may_retry(attempts) => {
+                nodes.sleep_until(nodes.now() + BACKOFF * attempts.min(ATTEMPTS)).await;
             }
             opened => return opened,
         }
     }
 }
 
-async fn save<T: Tool>(tool: &T, reader: &Reader<'_, T>) -> Result<(), Failed<T::Error>> {
+async fn save<T: Tool>(tool: &T, reader: &Reader<'_, impl Nodes>) -> Result<(), Failed<T::Error>> {
     let each = stream::iter(0..parts(reader.snapshots().layout.segments));
     each.map(|part| save_part(tool, reader, part))
         .buffer_unordered(PARTS_AT_ONCE)
@@ -279,7 +318,11 @@ async fn save<T: Tool>(tool: &T, reader: &Reader<'_, T>) -> Result<(), Failed<T:
     tool.publish(&reader.snapshots().source()).map_err(Failed::Tool)
 }
 
-async fn save_part<T: Tool>(tool: &T, reader: &Reader<'_, T>, part: usize) -> Result<(), Failed<T::Error>> {
+async fn save_part<T: Tool>(
+    tool: &T,
+    reader: &Reader<'_, impl Nodes>,
+    part: usize,
+) -> Result<(), Failed<T::Error>> {
     reader.keep_alive().await;
     let count = reader.snapshots().layout.segments;
     let per_part = count.get() / parts(count);

@@ -1,9 +1,8 @@
 //! Reads the values of a segment from the snapshots of its owners: rules 3 to 6.
 
-use super::{Driver, Refused, Snapshots, drop_all};
+use super::{Decisions, Nodes, Refused, Snapshots, Wanted, drop_all};
 use crate::mutants::{Mutant, planted};
 use crate::record::Record;
-use crate::record::database::is_internal;
 use crate::record::intent::AttemptId;
 use crate::replica::digest::Digest;
 use crate::replica::snapshots::{KEPT_FOR, SnapshotAnswer, SnapshotAsk};
@@ -17,10 +16,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// How long a page is asked for again while too few owners answer.
-const RETRY_FOR: Duration = Duration::from_secs(30);
-
-/// The pause before that.
+/// The pause before a page is asked for again.
 const RETRY_AFTER: Duration = Duration::from_millis(200);
 
 /// Each snapshot is used this many times within the time for which its node keeps it.
@@ -30,11 +26,11 @@ const USES_PER_LIFETIME: u32 = 10;
 pub(super) struct Reader<'a, D> {
     driver: &'a D,
     snapshots: Snapshots,
-    page_bytes: usize,
+    wanted: &'a Wanted,
     /// What each snapshot has. A segment that its node had lost is missing.
     digests: BTreeMap<(NodeId, Segment), Digest>,
-    /// Whether each attempt has committed. It stays locked while a decision is read.
-    decisions: futures_util::lock::Mutex<BTreeMap<AttemptId, bool>>,
+    /// Locked while a decision is read.
+    deciding: futures_util::lock::Mutex<()>,
     state: Mutex<State>,
 }
 
@@ -43,6 +39,7 @@ struct State {
     failures: BTreeMap<NodeId, Refused>,
     /// When all snapshots were used the last time.
     used_at: Moment,
+    decisions: Decisions,
 }
 
 /// The next values of a segment.
@@ -56,16 +53,17 @@ pub(super) struct Values {
     pub(super) fit_digest: bool,
 }
 
-impl<'a, D: Driver> Reader<'a, D> {
-    /// Fails unless a majority of each owner set has each segment.
+impl<'a, D: Nodes> Reader<'a, D> {
+    /// Fails unless a majority of each owner set has each segment. `decisions` are those of an earlier reader.
     pub(super) async fn open(
         driver: &'a D,
         snapshots: Snapshots,
-        page_bytes: usize,
+        decisions: Decisions,
+        wanted: &'a Wanted,
     ) -> Result<Self, Refused> {
-        let state = Mutex::new(State { failures: BTreeMap::new(), used_at: driver.now() });
-        let (digests, decisions) = Default::default();
-        let mut reader = Reader { driver, snapshots, page_bytes, digests, decisions, state };
+        let state = Mutex::new(State { failures: BTreeMap::new(), used_at: driver.now(), decisions });
+        let (digests, deciding) = Default::default();
+        let mut reader = Reader { driver, snapshots, wanted, digests, deciding, state };
         for (node, answer) in reader.ask_digests().await {
             match answer {
                 Ok(SnapshotAnswer::Digests(all)) => {
@@ -88,6 +86,10 @@ impl<'a, D: Driver> Reader<'a, D> {
         self.snapshots
     }
 
+    pub(super) fn decisions(&self) -> Decisions {
+        self.state().decisions.clone()
+    }
+
     /// Uses all snapshots now and then, so that their nodes keep them.
     pub(super) async fn keep_alive(&self) {
         let now = self.driver.now();
@@ -98,7 +100,10 @@ impl<'a, D: Driver> Reader<'a, D> {
     }
 
     async fn ask_digests(&self) -> Vec<(NodeId, Result<SnapshotAnswer, Refused>)> {
-        let ask = |(node, id)| async move { (node, self.driver.ask(node, SnapshotAsk::Digests(id)).await) };
+        let prefix = &self.wanted.selection.prefix;
+        let ask = |(node, id)| async move {
+            (node, self.driver.ask(node, SnapshotAsk::Digests(id, prefix.clone())).await)
+        };
         join_all(self.snapshots.ids.clone().into_iter().map(ask)).await
     }
 
@@ -111,13 +116,15 @@ impl<'a, D: Driver> Reader<'a, D> {
         })
     }
 
-    /// The values after a key, without thrifty's own, and without those that had expired.
+    /// The selected values after a key, without those that had expired.
     pub(super) async fn values(&self, segment: Segment, after: Bytes) -> Result<Values, Refused> {
         self.keep_alive().await;
-        let (page, mut fit_digest) = self.page(segment, Bytes::new(), after, self.page_bytes).await?;
+        let selection = &self.wanted.selection;
+        let (page, mut fit_digest) =
+            self.page(segment, selection.prefix.clone(), after, self.driver.page_bytes()).await?;
         let next = page.records.last().filter(|_| !page.last).map(|(key, _)| key.clone());
         let (mut records, mut expired_at_ms) = (Vec::with_capacity(page.records.len()), 0);
-        for (key, mut record) in page.records.into_iter().filter(|(key, _)| !is_internal(key)) {
+        for (key, mut record) in page.records.into_iter().filter(|(key, _)| selection.has(key)) {
             if let Some(intent) = record.intent() {
                 fit_digest &= planted(Mutant::DigestKeptWithIntent);
                 let has_committed = self.has_committed(intent.attempt).await?;
@@ -137,14 +144,15 @@ impl<'a, D: Driver> Reader<'a, D> {
         if planted(Mutant::IntentSavedAsOld) || planted(Mutant::IntentSavedAsNew) {
             return Ok(planted(Mutant::IntentSavedAsNew));
         }
-        let mut decisions = self.decisions.lock().await;
-        if let Some(known) = decisions.get(&attempt).filter(|_| !planted(Mutant::DecisionReadEachTime)) {
-            return Ok(*known);
+        let _one_by_one = self.deciding.lock().await;
+        let known = self.state().decisions.get(&attempt).copied();
+        if let Some(known) = known.filter(|_| !planted(Mutant::DecisionReadEachTime)) {
+            return Ok(known);
         }
         let key = attempt.decision();
         let (page, _) = self.page(self.snapshots.layout.segment(&key), key, Bytes::new(), 0).await?;
         let has_committed = page.records.iter().any(|(_, decision)| decision.value.is_some());
-        decisions.insert(attempt, has_committed);
+        self.state().decisions.insert(attempt, has_committed);
         Ok(has_committed)
     }
 
@@ -167,11 +175,15 @@ impl<'a, D: Driver> Reader<'a, D> {
         };
         let (direction, keys_only) = (Direction::Forward, false);
         let stretch = Stretch { segment, prefix, after, direction, keys_only, max_bytes };
-        let (mut read, mut pages, until) = (Vec::new(), Vec::new(), self.driver.now() + RETRY_FOR);
+        let mut read = Vec::new();
+        let mut pages = Vec::new();
+        // It counts from the first failure, because the tool may have waited long for the reader of its output.
+        let mut retry_until = None;
         loop {
             let mut unread = self.sources(segment, agrees);
             unread.retain(|node| !read.contains(node));
-            if !are_enough(&[&read[..], &unread].concat()) || self.driver.now() > until {
+            let is_late = retry_until.is_some_and(|until| self.driver.now() > until);
+            if !are_enough(&[&read[..], &unread].concat()) || is_late {
                 return Err(self.too_few(segment));
             }
             for node in unread {
@@ -195,6 +207,7 @@ impl<'a, D: Driver> Reader<'a, D> {
                 }
                 return Ok((ScanPage::merge(pages, direction), read.into_iter().all(agrees)));
             }
+            retry_until.get_or_insert(self.driver.now() + RETRY_AFTER + self.wanted.retry_for);
             self.driver.sleep_until(self.driver.now() + RETRY_AFTER).await;
         }
     }
@@ -214,7 +227,8 @@ impl<'a, D: Driver> Reader<'a, D> {
     }
 
     fn is_majority(&self, segment: Segment, counts: impl Fn(NodeId) -> bool) -> bool {
-        let need = if planted(Mutant::SnapshotOfOneOwner) { Consistency::One } else { Consistency::Quorum };
+        let need =
+            if planted(Mutant::SnapshotOfOneOwner) { Consistency::One } else { self.wanted.consistency };
         all_meet(&self.snapshots.layout.owner_sets(segment), need, counts)
     }
 

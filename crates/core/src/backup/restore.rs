@@ -1,6 +1,10 @@
 //! Restores a backup: decides which values it replaces, and whether the result is what the user has asked for.
 //!
-//! A restore stores each value as a new write. Unless it runs *exactly*, it keeps what was written since the backup:
+//! A restore stores each value as a new write. A plain one never mixes the backup with another state of the ring. So it
+//! needs another ring that is empty, a ring that equals the backup, or one in which it was interrupted. The ring notes
+//! the backup of an unfinished restore, because keys that are still missing look like deleted ones.
+//!
+//! A *merge* keeps what was written since the backup:
 //!
 //! 1. In the ring of the backup, the higher version is the later write. No clock takes part.
 //! 2. The versions of two rings follow different clocks. So in another ring, a value also has to be older than the
@@ -8,12 +12,15 @@
 //!    from the future, its clocks were wrong, and all values stay.
 //! 3. After the restore of Monday's backup, Monday's values look like writes since Tuesday's backup. So the ring lists
 //!    its [`Restores`], and a restore fails if what it keeps may come from an older backup.
+//!
+//! Only another ring gets the [users](UsersStep) of a backup, and it gets them before the keys that they protect.
 
 use crate::mutants::{Mutant, planted};
 use crate::record::Version;
 use crate::record::clock::{self, MARK_AHEAD_MS, Stamp};
 use crate::ring::layout::Layout;
 use crate::ring::node::RingId;
+use crate::ring::users::{CERTIFIED, Users};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -38,9 +45,20 @@ pub trait Target {
     /// Whether the ring has any key.
     fn has_keys(&mut self) -> impl Future<Output = Result<bool, Self::Error>>;
 
-    /// Reads the ring's list, and saves it with the changes of `edit`. Returns it, unless the user may not keep it.
+    /// How the ring differs from the backup. A smaller difference never hides other values or other keys.
+    fn compare(&mut self) -> impl Future<Output = Result<Difference, Self::Error>>;
+
+    /// The stamp of the backup whose restore was the last to begin, unless it has ended.
+    fn unfinished(&mut self) -> impl Future<Output = Result<Option<Stamp>, Self::Error>>;
+
+    /// Does the [`UsersStep`].
+    fn restore_users(&mut self) -> impl Future<Output = Result<(), Self::Error>>;
+
+    /// Notes this stamp as unfinished. Reads the ring's list, and saves it with the changes of `edit`. Returns it, unless
+    /// the user may not keep it.
     fn begin(
         &mut self,
+        stamp: Stamp,
         edit: impl FnOnce(&mut Restores),
     ) -> impl Future<Output = Result<Option<Restores>, Self::Error>>;
 
@@ -53,7 +71,7 @@ pub trait Target {
     /// Deletes them.
     fn delete_others(&mut self) -> impl Future<Output = Result<(), Self::Error>>;
 
-    /// Saves the ring's list when all values are stored.
+    /// Saves the ring's list when all values are stored, and notes that no restore is unfinished.
     fn end(&mut self, restores: &Restores) -> impl Future<Output = Result<(), Self::Error>>;
 
     /// Tells the nodes that the ring has a backup of this age.
@@ -78,6 +96,8 @@ pub struct Origin {
 /// What the user has asked for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Mode {
+    /// Restore only if that mixes no two states.
+    Plain,
     /// Keep what was written since the backup.
     Merge,
     /// Undo that.
@@ -85,6 +105,48 @@ pub enum Mode {
         /// Whether the user has named the ring, and so means it even if it is another one.
         is_named: bool,
     },
+}
+
+/// How a ring differs from a backup, the smallest difference first. Values that have expired don't count.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Difference {
+    /// It has exactly the values of the backup.
+    None,
+    /// It has lost some of these values on a damaged disk.
+    LostValues,
+    /// It lacks some keys.
+    MissingKeys,
+    /// It has another value for a key.
+    OtherValues,
+    /// It has a key that the backup doesn't have.
+    OtherKeys,
+}
+
+/// What a restore into another ring does about users.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum UsersStep {
+    /// It gives the ring those of the backup.
+    Restore,
+    /// It leaves those of the ring as they are.
+    Keep,
+    /// It fails, because every client with a certificate would get keys that may have been closed to it.
+    Refuse,
+}
+
+impl UsersStep {
+    /// `saved` is `None` if the backup was made without the right to read the users. `found` are those of the ring.
+    pub fn of(saved: Option<&Users>, found: &Users, uses_tls: bool) -> Self {
+        // A ring without users may have removed them, and their tokens must stay invalid.
+        let is_new = found.revision == 0;
+        if is_new && saved.is_some_and(|saved| !saved.all.is_empty()) {
+            return UsersStep::Restore;
+        }
+        let may_have_been_limited = saved.is_none_or(|saved| saved.all.contains_key(CERTIFIED));
+        if uses_tls && may_have_been_limited && !found.all.contains_key(CERTIFIED) {
+            return UsersStep::Refuse;
+        }
+        UsersStep::Keep
+    }
 }
 
 /// Which values of a ring a restore or an import replaces.
@@ -103,6 +165,10 @@ pub enum Replaces {
 pub enum Outcome {
     /// Nothing was done, because it would delete the keys of another ring.
     OtherRing,
+    /// Nothing was done, because the ring has changed, and the user has not said what becomes of that.
+    Changed(Difference),
+    /// So many keys were written during a plain restore, and keep these values. This is a failure.
+    ChangedMeanwhile(u64),
     /// The ring has all values of the backup.
     Restored,
     /// So many keys keep values that were stored later.
@@ -174,20 +240,37 @@ pub async fn run<T: Target>(
     if mode == (Mode::Exactly { is_named: false }) && !origin.is_of(layout) && target.has_keys().await? {
         return Ok(Outcome::OtherRing);
     }
+    let mut difference = None;
+    if mode == Mode::Plain && (origin.is_of(layout) || target.has_keys().await?) {
+        difference = Some(target.compare().await?);
+    }
+    if let Some(difference) = difference
+        && is_change(target, origin, difference).await?
+    {
+        return Ok(Outcome::Changed(difference));
+    }
+    if !origin.is_of(layout) {
+        target.restore_users().await?;
+    }
+
     // A forced removal may drop the nodes that knew the highest versions, so a former id is not enough.
     let is_own = origin.rings.last() == Some(&layout.ring);
     let earliest_ms = origin.earliest_ms(target);
     let clocks_disagree = earliest_ms.is_none_or(|earliest_ms| origin.as_of_ms - earliest_ms > AGREE_MS);
     let replaces = match mode {
         Mode::Exactly { .. } => Replaces::Different,
-        Mode::Merge if is_own || planted(Mutant::VersionsOfTwoRingsCompared) => Replaces::Older(Stamp::MAX),
-        Mode::Merge => Replaces::Older(earliest_ms.map_or(0, clock::at_ms)),
+        Mode::Plain | Mode::Merge if is_own || planted(Mutant::VersionsOfTwoRingsCompared) => {
+            Replaces::Older(Stamp::MAX)
+        }
+        Mode::Plain | Mode::Merge => Replaces::Older(earliest_ms.map_or(0, clock::at_ms)),
     };
 
     let begun_ms = target.now_ms();
-    let mut restores = target.begin(|restores| _ = restores.insert(origin.stamp(), begun_ms)).await?;
-    let mut kept = target.store(replaces).await?;
-    if mode != Mode::Merge {
+    let mut restores =
+        target.begin(origin.stamp(), |restores| _ = restores.insert(origin.stamp(), begun_ms)).await?;
+    // If nothing is missing, storing could only bring back what is deleted meanwhile.
+    let mut kept = if difference == Some(Difference::None) { 0 } else { target.store(replaces).await? };
+    if matches!(mode, Mode::Exactly { .. }) {
         target.delete_others().await?;
         // No value of another backup is left.
         restores.iter_mut().for_each(Restores::clear);
@@ -201,6 +284,9 @@ pub async fn run<T: Target>(
         target.note_backup(Duration::from_millis(target.now_ms().saturating_sub(origin.as_of_ms))).await;
     }
 
+    if mode == Mode::Plain {
+        return Ok(if kept == 0 { Outcome::Restored } else { Outcome::ChangedMeanwhile(kept) });
+    }
     let older = restores.and_then(|restores| origin.older_in(&restores, layout, earliest_ms));
     if older.is_some() {
         // These may have been deleted between the two backups.
@@ -212,4 +298,49 @@ pub async fn run<T: Target>(
         None if !is_own && clocks_disagree => Outcome::KeptUnsure(kept),
         None => Outcome::KeptLater(kept),
     })
+}
+
+/// Whether a difference comes from writes of the ring's clients.
+async fn is_change<T: Target>(
+    target: &mut T,
+    origin: &Origin,
+    difference: Difference,
+) -> Result<bool, T::Error> {
+    if planted(Mutant::ChangedRingRestored) {
+        return Ok(false);
+    }
+    Ok(match difference {
+        Difference::None | Difference::LostValues => false,
+        Difference::MissingKeys => target.unfinished().await? != Some(origin.stamp()),
+        Difference::OtherValues | Difference::OtherKeys => true,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ring::users::User;
+
+    fn users(revision: u64, names: &[&str]) -> Users {
+        Users { revision, all: names.iter().map(|name| (name.to_string(), User::default())).collect() }
+    }
+
+    #[test]
+    fn only_a_ring_that_never_had_users_gets_those_of_a_backup() {
+        let step = |found| UsersStep::of(Some(&users(1, &["jobs"])), &found, true);
+        assert_eq!(step(users(0, &[])), UsersStep::Restore);
+        assert_eq!(step(users(1, &["web"])), UsersStep::Keep);
+        assert_eq!(step(users(2, &[])), UsersStep::Keep);
+    }
+
+    #[test]
+    fn restore_opens_no_keys_to_all_clients_with_a_certificate() {
+        let limited = users(1, &[CERTIFIED]);
+        let new = users(0, &[]);
+        assert_eq!(UsersStep::of(None, &new, true), UsersStep::Refuse);
+        assert_eq!(UsersStep::of(Some(&limited), &users(1, &["web"]), true), UsersStep::Refuse);
+        assert_eq!(UsersStep::of(None, &limited, true), UsersStep::Keep);
+        assert_eq!(UsersStep::of(None, &new, false), UsersStep::Keep);
+        assert_eq!(UsersStep::of(Some(&new), &new, true), UsersStep::Keep);
+    }
 }

@@ -2,7 +2,7 @@
 
 use super::{Driver, Refused, drop_all};
 use crate::mutants::{Mutant, planted};
-use crate::replica::snapshots::{BARRIER, SnapshotAnswer, SnapshotAsk, SnapshotId};
+use crate::replica::snapshots::{BARRIER, Priority, SnapshotAnswer, SnapshotAsk, SnapshotId};
 use crate::request::quorum::{Consistency, OwnerSet, Owners, all_meet};
 use crate::ring::layout::Layout;
 use crate::ring::node::NodeId;
@@ -16,13 +16,17 @@ use std::time::Duration;
 const PATIENCE: Duration = Duration::from_millis(200);
 
 /// Makes one attempt. Returns the snapshots that count, which cover all segments.
-pub async fn take(driver: &impl Driver, layout: &Layout) -> Result<BTreeMap<NodeId, SnapshotId>, Refused> {
+pub async fn take(
+    driver: &impl Driver,
+    layout: &Layout,
+    priority: Priority,
+) -> Result<BTreeMap<NodeId, SnapshotId>, Refused> {
     let sets = owner_sets(layout);
     // This opens the connections, and no barrier has to wait for a member that is down.
     let ready = ask_all(driver, &sets, layout.ids().map(|node| (node, SnapshotAsk::Ping)), PATIENCE).await;
     check(&sets, &ready)?;
 
-    let raise = SnapshotAsk::Raise(layout.ring, layout.epoch);
+    let raise = SnapshotAsk::Raise(layout.ring, layout.epoch, priority);
     let asks = agreeing(&ready).map(|node| (node, raise.clone()));
     // The other half of a barrier's time is for the request to lift it.
     let raised = ask_all(driver, &sets, asks, BARRIER / 2).await;

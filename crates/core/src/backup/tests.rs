@@ -1,5 +1,6 @@
 //! What the simulator's schedules hardly ever reach.
 
+use super::export::{Bookmark, Output, Stopped};
 use super::*;
 use crate::mutants::plant;
 use crate::record::Version;
@@ -8,7 +9,7 @@ use crate::record::intent::{AttemptId, Intent, is_decision};
 use crate::replica::Replica;
 use crate::replica::engine::memory::MemoryEngine;
 use crate::replica::engine::{Engine, Entry, Sender};
-use crate::replica::snapshots::KEPT_FOR;
+use crate::replica::snapshots::{KEPT_FOR, Priority};
 use crate::ring::token::Token;
 use crate::testing::ring_of;
 use futures_util::FutureExt;
@@ -62,9 +63,24 @@ impl Rig {
 
     /// Makes a backup, and returns its values.
     fn backup(&self) -> Vec<Bytes> {
-        run(self, self.layout.ring, Fallback::Fail).now_or_never().unwrap().unwrap();
+        run(self, self, self.layout.ring, Fallback::Fail).now_or_never().unwrap().unwrap();
         let parts = self.parts.lock().unwrap();
         parts.values().flat_map(|part| &part.values).filter_map(|(_, record)| record.value.clone()).collect()
+    }
+
+    /// Runs an export, or continues the one in this file.
+    fn export(&self, file: &mut File, consistency: Consistency) -> Result<(), Stopped<()>> {
+        let wanted =
+            Wanted { ring: self.layout.ring, selection: Selection::all(), consistency, retry_for: RETRY_FOR };
+        let bookmark = file.bookmark.clone();
+        export::run(self, file, &wanted, Fallback::Fail, bookmark).now_or_never().unwrap()
+    }
+
+    /// Exports the first of two keys, and is then interrupted.
+    fn interrupted_export(&self) -> File {
+        let mut file = File { has_room_for: 1, ..File::default() };
+        assert!(matches!(self.export(&mut file, Consistency::Quorum), Err(Stopped::Output(()))));
+        File { has_room_for: 2, ..file }
     }
 }
 
@@ -92,10 +108,7 @@ impl Driver for Rig {
     }
 }
 
-impl Tool for Rig {
-    type Writer = Part;
-    type Error = Infallible;
-
+impl Nodes for Rig {
     fn page_bytes(&self) -> usize {
         1000
     }
@@ -104,8 +117,17 @@ impl Tool for Rig {
         if !self.takes_snapshots {
             return Err(Refused::ForGood("it is too old".into()));
         }
-        Ok(Snapshots { layout: self.layout.clone(), time_ms: 0, ids: take(self, &self.layout).await? })
+        Ok(Snapshots {
+            layout: self.layout.clone(),
+            time_ms: 0,
+            ids: take(self, &self.layout, Priority::Admin).await?,
+        })
     }
+}
+
+impl Tool for Rig {
+    type Writer = Part;
+    type Error = Infallible;
 
     fn begins_again(&self, why: &Refused) {
         panic!("{why}");
@@ -136,6 +158,44 @@ impl Tool for Rig {
 
     fn publish(&self, source: &Source) -> Result<(), Infallible> {
         self.published.lock().unwrap().push(source.is_one_moment);
+        Ok(())
+    }
+}
+
+/// The output of an export.
+#[derive(Default)]
+struct File {
+    values: Vec<Bytes>,
+    has_room_for: usize,
+    bookmark: Option<Bookmark>,
+}
+
+impl Output for File {
+    type Error = ();
+
+    fn is_resumable(&self) -> bool {
+        true
+    }
+
+    fn can_discard(&self) -> bool {
+        true
+    }
+
+    fn discard(&mut self) -> Result<(), ()> {
+        self.values.clear();
+        Ok(())
+    }
+
+    fn write(
+        &mut self,
+        records: Vec<(Bytes, Record)>,
+        bookmark: impl FnOnce() -> Bookmark,
+    ) -> Result<(), ()> {
+        if self.values.len() + records.len() > self.has_room_for {
+            return Err(());
+        }
+        self.values.extend(records.into_iter().filter_map(|(_, record)| record.value));
+        self.bookmark = Some(bookmark());
         Ok(())
     }
 }
@@ -181,7 +241,7 @@ fn all_keys_of_a_transaction_follow_one_reading_of_its_decision() {
 #[test]
 fn a_backup_without_snapshots_scans_only_if_it_may() {
     let rig = Rig { takes_snapshots: false, ..Rig::new() };
-    let backup = |fallback| run(&rig, rig.layout.ring, fallback).now_or_never().unwrap();
+    let backup = |fallback| run(&rig, &rig, rig.layout.ring, fallback).now_or_never().unwrap();
     assert!(matches!(backup(Fallback::Fail), Err(Failed::Ring(_))));
     assert!(matches!(backup(Fallback::Scan), Ok(None)));
     assert_eq!(*rig.published.lock().unwrap(), [false]);
@@ -190,7 +250,7 @@ fn a_backup_without_snapshots_scans_only_if_it_may() {
 #[test]
 fn a_scan_that_ends_after_a_forced_removal_replaces_no_backup() {
     let (rig, before) = (Rig::new(), RingId(2));
-    let ran = run(&rig, before, Fallback::Scan).now_or_never().unwrap();
+    let ran = run(&rig, &rig, before, Fallback::Scan).now_or_never().unwrap();
     assert!(matches!(ran, Err(Failed::ForcedRemoval)), "{ran:?}");
     assert!(rig.published.lock().unwrap().is_empty());
 }
@@ -211,4 +271,54 @@ fn nodes_keep_their_snapshots_while_a_slow_tool_needs_none_of_them() {
         (0..).map(|key: u32| key.to_string()).find(|key| rig.layout.segment(key.as_bytes()).0 == 7).unwrap();
     rig.store(&rig.owners(&last), last.clone(), &value("last"));
     assert_eq!(rig.backup(), ["last"]);
+}
+
+#[test]
+fn resumed_export_keeps_its_moment_or_begins_again() {
+    let resumed = |are_snapshots_gone: bool| {
+        let rig = Rig::new();
+        let store = |record: Record| ["a", "b"].map(|key| rig.store(&rig.owners(key), key, &record));
+        store(value("old"));
+        let mut file = rig.interrupted_export();
+        store(Record::value(Version { hlc: 6, node: 1 }, "new"));
+        if are_snapshots_gone {
+            *rig.now.lock().unwrap() += KEPT_FOR;
+        }
+        rig.export(&mut file, Consistency::Quorum).map(|()| file.values).ok()
+    };
+    assert_eq!(resumed(false).unwrap(), ["old", "old"]);
+    assert_eq!(resumed(true).unwrap(), ["new", "new"]);
+    plant(Some(Mutant::ExportOfTwoMoments));
+    assert_eq!(resumed(true), None, "the file has no room for a third value");
+}
+
+#[test]
+fn resumed_export_follows_the_decisions_of_its_first_run() {
+    let resumed = || {
+        let mut rig = Rig::new();
+        let attempt = AttemptId(7);
+        let intent = Intent { attempt, old: value("old"), new: value("new") }.to_record();
+        for key in ["a", "b"] {
+            rig.store(&rig.owners(key), key, &intent);
+        }
+        let owners = rig.layout.read_owners(rig.layout.segment(&attempt.decision()));
+        rig.store(&owners[..1], attempt.decision(), &value("committed"));
+        rig.store(&owners[1..2], attempt.decision(), &Record::tombstone(Version { hlc: 1, node: 1 }));
+        rig.lost_soon = Some((owners[0], AtomicBool::new(false)));
+        let mut file = rig.interrupted_export();
+        rig.export(&mut file, Consistency::Quorum).unwrap();
+        file.values
+    };
+    assert_eq!(resumed(), ["new", "new"]);
+    plant(Some(Mutant::DecisionsForgottenOnResume));
+    assert_eq!(resumed(), ["new", "old"]);
+}
+
+#[test]
+fn export_at_all_has_a_value_that_only_one_owner_has() {
+    let rig = Rig::new();
+    rig.store(&rig.owners("k")[2..], "k", &value("written at one"));
+    let mut file = File { has_room_for: 1, ..File::default() };
+    rig.export(&mut file, Consistency::All).unwrap();
+    assert_eq!(file.values, ["written at one"]);
 }

@@ -182,6 +182,21 @@ pub trait Snapshot: Send + Sync {
     /// Like [`Engine::scan`], but it also says whether the slot ends there. May wait for the disk.
     fn scan(&self, slot: Slot, from: Bound<&[u8]>, max_bytes: usize) -> Result<ScanPage, StorageError>;
 
+    /// Like [`scan`](Snapshot::scan), but it ends before the first key that lacks the prefix. The default reads beyond
+    /// that all the same.
+    fn page(
+        &self,
+        slot: Slot,
+        prefix: &[u8],
+        from: Bound<&[u8]>,
+        max_bytes: usize,
+    ) -> Result<ScanPage, StorageError> {
+        let mut page = self.scan(slot, from, max_bytes)?;
+        page.last |= page.records.last().is_some_and(|(key, _)| !key.starts_with(prefix));
+        page.records.retain(|(key, _)| key.starts_with(prefix));
+        Ok(page)
+    }
+
     /// The digest of a slot. May wait for the disk.
     fn digest(&self, slot: Slot) -> Result<Digest, StorageError>;
 

@@ -3,6 +3,9 @@
 //! While a barrier is raised, the replica's driver holds writes back, see [`Replica::barrier_until`]. No promise depends
 //! on that: the replica counts all changes of its records and its layout, and drops the snapshot if there was one before
 //! the barrier is lifted. So a driver that is late or forgets a kind of write only makes an attempt fail.
+//!
+//! A barrier delays the writes of all clients, and a snapshot takes space. So those of users have a lower [`Priority`]:
+//! their rate is limited, they never replace an administrator's, and they are dropped first when space is short.
 
 use super::digest::Digest;
 use super::engine::{Engine, Snapshot, StorageError};
@@ -13,6 +16,7 @@ use crate::request::question::{ScanPage, Stretch};
 use crate::ring::layout::Layout;
 use crate::ring::node::{Moment, NodeId, RingId};
 use crate::ring::token::{Epoch, Segment, Slot};
+use bytes::Bytes;
 use std::ops::Bound;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
@@ -32,8 +36,30 @@ pub const KEPT_FOR: Duration = Duration::from_secs(600);
 /// The same for one whose barrier was never lifted.
 const AWAITS_LIFTING_FOR: Duration = Duration::from_secs(10);
 
-/// The most snapshots of a node. A further one replaces the one that has been unused longest.
-const MOST_KEPT: usize = 4;
+/// The most snapshots of each [`Priority`]. A further one replaces the one that has been unused longest, or has to wait
+/// while all are in use.
+const MAX_KEPT: usize = 8;
+
+/// A snapshot is in use for this long after a request for it. A backup retries for longer than that.
+const IN_USE_FOR: Duration = Duration::from_secs(2);
+
+/// All users together get one barrier in this time, on average. Even slow barriers then leave writes most of the time.
+const USER_BARRIER_INTERVAL: Duration = Duration::from_millis(500);
+
+/// How many barriers they get in a row after a pause, so that a script with some exports doesn't wait.
+const USER_BARRIER_BURST: u32 = 20;
+
+/// If so many segments in a row have records with a prefix, few others can be empty. That saves the other seeks.
+const DENSE: usize = 16;
+
+/// For whom a snapshot is taken.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Priority {
+    /// A client with limited rights.
+    User,
+    /// An administrator, or any client of a ring without TLS.
+    Admin,
+}
 
 /// Names a snapshot among all that its node ever takes. It is random, and chosen by that node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -45,11 +71,11 @@ pub enum SnapshotAsk {
     /// Only answer.
     Ping,
     /// Raise a barrier and take a snapshot, if this layout is installed.
-    Raise(RingId, Epoch),
+    Raise(RingId, Epoch, Priority),
     /// Lift the barrier. If anything has changed behind it, this fails and drops the snapshot.
     Lift(SnapshotId),
-    /// Return the digests of the snapshot.
-    Digests(SnapshotId),
+    /// Return the digests of the snapshot. A segment without any record with this prefix may count as empty.
+    Digests(SnapshotId, Bytes),
     /// Return a page of it, forwards and with values.
     Page(SnapshotId, Stretch),
     /// Drop it.
@@ -79,11 +105,14 @@ pub(super) struct Shelf {
     /// The snapshot behind the last barrier, and the number of changes before it. Locked while one is taken.
     raised: Mutex<Option<(Kept, u64)>>,
     kept: Mutex<Vec<Kept>>,
+    /// When users will have their whole burst of barriers again, in microseconds of the steady clock.
+    burst_restored_at: AtomicU64,
 }
 
 #[derive(Clone)]
 struct Kept {
     id: SnapshotId,
+    priority: Priority,
     snapshot: Arc<dyn Snapshot>,
     layout: Arc<Layout>,
     lost: Arc<Lost>,
@@ -96,6 +125,28 @@ impl Kept {
         let is_whole = |slot: &Slot| !self.lost.slots.contains(slot) || planted(Mutant::LostSegmentSaved);
         self.layout.slot(me, segment).filter(is_whole)
     }
+
+    fn is_in_use(&self, now: Moment) -> bool {
+        now < self.used_at + IN_USE_FOR
+    }
+
+    /// See [`SnapshotAsk::Digests`].
+    fn digests(&self, me: NodeId, prefix: &[u8]) -> Result<Vec<(Segment, Digest)>, StorageError> {
+        let mut digests = Vec::new();
+        let mut in_a_row = 0;
+        for slot in self.layout.segments.all().filter_map(|segment| self.slot(me, segment)) {
+            let mut digest = self.snapshot.digest(slot)?;
+            if !prefix.is_empty() && in_a_row < DENSE {
+                in_a_row += 1;
+                if self.snapshot.page(slot, prefix, Bound::Included(prefix), 0)?.records.is_empty() {
+                    digest = Digest::default();
+                    in_a_row = 0;
+                }
+            }
+            digests.push((slot.segment, digest));
+        }
+        Ok(digests)
+    }
 }
 
 impl std::fmt::Debug for Shelf {
@@ -106,6 +157,15 @@ impl std::fmt::Debug for Shelf {
 
 fn no_snapshot(why: &'static str) -> Refusal {
     StorageError::NoSnapshot { why }.into()
+}
+
+/// The position of the snapshot that a new one would replace.
+fn next_replaced(all: &[Kept], priority: Priority) -> Option<usize> {
+    let same = (0..all.len()).filter(|at| all[*at].priority == priority);
+    if same.clone().count() < MAX_KEPT {
+        return None;
+    }
+    same.min_by_key(|at| all[*at].used_at)
 }
 
 impl Shelf {
@@ -137,10 +197,30 @@ impl Shelf {
             return Err(no_snapshot("the nodes answer each other too slowly, so it had to go on writing"));
         }
         let mut all = self.kept();
+        let _freed_without_the_lock = next_replaced(&all, kept.priority).map(|at| all.remove(at));
         all.push(Kept { used_at: now, ..kept });
-        all.sort_by_key(|kept| kept.used_at);
-        let _freed_without_the_lock = (all.len() > MOST_KEPT).then(|| all.remove(0));
         drop(all);
+        Ok(())
+    }
+
+    /// Fails if a new snapshot has to wait. The caller has locked `raised`, which is the `unlifted` snapshot.
+    fn admit(&self, priority: Priority, unlifted: Option<&Kept>, now: Moment) -> Result<(), Refusal> {
+        let all = self.kept();
+        if next_replaced(&all, priority).is_some_and(|at| all[at].is_in_use(now)) {
+            return Err(no_snapshot("too many backups and exports are running"));
+        }
+        if priority == Priority::Admin {
+            return Ok(());
+        }
+        if unlifted.is_some_and(|kept| kept.priority == Priority::Admin && kept.is_in_use(now)) {
+            return Err(no_snapshot("it is taking a snapshot for another backup"));
+        }
+        let restored_at = Moment::from_micros(self.burst_restored_at.load(Ordering::SeqCst));
+        let restored_at = restored_at.max(now) + USER_BARRIER_INTERVAL;
+        if restored_at > now + USER_BARRIER_INTERVAL * USER_BARRIER_BURST {
+            return Err(no_snapshot("users have asked for too many snapshots in the last seconds"));
+        }
+        self.burst_restored_at.store(restored_at.as_micros() as u64, Ordering::SeqCst);
         Ok(())
     }
 
@@ -171,16 +251,14 @@ impl<E: Engine> Replica<E> {
     ) -> Result<SnapshotAnswer, Refusal> {
         match ask {
             SnapshotAsk::Ping => Ok(SnapshotAnswer::Done),
-            SnapshotAsk::Raise(ring, epoch) => {
+            SnapshotAsk::Raise(ring, epoch, priority) => {
                 let until = now + BARRIER + 2 * round_trip;
-                self.raise((*ring, *epoch), fresh, now, until).map(|()| SnapshotAnswer::Raised(fresh))
+                self.raise((*ring, *epoch), fresh, *priority, now, until)?;
+                Ok(SnapshotAnswer::Raised(fresh))
             }
             SnapshotAsk::Lift(id) => self.shelf.lift(*id, now).map(|()| SnapshotAnswer::Done),
-            SnapshotAsk::Digests(id) => {
-                let kept = self.shelf.used(*id, now)?;
-                let slots = kept.layout.segments.all().filter_map(|segment| kept.slot(self.me, segment));
-                let digests = slots.map(|slot| Ok((slot.segment, kept.snapshot.digest(slot)?)));
-                Ok(SnapshotAnswer::Digests(digests.collect::<Result<_, StorageError>>()?))
+            SnapshotAsk::Digests(id, prefix) => {
+                Ok(SnapshotAnswer::Digests(self.shelf.used(*id, now)?.digests(self.me, prefix)?))
             }
             SnapshotAsk::Page(id, stretch) => {
                 self.snapshot_page(&self.shelf.used(*id, now)?, stretch).map(SnapshotAnswer::Page)
@@ -213,17 +291,32 @@ impl<E: Engine> Replica<E> {
         }
     }
 
-    /// Drops the snapshots that take space, because it is short. Returns whether there were any. It frees them under a
-    /// lock, so a second caller finds their space free.
+    /// Drops the snapshots that take space, because it is short: those of users, or else those of administrators. Returns
+    /// whether there were any. It frees them under a lock, so a second caller finds their space free.
     pub fn drop_large_snapshots(&self) -> bool {
-        // A node that has answered too late is never asked to lift its barrier.
-        let takes_space = |(kept, _): &mut (Kept, u64)| kept.snapshot.takes_space();
         let mut all = self.shelf.kept();
-        let unlifted = self.shelf.raised().is_ok_and(|mut raised| raised.take_if(takes_space).is_some());
-        all.extract_if(.., |kept| kept.snapshot.takes_space()).count() > 0 || unlifted
+        for priority in [Priority::User, Priority::Admin] {
+            let is_large = |kept: &Kept| kept.priority == priority && kept.snapshot.takes_space();
+            // A node that has answered too late is never asked to lift its barrier.
+            let unlifted = self
+                .shelf
+                .raised()
+                .is_ok_and(|mut raised| raised.take_if(|(kept, _)| is_large(kept)).is_some());
+            if all.extract_if(.., |kept| is_large(kept)).count() > 0 || unlifted {
+                return true;
+            }
+        }
+        false
     }
 
-    fn raise(&self, at: (RingId, Epoch), id: SnapshotId, now: Moment, until: Moment) -> Result<(), Refusal> {
+    fn raise(
+        &self,
+        at: (RingId, Epoch),
+        id: SnapshotId,
+        priority: Priority,
+        now: Moment,
+        until: Moment,
+    ) -> Result<(), Refusal> {
         let mut raised = self.shelf.raised()?;
         // One barrier must not prolong another, or writes could wait for ever.
         if self.barrier_until().is_some_and(|until| now < until) {
@@ -232,8 +325,9 @@ impl<E: Engine> Replica<E> {
         if self.is_exhausted() {
             return Err(no_snapshot("its disk is full"));
         }
+        self.shelf.admit(priority, raised.as_ref().map(|(kept, _)| kept), now)?;
         self.shelf.barrier_until.store(until.as_micros() as u64, Ordering::SeqCst);
-        let taken = self.take_snapshot(at, id, now);
+        let taken = self.take_snapshot(at, id, priority, now);
         *raised = Some(taken.inspect_err(|_| self.shelf.barrier_until.store(0, Ordering::SeqCst))?);
         Ok(())
     }
@@ -242,6 +336,7 @@ impl<E: Engine> Replica<E> {
         &self,
         at: (RingId, Epoch),
         id: SnapshotId,
+        priority: Priority,
         now: Moment,
     ) -> Result<(Kept, u64), Refusal> {
         let _no_writes = self.writing.write().unwrap_or_else(PoisonError::into_inner);
@@ -249,8 +344,14 @@ impl<E: Engine> Replica<E> {
         if (layout.ring, layout.epoch) != at && !planted(Mutant::SnapshotAtAnyEpoch) {
             return Err(no_snapshot("the ring has just changed"));
         }
-        let kept =
-            Kept { id, layout, lost: self.lost.load_full(), snapshot: self.engine.snapshot()?, used_at: now };
+        let kept = Kept {
+            id,
+            priority,
+            layout,
+            lost: self.lost.load_full(),
+            snapshot: self.engine.snapshot()?,
+            used_at: now,
+        };
         Ok((kept, self.shelf.changes.load(Ordering::SeqCst)))
     }
 
@@ -259,11 +360,9 @@ impl<E: Engine> Replica<E> {
         let slot = kept.slot(self.me, *segment).ok_or(Refusal::NotHeld(*segment))?;
         let from = if after < prefix { Bound::Included(&prefix[..]) } else { Bound::Excluded(&after[..]) };
         let mut page = match planted(Mutant::LiveRecordsSaved) {
-            true => self.engine.snapshot()?.scan(slot, from, *max_bytes)?,
-            false => kept.snapshot.scan(slot, from, *max_bytes)?,
+            true => self.engine.snapshot()?.page(slot, prefix, from, *max_bytes)?,
+            false => kept.snapshot.page(slot, prefix, from, *max_bytes)?,
         };
-        page.last |= page.records.last().is_some_and(|(key, _)| !key.starts_with(prefix));
-        page.records.retain(|(key, _)| key.starts_with(prefix));
         for (key, record) in &mut page.records {
             record.promised = None;
             if record.is_lost() {
@@ -300,8 +399,21 @@ mod tests {
     }
 
     /// The id of its snapshot is the time in milliseconds.
+    fn raises_for(replica: &Tested, priority: Priority, now: Moment) -> bool {
+        does(replica, SnapshotAsk::Raise(replica.layout().ring, replica.layout().epoch, priority), now)
+    }
+
     fn raises(replica: &Tested, now: Moment) -> bool {
-        does(replica, SnapshotAsk::Raise(replica.layout().ring, replica.layout().epoch), now)
+        raises_for(replica, Priority::Admin, now)
+    }
+
+    fn takes(replica: &Tested, priority: Priority, ms: u64) -> bool {
+        let now = Moment::from_millis(ms);
+        raises_for(replica, priority, now) && does(replica, SnapshotAsk::Lift(SnapshotId(ms)), now)
+    }
+
+    fn kept(replica: &Tested) -> Vec<u64> {
+        replica.shelf.kept().iter().map(|kept| kept.id.0).collect()
     }
 
     fn write(replica: &Tested) {
@@ -317,7 +429,7 @@ mod tests {
             meanwhile(&replica);
             let has_lasted = does(&replica, SnapshotAsk::Lift(SnapshotId(0)), T0 + 10 * BARRIER);
             assert_eq!(replica.barrier_until(), None);
-            assert_eq!(does(&replica, SnapshotAsk::Digests(SnapshotId(0)), T0), has_lasted);
+            assert_eq!(does(&replica, SnapshotAsk::Digests(SnapshotId(0), Bytes::new()), T0), has_lasted);
             has_lasted
         };
         assert!(lasts(|_| ()));
@@ -344,14 +456,13 @@ mod tests {
     #[test]
     fn snapshots_are_dropped_if_they_are_too_many_or_unused_or_take_space() {
         let replica = replica();
-        let left = || Vec::from_iter(replica.shelf.kept().iter().map(|kept| kept.id.0));
-        for ms in 0..=MOST_KEPT as u64 {
-            let now = Moment::from_millis(ms);
-            assert!(raises(&replica, now) && does(&replica, SnapshotAsk::Lift(SnapshotId(ms)), now));
-        }
-        assert_eq!(left(), [1, 2, 3, 4]);
-        assert!(does(&replica, SnapshotAsk::Digests(SnapshotId(2)), KEPT_FOR));
-        replica.drop_unused_snapshots(KEPT_FOR + Moment::from_secs(1));
+        let left = || kept(&replica);
+        assert!((0..MAX_KEPT as u64).all(|ms| takes(&replica, Priority::Admin, ms)));
+        assert!(!takes(&replica, Priority::Admin, 1_000), "all are in use");
+        assert!(takes(&replica, Priority::Admin, 3_000));
+        assert_eq!(left(), [1, 2, 3, 4, 5, 6, 7, 3_000]);
+        assert!(does(&replica, SnapshotAsk::Digests(SnapshotId(2), Bytes::new()), KEPT_FOR));
+        replica.drop_unused_snapshots(KEPT_FOR + Moment::from_secs(3));
         assert!(!replica.drop_large_snapshots());
         assert_eq!(left(), [2]);
         write(&replica);
@@ -359,5 +470,31 @@ mod tests {
         assert!(raises(&replica, KEPT_FOR));
         write(&replica);
         assert!(replica.drop_large_snapshots() && !replica.drop_large_snapshots());
+    }
+
+    #[test]
+    fn snapshots_of_users_never_displace_that_of_an_administrator() {
+        let replica = replica();
+        assert!(raises(&replica, T0));
+        assert!(!takes(&replica, Priority::User, 1_000), "its barrier may still be lifted");
+        assert!(does(&replica, SnapshotAsk::Lift(SnapshotId(0)), Moment::from_secs(1)));
+        assert!((2..100).all(|second| takes(&replica, Priority::User, 1_000 * second)));
+        assert_eq!(kept(&replica).len(), 1 + MAX_KEPT);
+        write(&replica);
+        assert!(replica.drop_large_snapshots());
+        assert_eq!(kept(&replica), [0]);
+    }
+
+    #[test]
+    fn only_the_barriers_of_users_are_limited_in_rate() {
+        let in_a_minute = |priority| {
+            let replica = replica();
+            let takes_and_drops = |ms: &u64| {
+                takes(&replica, priority, *ms) && does(&replica, SnapshotAsk::Drop(SnapshotId(*ms)), T0)
+            };
+            (0..=60_000).step_by(10).filter(takes_and_drops).count()
+        };
+        assert_eq!(in_a_minute(Priority::Admin), 6_001);
+        assert_eq!(in_a_minute(Priority::User), 120 + USER_BARRIER_BURST as usize);
     }
 }

@@ -32,7 +32,7 @@ use thrifty_core::record::Record;
 use thrifty_core::record::clock::Clock;
 use thrifty_core::replica::engine::StorageError;
 use thrifty_core::replica::engine::memory::MemoryEngine;
-use thrifty_core::replica::snapshots::{BARRIER, SnapshotAnswer, SnapshotAsk, SnapshotId};
+use thrifty_core::replica::snapshots::{BARRIER, Priority, SnapshotAnswer, SnapshotAsk, SnapshotId};
 use thrifty_core::replica::{Refusal, Replica};
 use thrifty_core::ring::layout::{Layout, Phase};
 use thrifty_core::ring::node::{Moment, NodeId, RingId};
@@ -131,6 +131,7 @@ impl Backups {
             for pair in self.published.windows(2).step_by(self.published.len() / RESTORED + 1) {
                 restores::check_one(&pair[1], &mut rng)?;
                 restores::check_two(&pair[0], &pair[1])?;
+                restores::check_plain(&pair[0], &pair[1])?;
             }
         }
         for Published { known: Known { time, possible, mut deals, .. }, values, latest_ms, .. } in
@@ -215,7 +216,7 @@ pub(crate) async fn run(shell: Arc<Shell>, folder: Arc<Mutex<Folder>>) {
             shell.count(Kind::FolderRefused, 1);
             continue;
         }
-        let ran = backup::run(&tool, found.ring, Fallback::Fail).await;
+        let ran = backup::run(&tool, &tool, found.ring, Fallback::Fail).await;
         let Ok(Some(Snapshots { layout, ids, time_ms })) = ran else { continue };
         tool.shell.count(Kind::BackedUpAhead, (mishaps.ahead_ms > 0).into());
         tool.shell.count(Kind::BackedUp, 1);
@@ -225,7 +226,7 @@ pub(crate) async fn run(shell: Arc<Shell>, folder: Arc<Mutex<Folder>>) {
             // The clocks are corrected. The clients would change nearly every part before new snapshots are taken.
             let unchanged = Mutex::new(Some(Snapshots { layout, ids, time_ms: time_ms - mishaps.ahead_ms }));
             let tool = Tool { mishaps: Mishaps::default(), unchanged, ..tool };
-            let _may_fail = backup::run(&tool, found.ring, Fallback::Fail).await;
+            let _may_fail = backup::run(&tool, &tool, found.ring, Fallback::Fail).await;
         }
     }
 }
@@ -264,10 +265,7 @@ impl backup::Driver for Tool {
     }
 }
 
-impl backup::Tool for Tool {
-    type Writer = (usize, Part);
-    type Error = Infallible;
-
+impl backup::Nodes for Tool {
     fn page_bytes(&self) -> usize {
         upkeep::Driver::settings(&*self.shell).page_bytes
     }
@@ -283,9 +281,14 @@ impl backup::Tool for Tool {
         let layout = if is_stranger { self.stranger.layout() } else { self.shell.replica().layout() };
         let time_ms = self.shell.time_ms() + self.mishaps.ahead_ms;
         self.awaits_moment.store(true, Ordering::Relaxed);
-        let ids = backup::take(self, &layout).await?;
+        let ids = backup::take(self, &layout, Priority::Admin).await?;
         Ok(Snapshots { layout, time_ms, ids })
     }
+}
+
+impl backup::Tool for Tool {
+    type Writer = (usize, Part);
+    type Error = Infallible;
 
     fn begins_again(&self, _: &Refused) {
         self.shell.count(Kind::BackupBegunAgain, 1);
@@ -357,7 +360,7 @@ impl Process {
         }
         let round_trip = self.topology.as_ref().map(|it| it.round_trip()).unwrap_or_default();
         let answer = self.replica.answer_backup(ask, SnapshotId(env.fresh()), round_trip, env.moment());
-        let is_read = matches!(ask, SnapshotAsk::Digests(_) | SnapshotAsk::Page(..));
+        let is_read = matches!(ask, SnapshotAsk::Digests(..) | SnapshotAsk::Page(..));
         let answer = answer.map_err(|why| match why {
             Refusal::Storage(StorageError::NoSnapshot { .. }) if is_read => Refused::ForGood(why.to_string()),
             _ => Refused::ForNow(why.to_string()),

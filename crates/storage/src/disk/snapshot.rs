@@ -91,6 +91,16 @@ impl Data {
 
 impl Snapshot for DiskSnapshot {
     fn scan(&self, slot: Slot, from: Bound<&[u8]>, max_bytes: usize) -> Result<ScanPage, StorageError> {
+        self.page(slot, &[], from, max_bytes)
+    }
+
+    fn page(
+        &self,
+        slot: Slot,
+        key_prefix: &[u8],
+        from: Bound<&[u8]>,
+        max_bytes: usize,
+    ) -> Result<ScanPage, StorageError> {
         let Data { records, journal, .. } = &*self.data;
         let start = match from {
             Bound::Unbounded => Bound::Included(prefix(slot).to_vec()),
@@ -99,7 +109,11 @@ impl Snapshot for DiskSnapshot {
         let (mut found, mut left, mut last) = (Vec::new(), max_bytes, true);
         for next in records.tree.range_of(&self.flushed()?.tables, (start, end_of(slot))) {
             let (stored_key, stored) = next?;
-            let size = size(split_stored_key(&stored_key)?.1, &stored);
+            let key = split_stored_key(&stored_key)?.1;
+            if !key.starts_with(key_prefix) {
+                break;
+            }
+            let size = size(key, &stored);
             if size > left && !found.is_empty() {
                 last = false;
                 break;

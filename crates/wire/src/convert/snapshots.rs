@@ -3,15 +3,16 @@
 use super::{
     Malformed, digest, id_bytes, layout_bytes, layout_from_bytes, node_id, page, page_to, ring_id, segment,
 };
-use super::{stretch, stretch_to};
+use super::{prefix, stretch, stretch_to};
 use crate::store as sp;
 use crate::store::ask_snapshot_request::Ask;
 use crate::store::ask_snapshot_response::Answer;
 use std::sync::Arc;
-use thrifty_core::backup::{Refused, Snapshots};
+use thrifty_core::backup::{Refused, Selection, Snapshots};
 use thrifty_core::record::clock::Stamp;
 use thrifty_core::replica::digest::Digest;
-use thrifty_core::replica::snapshots::{SnapshotAnswer, SnapshotAsk, SnapshotId};
+use thrifty_core::replica::snapshots::{Priority, SnapshotAnswer, SnapshotAsk, SnapshotId};
+use thrifty_core::ring::layout::Layout;
 use thrifty_core::ring::node::NodeId;
 use thrifty_core::ring::token::Segment;
 use tonic::{Code, Status};
@@ -21,9 +22,10 @@ pub fn snapshot_ask(request: &sp::AskSnapshotRequest) -> Result<SnapshotAsk, Mal
     let id = SnapshotId(request.snapshot);
     Ok(match request.ask.clone().ok_or(Malformed::Missing("what to do"))? {
         Ask::Ping(_) => SnapshotAsk::Ping,
-        Ask::Raise(raise) => SnapshotAsk::Raise(ring_id(&raise.ring_id)?, raise.epoch),
+        Ask::Raise(raise) => SnapshotAsk::Raise(ring_id(&raise.ring_id)?, raise.epoch, Priority::Admin),
+        Ask::RaiseForUser(raise) => SnapshotAsk::Raise(ring_id(&raise.ring_id)?, raise.epoch, Priority::User),
         Ask::Lift(_) => SnapshotAsk::Lift(id),
-        Ask::Digests(_) => SnapshotAsk::Digests(id),
+        Ask::Digests(_) => SnapshotAsk::Digests(id, selection(request.keys.clone())?.prefix),
         Ask::Page(page) => SnapshotAsk::Page(id, stretch(page)?.1),
         Ask::Drop(_) => SnapshotAsk::Drop(id),
     })
@@ -32,17 +34,36 @@ pub fn snapshot_ask(request: &sp::AskSnapshotRequest) -> Result<SnapshotAsk, Mal
 /// The protobuf form.
 pub fn snapshot_ask_to(node: NodeId, ask: SnapshotAsk) -> sp::AskSnapshotRequest {
     let (none, nothing) = (SnapshotId(0), sp::Nothing {});
+    let mut keys = None;
     let (id, ask) = match ask {
         SnapshotAsk::Ping => (none, Ask::Ping(nothing)),
-        SnapshotAsk::Raise(ring, epoch) => {
-            (none, Ask::Raise(sp::Barrier { ring_id: id_bytes(ring.0), epoch }))
+        SnapshotAsk::Raise(ring, epoch, priority) => {
+            let barrier = sp::Barrier { ring_id: id_bytes(ring.0), epoch };
+            match priority {
+                Priority::Admin => (none, Ask::Raise(barrier)),
+                Priority::User => (none, Ask::RaiseForUser(barrier)),
+            }
         }
         SnapshotAsk::Lift(id) => (id, Ask::Lift(nothing)),
-        SnapshotAsk::Digests(id) => (id, Ask::Digests(nothing)),
+        SnapshotAsk::Digests(id, prefix) => {
+            keys = Some(sp::SnapshotKeys { prefix, one_database: false });
+            (id, Ask::Digests(nothing))
+        }
         SnapshotAsk::Page(id, stretch) => (id, Ask::Page(stretch_to(0, stretch))),
         SnapshotAsk::Drop(id) => (id, Ask::Drop(nothing)),
     };
-    sp::AskSnapshotRequest { to: id_bytes(node.0), passed_on: false, snapshot: id.0, ask: Some(ask) }
+    sp::AskSnapshotRequest { to: id_bytes(node.0), passed_on: false, snapshot: id.0, ask: Some(ask), keys }
+}
+
+/// The keys that a caller reads.
+pub fn selection(keys: Option<sp::SnapshotKeys>) -> Result<Selection, Malformed> {
+    let keys = keys.unwrap_or_default();
+    Ok(Selection { prefix: prefix(keys.prefix)?, is_one_database: keys.one_database })
+}
+
+/// The protobuf form.
+pub fn selection_to(selection: &Selection) -> sp::SnapshotKeys {
+    sp::SnapshotKeys { prefix: selection.prefix.clone(), one_database: selection.is_one_database }
 }
 
 /// A node's answer.
@@ -87,11 +108,12 @@ pub fn snapshots(response: sp::TakeSnapshotsResponse) -> Result<Snapshots, Malfo
     })
 }
 
-/// The protobuf form.
+/// The protobuf form. It lacks the users, which only administrators may see.
 pub fn snapshots_to(Snapshots { layout, time_ms, ids }: Snapshots) -> sp::TakeSnapshotsResponse {
     let taken =
         |(node, id): (NodeId, SnapshotId)| sp::TakenSnapshot { node: id_bytes(node.0), snapshot: id.0 };
     let snapshots = ids.into_iter().map(taken).collect();
+    let layout = Layout { users: Arc::default(), ..Layout::clone(&layout) };
     sp::TakeSnapshotsResponse { layout: layout_bytes(&layout).into(), time_ms, snapshots }
 }
 
@@ -101,9 +123,11 @@ pub fn refused(status: &Status) -> Refused {
         Code::Unimplemented if status.message().is_empty() => {
             Refused::ForGood("it runs version 0.3.0 or older, which has no snapshots".into())
         }
-        Code::Unimplemented | Code::PermissionDenied | Code::Unauthenticated | Code::NotFound => {
-            Refused::ForGood(status.message().into())
-        }
+        Code::Unimplemented
+        | Code::InvalidArgument
+        | Code::PermissionDenied
+        | Code::Unauthenticated
+        | Code::NotFound => Refused::ForGood(status.message().into()),
         _ => Refused::ForNow(status.message().into()),
     }
 }

@@ -963,12 +963,26 @@ pub struct ScrubResponse {
     pub waits: bool,
 }
 /// See StoreService.TakeSnapshots.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct TakeSnapshotsRequest {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TakeSnapshotsRequest {
+    /// The keys that the caller is going to read. It needs the right to read all of them.
+    #[prost(message, optional, tag = "1")]
+    pub keys: ::core::option::Option<SnapshotKeys>,
+}
+/// The keys that are read from snapshots. The default is all keys of all databases.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SnapshotKeys {
+    /// Only keys with this prefix.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub prefix: ::prost::bytes::Bytes,
+    /// Only keys of the database that the prefix is in, as in a scan.
+    #[prost(bool, tag = "2")]
+    pub one_database: bool,
+}
 /// See StoreService.TakeSnapshots.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct TakeSnapshotsResponse {
-    /// The layout at that moment: an encoded thrifty.location.v1.Layout.
+    /// The layout at that moment, without the users: an encoded thrifty.location.v1.Layout.
     #[prost(bytes = "bytes", tag = "1")]
     pub layout: ::prost::bytes::Bytes,
     /// The ring's time just before it, in milliseconds since 1970.
@@ -1000,8 +1014,12 @@ pub struct AskSnapshotRequest {
     /// The snapshot's id, unless the request is `ping` or `raise`.
     #[prost(fixed64, tag = "3")]
     pub snapshot: u64,
+    /// The keys that the caller reads. A segment without any record with their prefix may have the digest of an empty
+    /// one. A caller that is no administrator gets no other keys, and true digests only if it reads all keys.
+    #[prost(message, optional, tag = "10")]
+    pub keys: ::core::option::Option<SnapshotKeys>,
     /// What to do.
-    #[prost(oneof = "ask_snapshot_request::Ask", tags = "4, 5, 6, 7, 8, 9")]
+    #[prost(oneof = "ask_snapshot_request::Ask", tags = "4, 5, 6, 7, 8, 9, 11")]
     pub ask: ::core::option::Option<ask_snapshot_request::Ask>,
 }
 /// Nested message and enum types in `AskSnapshotRequest`.
@@ -1027,6 +1045,9 @@ pub mod ask_snapshot_request {
         /// Drop it.
         #[prost(message, tag = "9")]
         Drop(super::Nothing),
+        /// Like `raise`, for a caller that is no administrator. Versions up to 0.7.0 refuse this.
+        #[prost(message, tag = "11")]
+        RaiseForUser(super::Barrier),
     }
 }
 /// The layout that a member must have installed to take a snapshot.
@@ -2685,8 +2706,8 @@ pub mod store_service_client {
                 .insert(GrpcMethod::new("thrifty.store.v1.StoreService", "Scrub"));
             self.inner.server_streaming(req, path, codec).await
         }
-        /// For `storectl backup`: makes the members take snapshots of one moment. They hold their writes back for up to 50 ms.
-        /// After UNAVAILABLE, another attempt may succeed.
+        /// For `storectl backup` and `export`: makes the members take snapshots of one moment. They hold their writes back for
+        /// up to 50 ms, so only administrators may do this at any rate. After UNAVAILABLE, another attempt may succeed.
         pub async fn take_snapshots(
             &mut self,
             request: impl tonic::IntoRequest<super::TakeSnapshotsRequest>,
@@ -2713,8 +2734,8 @@ pub mod store_service_client {
                 );
             self.inner.unary(req, path, codec).await
         }
-        /// For `storectl backup`: asks one member about its snapshot. Any node passes the request on. NOT_FOUND if the member
-        /// doesn't have the snapshot any more.
+        /// For `storectl backup` and `export`: asks one member about its snapshot. Any node passes the request on. NOT_FOUND if
+        /// the member doesn't have the snapshot any more. Only administrators may ask for `ping`, a barrier or `lift`.
         pub async fn ask_snapshot(
             &mut self,
             request: impl tonic::IntoRequest<super::AskSnapshotRequest>,
@@ -2905,8 +2926,8 @@ pub mod store_service_server {
             &self,
             request: tonic::Request<super::ScrubRequest>,
         ) -> std::result::Result<tonic::Response<Self::ScrubStream>, tonic::Status>;
-        /// For `storectl backup`: makes the members take snapshots of one moment. They hold their writes back for up to 50 ms.
-        /// After UNAVAILABLE, another attempt may succeed.
+        /// For `storectl backup` and `export`: makes the members take snapshots of one moment. They hold their writes back for
+        /// up to 50 ms, so only administrators may do this at any rate. After UNAVAILABLE, another attempt may succeed.
         async fn take_snapshots(
             &self,
             request: tonic::Request<super::TakeSnapshotsRequest>,
@@ -2914,8 +2935,8 @@ pub mod store_service_server {
             tonic::Response<super::TakeSnapshotsResponse>,
             tonic::Status,
         >;
-        /// For `storectl backup`: asks one member about its snapshot. Any node passes the request on. NOT_FOUND if the member
-        /// doesn't have the snapshot any more.
+        /// For `storectl backup` and `export`: asks one member about its snapshot. Any node passes the request on. NOT_FOUND if
+        /// the member doesn't have the snapshot any more. Only administrators may ask for `ping`, a barrier or `lift`.
         async fn ask_snapshot(
             &self,
             request: tonic::Request<super::AskSnapshotRequest>,

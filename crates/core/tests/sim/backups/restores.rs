@@ -7,6 +7,7 @@
 //!    backup that is still in the future.
 //! 2. With right clocks, a value that was written before the saved one is replaced. A missing key returns in any case.
 //! 3. The restore of a backup after that of an earlier one either leaves exactly its values, or fails.
+//! 4. A plain restore leaves exactly its values, or changes nothing. It continues itself after an interruption.
 
 use super::{FAST_MS, Published, second_ring};
 use bytes::Bytes;
@@ -15,8 +16,8 @@ use futures_util::FutureExt;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::Duration;
-use thrifty_core::backup::restore::{self, Mode, Outcome, Replaces, Restores, Target};
-use thrifty_core::record::clock::Clock;
+use thrifty_core::backup::restore::{self, Difference, Mode, Outcome, Replaces, Restores, Target};
+use thrifty_core::record::clock::{Clock, Stamp};
 use thrifty_core::record::{Record, Version};
 
 /// How far a wrong clock is off. Nodes ignore one that is off by more than an hour.
@@ -32,13 +33,21 @@ struct Ring<'a> {
     skews_ms: [i64; 3],
     values: BTreeMap<Bytes, Record>,
     restores: Restores,
+    unfinished: Option<Stamp>,
     backup: &'a Published,
 }
 
 impl<'a> Ring<'a> {
     fn new(backup: &'a Published, skew_ms: i64) -> Self {
         let (values, restores) = Default::default();
-        Ring { true_ms: backup.known.true_ms, skews_ms: [skew_ms, 0, 0], values, restores, backup }
+        Ring {
+            true_ms: backup.known.true_ms,
+            skews_ms: [skew_ms, 0, 0],
+            values,
+            restores,
+            unfinished: None,
+            backup,
+        }
     }
 
     /// Writes through one member, which has seen no version but that of this key.
@@ -52,13 +61,22 @@ impl<'a> Ring<'a> {
         self.values.get(key)?.value.as_ref()
     }
 
-    fn restore(&mut self, backup: &'a Published) -> Outcome {
+    fn contents(&self) -> Contents {
+        contents(&self.values)
+    }
+
+    fn restore(&mut self, backup: &'a Published, mode: Mode) -> Outcome {
         self.backup = backup;
         let layout = second_ring();
-        let Ok(outcome) =
-            restore::run(self, &layout, &backup.origin, Mode::Merge).now_or_never().expect("no wait");
+        let Ok(outcome) = restore::run(self, &layout, &backup.origin, mode).now_or_never().expect("no wait");
         outcome
     }
+}
+
+type Contents = BTreeMap<Bytes, Option<Bytes>>;
+
+fn contents(values: &BTreeMap<Bytes, Record>) -> Contents {
+    values.iter().map(|(key, record)| (key.clone(), record.value.clone())).collect()
 }
 
 impl Target for Ring<'_> {
@@ -76,7 +94,31 @@ impl Target for Ring<'_> {
         Ok(!self.values.is_empty())
     }
 
-    async fn begin(&mut self, edit: impl FnOnce(&mut Restores)) -> Result<Option<Restores>, Infallible> {
+    async fn compare(&mut self) -> Result<Difference, Infallible> {
+        let saved = &self.backup.values;
+        let each = self.values.iter().map(|(key, found)| match saved.get(key) {
+            None => Difference::OtherKeys,
+            Some(saved) if saved.value != found.value => Difference::OtherValues,
+            Some(_) => Difference::None,
+        });
+        let least = if self.values.len() < saved.len() { Difference::MissingKeys } else { Difference::None };
+        Ok(each.fold(least, Difference::max))
+    }
+
+    async fn unfinished(&mut self) -> Result<Option<Stamp>, Infallible> {
+        Ok(self.unfinished)
+    }
+
+    async fn restore_users(&mut self) -> Result<(), Infallible> {
+        Ok(())
+    }
+
+    async fn begin(
+        &mut self,
+        stamp: Stamp,
+        edit: impl FnOnce(&mut Restores),
+    ) -> Result<Option<Restores>, Infallible> {
+        self.unfinished = Some(stamp);
         edit(&mut self.restores);
         Ok(Some(self.restores.clone()))
     }
@@ -106,6 +148,7 @@ impl Target for Ring<'_> {
 
     async fn end(&mut self, restores: &Restores) -> Result<(), Infallible> {
         self.restores.clone_from(restores);
+        self.unfinished = None;
         Ok(())
     }
 
@@ -137,7 +180,7 @@ pub(super) fn check_one(backup: &Published, rng: &mut Rng) -> Result<(), String>
         }
     }
     ring.true_ms = restore_ms;
-    ring.restore(backup);
+    ring.restore(backup, Mode::Merge);
     match expected.into_iter().find(|(key, value)| ring.value(key) != value.as_ref()) {
         Some((key, value)) => Err(format!(
             "a restore leaves {key:?} as {:?}, not {value:?}: {origin:?} of {moment_ms}, a clock off by {skew_ms}",
@@ -154,8 +197,8 @@ pub(super) fn check_two(earlier: &Published, later: &Published) -> Result<(), St
         return Ok(());
     }
     let mut ring = Ring::new(later, 0);
-    ring.restore(earlier);
-    let outcome = ring.restore(later);
+    ring.restore(earlier, Mode::Merge);
+    let outcome = ring.restore(later, Mode::Merge);
     let mut keys = ring.values.keys().chain(later.values.keys());
     match keys.find(|key| ring.value(key) != later.values.get(*key).and_then(|it| it.value.as_ref())) {
         Some(key) if !matches!(outcome, Outcome::KeptOlder(..)) => Err(format!(
@@ -164,4 +207,26 @@ pub(super) fn check_two(earlier: &Published, later: &Published) -> Result<(), St
         )),
         _ => Ok(()),
     }
+}
+
+/// Checks rule 4, in a ring that has got the later backup.
+pub(super) fn check_plain(earlier: &Published, later: &Published) -> Result<(), String> {
+    let mut ring = Ring::new(later, 0);
+    ring.restore(later, Mode::Plain);
+    ring.values.pop_last();
+    ring.unfinished = Some(later.origin.stamp());
+    let outcome = ring.restore(later, Mode::Plain);
+    if outcome != Outcome::Restored || ring.contents() != contents(&later.values) {
+        return Err(format!("an interrupted restore continues as {outcome:?}: {:?}", later.origin));
+    }
+
+    let outcome = ring.restore(earlier, Mode::Plain);
+    let expected = if outcome == Outcome::Restored { earlier } else { later };
+    if ring.contents() != contents(&expected.values) {
+        return Err(format!(
+            "a plain restore ends as {outcome:?}, and mixes two states: {:?}",
+            earlier.origin
+        ));
+    }
+    Ok(())
 }

@@ -1,33 +1,33 @@
 //! `storectl backup` and `storectl restore`: all keys of a ring, and its users, in a folder.
 //!
-//! A backup reads the [`snapshots`] of one moment. If it can't get any, it scans the ring instead, while that changes.
+//! A backup reads the snapshots of one moment. If it can't get any, it fails, or scans the ring if the user allows that.
 //! [`index`] describes the files, and [`folder`] writes them.
 
+mod compare;
 mod folder;
 mod index;
 mod restore;
-mod snapshots;
+mod saving;
+mod users;
 
 pub(crate) use restore::Restore;
 
+use super::snapshots::RemoteNodes;
 use super::{lost, restores};
 use crate::cli::options::{Care, Level};
 use crate::cli::setting::path;
-use crate::cli::{self, Exit, Failure, notice};
-use crate::storectl::TOOL;
-use crate::storectl::access::user;
+use crate::cli::{self, Exit, Failure};
 use crate::storectl::shared::target::{Target, two_rings};
 use clap::Args;
 use folder::{Folder, Saved};
-use prost::Message;
-use snapshots::Snapshotting;
+use saving::Saving;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use thrifty_client::client::Client;
-use thrifty_core::backup::{self, Failed, Fallback, Refused};
+use thrifty_core::backup::{self, Failed, Fallback, Selection};
+use thrifty_wire::channel;
 use thrifty_wire::store::NoteBackupRequest;
-use thrifty_wire::text::{self, counted, of_step};
-use thrifty_wire::{channel, convert};
+use thrifty_wire::text::{self, counted};
 
 /// How long a scan waits for the next keys while too few of their owners are up.
 const RETRY_FOR: Duration = Duration::from_secs(30);
@@ -47,11 +47,10 @@ Examples:
   storectl restore monday --check    checks the files without a ring
 
 The ring serves all requests meanwhile. The backup is point-in-time, and has each transaction completely or not at all.
-It needs an administrator's permission for that, and nodes that are newer than version 0.3.0. Otherwise it warns, and
-reads each key as it is when its turn comes. If a backup is interrupted, the one before it stays whole. Run it again: it
-keeps the parts that have not changed.
+It reads snapshots of the nodes for that, and fails if it gets none. Only an administrator's backup has the users. If a
+backup is interrupted, the one before it stays whole. Run it again: it keeps the parts that have not changed.
 
-Exit codes: 0 complete, 2 wrong usage, 3 unavailable, no snapshots with --one-moment, or the disk is full, 4 the
+Exit codes: 0 complete, 2 wrong usage, 3 unavailable, no snapshots, or the disk is full, 4 not allowed, the
 directory has the backup of another ring, or one from before a forced removal; or the backup is complete but for values
 that were lost on a damaged disk. These are named on stderr, and keep what the last backup had.")]
 pub(crate) struct Backup {
@@ -59,8 +58,12 @@ pub(crate) struct Backup {
     #[arg(value_name = "DIR", value_parser = path())]
     folder: PathBuf,
 
-    /// Fail, and keep the last backup, if the new one can't be point-in-time
+    /// Without snapshots, read each key as it is when its turn comes. The backup may then have a part of a transaction
     #[arg(long)]
+    allow_scan: bool,
+
+    /// Fail, and keep the last backup, if the new one can't be point-in-time. This is the default
+    #[arg(long, conflicts_with = "allow_scan")]
     one_moment: bool,
 }
 
@@ -76,10 +79,12 @@ impl Backup {
             }
         }
         let mut folder = Folder::open(&self.folder, &layout)?;
-        read_users(&client, &mut folder).await?;
+        users::save(&client, &mut folder).await?;
         folder.set_origin(begun_ms, restores::read(&client).await);
-        let fallback = if self.one_moment { Fallback::Fail } else { Fallback::Scan };
-        let ran = backup::run(&Snapshotting::new(&client, &mut folder), layout.ring, fallback).await;
+        let fallback = if self.allow_scan { Fallback::Scan } else { Fallback::Fail };
+        let nodes = RemoteNodes::new(target, &client, Selection::all())?;
+        let ran =
+            backup::run(&nodes, &Saving::new(&client, &nodes, &mut folder), layout.ring, fallback).await;
         match ran {
             Ok(_) => {}
             Err(Failed::Tool(failure)) => return Err(failure),
@@ -88,13 +93,8 @@ impl Backup {
                 return Err(Failure::new(Exit::Conflict, message));
             }
             Err(Failed::Ring(why)) => {
-                let how = match why {
-                    Refused::ForNow(_) => "Try again later",
-                    Refused::ForGood(_) => "Remove that cause",
-                };
                 let what = "no backup of one moment is possible, and the last backup is as it was";
-                let message = format!("{what}: {why}. {how}, or leave out --one-moment");
-                return Err(Failure::new(Exit::Unavailable, message));
+                return Err(nodes.failure(what, &why).await);
             }
         }
         let Saved { index, read, lost } = folder.close();
@@ -105,22 +105,6 @@ impl Backup {
         cli::print(format!("{} has {keys}; {read} of {parts} parts had changed", self.folder.display()))?;
         lost::check(lost, "backed up")
     }
-}
-
-/// Without the right to read the users, the folder keeps those that it has.
-async fn read_users(client: &Client, folder: &mut Folder) -> Result<(), Failure> {
-    match user::read(client).await {
-        Ok(users) => folder.set_users(&convert::users_to(&users).encode_to_vec()),
-        Err(why) if why.exit == Exit::Conflict => {
-            let what = match folder.next().users_as_of_ms {
-                Some(as_of_ms) => format!("keeps the users of {}", text::utc(as_of_ms)),
-                None => "is without the users of the ring".into(),
-            };
-            notice(TOOL, &format!("the backup {what}: {}", of_step(why.message)));
-        }
-        Err(why) => return Err(why),
-    }
-    Ok(())
 }
 
 /// Lets the nodes show the age of a backup. No command fails if none of them may or can note that.

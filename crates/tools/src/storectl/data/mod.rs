@@ -9,3 +9,4 @@ mod lost;
 mod note;
 mod private;
 mod restores;
+mod snapshots;

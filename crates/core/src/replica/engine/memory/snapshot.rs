@@ -68,9 +68,20 @@ impl MemorySnapshot {
 
 impl Snapshot for MemorySnapshot {
     fn scan(&self, slot: Slot, from: Bound<&[u8]>, max_bytes: usize) -> Result<ScanPage, StorageError> {
+        self.page(slot, &[], from, max_bytes)
+    }
+
+    fn page(
+        &self,
+        slot: Slot,
+        prefix: &[u8],
+        from: Bound<&[u8]>,
+        max_bytes: usize,
+    ) -> Result<ScanPage, StorageError> {
         let (shard, changed) = (read(self.engine.of(slot)), self.changed.lock());
         let tables = [changed.get(&slot).map(|it| &it.records), shard.get(&slot).map(|it| &it.table)];
-        page_of(Table::merged(tables.into_iter().flatten(), Direction::Forward, from), max_bytes, true)
+        let records = Table::merged(tables.into_iter().flatten(), Direction::Forward, from);
+        page_of(records.take_while(|(key, _)| key.starts_with(prefix)), max_bytes, true)
     }
 
     fn digest(&self, slot: Slot) -> Result<Digest, StorageError> {

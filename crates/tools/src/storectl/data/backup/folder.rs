@@ -74,7 +74,7 @@ impl Folder {
             Some(last) if last.rings().last().is_some_and(|ring| layout.continues(*ring)) => {
                 let path = path.display();
                 let message = format!(
-                    "{path} has a backup from before a forced removal, and may have the only copy of some keys. `storectl restore {path}` brings them back, and also keys that were deleted since. Choose another directory for new backups"
+                    "{path} has a backup from before a forced removal, and may have the only copy of some keys. `storectl restore {path} --merge` brings them back, and also keys that were deleted since. Choose another directory for new backups"
                 );
                 return Err(Failure::new(Exit::Conflict, message));
             }

@@ -4,11 +4,12 @@
 //! `storectl export`. The file `backup.json` names the files of all parts, with their checksums.
 
 use crate::cli::{Exit, Failure};
+use crate::storectl::data::line::{self, Line};
 use crate::storectl::data::note;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::fs::{File, TryLockError};
-use std::io::{self, Write};
+use std::io::{self, BufRead, BufReader, Write};
 use std::path::Path;
 use thrifty_core::backup::restore::Restores;
 use thrifty_core::backup::{self, Summary};
@@ -88,6 +89,28 @@ impl Part {
             }
             Ok(_) => None,
         }
+    }
+
+    /// Calls `each` with the number of every line, and with its record or the reason why it is invalid.
+    pub(super) fn read(
+        &self,
+        folder: &Path,
+        mut each: impl FnMut(u64, Result<Line, String>),
+    ) -> Result<(), Failure> {
+        if self.keys == 0 {
+            return Ok(());
+        }
+        let unreadable = |error: io::Error| {
+            Failure::new(
+                Exit::Conflict,
+                format!("{}: {} can't be read: {error}", folder.display(), self.file),
+            )
+        };
+        let file = File::open(folder.join(&self.file)).map_err(unreadable)?;
+        for (number, text) in (1..).zip(BufReader::new(file).split(b'\n')) {
+            each(number, line::read(&text.map_err(unreadable)?));
+        }
+        Ok(())
     }
 
     /// What tells a later backup whether it can reuse the part.

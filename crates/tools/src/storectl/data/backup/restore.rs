@@ -1,15 +1,14 @@
 //! `storectl restore`: checks a backup, and stores its keys and users in a ring.
 
+use super::compare::Unmatched;
 use super::index::{INDEX, Index, Part, lock};
-use super::{CARE, NOT_SAVED, RETRY_FOR, tell_ring};
+use super::{CARE, NOT_SAVED, RETRY_FOR, tell_ring, users};
 use crate::cli::setting::path;
 use crate::cli::{self, Exit, Failure, notice};
 use crate::storectl::TOOL;
-use crate::storectl::access::user;
 use crate::storectl::data::batch::{self, Trouble};
 use crate::storectl::data::export::next;
 use crate::storectl::data::import::{Import, Tally};
-use crate::storectl::data::line::{self, Line};
 use crate::storectl::data::lost;
 use crate::storectl::data::restores;
 use crate::storectl::shared::clock::RingClock;
@@ -17,18 +16,16 @@ use crate::storectl::shared::progress::Progress;
 use crate::storectl::shared::target::Target;
 use bytes::Bytes;
 use clap::Args;
-use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, HashSet, VecDeque};
+use std::collections::VecDeque;
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, Read};
+use std::io::{self, Read};
 use std::path::PathBuf;
 use std::time::Duration;
-use thrifty_client::client::{Client, Item, Scan, ScanOptions};
-use thrifty_core::backup::restore::{self, Mode, Origin, Outcome, Replaces, Restores};
-use thrifty_core::record::clock;
-use thrifty_core::ring::token::{SegmentCount, Token};
+use thrifty_client::client::{Client, ClientError, Item, Scan, ScanOptions};
+use thrifty_core::backup::restore::{self, Difference, Mode, Origin, Outcome, Replaces, Restores};
+use thrifty_core::record::clock::{self, Stamp};
+use thrifty_core::ring::token::SegmentCount;
 use thrifty_core::ring::users::Users;
-use thrifty_wire::convert;
 use thrifty_wire::text::of_step;
 use thrifty_wire::text::{self, counted};
 
@@ -41,19 +38,21 @@ const NAMED: u64 = 20;
 #[derive(Args)]
 #[command(after_help = "\
 Examples:
-  storectl restore monday
+  storectl restore monday            into an empty ring
   storectl restore monday --check    only reads the backup, and checks that all of it can be restored
   storectl restore monday --exactly  undoes everything that has happened since the backup
+  storectl restore monday --merge    brings deleted keys back, and keeps newer values
 
-Values that are newer in the ring stay, and keys that were deleted since the backup come back. With --exactly, the
-old values return, too, and keys that are not in the backup are deleted. Stop your programs before that, because it
-also undoes what they write meanwhile. If a restore is interrupted, run it again: it skips what is there already.
+A ring that has changed since the backup, or another ring that has keys, needs --exactly or --merge. Stop your programs
+before --exactly, because it also undoes what they write meanwhile. A merge may split a transaction: a key that it has
+deleted returns beside the values that it has written. If a restore is interrupted, run it again: it skips what is there
+already. Only another ring gets the users of the backup, and only if it has never had any.
 
-Values from the restore of an older backup count as newer, too. If the ring may have kept such values or keys, the
-restore fails: use --exactly then.
+For a merge, values from the restore of an older backup count as newer, too. If the ring may have kept such values or
+keys, the merge fails: use --exactly then.
 
 Exit codes: 0 all restored, 2 wrong usage, 3 unavailable, 4 the backup is incomplete or damaged, has records that no
-ring accepts, or the ring may have kept values of an older backup.")]
+ring accepts, the ring has changed, it may have kept values of an older backup, or it needs users first.")]
 pub(crate) struct Restore {
     /// The directory with the backup
     #[arg(value_name = "DIR", value_parser = path())]
@@ -66,6 +65,10 @@ pub(crate) struct Restore {
     /// Bring the ring back to the state of the backup: replace newer values, and delete keys that are not in the backup
     #[arg(long, conflicts_with = "check")]
     exactly: bool,
+
+    /// Restore into a ring that has changed: keep newer values and other keys, and bring deleted keys back
+    #[arg(long, conflicts_with_all = ["check", "exactly"])]
+    merge: bool,
 }
 
 /// What the check of a backup has found.
@@ -142,18 +145,27 @@ impl Restore {
         let client = &target.store(&CARE).await?;
         let mode = match self.exactly {
             true => Mode::Exactly { is_named: target.connect.ring.is_some() },
-            false => Mode::Merge,
+            false if self.merge => Mode::Merge,
+            false => Mode::Plain,
         };
         let (clock, stored) = (RingClock::read(client, "nothing was stored").await?, Tally::default());
-        let mut restoring =
-            Restoring { command: self, client, clock, index: &index, checked: &checked, what, stored };
+        let uses_tls = target.connect.tls_folder().is_some();
+        let mut restoring = Restoring {
+            command: self,
+            client,
+            uses_tls,
+            clock,
+            index: &index,
+            checked: &checked,
+            what,
+            stored,
+        };
         let outcome = restore::run(&mut restoring, &client.layout(), &checked.origin, mode).await?;
-        if outcome != Outcome::OtherRing {
-            restore_users(client, checked.users.as_ref()).await?;
+        if !matches!(outcome, Outcome::OtherRing | Outcome::Changed(_)) {
             cli::print(restoring.stored)?;
         }
         self.report(outcome, &client.layout().name)?;
-        all_valid(restoring.stored.broken, "restored")
+        all_valid(checked.invalid, "restored")
     }
 
     /// Says where the ring of this name differs from the backup.
@@ -177,6 +189,24 @@ impl Restore {
                     format!(". They may be older: the ring was restored from another backup, as of {as_of}");
                 return Err(Failure::new(Exit::Conflict, kept(keys, &why)));
             }
+            Outcome::ChangedMeanwhile(keys) => {
+                return Err(Failure::new(
+                    Exit::Conflict,
+                    kept(keys, ", which were written during the restore"),
+                ));
+            }
+            Outcome::Changed(difference) => {
+                let what = match difference {
+                    Difference::OtherKeys => "has keys that are not in the backup",
+                    Difference::OtherValues => "has other values than the backup",
+                    _ => "lacks keys of the backup, which may have been deleted since",
+                };
+                let message = format!(
+                    "nothing was restored, because the ring {what}. Add --exactly --ring {name} to return to the state \
+                     of {folder}, or --merge to keep newer values and other keys, which may split a transaction"
+                );
+                return Err(Failure::new(Exit::Conflict, message));
+            }
             Outcome::OtherRing => {
                 let message = format!(
                     "{folder} is from another ring, and --exactly would delete the other keys of this one: add --ring \
@@ -188,37 +218,12 @@ impl Restore {
         Ok(())
     }
 
-    /// The keys of a part whose values still last at `now_ms`.
-    fn keys_of(&self, part: Option<&Part>, now_ms: u64) -> Result<HashSet<Bytes>, Failure> {
-        let Some(part) = part else { return Ok(HashSet::new()) };
-        // These were there at the time of the backup, and may have been mended since.
-        let mut keys: HashSet<_> = part.lost().collect();
-        // Values that have expired since are not restored, so newer ones under their keys don't stay either.
-        self.read(part, |_, line| {
-            keys.extend(line.ok().filter(|it| !it.has_expired(now_ms)).map(|it| it.key))
-        })?;
-        Ok(keys)
-    }
-
-    /// Calls `each` with the number of every line of a part, and with its record or the reason why it is invalid.
-    fn read(&self, part: &Part, mut each: impl FnMut(u64, Result<Line, String>)) -> Result<(), Failure> {
-        if part.keys == 0 {
-            return Ok(());
-        }
-        let unreadable = |error: io::Error| self.unusable(&format!("{} can't be read: {error}", part.file));
-        let file = File::open(self.folder.join(&part.file)).map_err(unreadable)?;
-        for (number, text) in (1..).zip(BufReader::new(file).split(b'\n')) {
-            each(number, line::read(&text.map_err(unreadable)?));
-        }
-        Ok(())
-    }
-
     /// Checks all files, and reads all records and users as a restore does. Names the records that are invalid.
     fn check(&self, index: &Index) -> Result<Checked, Failure> {
         let segments = SegmentCount::new(index.segments as u64).ok();
         let segments = segments.filter(|segments| (1..=segments.get()).contains(&index.parts.len()));
         let segments = segments.ok_or_else(|| self.unusable(&format!("{INDEX} is damaged")))?;
-        let users = index.users_base64.as_deref().map(users).transpose();
+        let users = index.users_base64.as_deref().map(users::parse).transpose();
         let users =
             users.map_err(|why| self.unusable(&format!("the users in {INDEX} are damaged: {why}")))?;
         let origin = Origin {
@@ -239,7 +244,7 @@ impl Restore {
                 );
             }
             checked.bytes += part.bytes;
-            self.read(part, |number, line| {
+            part.read(&self.folder, |number, line| {
                 match line.and_then(|it| it.version.ok_or("it has no version".into())) {
                     Ok(version) => checked.origin.newest = checked.origin.newest.max(version.hlc),
                     Err(why) => {
@@ -263,6 +268,7 @@ impl Restore {
 struct Restoring<'a> {
     command: &'a Restore,
     client: &'a Client,
+    uses_tls: bool,
     clock: RingClock,
     index: &'a Index,
     checked: &'a Checked,
@@ -276,26 +282,34 @@ impl Restoring<'_> {
         self.client.scan(ScanOptions { keys_only: true, ..ScanOptions::default() }).all_databases()
     }
 
+    fn unmatched(&self) -> Unmatched<'_> {
+        Unmatched::new(&self.command.folder, self.index, self.checked.segments, self.client.layout().segments)
+    }
+
+    /// The failure of a look at the keys of the ring. A merge needs none.
+    fn unchecked(&self, error: ClientError) -> Failure {
+        let how = if matches!(error, ClientError::Denied(_)) && !self.command.exactly {
+            "; --merge doesn't read all keys"
+        } else {
+            ""
+        };
+        let Failure { exit, message } = error.into();
+        Failure::new(
+            exit,
+            format!("nothing was restored, because the ring's keys can't be read: {}{how}", of_step(message)),
+        )
+    }
+
     /// Counts the keys that are not in the backup, and perhaps `deletes` them.
     async fn find_others(&self, deletes: bool, count: &mut u64) -> Result<(), Failure> {
-        let (&Restoring { command, client, clock, index, checked, .. }, mut scan) = (self, self.keys());
-        // The ring lists its keys by segments. So only the parts with the keys of one segment are needed at a time.
-        let (mut parts, mut at) = (BTreeMap::<usize, HashSet<Bytes>>::new(), None);
+        let client = self.client;
+        let mut scan = self.keys();
+        let mut unmatched = self.unmatched();
         let (mut progress, mut others) = (Progress::new("other keys", false), Vec::new());
         while let Some(found) = next(&mut scan, RETRY_FOR, |why| progress.at(*count, None, Some(why))).await {
             let key = found?.key;
-            let segment = client.layout().segment(&key);
-            let part = index.part_of(checked.segments.segment(Token::of(&key)));
-            if at.replace(segment) != Some(segment) {
-                parts.retain(|number, _| *number == part);
-            }
-            let keys = match parts.entry(part) {
-                Entry::Occupied(keys) => keys.into_mut(),
-                Entry::Vacant(place) => {
-                    place.insert(command.keys_of(index.parts[part].as_ref(), clock.now_ms())?)
-                }
-            };
-            match keys.contains(&key) {
+            // Values that have expired since are not restored, so newer ones under their keys don't stay either.
+            match unmatched.take(&key)?.is_some_and(|saved| !saved.has_expired(self.clock.now_ms())) {
                 true => {}
                 false if deletes => others.push(key),
                 false => *count += 1,
@@ -322,12 +336,43 @@ impl restore::Target for Restoring<'_> {
     }
 
     async fn has_keys(&mut self) -> Result<bool, Failure> {
-        Ok(next(&mut self.keys(), RETRY_FOR, |_| {}).await.transpose()?.is_some())
+        let first = next(&mut self.keys(), RETRY_FOR, |_| {}).await.transpose();
+        Ok(first.map_err(|error| self.unchecked(error))?.is_some())
     }
 
-    async fn begin(&mut self, edit: impl FnOnce(&mut Restores)) -> Result<Option<Restores>, Failure> {
+    async fn compare(&mut self) -> Result<Difference, Failure> {
+        let mut scan = self.client.scan(ScanOptions::default()).include_lost().all_databases();
+        let mut unmatched = self.unmatched();
+        let mut progress = Progress::new("comparison", false);
+        let mut largest = Difference::None;
+        let mut count = 0;
+        while let Some(found) = next(&mut scan, RETRY_FOR, |why| progress.at(count, None, Some(why))).await {
+            let found = found.map_err(|error| self.unchecked(error))?;
+            largest = largest.max(unmatched.compare(&found)?);
+            if largest > Difference::MissingKeys {
+                return Ok(largest);
+            }
+            count += 1;
+            progress.at(count, None, None);
+        }
+        Ok(if unmatched.has_missing(self.clock.now_ms())? { Difference::MissingKeys } else { largest })
+    }
+
+    async fn unfinished(&mut self) -> Result<Option<Stamp>, Failure> {
+        restores::unfinished(self.client).await
+    }
+
+    async fn restore_users(&mut self) -> Result<(), Failure> {
+        users::restore(self.client, self.checked.users.as_ref(), self.uses_tls).await
+    }
+
+    async fn begin(
+        &mut self,
+        stamp: Stamp,
+        edit: impl FnOnce(&mut Restores),
+    ) -> Result<Option<Restores>, Failure> {
         notice(TOOL, &self.what);
-        restores::begin(self.client, edit).await
+        restores::begin(self.client, stamp, edit).await
     }
 
     async fn store(&mut self, replaces: Replaces) -> Result<u64, Failure> {
@@ -388,41 +433,4 @@ async fn delete(client: &Client, keys: Vec<Bytes>) -> Result<u64, Failure> {
     let deletes = keys.into_iter().map(|key| Item::Delete(key, None)).collect();
     let ended = batch::carry_out(client, deletes, &Trouble::default()).await.map_err(|(_, error)| error)?;
     Ok(ended.len() as u64)
-}
-
-/// Reads the users of a backup.
-fn users(base64: &str) -> Result<Users, String> {
-    let users =
-        prost::Message::decode(text::bytes::from_base64(base64)?).map_err(|error| error.to_string())?;
-    convert::users(users).map_err(|error| error.to_string())
-}
-
-/// Gives the users to a ring that has none.
-async fn restore_users(client: &Client, users: Option<&Users>) -> Result<(), Failure> {
-    let Some(users) = users else {
-        notice(TOOL, "the backup has no users, because it was made without the permission to read them");
-        return Ok(());
-    };
-    if users.all.is_empty() {
-        return Ok(());
-    }
-    let mut restored = false;
-    let changed = user::change(client, |current| {
-        restored = current.all.is_empty();
-        if restored {
-            current.all = users.all.clone();
-        }
-        Ok(())
-    });
-    match changed.await {
-        Ok(()) if restored => notice(TOOL, "the users are restored, too"),
-        Ok(()) => notice(TOOL, "the ring has users already, so those in the backup are left out"),
-        Err(Failure { exit, message }) => {
-            return Err(Failure::new(
-                exit,
-                format!("all keys are restored, but not the users: {}", of_step(message)),
-            ));
-        }
-    }
-    Ok(())
 }
