@@ -73,7 +73,7 @@ fn restore_revives_no_removed_token() {
         admin(node, "user rm jobs");
         for mode in [String::new(), " --merge".into(), format!(" --exactly --ring {}", rig.ring())] {
             admin(node, &format!("restore b{mode}"));
-            typed(&rig, node, "--tls jobs get a").fails(4, &["token"]);
+            typed(&rig, node, "--tls jobs get a").fails(3, &["token"]);
         }
     }
 }

@@ -204,10 +204,8 @@ impl Nodes for RemoteNodes<'_> {
                 Err(status) => status,
             };
             match convert::refused(&status) {
-                tried if status::nothing_done(&status) || status.code() == Code::PermissionDenied => {
-                    return Err(tried);
-                }
-                // Another node may be newer.
+                tried if status::nothing_done(&status) => return Err(tried),
+                // Another node may be newer. Versions up to 0.7.0 take snapshots only for administrators.
                 Refused::ForGood(text) => why = Some(Refused::ForGood(format!("{address}: {text}"))),
                 Refused::ForNow(text) => why = why.or(Some(Refused::ForNow(format!("{address}: {text}")))),
             }
