@@ -1,5 +1,5 @@
-//! A node's part in backups and exports. It serves its own snapshots, takes those of the whole ring for a tool, and passes
-//! requests on to members that the tool can't reach. The core's [`backup`] has the rules.
+//! A node's part in backups and exports. It serves its own snapshots, takes those of the whole ring for a tool, and
+//! passes requests on to members that the tool can't reach. The core's [`backup`] has the rules.
 
 use super::error::StoreError;
 use super::links::Links;

@@ -59,8 +59,8 @@ pub enum Stopped<E> {
     Output(E),
 }
 
-/// Writes all wanted values, or those after the bookmark of an `interrupted` export. A caller with a `fallback` to a scan
-/// waits less long for snapshots.
+/// Writes all wanted values, or those after the bookmark of an `interrupted` export. A caller with a `fallback` to a
+/// scan waits less long for snapshots.
 pub async fn run<O: Output>(
     nodes: &impl Nodes,
     output: &mut O,

@@ -54,8 +54,8 @@ pub trait Target {
     /// Does the [`UsersStep`].
     fn restore_users(&mut self) -> impl Future<Output = Result<(), Self::Error>>;
 
-    /// Notes this stamp as unfinished. Reads the ring's list, and saves it with the changes of `edit`. Returns it, unless
-    /// the user may not keep it.
+    /// Notes this stamp as unfinished. Reads the ring's list, and saves it with the changes of `edit`. Returns it,
+    /// unless the user may not keep it.
     fn begin(
         &mut self,
         stamp: Stamp,

@@ -291,8 +291,8 @@ impl<E: Engine> Replica<E> {
         }
     }
 
-    /// Drops the snapshots that take space, because it is short: those of users, or else those of administrators. Returns
-    /// whether there were any. It frees them under a lock, so a second caller finds their space free.
+    /// Drops the snapshots that take space, because it is short: those of users, or else those of administrators.
+    /// Returns whether there were any. It frees them under a lock, so a second caller finds their space free.
     pub fn drop_large_snapshots(&self) -> bool {
         let mut all = self.shelf.kept();
         for priority in [Priority::User, Priority::Admin] {
