@@ -117,7 +117,10 @@ pub trait Node {
 /// What a command asks for.
 pub enum Task<L> {
     Command(Command),
+    /// In a `MULTI`, it runs after the transaction.
     List(L),
+    /// A listing that runs before the transaction of its `MULTI`.
+    ListFirst(L),
     Publish(Message),
     /// It concerned no key.
     Done(Reply),
@@ -259,7 +262,7 @@ impl<N: Node> Pipeline<N> {
         self.end_change(first);
     }
 
-    /// Adds the commands between `MULTI` and `EXEC`. They are one change, unless one of them concerns all keys.
+    /// Adds the commands between `MULTI` and `EXEC`. They are one change, and no listing splits it.
     pub fn add_all(
         &mut self,
         tasks: Vec<(Task<N::Listing>, usize)>,
@@ -269,6 +272,7 @@ impl<N: Node> Pipeline<N> {
         let commands =
             tasks.iter().filter_map(|(task, _)| if let Task::Command(it) = task { Some(it) } else { None });
         let header = self.replies.push(Slot { version, ..Slot::default() });
+        let first_group = self.grouping.groups.end();
         if watched.is_empty() {
             self.replies.fill(header, Reply::ListOf(tasks.len()));
             self.grouping.begin(self.sharing(commands.flat_map(Command::parts), Sharing::ByKey));
@@ -276,9 +280,27 @@ impl<N: Node> Pipeline<N> {
             let item_slots = (tasks.len() + commands.map(|it| it.others.len()).sum::<usize>()) as u64;
             self.grouping.begin_watched(Exec { watched, header, items: tasks.len(), item_slots });
         }
-        tasks.into_iter().for_each(|(task, bytes)| self.push(task, "exec", bytes, version));
+        let mut afterwards = Vec::new();
+        for (task, bytes) in tasks {
+            match task {
+                Task::ListFirst(listing) => {
+                    let barrier = self.barrier_for(listing, bytes, version);
+                    self.barriers.push_back((first_group, barrier));
+                }
+                Task::List(listing) => afterwards.push(self.barrier_for(listing, bytes, version)),
+                other => self.push(other, "exec", bytes, version),
+            }
+        }
         self.outbox.add_multi(header..self.replies.slots.end());
         self.end_change(header);
+        for barrier in afterwards {
+            self.push_barrier(barrier);
+        }
+    }
+
+    /// Gives a listing the next slot.
+    fn barrier_for(&mut self, listing: N::Listing, bytes: usize, version: Version) -> Barrier<N> {
+        Barrier::List(self.replies.push(Slot { bytes, version, ..Slot::default() }), listing)
     }
 
     /// How the parts of one change share requests. Those for one key need no transaction.
@@ -309,9 +331,9 @@ impl<N: Node> Pipeline<N> {
                 let slot = self.replies.push(Slot { bytes, version, ..Slot::default() });
                 self.add_messages(slot, vec![message], None);
             }
-            Task::List(listing) => {
-                let slot = self.replies.push(Slot { bytes, version, ..Slot::default() });
-                self.push_barrier(Barrier::List(slot, listing));
+            Task::List(listing) | Task::ListFirst(listing) => {
+                let barrier = self.barrier_for(listing, bytes, version);
+                self.push_barrier(barrier);
             }
             Task::Command(Command { first, others: rest, reply: gathered }) => {
                 let (others, bytes) = (rest.len() as u32, bytes / (1 + rest.len()));

@@ -166,7 +166,7 @@ impl Store {
         let keys = KEYS.map(Bytes::from);
         match sent.task() {
             Task::Done(reply) => reply,
-            Task::List(()) => self.list(),
+            Task::List(()) | Task::ListFirst(()) => self.list(),
             Task::Publish(message) => Reply::Integer(message.payload[0].into()),
             Task::Command(command) => {
                 let mut contents = self.contents(&keys);
@@ -728,7 +728,7 @@ fn a_script_that_runs_again_publishes_once() {
         Sent::Script { source: "PUBLISH news x;SET a 1;SET b 1".into(), keys: vec![], declares: false };
     let mut connection = Connection::new();
     assert_eq!(messages_of(&mut connection, vec![script, Sent::Publish(1)]), [(b'x', 2), (1, 2)]);
-    assert_eq!(connection.replies[0], Reply::List(vec![Reply::Integer(0), Reply::OK, Reply::OK]));
+    assert_eq!(connection.replies[0], Reply::List(vec![Reply::Null, Reply::OK, Reply::OK]));
 }
 
 #[test]
