@@ -261,7 +261,7 @@ impl<L: Listener> Acceptor<L> {
                 (stream, Some(caller))
             }
             (Arrived::AtPort(stream), None) => (Secured::Plain(stream), None),
-            // A gate has no encryption, and its clients may use all keys.
+            // A gate has no encryption, so its clients don't count as strangers. Their login is in `redis`.
             (Arrived::AtGate(stream), tls) => {
                 (Secured::Open(Box::new(stream)), tls.map(|_| Caller::of(Some(Holder::Admin))))
             }

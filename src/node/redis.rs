@@ -2,7 +2,9 @@
 
 use super::access::Authorizer;
 use super::connection_limits::{Accepted, Connection};
+use super::secured::Caller;
 use crate::core::accounts::Purpose;
+use crate::core::ring::users::Level;
 use crate::gateway::redis::{Client, Login, Memory, is_redis, serve};
 use crate::location::access::Access;
 use crate::store::Store;
@@ -14,7 +16,7 @@ use std::sync::Arc;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 /// Serves the clients of Redis among these connections, and returns the others. At most `most` connections come at the
-/// same time. Without a store, none is served. Those of a gate are never returned, because they may do everything.
+/// same time. Without a store, none is served. Those of a gate are never returned, because a gate is only for Redis.
 pub(super) fn without_redis<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
     incoming: impl Stream<Item = io::Result<Connection<S>>>,
     store: Option<Store>,
@@ -58,17 +60,29 @@ async fn other_than_redis<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
     authorizer.note(&accepted, "Redis", || false);
     let budget = accepted.budgets.of_redis();
     budget.charge_to(Access::FULL.at(accepted.origin).account(Purpose::Requests));
-    let client =
-        Client { store, budget, address: accepted.origin, login: login(authorizer, accepted), memory };
+    let address = accepted.origin;
+    let login = login(authorizer, accepted, connection.is_of_gate());
+    let client = Client { store, budget, address, login, memory };
     serve(connection, client).await;
     None
 }
 
 /// Checks who the client is, and charges the memory of its connection to that user from then on.
-fn login(authorizer: Arc<Authorizer>, accepted: Accepted) -> Option<Login> {
+fn login(authorizer: Arc<Authorizer>, mut accepted: Accepted, is_of_gate: bool) -> Option<Login> {
+    // A gate checks tokens even if the node has no certificate.
+    if is_of_gate {
+        accepted.caller = Some(Caller::of(None));
+    }
     accepted.checked()?;
     Some(Arc::new(move |bearer| {
-        let access = authorizer.admit_redis(bearer, &accepted)?.at(accepted.origin);
+        let access = if is_of_gate && bearer.is_none() {
+            let access = Access::of_gate(&authorizer.0);
+            access.check_some(Level::Read)?;
+            access
+        } else {
+            authorizer.admit_redis(bearer, &accepted)?
+        };
+        let access = access.at(accepted.origin);
         accepted.budgets.of_redis().charge_to(access.account(Purpose::Requests));
         Ok(access)
     }))
