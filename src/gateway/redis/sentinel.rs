@@ -4,7 +4,7 @@
 use super::Client;
 use crate::core::redis::commands::wrong_number;
 use crate::core::redis::reply::Reply;
-use crate::core::redis::sentinel::{DOWN_AFTER, MAX_NAME_BYTES};
+use crate::core::redis::sentinel::{DOWN_AFTER, MAX_NAME_BYTES, is_name};
 use crate::core::request::quorum::majority;
 use crate::core::ring::layout::{Layout, Standing};
 use crate::core::ring::node::{Address, NodeId};
@@ -31,8 +31,10 @@ impl Question {
     /// `None` for an unknown subcommand.
     pub(super) fn read(command: &[u8], arguments: &[Bytes]) -> Option<Result<Self, String>> {
         let name = || match arguments {
-            [name] if name.len() <= MAX_NAME_BYTES => Ok(name.clone()),
-            [_] => Err(format!("ERR the name of a master has at most {MAX_NAME_BYTES} bytes")),
+            [name] if is_name(name) => Ok(name.clone()),
+            [_] => Err(format!(
+                "ERR the name of a master is a text of 1 to {MAX_NAME_BYTES} bytes without spaces"
+            )),
             _ => Err(wrong_number("sentinel")),
         };
         Some(match command.to_ascii_lowercase().as_slice() {
@@ -74,7 +76,8 @@ impl Question {
 /// The names for clients that don't say which one they want.
 pub(super) fn listed_names(client: &Client) -> BTreeSet<Bytes> {
     let usual = [USUAL_NAME.into(), client.store.ring.location().ring_name()];
-    usual.into_iter().chain(client.memory.master_names.iter().cloned()).map(Bytes::from).collect()
+    let all = usual.into_iter().chain(client.memory.master_names.iter().cloned());
+    all.map(Bytes::from).filter(|name| is_name(name)).collect()
 }
 
 fn fellows(client: &Client, layout: &Layout) -> impl Iterator<Item = NodeId> {

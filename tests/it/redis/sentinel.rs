@@ -50,6 +50,22 @@ fn a_node_lists_the_usual_names_and_those_of_its_option() {
 }
 
 #[test]
+fn a_name_that_would_be_several_words_of_an_announcement_is_refused() {
+    let rig = Rig::new();
+    let node = rig.ring_of(1).remove(0);
+    let mut redis = connect(&node);
+    for command in ["get-master-addr-by-name", "master"] {
+        for name in ["mymaster x 1 127.0.0.1 1", r"a\tb", r"a\r\nb", r"a\xc2\xa0b", r"a\xa0b", ""] {
+            assert!(
+                redis.say(&format!("SENTINEL {command} \"{name}\"")).contains("without spaces"),
+                "{name}"
+            );
+        }
+    }
+    assert_eq!(redis.say("SENTINEL get-master-addr-by-name größe:1"), place(&node));
+}
+
+#[test]
 #[ignore = "gate"]
 fn clients_are_sent_away_from_a_node_that_hangs_and_not_back() {
     let rig = Rig::new();

@@ -51,6 +51,15 @@ pub const MOST_NAMES: usize = 256;
 /// The longest name.
 pub const MAX_NAME_BYTES: usize = 256;
 
+/// Whether a master can have this name. Clients split an announcement at its spaces, so with several words, one client
+/// could choose the address that the others read there.
+pub fn is_name(name: &[u8]) -> bool {
+    // JavaScript takes the last one for a space, too.
+    let is_separator = |char: char| char.is_whitespace() || char.is_control() || char == '\u{feff}';
+    let is_one_word = str::from_utf8(name).is_ok_and(|text| !text.contains(is_separator));
+    is_one_word && (1..=MAX_NAME_BYTES).contains(&name.len())
+}
+
 /// The latest failure of each member, in milliseconds of the ring's time.
 pub type Failures = BTreeMap<NodeId, u64>;
 
