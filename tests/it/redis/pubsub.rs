@@ -53,7 +53,7 @@ fn messages_of_scripts_and_transactions_cross_the_ring_once() {
     let script = "redis.call('incr', ARGV[1]) return redis.call('publish', 'news', KEYS[1])";
     let mut expected = Vec::new();
     for (at, counter) in (0..10).map(|at| (at, if at % 2 == 0 { format!("k{at}") } else { "other".into() })) {
-        assert_eq!(redis.say(&format!("EVAL \"{script}\" 1 k{at} {counter}")), "0");
+        assert_eq!(redis.say(&format!("EVAL \"{script}\" 1 k{at} {counter}")), "nil");
         expected.push(format!("message news k{at}"));
     }
     assert!(redis.say("EVAL \"redis.call('publish', 'news', 'failed') error('x')\" 1 a").starts_with("ERR"));
@@ -154,7 +154,9 @@ fn keyspace_notifications_tell_what_has_changed_since_the_confirmation() {
     for (commands, event) in [
         ("SET other 1;SET app/a 1", "0__:app/a set"),
         ("DEL app/old", "0__:app/old del"),
-        ("SELECT 3;HSET app/h f v", "3__:app/h hset"),
+        ("SELECT 3;HSET app/h f v", "3__:app/h changed"),
+        ("SADD app/s a b", "3__:app/s changed"),
+        ("SREM app/s a", "3__:app/s changed"),
         ("PEXPIREAT app/h 1", "3__:app/h del"),
     ] {
         commands.split(';').for_each(|command| drop(redis.say(command)));

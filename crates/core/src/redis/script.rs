@@ -87,10 +87,8 @@ impl Script {
                 (b"publish", _) if self.read_only => {
                     Err("ERR a read-only script can't publish: use EVAL".into())
                 }
-                // The message is sent after the commit, so no subscriber has got it yet.
-                (b"publish", [channel, payload]) => {
-                    contents.publish(channel, payload).map(|()| Reply::Integer(0))
-                }
+                // The message is sent after the commit, so its subscribers are not known. Any number could be untrue.
+                (b"publish", [channel, payload]) => contents.publish(channel, payload).map(|()| Reply::Null),
                 (b"publish", _) => Err(wrong_number("publish")),
                 (name, _) => {
                     let name = String::from_utf8_lossy(&name[..name.len().min(64)]);

@@ -12,6 +12,24 @@ use bytes::Bytes;
 /// How the errors for what no watch can serve begin.
 pub const REFUSED: &str = "ERR keyspace notifications come from watches of keys";
 
+/// The setting `notify-keyspace-events`: all kinds of events, on the channels of their keys.
+pub const SETTING: &str = "AK";
+
+/// Checks a new value for [`SETTING`], which never changes. A value with `K` is accepted, because its client gets those
+/// notifications. If it also has `E`, the subscription to them is refused.
+pub fn check_setting(flags: &[u8]) -> Result<(), String> {
+    if !flags.iter().all(|flag| b"Ag$lshzxeKEtmdn".contains(flag)) {
+        return Err("ERR Invalid event class character. Use 'Ag$lshzxeKEtmdn'.".into());
+    }
+    if !flags.contains(&b'K') {
+        return Err(format!(
+            "{REFUSED}, so they are always on, and there are none by the name of an event: use the flags {SETTING}, \
+             and subscribe to __keyspace@0__:KEY"
+        ));
+    }
+    Ok(())
+}
+
 /// Whether Redis has notifications on this channel.
 pub fn is_channel(name: &[u8]) -> bool {
     name.starts_with(b"__keyspace") || name.starts_with(b"__keyevent")
@@ -52,15 +70,14 @@ fn channel(database: Database, key: &[u8]) -> Bytes {
     [format!("__keyspace@{database}__:").as_bytes(), key].concat().into()
 }
 
-/// The notification that a stored key has this record now. It is named after the usual command for such a value.
+/// The notification that a stored key has this record now. A record doesn't tell which command has written it.
+/// `set` is true of any string that was stored. But `sadd` for a set that has lost a member would mislead.
 pub fn message(stored: &[u8], record: &Record) -> Message {
     let event = match (&record.value, Kind::of(&record.content_type)) {
         (None, _) if record.expires_at_ms.is_some() => "expired",
         (None, _) => "del",
         (Some(_), None) => "set",
-        (Some(_), Some(Kind::Hash)) => "hset",
-        (Some(_), Some(Kind::Set)) => "sadd",
-        (Some(_), Some(Kind::SortedSet)) => "zadd",
+        (Some(_), Some(_)) => "changed",
     };
     let (database, key) = Database::of(stored);
     Message { channel: channel(database, key), payload: event.into() }
