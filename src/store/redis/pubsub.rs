@@ -5,6 +5,7 @@ use super::subscribers::{Subscribers, Unread};
 use crate::core::redis::pubsub::Message;
 use crate::core::redis::pubsub::broadcast::{Ack, Broadcast, Failure, Push, Subscribers as _, TIMEOUT};
 use crate::core::redis::pubsub::subscriptions::{Topic, Wanted};
+use crate::core::request::quorum::majority;
 use crate::core::ring::node::{Moment, NodeId};
 use crate::location::access::Access;
 use crate::location::tasks;
@@ -164,10 +165,12 @@ impl PubSub {
         pb::Topics { topics, is_cut: bytes > MAX_LISTED_BYTES }
     }
 
-    /// The wanted topics of all nodes that answer in time, each with the number of its subscribers.
+    /// The wanted topics of all nodes that answer in time, each with the number of its subscribers. Fails without
+    /// a majority, because the missing nodes may then be those that still have subscribers.
     pub(crate) async fn count(&self, wanted: Wanted) -> Result<BTreeMap<Bytes, u64>, StoreError> {
         let (mut all, mut next) = (BTreeMap::new(), Some(self.topics(&wanted)));
         let mut answers = self.links.ask_others(messages::wanted_to(wanted), COUNT_TIMEOUT);
+        let mut answered = 1;
         while let Some(pb::Topics { topics, is_cut }) = next {
             if is_cut {
                 let most = MAX_LISTED_BYTES >> 20;
@@ -182,9 +185,17 @@ impl PubSub {
                     .or_insert(subscribers);
             }
             next = answers.next().await.map(|answer| match answer {
-                Some(Answer::Topics(topics)) => topics,
+                Some(Answer::Topics(topics)) => {
+                    answered += 1;
+                    topics
+                }
                 _ => pb::Topics::default(),
             });
+        }
+        if answered < majority(self.ring.layout()?.members.len()) {
+            return Err(StoreError::unavailable(
+                "no majority of the ring's members answers this node, so it can't count their subscribers",
+            ));
         }
         Ok(all)
     }
