@@ -35,8 +35,9 @@ struct Sender {
 #[derive(Clone, Debug)]
 struct Limited {
     location: Location,
+    /// Empty for a client [of a gate](Access::of_gate).
     user: String,
-    /// The hash of its token; `None` if it has a certificate instead.
+    /// The hash of its token; `None` if it has sent none.
     bearer: Option<TokenHash>,
 }
 
@@ -53,6 +54,18 @@ impl Access {
     pub(crate) fn of_token(location: &Location, bearer: BearerToken<'_>) -> Self {
         let (location, user) = (location.clone(), bearer.user.to_owned());
         Access::limited_to(Limited { location, user, bearer: Some(hash(bearer.text)) })
+    }
+
+    /// A client of a gate for Redis that has sent no token. It may do everything, until
+    /// [gates need tokens](Access::gates_need_tokens).
+    #[cfg(feature = "store")]
+    pub(crate) fn of_gate(location: &Location) -> Self {
+        Access::limited_to(Limited { location: location.clone(), user: String::new(), bearer: None })
+    }
+
+    /// Whether the ring has ever had users. Removing the last of them must not open the gates.
+    pub(crate) fn gates_need_tokens(location: &Location) -> bool {
+        location.shared.layout.load().as_ref().is_some_and(|layout| layout.users.revision > 0)
     }
 
     fn limited_to(limited: Limited) -> Self {
@@ -154,7 +167,8 @@ impl Access {
             Keys::One(key) | Keys::With(key) => user.may(level, key),
             Keys::Some => user.may_some(level),
         };
-        Ok(self.with_user(may)?.unwrap_or(self.limited().is_none() || level <= Level::Write))
+        let is_unlimited = self.limited().is_none_or(|limited| limited.user.is_empty());
+        Ok(self.with_user(may)?.unwrap_or(is_unlimited || level <= Level::Write))
     }
 
     /// Looks at the sender's user; `None` if it needs none. Fails if the ring doesn't know the sender.
@@ -166,6 +180,11 @@ impl Access {
         let user = user.filter(|user| bearer.is_none_or(|bearer| user.tokens.contains(&bearer)));
         Ok(match (user, bearer) {
             (Some(user), _) => Some(look(user)),
+            (None, None) if name.is_empty() && Access::gates_need_tokens(location) => {
+                return Err(Status::unauthenticated(
+                    "this ring has users, so its gate needs the token of one as the password; nothing was done",
+                ));
+            }
             (None, None) => None,
             (None, Some(_)) if layout.is_none() => {
                 return Err(status::unavailable("this node is not yet part of a ring, so it knows no users"));

@@ -46,7 +46,7 @@ impl Extras {
         Extras { sources: self.sources.with_seed(seed), ..self }
     }
 
-    /// Lets a node of the store also serve clients of Redis at these listeners. They may use all keys.
+    /// Lets a node of the store also serve clients of Redis at these listeners, without TLS.
     #[cfg(feature = "bin")]
     pub(crate) fn redis_gates(self, listeners: Vec<TcpListener>) -> Self {
         Extras { redis_gates: listeners.into_iter().map(Arc::new).collect(), ..self }
