@@ -39,7 +39,7 @@ const LITTLE_SPACE: u64 = 2 << 30;
 const LATE_SCRUB_MS: u64 = 3_600_000;
 
 /// What `status` and `doctor` say until the upgrade is finished.
-pub const UNFINISHED: &str = "transactions are off, and MULTI, MSET and other commands for several keys are not \
+pub const UNFINISHED: &str = "transactions are off, so a MULTI for several keys is refused, and MSET and DEL are not \
     atomic, because this ring is still open to older versions: upgrade all nodes, then run `storectl finish-upgrade`";
 
 /// The result of one check.

@@ -4,6 +4,7 @@ use crate::core::record::database::Database;
 use crate::core::redis::commands::SYNTAX;
 use crate::core::redis::reply::{Reply, Version};
 use crate::location::access::Access;
+use crate::wire::budget::Budget;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,6 +20,9 @@ pub(super) struct Facts {
     /// When it has sent its last command.
     pub(super) active: Instant,
     pub(super) name: Bytes,
+    pub(super) library: String,
+    pub(super) library_version: String,
+    budget: Arc<Budget>,
     /// `None` until the client has said who it is.
     pub(super) user: Option<String>,
     pub(super) database: Database,
@@ -36,18 +40,21 @@ impl Facts {
         self.subscriptions != (0, 0)
     }
 
-    /// One line, with the fields of Redis that mean something here, and those without which its clients fail.
+    /// One line, with the fields of Redis that mean something here, and those without which its clients fail. Among
+    /// the latter, the sizes of single buffers are not known, and have -1.
     pub(super) fn line(&self) -> String {
-        let Facts { id, database, command, subscriptions: (sub, psub), .. } = self;
+        let Facts { id, database, command, library, library_version, subscriptions: (sub, psub), .. } = self;
         format!(
-            "id={id} addr={} name={} age={} idle={} flags={} db={database} sub={sub} psub={psub} multi={} qbuf=0 \
-             qbuf-free=0 argv-mem=0 obl=0 oll=0 omem=0 tot-mem=0 cmd={command} user={} resp={}\n",
+            "id={id} addr={} name={} age={} idle={} flags={} db={database} sub={sub} psub={psub} multi={} qbuf=-1 \
+             qbuf-free=-1 argv-mem=-1 obl=-1 oll=-1 omem=-1 tot-mem={} cmd={command} user={} resp={} \
+             lib-name={library} lib-ver={library_version}\n",
             self.address.map(|address| address.to_string()).unwrap_or_default(),
             String::from_utf8_lossy(&self.name),
             self.opened.elapsed().as_secs(),
             self.active.elapsed().as_secs(),
             if self.is_subscriber() { "P" } else { self.multi.map_or("N", |_| "x") },
             self.multi.map_or(-1, |count| count as i64),
+            self.budget.held(),
             self.user.as_deref().filter(|user| !user.is_empty()).unwrap_or("default"),
             self.version as u8 + 2
         )
@@ -64,6 +71,7 @@ impl Clients {
         id: i64,
         address: Option<SocketAddr>,
         user: Option<String>,
+        budget: Arc<Budget>,
     ) -> Arc<Mutex<Facts>> {
         let (now, (name, database, version, multi, subscriptions)) = (Instant::now(), Default::default());
         let facts = Facts {
@@ -72,6 +80,9 @@ impl Clients {
             opened: now,
             active: now,
             name,
+            library: String::new(),
+            library_version: String::new(),
+            budget,
             user,
             database,
             version,

@@ -9,6 +9,7 @@ use super::listing::MAX_PATTERN_BYTES;
 use crate::core::coordinator::SLOW;
 use crate::core::record::database::Database;
 use crate::core::redis::pattern::Pattern;
+use crate::core::redis::pubsub::keyspace;
 use crate::core::redis::reply::Reply;
 use crate::location::access::Access;
 use crate::wire::MOST_SLOW;
@@ -18,6 +19,9 @@ use tokio::time::Instant;
 
 /// The version of Redis whose commands these are. Some clients only work with a recent one.
 pub(super) const LIKE_REDIS: &str = "7.2.0";
+
+const NOT_COUNTED: &str = "TRYAGAIN the keys were not counted within a second, because too few owners are up or the \
+    ring is busy: try again, or use DBSIZE";
 
 /// What a node counts for `INFO`.
 pub(super) struct Statistics {
@@ -52,9 +56,14 @@ impl Info {
         self.0.is_empty() || self.0.iter().any(names_it)
     }
 
-    /// The reply, with the keys of the databases that the user may read.
+    /// The reply, with the keys of the databases that the user may read. An empty section would say that there are
+    /// none. So if they are not known, the section is left out, and a client that has named it gets an error.
     pub(super) async fn with_keys(&self, client: &Client, access: &Access) -> Reply {
         let all = client.memory.statistics.keys.keys(&client.store, !self.0.is_empty()).await;
+        let Some(all) = all else {
+            let is_named = self.0.iter().any(|section| section.eq_ignore_ascii_case(b"keyspace"));
+            return if is_named { Reply::Error(NOT_COUNTED.into()) } else { self.reply(client, None) };
+        };
         let line = |(database, Keys { count, expiring, left_ms }): (&Database, &Keys)| {
             let average_ms = left_ms / expiring.max(1.0);
             format!("db{database}:keys={count:.0},expires={expiring:.0},avg_ttl={average_ms:.0}")
@@ -83,7 +92,8 @@ impl Info {
             let human = format!("used_memory_human:{:.2}M", bytes as f64 / f64::from(1 << 20));
             [format!("used_memory:{bytes}"), human, format!("used_memory_rss:{bytes}")]
         });
-        let memory = used.chain(["maxmemory:0".into(), "maxmemory_policy:noeviction".into()]).collect();
+        let limit = max_memory(client).map(|bytes| format!("maxmemory:{bytes}"));
+        let memory = used.chain(limit).chain(["maxmemory_policy:noeviction".into()]).collect();
         let persistence = vec![
             format!("loading:{}", u8::from(location.layout().is_none())),
             "rdb_bgsave_in_progress:0".into(),
@@ -118,20 +128,37 @@ fn resident_bytes() -> Option<u64> {
     Some(line.trim().strip_suffix(" kB")?.parse::<u64>().ok()? << 10)
 }
 
+/// The setting `maxmemory`. A node on disk has no limit. That of a node in memory counts only its keys and values, so
+/// it is left out: monitors would compare it with `used_memory`.
+fn max_memory(client: &Client) -> Option<&'static str> {
+    let location = client.store.ring.location();
+    location.layout()?.member(location.me())?.durable.then_some("0")
+}
+
+/// The setting `appendonly`: whether each acknowledged write is on a disk.
+fn append_only(client: &Client) -> Option<&'static str> {
+    let layout = client.store.ring.location().layout()?;
+    Some(if layout.members.iter().all(|member| member.durable) { "yes" } else { "no" })
+}
+
 /// The reply to `CONFIG GET`, with the settings for which clients ask when they start.
-pub(super) fn settings(names: &[Bytes]) -> Result<Reply, String> {
+pub(super) fn settings(client: &Client, names: &[Bytes]) -> Result<Reply, String> {
     let pattern = |name: &Bytes| Pattern::new(name.to_ascii_lowercase().into(), MAX_PATTERN_BYTES);
     let patterns = names.iter().map(pattern).collect::<Result<Vec<_>, _>>()?;
-    let known = [
-        ("appendonly", "yes"),
-        ("databases", &Database::COUNT.to_string()),
-        ("maxmemory", "0"),
-        ("maxmemory-policy", "noeviction"),
-        ("notify-keyspace-events", "AK"),
-        ("save", ""),
-        ("slowlog-log-slower-than", &SLOW.as_micros().to_string()),
-        ("slowlog-max-len", &MOST_SLOW.to_string()),
+    let databases = Database::COUNT.to_string();
+    let slower_than = SLOW.as_micros().to_string();
+    let most_slow = MOST_SLOW.to_string();
+    let all = [
+        ("appendonly", append_only(client)),
+        ("databases", Some(databases.as_str())),
+        ("maxmemory", max_memory(client)),
+        ("maxmemory-policy", Some("noeviction")),
+        ("notify-keyspace-events", Some(keyspace::SETTING)),
+        ("save", Some("")),
+        ("slowlog-log-slower-than", Some(slower_than.as_str())),
+        ("slowlog-max-len", Some(most_slow.as_str())),
     ];
-    let wanted = known.into_iter().filter(|(name, _)| patterns.iter().any(|it| it.matches(name.as_bytes())));
+    let known = all.into_iter().filter_map(|(name, value)| Some((name, value?)));
+    let wanted = known.filter(|(name, _)| patterns.iter().any(|it| it.matches(name.as_bytes())));
     Ok(Reply::Map(wanted.map(|(name, value)| (Reply::text(name), Reply::text(value))).collect()))
 }

@@ -2,6 +2,7 @@
 //!
 //! Many clients send `INFO` whenever they connect, and wait for it. So a count runs in the background, ends after
 //! [`COUNTING`], and is reused for a while. MD5 spreads keys evenly, so a part of the ring gives a good estimate.
+//! A client that asks for the section gets a count that has begun after its command, unless counts are slow.
 
 use crate::core::record::database::{Database, OTHER_DATABASES};
 use crate::core::ring::token::Segment;
@@ -46,7 +47,10 @@ pub(super) struct KeyCounter(watch::Sender<Counted>);
 
 #[derive(Default)]
 struct Counted {
-    keys: Keyspace,
+    /// `None` if the last count has failed, or there was none.
+    keys: Option<Keyspace>,
+    /// How many counts have begun.
+    begun: u64,
     /// When the last count ended, and how long it took.
     last: Option<(Instant, Duration)>,
     is_running: bool,
@@ -59,18 +63,40 @@ impl Counted {
     }
 }
 
+/// The keys with a prefix.
+struct Count {
+    keys: Keyspace,
+    /// If not, this is an estimate, and lacks the databases of which too few keys were read.
+    is_exact: bool,
+}
+
 impl KeyCounter {
     /// The latest count. Starts a new one if that is due. Only a caller that `waits` is sure to get its result.
-    pub(super) async fn keys(&self, store: &Store, waits: bool) -> Keyspace {
+    pub(super) async fn keys(&self, store: &Store, waits: bool) -> Option<Keyspace> {
+        let mut counted = self.0.subscribe();
+        let earlier = counted.borrow().begun;
+        let is_too_old = |counted: &Counted| {
+            let is_reusable = counted.is_recent_and_slow() && counted.keys.is_some();
+            waits && counted.begun == earlier && !is_reusable
+        };
+        let may_begin = counted.wait_for(|counted| !counted.is_running || !is_too_old(counted));
+        drop(timeout(2 * COUNTING, may_begin).await);
         let begins = self.0.send_if_modified(|counted| {
             let is_due = counted.last.is_none_or(|(ended, took)| ended.elapsed() >= took * REUSED);
-            is_due && !std::mem::replace(&mut counted.is_running, true)
+            if counted.is_running || !(is_due || is_too_old(counted)) {
+                return false;
+            }
+            counted.is_running = true;
+            counted.begun += 1;
+            true
         });
         if begins {
             tasks::spawn(self.clone().refresh(store.clone()));
         }
-        let mut counted = self.0.subscribe();
-        let is_ready = counted.wait_for(|it| !it.is_running || (!waits && it.is_recent_and_slow()));
+        let awaited = counted.borrow().begun;
+        let is_ready = counted.wait_for(|counted| {
+            !counted.is_running || counted.begun > awaited || (!waits && counted.is_recent_and_slow())
+        });
         drop(timeout(if waits { 2 * COUNTING } else { BRIEFLY }, is_ready).await);
         self.0.borrow().keys.clone()
     }
@@ -78,19 +104,19 @@ impl KeyCounter {
     async fn refresh(self, store: Store) {
         let began = Instant::now();
         let counted = |prefix| self.count(&store, prefix, began + COUNTING);
-        let (mut keys, mut others) = tokio::join!(counted(""), counted(OTHER_DATABASES));
-        keys.append(&mut others);
-        self.0.send_replace(Counted {
-            keys,
-            last: Some((Instant::now(), began.elapsed())),
-            is_running: false,
+        let (first, others) = tokio::join!(counted(""), counted(OTHER_DATABASES));
+        let is_exact = first.is_exact && others.is_exact;
+        let keys = Keyspace::from_iter(first.keys.into_iter().chain(others.keys));
+        self.0.send_modify(|counted| {
+            counted.keys = (is_exact || !keys.is_empty()).then_some(keys);
+            counted.last = Some((Instant::now(), began.elapsed()));
+            counted.is_running = false;
         });
     }
 
-    /// Counts the keys with a prefix. If the ring is too large for the time, or has no quorum, this is an estimate or
-    /// empty.
-    async fn count(&self, store: &Store, prefix: &'static str, deadline: Instant) -> Keyspace {
-        let Ok(layout) = store.ring.layout() else { return Keyspace::new() };
+    /// Counts the keys with a prefix. The count is not exact if the ring is too large for the time, or has no quorum.
+    async fn count(&self, store: &Store, prefix: &'static str, deadline: Instant) -> Count {
+        let Ok(layout) = store.ring.layout() else { return Count { keys: Keyspace::new(), is_exact: false } };
         let (mut all, mut share, now_ms) = (Keyspace::new(), 1.0, store.ring.location().ring_time().now_ms);
         let counting = async {
             let mut parts = store
@@ -113,13 +139,15 @@ impl KeyCounter {
                     // On average, half of the last segment was read.
                     share = (f64::from(layout.segment(key).0) + 0.5) / layout.segments.get() as f64;
                 }
-                if !self.0.borrow().is_recent_and_slow() {
-                    self.0.send_modify(|counted| counted.keys.extend(estimate(&all, share)));
+                let so_far = estimate(&all, share);
+                if !so_far.is_empty() && !self.0.borrow().is_recent_and_slow() {
+                    self.0.send_modify(|counted| counted.keys.get_or_insert_default().extend(so_far));
                 }
             }
             Some(())
         };
-        if timeout_at(deadline, counting).await == Ok(Some(())) { all } else { estimate(&all, share) }
+        let is_exact = timeout_at(deadline, counting).await == Ok(Some(()));
+        Count { keys: if is_exact { all } else { estimate(&all, share) }, is_exact }
     }
 }
 

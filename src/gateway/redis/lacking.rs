@@ -1,5 +1,6 @@
 //! Finds what clients have asked for in vain, because thrifty lacks it. `storectl doctor` shows that.
 
+use crate::core::redis::multi::WOULD_SPLIT;
 use crate::core::redis::pubsub::keyspace;
 use crate::core::redis::script::lacked_command;
 
@@ -7,7 +8,7 @@ use crate::core::redis::script::lacked_command;
 const MAX_NAME_BYTES: usize = 24;
 
 /// A part of each error for a limit or a feature that Redis doesn't share, and what `doctor` calls that.
-const FEATURES: [(&str, &str); 15] = [
+const FEATURES: [(&str, &str); 16] = [
     ("a value has at most", "values over 1 MiB"),
     ("bytes: divide it among several keys", "hashes or sets over 1 MiB"),
     ("a message has at most", "messages over 1 MiB"),
@@ -22,6 +23,7 @@ const FEATURES: [(&str, &str); 15] = [
     ("global 'cmsgpack'", "cmsgpack in scripts"),
     ("global 'struct'", "struct in scripts"),
     ("can't be part of a MULTI", "subscriptions in a MULTI"),
+    (WOULD_SPLIT, "MULTIs that can't be atomic"),
     (keyspace::REFUSED, "notifications by the name of an event"),
 ];
 

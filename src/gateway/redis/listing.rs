@@ -11,6 +11,7 @@ use crate::core::record::database::Database;
 use crate::core::record::{MAX_KEY_BYTES, Record};
 use crate::core::redis::action::type_name;
 use crate::core::redis::commands::{Arguments, SYNTAX};
+use crate::core::redis::multi::Item;
 use crate::core::redis::pattern::Pattern;
 use crate::core::redis::reply::Reply;
 use crate::core::ring::layout::Layout;
@@ -87,6 +88,7 @@ impl Listing {
             }
             ("flushdb", _) => Ok(Listing::Flush(Some(database))),
             ("flushall", _) => Ok(Listing::Flush(None)),
+            ("info", _) if Info::new(arguments).has("keyspace") => Ok(Listing::Info(Info::new(arguments))),
             ("pubsub", [command, rest @ ..]) => {
                 channels::Question::read(command, rest)?.map(Listing::Channels)
             }
@@ -110,6 +112,19 @@ impl Listing {
             Listing::Time => "time",
             Listing::Channels(_) => "pubsub",
             Listing::Sentinel(_) => "sentinel",
+        }
+    }
+
+    /// What it means for the other commands of a `MULTI`.
+    pub(super) fn item(&self) -> Item {
+        match self {
+            Listing::Scan(Scan { database, pattern, .. }) | Listing::Keys(database, pattern) => {
+                Item::Query(*database, pattern.prefix())
+            }
+            Listing::RandomKey(database) | Listing::Count(database) => Item::Query(*database, Bytes::new()),
+            Listing::Info(_) => Item::QueryOfAll,
+            Listing::Flush(_) => Item::Flush,
+            Listing::Time | Listing::Channels(_) | Listing::Sentinel(_) => Item::Other,
         }
     }
 

@@ -77,37 +77,57 @@ pub(super) fn unknown(name: &str) -> String {
 
 /// The reply to `COMMAND`.
 pub(super) fn about(client: &Client, arguments: &[Bytes]) -> Result<Reply, String> {
-    let about = |known: &Known| {
-        let (first, last, step) = known.keys;
-        let flag = Reply::Word(if known.writes { "write" } else { "readonly" }.into());
-        Reply::List(vec![
-            Reply::text(known.name),
-            Reply::Integer(known.arguments),
-            Reply::List(vec![flag]),
-            Reply::Integer(first),
-            Reply::Integer(last),
-            Reply::Integer(step),
-            // Categories, tips, rules for keys, and subcommands.
-            Reply::List(Vec::new()),
-            Reply::List(Vec::new()),
-            Reply::List(Vec::new()),
-            Reply::List(Vec::new()),
-        ])
+    let all = || {
+        let for_keys = COMMANDS.iter().map(|known| describe(known.name, known.arguments, Some(known)));
+        let others = OTHERS.iter().map(|(name, arguments)| describe(name, *arguments, None));
+        Reply::List(for_keys.chain(others).collect())
     };
-    let all = || Reply::List(COMMANDS.iter().map(about).collect());
+    let named = |name: &Bytes| {
+        find(name).map_or(Reply::Null, |(name, arguments, known)| describe(name, arguments, known))
+    };
     let Some((which, names)) = arguments.split_first() else { return Ok(all()) };
     Ok(match which.to_ascii_lowercase().as_slice() {
-        b"count" => Reply::count(COMMANDS.len()),
+        b"count" => Reply::count(COMMANDS.len() + OTHERS.len()),
         b"info" if names.is_empty() => all(),
         b"info" if names.len() > MAX_NAMES => {
             return Err(format!("ERR COMMAND INFO takes at most {MAX_NAMES} names"));
         }
-        b"info" => {
-            Reply::List(names.iter().map(|name| Known::named(name).map_or(Reply::Null, about)).collect())
+        b"info" => Reply::List(names.iter().map(named).collect()),
+        // `redis-cli` asks at each start, and then uses its own help. So `doctor` doesn't hear of this.
+        b"docs" => {
+            return Err("ERR COMMAND DOCS is not supported: thrifty's manual has a page for Redis".into());
         }
-        b"docs" => Reply::Map(Vec::new()),
         _ => return Err(client.lacks_subcommand("command", which)),
     })
+}
+
+/// An entry in the reply to `COMMAND`.
+fn describe(name: &str, arguments: i64, known: Option<&Known>) -> Reply {
+    let of_other = if name == "watch" { (1, -1, 1) } else { (0, 0, 0) };
+    let (first, last, step) = known.map_or(of_other, |known| known.keys);
+    let flags: &[&'static str] = match (name, known) {
+        ("zdiffstore" | "zinterstore" | "zunionstore", _) => &["write", "movablekeys"],
+        (_, Some(known)) if known.writes => &["write"],
+        (_, Some(_)) if first == 0 => &["readonly", "movablekeys"],
+        (_, Some(_)) | ("dbsize" | "keys" | "randomkey" | "scan", _) => &["readonly"],
+        ("flushall" | "flushdb", _) => &["write"],
+        ("eval" | "evalsha", _) => &["movablekeys"],
+        ("eval_ro" | "evalsha_ro", _) => &["readonly", "movablekeys"],
+        _ => &[],
+    };
+    Reply::List(vec![
+        Reply::text(name),
+        Reply::Integer(arguments),
+        Reply::List(flags.iter().map(|flag| Reply::Word((*flag).into())).collect()),
+        Reply::Integer(first),
+        Reply::Integer(last),
+        Reply::Integer(step),
+        // Categories, tips, rules for keys, and subcommands.
+        Reply::List(Vec::new()),
+        Reply::List(Vec::new()),
+        Reply::List(Vec::new()),
+        Reply::List(Vec::new()),
+    ])
 }
 
 #[cfg(test)]

@@ -1,6 +1,8 @@
 //! What a connection is like: its user, its database, the version of the protocol, and an open transaction. It carries
 //! out the commands that concern only the connection or this node.
 
+mod multi;
+
 use super::clients::Facts;
 use super::info::{self, Info, LIKE_REDIS};
 use super::listing::Listing;
@@ -8,10 +10,11 @@ use super::subscriber::Change;
 use super::{Client, names, slowlog};
 use crate::core::record::database::Database;
 use crate::core::redis::action::Watched;
-use crate::core::redis::commands::{Command, Known, check_count, wrong_number};
+use crate::core::redis::commands::{Command, Known, SYNTAX, check_count, wrong_number};
 use crate::core::redis::number::integer;
 use crate::core::redis::pipeline;
 use crate::core::redis::pubsub::channels::Channels;
+use crate::core::redis::pubsub::keyspace;
 use crate::core::redis::reply::{Reply, Version};
 use crate::core::request::quorum::majority;
 use crate::core::ring::token::Segment;
@@ -24,15 +27,10 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tokio::time::Instant;
+use tonic::Code;
 
-/// The longest name of a connection.
+/// The longest name of a connection or of its library, and the longest version of that.
 const MAX_NAME_BYTES: usize = 256;
-
-/// Some short commands have long replies, which `EXEC` makes all at once. A transaction has at most so many of them.
-const MAX_REPORTS: usize = 100;
-
-/// `CLIENT LIST` and `SLOWLOG` count as so many.
-const LONG_REPORT: usize = 50;
 
 const TOO_LARGE: &str = "the commands of a MULTI have at most 32 MiB, and each counts 1 KiB more than its size: send \
     fewer at once, or a pipeline without MULTI; nothing was done";
@@ -129,18 +127,6 @@ pub(super) struct Queued {
     bytes: usize,
 }
 
-impl Queued {
-    /// How much it counts towards [`MAX_REPORTS`].
-    fn reports(&self) -> usize {
-        match self.name {
-            "command" | "info" => 1,
-            "slowlog" => LONG_REPORT,
-            "client" if self.arguments[0].eq_ignore_ascii_case(b"list") => LONG_REPORT,
-            _ => 0,
-        }
-    }
-}
-
 impl Drop for Session {
     fn drop(&mut self) {
         self.client.memory.clients.close(self.id);
@@ -151,9 +137,10 @@ impl Session {
     pub(super) fn new(client: Client) -> Self {
         let access = without_token(&client);
         let id = client.memory.statistics.opened.fetch_add(1, Ordering::Relaxed) as i64 + 1;
+        let user = access.as_ref().map(|access| access.user().into());
         Session {
             id,
-            facts: client.memory.clients.open(id, client.address, access.as_ref().map(|it| it.user().into())),
+            facts: client.memory.clients.open(id, client.address, user, client.budget.clone()),
             awaited: None,
             sought: Vec::new(),
             subscriptions: (0, 0),
@@ -315,9 +302,6 @@ impl Session {
                 }
                 Step::reply(Reply::Word("QUEUED".into()))
             }
-            ("info", None) if Info::new(arguments).has("keyspace") => {
-                Step::One(Task::List(Listing::Info(Info::new(arguments))))
-            }
             ("time", None) => Step::One(Task::List(Listing::Time)),
             (_, None) => Step::One(self.task(name, known, arguments, text)),
         }
@@ -351,27 +335,19 @@ impl Session {
     }
 
     fn execute(&mut self, transaction: Transaction) -> Step {
-        let Transaction { commands, watched, is_watched, is_too_large, is_broken, .. } = transaction;
-        let lists = |it: &Queued| Listing::read(it.name, Database::default(), &it.arguments).is_some();
-        let why = if is_watched {
-            // Not null, which means that a key has changed: clients would try again for ever.
-            WATCHED.into()
-        } else if is_too_large {
-            format!("EXECABORT {TOO_LARGE}")
-        } else if is_broken {
-            BROKEN.into()
-        } else if !watched.is_empty() && commands.iter().any(lists) {
-            WATCHED_LISTING.into()
-        } else if commands.iter().map(Queued::reports).sum::<usize>() > MAX_REPORTS {
-            format!(
-                "EXECABORT a MULTI has at most {MAX_REPORTS} of INFO and COMMAND, and CLIENT LIST and SLOWLOG count as \
-                 {LONG_REPORT}; nothing was done"
-            )
-        } else {
-            let task = |it: Queued| (self.task(it.name, it.known, &it.arguments, it.text), it.bytes);
-            return Step::All(commands.into_iter().map(task).collect(), watched);
+        let first = match self.plan(&transaction) {
+            Ok(first) => first,
+            Err(why) => return Step::reply(Reply::Error(why)),
         };
-        Step::reply(Reply::Error(why))
+        let mut tasks = Vec::with_capacity(transaction.commands.len());
+        for (position, command) in transaction.commands.into_iter().enumerate() {
+            let task = match self.task(command.name, command.known, &command.arguments, command.text) {
+                Task::List(listing) if first.contains(&position) => Task::ListFirst(listing),
+                other => other,
+            };
+            tasks.push((task, command.bytes));
+        }
+        Step::All(tasks, transaction.watched)
     }
 
     fn watch(&mut self, keys: &[Bytes], bytes: usize) -> Result<Command, String> {
@@ -394,7 +370,11 @@ impl Session {
         } else if let ("publish", [channel, payload]) = (name, arguments) {
             self.check_ring().and_then(|()| self.channels()?.message(channel, payload)).map(Task::Publish)
         } else if let Some(listing) = Listing::read(name, self.database.unwrap_or_default(), arguments) {
-            database.and(listing).map(Task::List)
+            match listing {
+                // Clients send it to learn whether the node is ready.
+                Ok(info @ Listing::Info(_)) => Ok(Task::List(info)),
+                other => database.and(other).map(Task::List),
+            }
         } else {
             self.reply(name, arguments).map(Task::Done)
         };
@@ -462,12 +442,14 @@ impl Session {
             ("role", []) => {
                 Reply::List(vec![Reply::text("master"), Reply::Integer(0), Reply::List(Vec::new())])
             }
-            ("config", [get, names @ ..]) if get.eq_ignore_ascii_case(b"get") => info::settings(names)?,
-            // Notifications are always on.
-            ("config", [set, setting, _])
+            ("config", [get, names @ ..]) if get.eq_ignore_ascii_case(b"get") => {
+                info::settings(&self.client, names)?
+            }
+            ("config", [set, setting, flags])
                 if set.eq_ignore_ascii_case(b"set")
                     && setting.eq_ignore_ascii_case(b"notify-keyspace-events") =>
             {
+                keyspace::check_setting(flags)?;
                 Reply::OK
             }
             ("config", [command, ..]) => {
@@ -476,7 +458,7 @@ impl Session {
             }
             ("info", sections) => Info::new(sections).reply(&self.client, None),
             ("time", []) => Reply::time(self.client.store.ring.location().ring_time().now_ms),
-            ("wait", [_, _]) => Reply::Integer(self.copies_beside_the_first()),
+            ("wait", [wanted, timeout]) => self.wait(integer(wanted)?, integer(timeout)?)?,
             _ => return Err(wrong_number(name)),
         })
     }
@@ -521,7 +503,9 @@ impl Session {
 
     /// Takes in the token of a user. Its name is part of the token, so clients that send no name can leave it out.
     fn log_in(&mut self, user: &[u8], bearer: &[u8]) -> Result<Reply, String> {
-        let Some(login) = &self.client.login else {
+        let location = self.client.store.ring.location();
+        let has_passwords = location.certificate().is_some() || Access::gates_need_tokens(location);
+        let Some(login) = self.client.login.as_ref().filter(|_| has_passwords) else {
             return match user {
                 // Redis accepts any password for a user that needs none.
                 b"default" => Ok(Reply::OK),
@@ -535,17 +519,37 @@ impl Session {
         let bearer = std::str::from_utf8(bearer).ok().and_then(BearerToken::parse);
         let bearer = bearer.filter(|bearer| [b"", &b"default"[..], bearer.user.as_bytes()].contains(&user));
         let bearer = bearer.ok_or("WRONGPASS the password must be the token of this user")?;
-        let access = login(Some(bearer)).map_err(|status| format!("WRONGPASS {}", status.message()))?;
+        let access = login(Some(bearer)).map_err(|status| {
+            // Clients give up after `WRONGPASS`, but a node that is starting can't know that.
+            let word = if status.code() == Code::Unavailable { "LOADING" } else { "WRONGPASS" };
+            format!("{word} {}", status.message())
+        })?;
         self.access = Some(access.at(self.client.address));
         self.new_access.clone_from(&self.access);
         Ok(Reply::OK)
     }
 
     fn set_name(&mut self, name: &[u8]) -> Result<Reply, String> {
-        if name.len() > MAX_NAME_BYTES || !name.iter().all(u8::is_ascii_graphic) {
+        if !is_one_word(name) {
             return Err("ERR Client names cannot contain spaces, newlines or special characters.".into());
         }
         self.name = Bytes::copy_from_slice(name);
+        Ok(Reply::OK)
+    }
+
+    /// Carries out `CLIENT SETINFO`. As in Redis, `RESET` doesn't undo it.
+    fn set_info(&self, field: &[u8], value: &[u8]) -> Result<Reply, String> {
+        let mut facts = self.facts.lock();
+        let field = names::shown(field);
+        let place = match &*field {
+            "lib-name" => &mut facts.library,
+            "lib-ver" => &mut facts.library_version,
+            _ => return Err(format!("ERR Unrecognized option '{field}'")),
+        };
+        if !is_one_word(value) {
+            return Err(format!("ERR {field} cannot contain spaces, newlines or special characters."));
+        }
+        *place = String::from_utf8_lossy(value).into_owned();
         Ok(Reply::OK)
     }
 
@@ -565,7 +569,12 @@ impl Session {
                 self.show();
                 self.client.memory.clients.list(arguments, self.access.as_ref().ok_or(NO_AUTH)?)?
             }
-            (b"setinfo", [_, _]) | (b"no-evict" | b"no-touch", [_]) => Reply::OK,
+            (b"setinfo", [field, value]) => self.set_info(field, value)?,
+            // A node evicts neither clients nor keys to get memory.
+            (b"no-evict" | b"no-touch", [switch]) => match &*switch.to_ascii_lowercase() {
+                b"on" | b"off" => Reply::OK,
+                _ => return Err(SYNTAX.into()),
+            },
             (b"tracking" | b"caching", _) => {
                 self.client.lacks(&[b"client", command]);
                 return Err("ERR CLIENT TRACKING is not supported: turn off the client's own cache".into());
@@ -574,12 +583,28 @@ impl Session {
         })
     }
 
-    /// How many owners besides the coordinator have each write that was acknowledged, at least.
-    fn copies_beside_the_first(&self) -> i64 {
+    /// Answers `WAIT` at once, with the number of owners besides the coordinator that have each acknowledged write.
+    fn wait(&self, wanted: i64, timeout_ms: i64) -> Result<Reply, String> {
+        if timeout_ms < 0 {
+            return Err("ERR timeout is negative".into());
+        }
         let layout = self.client.store.ring.location().layout();
         let owners = layout.map_or(0, |layout| layout.current_owners(Segment(0)).count());
-        majority(owners).saturating_sub(1) as i64
+        let confirmed = majority(owners).saturating_sub(1) as i64;
+        // Without a timeout, Redis replies only on success. So callers need not look at the number.
+        if timeout_ms == 0 && wanted > confirmed {
+            return Err(format!(
+                "ERR a write is acknowledged when a majority of its owners has it, so WAIT can confirm {confirmed} \
+                 replicas and not {wanted}: ask for fewer, or give a timeout and check the reply"
+            ));
+        }
+        Ok(Reply::Integer(confirmed))
     }
+}
+
+/// Whether this can be a field of `CLIENT LIST`. A space or a line break would begin another field or client there.
+fn is_one_word(text: &[u8]) -> bool {
+    text.len() <= MAX_NAME_BYTES && text.iter().all(u8::is_ascii_graphic)
 }
 
 /// The access of a client that has sent no token, if it needs none.
@@ -593,8 +618,3 @@ pub(super) const NO_AUTH: &str =
 
 const WATCHED: &str =
     "EXECABORT Transaction discarded because the WATCH before it was refused; nothing was done";
-
-const WATCHED_LISTING: &str = "EXECABORT Transaction discarded because it follows a WATCH and has a command \
-    for all keys; nothing was done";
-
-const BROKEN: &str = "EXECABORT Transaction discarded because of previous errors; nothing was done";

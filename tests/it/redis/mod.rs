@@ -1,6 +1,7 @@
 //! Clients of Redis, as their users write programs with them.
 
 mod connections;
+mod gate;
 mod keyspace;
 mod lacking;
 mod logins;
@@ -8,6 +9,7 @@ mod moving;
 mod pubsub;
 mod scripts;
 mod sentinel;
+mod stand_ins;
 mod transactions;
 mod undeclared;
 
@@ -92,7 +94,7 @@ fn pipelined_commands_keep_their_order_for_each_key() {
     assert!(others.iter().all(Result::is_ok));
     assert_eq!(redis.get("pairs"), Ok(200));
 
-    // A command for all keys ends the change before it.
+    // A command for all keys runs after the transaction.
     let mut several = pipe();
     several.atomic().ping();
     (0..500).for_each(|number| _ = several.incr(format!("m{}", number % 250), number));

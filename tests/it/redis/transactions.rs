@@ -55,3 +55,47 @@ fn commands_for_several_keys_reply_as_in_redis() {
         assert_eq!(replies(&mut redis, commands), expected, "{commands:.200}");
     }
 }
+
+#[test]
+fn a_command_for_all_keys_keeps_its_place_or_its_multi_is_refused() {
+    let rig = Rig::new();
+    let node = rig.ring_of(1).remove(0);
+    let mut redis = connect(&node);
+    for (commands, expected) in [
+        ("MULTI; DBSIZE; SET a 1; SET b 1; DBSIZE; EXEC", "OK; [0 OK OK 2]"),
+        ("MULTI; GET a; DBSIZE; SET c 1; EXEC", "OK; [1 2 OK]"),
+        ("MULTI; DEL c; DBSIZE; GET a; EXEC", "OK; [1 2 1]"),
+        ("MULTI; SET x 1; KEYS y*; KEYS x*; PUBSUB NUMPAT; SET y 1; EXEC", "OK; [OK [] [x] 0 OK]"),
+        ("MULTI; DEL x y; DBSIZE; SELECT 1; SET a 1; SELECT 0; EXEC", "OK; [2 2 OK OK OK]"),
+        ("MULTI; DECR a; DBSIZE; INCR b; EXEC; MGET a b", "OK; EXECABORT; [1 1]"),
+        ("MULTI; SELECT 2; FLUSHALL; SET a 2; EXEC; GET a", "OK; EXECABORT; 1"),
+        ("WATCH a; MULTI; DBSIZE; SET c 1; DBSIZE; EXEC", "OK; OK; [2 OK 3]"),
+        ("WATCH a; INCR a; MULTI; DBSIZE; DEL c; DBSIZE; EXEC; GET c", "OK; 2; OK; nil; 1"),
+        ("WATCH a; INCR a; MULTI; SELECT 1; EXEC; GET a", "OK; 3; OK; EXECABORT; 3"),
+        ("WATCH a; MULTI; SELECT 1; INCR a; SELECT 0; EXEC", "OK; OK; [OK 2 OK]"),
+        ("MULTI; GET a; DBSIZE; FLUSHDB; DBSIZE; EXEC", "OK; [3 3 OK 0]"),
+    ] {
+        assert_eq!(replies(&mut redis, commands), expected, "{commands}");
+    }
+}
+
+#[test]
+fn no_reader_sees_half_of_a_multi_that_has_a_query() {
+    let rig = Rig::new();
+    let node = rig.ring_of(1).remove(0);
+    let mut writer = connect(&node);
+    let mut reader = connect(&node);
+    assert_eq!(writer.say("MSET ann 0 bob 0"), "OK");
+    std::thread::scope(|scope| {
+        let writing = scope.spawn(|| {
+            for sum in 1..=20 {
+                let all = replies(&mut writer, "MULTI; INCR ann; KEYS other*; PUBSUB NUMPAT; INCR bob; EXEC");
+                assert_eq!(all, format!("OK; [{sum} [] 0 {sum}]"));
+            }
+        });
+        while !writing.is_finished() {
+            let both = reader.say("MGET ann bob");
+            assert!(both.split_once(' ').is_some_and(|(ann, bob)| ann == bob), "{both}");
+        }
+    });
+}

@@ -9,7 +9,7 @@
 //! - If a script returns a number of 2^63 or more, it becomes the highest integer. In Redis, that depends on the processor.
 //! - Commands beyond the [limits](LIMITS) are refused, so they are not sent.
 //! - The generator leaves out `INCR` of a value like `007`, sums of decimal numbers that Redis rounds, cursors other than
-//!   0, and `SELECT` of a database that doesn't exist.
+//!   0, `SELECT` of a database that doesn't exist, and `KEYS` or `DBSIZE` between the writes of a `MULTI`.
 
 use super::generated::{ABSOLUTE_FROM, Command, Generator, unwrapped};
 use crate::rig::redis::{Connection, connect, connect_to};

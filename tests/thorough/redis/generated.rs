@@ -6,6 +6,7 @@
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, IteratorRandom};
 use rand::{RngExt, SeedableRng};
+use thrifty::core::redis::commands::Known;
 
 /// A name and its arguments.
 pub(super) type Command = Vec<String>;
@@ -126,7 +127,7 @@ impl Generator {
         }
         let end = if self.random.random_ratio(1, 5) { "DISCARD" } else { "EXEC" };
         let inside: Vec<_> = (0..self.random.random_range(0..6)).map(|_| self.command()).collect();
-        [vec![vec!["MULTI".into()]], inside, vec![vec![end.into()]]].concat()
+        [vec![vec!["MULTI".into()]], without_queries_between_writes(inside), vec![vec![end.into()]]].concat()
     }
 
     fn filled(&mut self, template: &str) -> Command {
@@ -169,6 +170,18 @@ impl Generator {
             _ => words(letter).choose(&mut self.random).unwrap_or(&letter).to_string(),
         }
     }
+}
+
+/// Leaves out the commands for which thrifty may refuse a `MULTI`.
+fn without_queries_between_writes(commands: Vec<Command>) -> Vec<Command> {
+    let writes = |command: &Command| Known::named(command[0].as_bytes()).is_some_and(|known| known.writes);
+    let may_write = |command: &Command| command[0] == "EVAL" || writes(command);
+    let first = commands.iter().position(may_write).unwrap_or(0);
+    let last = commands.iter().rposition(may_write).unwrap_or(0);
+    let is_kept = |(at, command): &(usize, Command)| {
+        !(first..last).contains(at) || !["DBSIZE", "KEYS"].contains(&command[0].as_str())
+    };
+    commands.into_iter().enumerate().filter(is_kept).map(|(_, command)| command).collect()
 }
 
 /// The command that a script calls, or else the command itself.

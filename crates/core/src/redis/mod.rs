@@ -7,6 +7,7 @@
 //! | --- | --- |
 //! | [`resp`] | reads commands from the bytes of a connection |
 //! | [`pipeline`] | turns the commands of a connection into requests, and their results into replies |
+//! | [`multi`] | decides when the commands for all keys in a `MULTI` run, so that they don't split it |
 //! | [`program`] | writes and reads the commands of one change |
 //! | [`commands`] | lists the commands, and reads their arguments |
 //! | [`action`] | decides what a command does with a string, or with a key of any type |
@@ -25,6 +26,7 @@
 pub mod action;
 pub mod commands;
 pub mod contents;
+pub mod multi;
 pub mod number;
 pub mod pattern;
 pub mod pipeline;
