@@ -103,7 +103,7 @@ impl Queued {
         self.known.is_none() && Listing::read(self.name, Database::default(), &self.arguments).is_some()
     }
 
-    /// The [selected database](Session::database) after this command.
+    /// The selected database after this command; `None` if that does not exist.
     fn database_after(&self, before: Option<Database>) -> Option<Database> {
         match (self.name, &self.arguments[..]) {
             ("select", [index]) => integer(index).map_or(before, Database::new),
