@@ -42,7 +42,8 @@ pub(crate) enum UserCommand {
 Examples:
   storectl --tls certs/admin user add jobs --right write --prefix jobs/ --save certs/jobs
   storeput --tls certs/jobs jobs/1 waiting
-  curl --cacert certs/jobs/ca.crt --oauth2-bearer \"$(cat certs/jobs/token)\" https://localhost:9900/v1/kv/jobs/1
+  sed 's/^/Authorization: Bearer /' certs/jobs/token |
+    curl --cacert certs/jobs/ca.crt --header @- https://localhost:9900/v1/kv/jobs/1
 
 Permissions are read, write (which includes read) and admin (which includes everything). A user can have several.
 Programs with the certificate in certs/client may read and write all keys. To limit them, too, give the user
