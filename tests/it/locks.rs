@@ -160,7 +160,25 @@ fn an_operator_lists_a_lock_and_breaks_it_without_a_second_holder() {
     assert!(!next.is_finished(), "the holder has not stopped yet");
     holder.signal(Signal::CONT);
     assert_eq!(holder.end(), Some(4));
-    rig.wait(next).unwrap().unwrap();
+    let _held = rig.wait(next).unwrap().unwrap();
+    assert_eq!(storectl(&["locks", "--json"]).json()["key"], KEY);
+}
+
+#[test]
+fn a_value_that_only_looks_like_a_lock_is_not_listed_and_is_broken_only_by_force() {
+    let rig = Rig::new();
+    let nodes = rig.ring_of(1);
+    let address = nodes[0].address();
+    let storectl = |words: &[&str]| rig.tool("storectl", &[&["--peer", &address], words].concat());
+    let hash = "9e107d9d372bb6826bd81d3542a419d6";
+    storectl(&["put", "--ttl", "1h", KEY, hash]).ok();
+    assert_eq!(storectl(&["locks", "--json"]).ok(), "");
+    storectl(&["unlock", KEY]).fails(4, &["is no lock", "--force"]);
+    assert_eq!(storectl(&["get", KEY]).ok(), hash);
+    storectl(&["lock", KEY, "--no-wait", "--", "true"]).fails(4, &["holds the lock"]);
+
+    storectl(&["unlock", KEY, "--force"]).ok();
+    assert_eq!(storectl(&["locks", "--json"]).json()["holder"], "broken");
 }
 
 #[test]

@@ -17,6 +17,8 @@ use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::codegen::http::Request;
 
+const OF_LOCK: &[&str] = &["content-type: application/vnd.thrifty.lock"];
+
 /// The paths of all RPCs, of every service that a node has.
 fn rpcs() -> Vec<String> {
     let sets = [
@@ -222,10 +224,11 @@ fn the_page_of_keys_follows_a_value_changes_it_conditionally_and_runs_nothing_st
     browser.run(r"prefix.value = 'a/\\xff'; search.requestSubmit()");
     browser.until(LISTED, json!(["..", "\\xff"]));
 
-    put("jobs/7", format!("{:032x} {script}", 7).as_bytes());
+    put("jobs/hash", format!("{:032x}", 7).as_bytes());
+    ask(&at, "PUT /v1/kv/jobs/7?ttl=1h", OF_LOCK, format!("{:032x} {script}", 7).as_bytes()).unwrap();
     browser.run("prefix.value = ''; locks.click()");
     browser.until("keys.textContent", json!(format!("jobs/7{script}")));
-    browser.until("listed.textContent.startsWith('Locks: 1 among 3 keys') && document.title", json!("Keys"));
+    browser.until("listed.textContent.startsWith('Locks: 1 among 4 keys') && document.title", json!("Keys"));
 }
 
 #[test]
@@ -315,7 +318,7 @@ fn the_holder_of_a_lock_is_unknown_while_the_node_hangs() {
     let rig = Rig::for_browser();
     let nodes = rig.ring_of(1);
     let at = nodes[0].address();
-    ask(&at, "PUT /v1/kv/job?ttl=1h", &[], format!("{:032x} Ann", 7).as_bytes()).unwrap();
+    ask(&at, "PUT /v1/kv/job?ttl=1h", OF_LOCK, format!("{:032x} Ann", 7).as_bytes()).unwrap();
     let Some(mut browser) = rig.browser(&format!("http://{at}/keys#locks&key=job")) else { return };
     let holders =
         "[keys.querySelector('small').textContent, facts.textContent.match('Lock of(.*)Owners')?.[1]]";

@@ -25,6 +25,9 @@ import type { Bytes, Found, Lock, LockHolder, ValueOptions, Version, Written } f
 import * as pb from "./wire/protocol";
 import { NotYetError, UnmetError } from "./wire/status";
 
+/** Only those who list or break locks look at it: any value that expires excludes other holders. */
+const CONTENT_TYPE = "application/vnd.thrifty.lock";
+
 export const DEFAULT_TTL_MS = 10_000;
 
 /** A holder needs some time to renew its lock. */
@@ -104,7 +107,8 @@ export async function take(ring: Ring, claim: Claim, waiter?: Waiter): Promise<H
     values.push(value);
     let since = performance.now();
     const leastLeftMs = version ? 0 : ttlMs * RENEW_AFTER;
-    const put = requests.put(key, value, version ? { ttlMs, ifVersion: version } : { ttlMs, ifAbsent: true });
+    const condition = version ? { ifVersion: version } : { ifAbsent: true };
+    const put = requests.put(key, value, { ttlMs, contentType: CONTENT_TYPE, ...condition });
     try {
       const response: pb.PutResponse = await sendPut(ring, put, version ? undefined : waiter);
       version = pb.formatVersion(response.version!);

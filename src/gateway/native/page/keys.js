@@ -20,8 +20,9 @@ const DETAIL_BATCHES = 8;
 const DATABASES = 16;
 const OTHER_DATABASES = "~thrifty-6f99afde733d20c3ac091cb9/db/";
 const STRUCTURE = /^x-thrifty-[0-9a-f]+\/(hash|set|zset)$/;
-// The value of a lock, as the clients store it.
-const LOCK = /^[0-9a-f]{32}(?: (.*))?$/s;
+// The content type of a lock, and the text in its value, as the clients store them.
+const LOCK_TYPE = "application/vnd.thrifty.lock";
+const LOCK_TEXT = /^[0-9a-f]{32} (.*)$/s;
 const ESCAPES = { "\\": "\\\\", "\n": "\\n", "\r": "\\r", "\t": "\\t" };
 // A string, an empty list or object, a mark, or space.
 const JSON_TOKEN = /"[^"\\]*(?:\\.[^"\\]*)*"|[[{]\s*[\]}]|[[\]{},:]|\s+/g;
@@ -96,10 +97,10 @@ function stored(key) {
 
 const keyOf = (item) => encode(field(item, "key")).slice(stored("").length);
 
-// The holder of an item that has the form of a lock.
+// The holder of an item that is a lock.
 function holderOf(item) {
-  const lock = item?.expires_at_ms && item.value?.match(LOCK);
-  return lock && (lock[1] ?? "a holder without a name, or no lock: any random value may look like one");
+  if (!item?.expires_at_ms || item.content_type !== LOCK_TYPE) return undefined;
+  return item.value?.match(LOCK_TEXT)?.[1] || "a holder without a name";
 }
 
 const structureOf = (item) => item?.content_type?.match(STRUCTURE)?.[1];
@@ -439,7 +440,7 @@ $("expiry").onsubmit = (event) => {
   event.preventDefault();
   const { name, item, draft } = shown;
   if (draft) return $("save").click();
-  if (holderOf(item) && !confirm(`${name} may be a lock, which its holder then loses. Set the expiry?`)) return;
+  if (holderOf(item) && !confirm(`${name} is a lock, which its holder then loses. Set the expiry?`)) return;
   write(item, "POST", { query: `&touch=${typedTtl()}` }).catch((error) => say(whyNotWritten(name, error)));
 };
 

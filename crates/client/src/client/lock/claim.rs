@@ -212,7 +212,12 @@ impl Attempts {
     async fn put(&mut self) -> Result<Answer, ClientError> {
         let Claim { client, key, ttl, text, patience, .. } = self.claim.clone();
         let (value, begun) = (value::new(&text), Instant::now());
-        let free = PutOptions { ttl: Some(ttl), condition: Some(Condition::Absent), ..PutOptions::default() };
+        let free = PutOptions {
+            ttl: Some(ttl),
+            content_type: value::CONTENT_TYPE.into(),
+            condition: Some(Condition::Absent),
+            ..PutOptions::default()
+        };
         let put = PutRequest {
             wait_ms: patience.left().as_micros().div_ceil(1000) as u64,
             ticket: self.ticket,

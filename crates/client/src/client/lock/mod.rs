@@ -188,20 +188,26 @@ impl Client {
             .transpose()
     }
 
-    /// The holder of a key whose value has the form of a lock, and the number of its waiters if its coordinator knows.
+    /// The holder of a key with the content type of a lock, and the number of its waiters if its coordinator knows.
     #[doc(hidden)]
     pub async fn inspect_lock(&self, key: Bytes) -> Result<Option<(LockHolder, Option<u32>)>, ClientError> {
         let get = GetRequest { key: key.clone(), count_waiters: true, ..GetRequest::default() };
         let response = self.call(&key, Op::Read, get).await;
         let waiters = response.as_ref().ok().and_then(|response| response.waiters);
-        let found = self.got(response)?.filter(|found| value::text(&found.value).is_some());
+        let found = self.got(response)?.filter(|found| found.content_type == value::CONTENT_TYPE);
         Ok(found.as_ref().and_then(LockHolder::of).map(|holder| (holder, waiters)))
     }
 
     /// Replaces the value of a lock by a marker with the same expiry, so that its holder loses it and nobody else gets it
-    /// yet. Returns that holder; `None` if the lock is free. `now_ms` is the ring's time.
+    /// yet. Returns that holder; `None` if the lock is free. `now_ms` is the ring's time. With `force`, the value needs
+    /// only the form of a lock, and not its content type.
     #[doc(hidden)]
-    pub async fn break_lock(&self, key: Bytes, now_ms: u64) -> Result<Option<LockHolder>, ClientError> {
+    pub async fn break_lock(
+        &self,
+        key: Bytes,
+        now_ms: u64,
+        force: bool,
+    ) -> Result<Option<LockHolder>, ClientError> {
         let (deadline, mut meant) = (Instant::now() + self.config.timeout, None);
         loop {
             let Some(found) = self.newest(key.clone()).await? else { return Ok(None) };
@@ -211,6 +217,9 @@ impl Client {
                     "\"{key}\" is no lock, whose value would expire and begin with 32 hex digits; nothing was done"
                 ))
             })?;
+            if found.content_type != value::CONTENT_TYPE && !force {
+                return Err(lacks_content_type(&key));
+            }
             if *meant.get_or_insert_with(|| marker.clone()) != marker {
                 let why = "the lock has just gone to another holder: look at it again; nothing was done";
                 return Err(ClientError::Refused(why.into()));
@@ -221,6 +230,7 @@ impl Client {
             let ttl = left.ok().map(|left| left.ending_at(found.expires_at_ms));
             let options = PutOptions {
                 ttl,
+                content_type: value::CONTENT_TYPE.into(),
                 condition: Some(Condition::Version(found.version)),
                 ..PutOptions::default()
             };
@@ -245,6 +255,15 @@ fn no_lock(key: &[u8]) -> ClientError {
     let key = key.escape_ascii();
     ClientError::Refused(format!(
         "\"{key}\" has a value that never expires, so it is no lock: choose another name"
+    ))
+}
+
+fn lacks_content_type(key: &[u8]) -> ClientError {
+    let key = key.escape_ascii();
+    ClientError::Refused(format!(
+        "\"{key}\" is no lock, because its content type is not {}; nothing was done. If a client up to version 0.7.0 \
+         holds it as a lock, add --force",
+        value::CONTENT_TYPE
     ))
 }
 

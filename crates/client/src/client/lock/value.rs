@@ -4,6 +4,10 @@
 
 use bytes::Bytes;
 
+/// Tells a lock from other values of this form, such as a hash that expires. Only those who list or break locks look at
+/// it: any value that expires excludes other holders.
+pub(super) const CONTENT_TYPE: &str = "application/vnd.thrifty.lock";
+
 const ID_DIGITS: usize = 32;
 const MARKER_ZEROS: &[u8; ID_DIGITS / 2] = b"0000000000000000";
 

@@ -23,8 +23,9 @@ Examples:
   storectl locks jobs/                      those whose keys begin with `jobs/`
   storectl locks --json | jq .waiters       JSON lines: key, holder, expires_at_ms, left_ms, waiters
 
-Locks have no index, so it scans PREFIX, and reads each value that expires. Any such value that begins with 32 hex
-digits looks like a lock. Waiters of version 0.6.0 and before are not counted, and such nodes show `?`.")]
+Locks have no index, so it scans PREFIX, and reads each value that expires. A lock has the content type
+application/vnd.thrifty.lock, so those of clients up to version 0.7.0 are not listed. Waiters of version 0.6.0 and
+before are not counted, and such nodes show `?`.")]
 pub(crate) struct Locks {
     /// List only locks whose keys begin with PREFIX
     #[arg(default_value = "", hide_default_value = true, allow_negative_numbers = true)]
@@ -118,13 +119,17 @@ Examples:
   storectl unlock nightly-backup
 
 The holder loses the lock within about a second. The next one gets it when that holder has stopped, or when its time
-has run out. `storectl del` frees a lock at once instead, so two holders may then run at the same time. Any
-value that expires and begins with 32 hex digits is taken for a lock, and overwritten.
+has run out. `storectl del` frees a lock at once instead, so two holders may then run at the same time.
 
 Exit codes: 0 broken, 1 it is not held, 3 unavailable, 4 the key is no lock.")]
 pub(crate) struct Unlock {
     #[command(flatten)]
     key: Key,
+
+    /// Also break a lock without the content type of locks, as clients up to version 0.7.0 take it. This overwrites
+    /// any value that expires and begins with 32 hex digits
+    #[arg(long)]
+    force: bool,
 }
 
 impl Unlock {
@@ -132,7 +137,7 @@ impl Unlock {
     pub(crate) async fn run(&self, target: &Target) -> Result<(), Failure> {
         let (key, client) = (self.key.bytes()?, must_store(target.client().await?)?);
         let (name, clock) = (text::escape(&key), RingClock::read(&client, "the lock was not broken").await?);
-        let Some(mut holder) = client.break_lock(key, clock.now_ms()).await? else {
+        let Some(mut holder) = client.break_lock(key, clock.now_ms(), self.force).await? else {
             return Err(Failure::new(
                 Exit::NotFound,
                 format!("the lock \"{name}\" is not held: `storectl locks` lists those that are held"),
