@@ -45,7 +45,7 @@ fn the_tools_run_transactions() {
             "transfer",
             way,
             "--keys=3",
-            "--key-bytes=1",
+            "--key-bytes=8",
             "--callers=4",
             "--requests=50",
             "--warmup=0",
@@ -54,7 +54,11 @@ fn the_tools_run_transactions() {
         let report = rig.tool("storebench", &[&load[..], &["--peer", &peer]].concat()).json();
         assert_eq!(report["errors"]["invalid"], 0, "{report}");
         assert_eq!(
-            rig.wait(client.get_many(["0", "1", "2"])).unwrap().into_iter().map(number).sum::<i64>(),
+            rig.wait(client.get_many(["~bench/0", "~bench/1", "~bench/2"]))
+                .unwrap()
+                .into_iter()
+                .map(number)
+                .sum::<i64>(),
             0
         );
     }

@@ -18,7 +18,8 @@ Examples:
   storebench ycsb a --preload --report a.html     a standard workload, with an HTML report
   storebench overload                             far more requests than the ring can serve
 
-The keys that it stores stay in the ring: use a ring without other data.
+It uses only keys that begin with ~bench/, and they stay in the ring. To delete them:
+  storectl del --prefix '~bench/'
 
 The upper limit of this client, on the same machine:
   storebench null --listen 127.0.0.1:9990 &

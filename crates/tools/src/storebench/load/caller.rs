@@ -3,7 +3,7 @@
 use super::options::Load;
 use super::random::Random;
 use super::schedule::Schedule;
-use super::workload::{Call, CallKind, Workload};
+use super::workload::{Call, CallKind, KEY_PREFIX, Workload};
 use crate::storebench::report::tally::{Ended, Tally};
 use bytes::Bytes;
 use futures_util::future::try_join;
@@ -101,7 +101,8 @@ impl Caller {
         let segment = self.client.layout().segment(&after);
         let page_token = convert::page_token_to(&Cursor { segment, after });
         let limit = length.into();
-        let mut scan = self.client.scan(ScanOptions { page_token, limit, ..ScanOptions::default() });
+        let options = ScanOptions { prefix: KEY_PREFIX.into(), page_token, limit, ..ScanOptions::default() };
+        let mut scan = self.client.scan(options);
         let mut found = false;
         while let Some(item) = scan.next().await {
             item?;

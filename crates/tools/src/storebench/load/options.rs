@@ -30,7 +30,7 @@ pub(crate) struct Load {
     #[arg(long, value_name = "S", value_parser = exponent)]
     pub(crate) zipf: Option<f64>,
 
-    /// Length of a key in bytes
+    /// Length of a key in bytes, with its prefix `~bench/`
     #[arg(long, value_name = "N", default_value_t = 16, value_parser = at_most::<MAX_KEY_BYTES>)]
     pub(crate) key_bytes: usize,
 

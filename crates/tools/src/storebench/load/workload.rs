@@ -9,6 +9,9 @@ use crate::cli::{Exit, Failure};
 use bytes::Bytes;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+/// All keys begin with this, so that a load touches no keys of others. It leaves nine digits in a key of 16 bytes.
+pub(crate) const KEY_PREFIX: &str = "~bench/";
+
 /// What a request does.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum CallKind {
@@ -202,8 +205,11 @@ impl Workload {
         let with_inserted =
             if kinds.iter().any(|(kind, _)| *kind == CallKind::Insert) { count * 2 } else { count };
         let digits = (with_inserted - 1).checked_ilog10().map_or(1, |log| log as usize + 1);
-        if key_bytes < digits {
-            let message = format!("{with_inserted} different keys need --key-bytes {digits} or more");
+        let least = KEY_PREFIX.len() + digits;
+        if key_bytes < least {
+            let message = format!(
+                "{with_inserted} different keys that begin with {KEY_PREFIX} need --key-bytes {least} or more"
+            );
             return Err(Failure::new(Exit::Usage, message));
         }
         let zipf = mode.zipf(load);
@@ -244,10 +250,12 @@ impl Workload {
         Workload { values, inserted, kinds, popular: None, latest: false, in_order: true, ..*self }
     }
 
-    /// The key of this number: its digits, with leading zeros.
+    /// The key of this number: the prefix, and its digits with leading zeros.
     fn key(&self, mut number: u64) -> Bytes {
         let mut key = vec![b'0'; self.key_bytes];
-        for digit in key.iter_mut().rev() {
+        let (prefix, digits) = key.split_at_mut(KEY_PREFIX.len());
+        prefix.copy_from_slice(KEY_PREFIX.as_bytes());
+        for digit in digits.iter_mut().rev() {
             *digit = b'0' + (number % 10) as u8;
             number /= 10;
         }
@@ -327,14 +335,15 @@ mod tests {
         assert!((400..600).contains(&count(Mode::Mix { read_ratio: 0.5 }, CallKind::Get)));
         assert!((20..90).contains(&count(Mode::Ycsb(Ycsb::E), CallKind::Insert)));
         assert!((400..600).contains(&count(Mode::Ycsb(Ycsb::F), CallKind::Modify)));
-        let keys = keys(Mode::Put, &["--keys", "10", "--key-bytes", "3"]);
-        assert_eq!(keys, (0..10).map(|n| Bytes::from(format!("{n:03}"))).collect());
+        let keys = keys(Mode::Put, &["--keys", "10", "--key-bytes", "10"]);
+        assert_eq!(keys, (0..10).map(|n| Bytes::from(format!("~bench/{n:03}"))).collect());
     }
 
     #[test]
     fn inserted_keys_are_new_and_soon_the_most_popular_ones() {
-        let asks = asks(Mode::Ycsb(Ycsb::D), &["--keys", "1000", "--key-bytes", "4"]);
-        let number = |ask: &Call| str::from_utf8(&ask.key).unwrap().parse::<u64>().unwrap();
+        let asks = asks(Mode::Ycsb(Ycsb::D), &["--keys", "1000", "--key-bytes", "11"]);
+        let number =
+            |ask: &Call| str::from_utf8(&ask.key[KEY_PREFIX.len()..]).unwrap().parse::<u64>().unwrap();
         let (inserts, reads): (Vec<&Call>, Vec<&Call>) =
             asks.iter().partition(|ask| ask.kind == CallKind::Insert);
         let expected: Vec<u64> = (1000..1000 + inserts.len() as u64).collect();
@@ -352,8 +361,8 @@ mod tests {
         for (number, (chosen, likely)) in chosen.into_iter().zip([12_000, 6_000, 4_000, 3_000]).enumerate() {
             assert!((likely - 300..likely + 300).contains(&chosen), "{chosen} times number {number}");
         }
-        let keys = keys(Mode::Get, &["--keys", "3", "--key-bytes", "1", "--zipf", "10"]);
-        assert!(keys.contains(&Bytes::from("0")) && keys.len() < 3, "{keys:?}");
+        let keys = keys(Mode::Get, &["--keys", "3", "--key-bytes", "8", "--zipf", "10"]);
+        assert!(keys.contains(&Bytes::from("~bench/0")) && keys.len() < 3, "{keys:?}");
     }
 
     #[test]
@@ -362,10 +371,10 @@ mod tests {
             let load = crate::storebench::args::load_of(&["--keys", keys, "--key-bytes", bytes]);
             assert_eq!(Workload::new(&load, mode).is_ok(), good, "{keys} of {bytes}");
         };
-        check("1", "1", Mode::Put, true);
-        check("10", "1", Mode::Put, true);
-        check("10", "1", Mode::Ycsb(Ycsb::D), false);
-        check("11", "1", Mode::Put, false);
-        check("1", "0", Mode::Put, false);
+        check("1", "8", Mode::Put, true);
+        check("10", "8", Mode::Put, true);
+        check("10", "8", Mode::Ycsb(Ycsb::D), false);
+        check("11", "8", Mode::Put, false);
+        check("1", "7", Mode::Put, false);
     }
 }
