@@ -4,14 +4,16 @@ use super::del_prefix;
 use crate::cli::key::Key;
 use crate::cli::options::{Care, must_store};
 use crate::cli::value::IfThere;
-use crate::cli::{self, Failure};
+use crate::cli::{self, Exit, Failure};
 use crate::storectl::TOOL;
 use crate::storectl::shared::target::Target;
 use clap::Args;
 use serde_json::json;
 use std::str::FromStr;
-use thrifty_client::client::ClientError;
+use thrifty_client::client::{Client, ClientError, PutOptions};
 use thrifty_core::record::ttl::{BadTtl, Ttl};
+use thrifty_core::request::change::Condition;
+use thrifty_core::request::quorum::Consistency;
 use thrifty_wire::text::counted;
 use thrifty_wire::text::of_step;
 
@@ -144,7 +146,11 @@ impl Incr {
 }
 
 #[derive(Args)]
-#[command(after_help = "Examples:\n  storectl prime && storeget N")]
+#[command(after_help = "\
+Examples:
+  storectl prime && storeget N
+
+A letter that has another value keeps it, and the exit code is then 4.")]
 pub(crate) struct Prime {
     #[command(flatten)]
     care: Care,
@@ -155,22 +161,54 @@ pub(crate) struct Prime {
 }
 
 impl Prime {
-    /// Stores the alphabet.
+    /// Stores the alphabet under those letters that have no other value.
     pub(crate) async fn run(&self, target: &Target) -> Result<(), Failure> {
+        self.care.fits(Some(Condition::Absent))?;
         let client = target.store(&self.care).await?;
-        let mut least = self.care.consistency.into();
-        for (stored, word) in (0..).zip(WORDS) {
-            let written = client.put(&word.as_bytes()[..1], word).await.map_err(|error| {
-                let failure = Failure::from(error);
-                let (why, stored) = (of_step(failure.message), counted(stored, "key"));
-                Failure::new(failure.exit, format!("stopped at {word}: {why}; {stored} stored so far"))
-            })?;
-            least = written.consistency.min(least);
+        let mut stored = 0;
+        let mut taken = Vec::new();
+        for word in WORDS {
+            let letter = &word[..1];
+            match put_unless_taken(&client, letter, word).await.map_err(Failure::from) {
+                Ok(true) => stored += 1,
+                Ok(false) => taken.push(letter),
+                Err(Failure { exit, message }) => {
+                    let why = of_step(message);
+                    let so_far = counted(stored, "key");
+                    return Err(Failure::new(
+                        exit,
+                        format!("stopped at {word}: {why}; {so_far} stored so far"),
+                    ));
+                }
+            }
         }
-        self.care.check(TOOL, "stored", least);
+        if !taken.is_empty() {
+            let message = format!(
+                "stored {}, and kept the other values that the ring has under {}",
+                counted(stored, "key"),
+                taken.join(", ")
+            );
+            return Err(Failure::new(Exit::Conflict, message));
+        }
         if self.json {
-            return cli::print(json!({ "stored": WORDS.len(), "consistency": least.name() }));
+            return cli::print(json!({ "stored": stored, "consistency": Consistency::Quorum.name() }));
         }
-        cli::print(format!("stored {} keys, A = {} to Z = {}", WORDS.len(), WORDS[0], WORDS[25]))
+        cli::print(format!("stored {stored} keys, A = {} to Z = {}", WORDS[0], WORDS[25]))
+    }
+}
+
+/// Stores a value under a key that has none. Returns whether the key has this value then.
+async fn put_unless_taken(
+    client: &Client,
+    key: &'static str,
+    value: &'static str,
+) -> Result<bool, ClientError> {
+    let if_absent = PutOptions { condition: Some(Condition::Absent), ..PutOptions::default() };
+    match client.put_with(key, value, if_absent).await {
+        Ok(_) => Ok(true),
+        Err(ClientError::ConditionNotMet(_)) => {
+            Ok(client.get(key).await?.is_some_and(|found| found.value == value))
+        }
+        Err(error) => Err(error),
     }
 }
