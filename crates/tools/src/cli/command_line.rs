@@ -4,6 +4,7 @@
 //! under `/usr/share` or `~/.local/share`. They come from the same definitions as `--help`.
 
 use super::help::{self, Headings};
+use super::secrets;
 use super::setting::stray;
 use clap::builder::StyledStr;
 use clap::error::{ContextKind, ContextValue, Error, ErrorKind};
@@ -44,7 +45,18 @@ pub fn matches(
         }
         _ => Err(error),
     });
-    matches.unwrap_or_else(|error| with_tip(with_source(error, &command, file)).exit())
+    matches.unwrap_or_else(|error| exit(&with_tip(with_source(error, &command, file))))
+}
+
+/// Ends the program with this error, or with the help.
+fn exit(error: &Error) -> ! {
+    let message = error.render().to_string();
+    let without_secrets = secrets::hide_in_usage(&message);
+    if !error.use_stderr() || without_secrets == message {
+        error.exit();
+    }
+    eprint!("{without_secrets}");
+    std::process::exit(error.exit_code())
 }
 
 /// Prepares a command and its subcommands for what people type.

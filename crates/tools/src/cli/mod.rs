@@ -10,6 +10,7 @@ pub mod hosts;
 pub mod key;
 pub mod logging;
 pub mod options;
+mod secrets;
 pub mod setting;
 pub mod signals;
 pub mod value;
@@ -123,7 +124,7 @@ pub fn run(tool: &str, threads: usize, work: impl Future<Output = Result<(), Fai
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
-            notice(tool, &failure.message);
+            notice(tool, &secrets::hide_in_failure(&failure.message));
             ExitCode::from(failure.exit as u8)
         }
     }
