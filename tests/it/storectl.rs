@@ -1,5 +1,7 @@
 //! The commands of `storectl`, used like a user types them.
 
+mod harmless;
+
 use crate::rig::{Node, Ran, Rig, Signal, addresses, until};
 use serde_json::Value;
 use std::collections::BTreeSet;

@@ -3,7 +3,7 @@
 use crate::bad_input::{with_little_memory, without_progress};
 use crate::rig::http::ask;
 use crate::rig::redis::{Connection, connect, connect_to};
-use crate::rig::{Node, Ran, Rig, until};
+use crate::rig::{Node, Ran, Rig, program, until};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use redis::{Commands, Value, cmd, pipe};
 use std::collections::BTreeMap;
@@ -46,8 +46,14 @@ fn contents(redis: &mut Connection) -> BTreeMap<(u8, Vec<u8>), (String, String, 
 
 /// Imports from a URL, which options may follow.
 fn import_from(rig: &Rig, node: &Node<'_>, source: &str) -> Ran {
-    let command = format!("--peer {} import --from {source}", node.address());
-    without_progress(rig.tool("storectl", &command.split(' ').collect::<Vec<_>>()))
+    import_with_password(rig, node, source, "")
+}
+
+fn import_with_password(rig: &Rig, node: &Node<'_>, source: &str, password: &str) -> Ran {
+    let variable = format!("REDISCLI_AUTH={password}");
+    let words = format!("--peer {} import --from {source}", node.address());
+    let command = Vec::from_iter([&variable, program("storectl")].into_iter().chain(words.split(' ')));
+    without_progress(rig.tool("/usr/bin/env", &command))
 }
 
 #[test]
@@ -78,8 +84,73 @@ fn an_import_from_redis_keeps_all_that_fits_and_counts_the_rest() {
     assert!(words.iter().all(|word| ended.stderr.contains(word)), "{ended:?}");
     import(&format!("redis://{address}?db=1")).fails(2, &["PORT/DATABASE"]);
     cmd("CONFIG").arg(&["SET", "requirepass", "secret"]).exec(&mut theirs).unwrap();
-    import(&format!("redis://{address}")).fails(2, &["NOAUTH", "redis://USER:PASSWORD@HOST"]);
-    import(&format!("redis://:wrong@{address}")).fails(2, &["it refuses this user", "nothing was stored"]);
+    import(&format!("redis://{address}")).fails(2, &["NOAUTH", "REDISCLI_AUTH"]);
+    import(&format!("redis://app@{address}")).fails(2, &["names a user", "REDISCLI_AUTH"]);
+    let log_in = |password| import_with_password(&rig, &nodes[0], &format!("redis://{address}/1"), password);
+    log_in("wrong").fails(2, &["it refuses this user", "nothing was stored"]);
+    assert_eq!(log_in("secret").ok(), "stored 7 keys\n");
+}
+
+#[test]
+fn an_import_names_every_key_that_it_leaves_out_and_the_largest_first() {
+    let rig = Rig::new();
+    let Some((_redis, address)) = rig.redis_server() else { return };
+    let nodes = rig.ring_of(1);
+    let mut writes = pipe();
+    for list in 0..300 {
+        writes.rpush(format!("list{list}"), 1);
+    }
+    writes.set("film", vec![b'x'; 2 << 20]).rpush("queue", vec![b'x'; 4 << 20]).pfadd("visitors", "ann");
+    writes.set("text", "HYLL is no HyperLogLog").exec(&mut connect_to(&address)).unwrap();
+
+    let ended = import_from(&rig, &nodes[0], &format!("redis://{address}"));
+    assert_eq!((ended.code, &ended.stdout[..]), (Some(4), &b"stored 1 key\n"[..]), "{ended:?}");
+    let lines = Vec::from_iter(ended.stderr.lines());
+    assert!(lines[0].contains("\"queue\"") && lines[1].contains("\"film\""), "{ended:?}");
+    assert!(ended.stderr.contains("\"visitors\": it is a HyperLogLog"), "{ended:?}");
+    assert_eq!(lines[303..], ["storectl: left out 303 keys; the largest is the key \"queue\""]);
+    assert_eq!(connect(&nodes[0]).keys::<_, Vec<String>>("*").unwrap(), ["text"]);
+}
+
+#[test]
+fn keys_that_the_source_lacks_are_counted_and_only_an_exact_import_deletes_them() {
+    let rig = Rig::new();
+    let Some((_redis, address)) = rig.redis_server() else { return };
+    let nodes = rig.ring_of(1);
+    let mut theirs = connect_to(&address);
+    let mut ours = connect(&nodes[0]);
+    let import = |rest: &str| import_from(&rig, &nodes[0], &format!("redis://{address}{rest}"));
+    let store = |redis: &mut Connection, database: u8, key: &str| {
+        pipe().cmd("SELECT").arg(database).set(key, 1).exec(redis).unwrap();
+    };
+    for database in [0, 1, 2] {
+        store(&mut ours, database, "ended");
+    }
+    let before = contents(&mut ours);
+    import(" --exactly").fails(4, &["the source has no keys", "3 keys"]);
+    store(&mut theirs, 0, "stays");
+    store(&mut theirs, 1, "stays");
+
+    let dry_run = import(" --exactly --dry-run");
+    assert!(dry_run.stderr.contains("would delete the key \"ended\" of database 2"), "{dry_run:?}");
+    assert_eq!(dry_run.ok(), "would have stored 2 keys, deleted 3 that the source lacks\n");
+    assert_eq!(contents(&mut ours), before);
+
+    let plain = import(" --json");
+    assert!(plain.stderr.contains("the ring keeps 3 keys that the source lacks"), "{plain:?}");
+    assert_eq!(plain.json()["not_in_source"], 3);
+    assert_eq!(contents(&mut ours).len(), 5);
+
+    for only_one in ["/1 --exactly", "/0 --exactly"] {
+        assert_eq!(import(only_one).ok(), "stored 1 key, deleted 1 that the source lacks\n");
+    }
+    assert_eq!(import(" --exactly --json").json()["deleted"], 1);
+    assert_eq!(contents(&mut ours), contents(&mut theirs));
+
+    // A key that is left out is still one of the source.
+    pipe().del("stays").rpush("stays", 1).exec(&mut theirs).unwrap();
+    assert_eq!(import(" --exactly").code, Some(4));
+    assert!(ours.exists::<_, bool>("stays").unwrap());
 }
 
 /// Starts a second Redis with these options, and returns it with its address.
@@ -93,10 +164,10 @@ fn second_redis<'a>(rig: &'a Rig, options: &str) -> (Node<'a>, String) {
     (server, address)
 }
 
-/// Adds the user `app` without the permission for `INFO`, and returns the URL for it.
+/// Adds the user `app` with the password `word` and without the permission for `INFO`. Returns the URL for it.
 fn user_without_info(redis: &mut Connection, address: &str) -> String {
     cmd("ACL").arg(&["SETUSER", "app", "on", ">word", "~*", "+@all", "-@dangerous"]).exec(redis).unwrap();
-    format!("redis://app:word@{address}")
+    format!("redis://app@{address}")
 }
 
 #[test]
@@ -105,7 +176,7 @@ fn an_import_reports_databases_that_it_may_not_select_and_a_cluster() {
     let rig = Rig::new();
     let Some((_redis, address)) = rig.redis_server() else { return };
     let (nodes, mut theirs) = (rig.ring_of(1), connect_to(&address));
-    let import = |url: &str| import_from(&rig, &nodes[0], url);
+    let import = |url: &str| import_with_password(&rig, &nodes[0], url, "word");
     fill(&mut theirs);
     let url = user_without_info(&mut theirs, &address);
     assert_eq!(import(&url).ok(), "stored 21 keys\n");
@@ -114,9 +185,14 @@ fn an_import_reports_databases_that_it_may_not_select_and_a_cluster() {
     import(&url).fails(2, &["the databases from 1 on were not read", "stored 7 keys"]);
     cmd("ACL").arg(&["SETUSER", "app", "+info"]).exec(&mut theirs).unwrap();
     import(&url).fails(2, &["database 15 has keys and was not read"]);
+    connect(&nodes[0]).set::<_, _, ()>("own", 1).unwrap();
+    import(&format!("{url} --exactly")).fails(2, &["was not read", "has deleted nothing"]);
 
     let (_part, address) = second_redis(&rig, "--cluster-enabled yes");
-    import(&user_without_info(&mut connect_to(&address), &address)).fails(4, &["a part of a cluster"]);
+    let url = user_without_info(&mut connect_to(&address), &address);
+    import(&url).fails(4, &["a part of a cluster"]);
+    import(&format!("{url} --exactly")).fails(4, &["a part of a cluster", "has deleted nothing"]);
+    assert!(connect(&nodes[0]).exists::<_, bool>("own").unwrap());
 }
 
 #[test]
@@ -134,7 +210,8 @@ fn an_import_from_a_replica_succeeds_only_while_it_is_in_sync() {
         cmd("INFO").query::<String>(&mut replica).ok().filter(|info| info.contains("master_link_status:up"))
     });
     assert_eq!(import(&url).ok(), "stored 21 keys\n");
-    import(&user_without_info(&mut replica, &address)).fails(4, &["doesn't say whether it is in sync"]);
+    import_with_password(&rig, &nodes[0], &user_without_info(&mut replica, &address), "word")
+        .fails(4, &["doesn't say whether it is in sync"]);
 
     let silent = TcpListener::bind(rig.any_port()).unwrap();
     let silent = silent.local_addr().unwrap();

@@ -6,17 +6,21 @@
 //! key.
 //!
 //! Progress counts chunks in their order: it is the line up to which everything is stored.
+//!
+//! A key is stored as it is, or [left out](left_out). An import from Redis then looks for the ring's [`surplus`].
 
 mod advice;
 mod chunks;
 mod from;
+mod left_out;
 mod lines;
 mod sending;
+mod surplus;
 
 use super::note::{self, START_AGAIN};
 use crate::cli::options::{Care, Level};
 use crate::cli::setting::path;
-use crate::cli::{self, Exit, Failure};
+use crate::cli::{self, Exit, Failure, notice};
 use crate::storectl::TOOL;
 use crate::storectl::shared::clock::RingClock;
 use crate::storectl::shared::progress::Progress;
@@ -27,6 +31,7 @@ use clap::Args;
 use from::{Certificates, Origin};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesOrdered;
+use left_out::LeftOut;
 pub(super) use sending::Tally;
 use sending::{Sent, Trouble};
 use serde::{Deserialize, Serialize};
@@ -36,11 +41,13 @@ use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
+use surplus::{Action, SourceKeys};
 use thrifty_client::client::Client;
 use thrifty_core::backup::restore::Replaces;
 use thrifty_core::record::clock::Stamp;
 use thrifty_core::request::quorum::Consistency;
 use thrifty_core::ring::layout::Layout;
+use thrifty_core::ring::token::Token;
 use thrifty_wire::text::counted;
 use thrifty_wire::text::of_step;
 use tokio::sync::mpsc;
@@ -59,6 +66,9 @@ const NOTES: &str = r#"Examples:
   storectl import --only-newer all.jsonl                keeps values that were written since the export
   echo '{"key":"a","value":"apple"}' | storectl import
   storectl import --from redis://127.0.0.1:6379         all databases; a URL that ends in /1 reads only that one
+  storectl import --from redis://cache --dry-run        says what it would store and leave out
+  storectl import --from redis://cache --exactly        also deletes the ring's keys that this Redis lacks
+  REDISCLI_AUTH="$(cat password)" storectl import --from redis://USER@cache
   storectl import --from rediss://cache:6379 --from-ca ca.crt --from-cert my.crt --from-key my.key
   storectl import --from rediss://cache --from-ca self-signed.crt
   storectl import --from 'rediss://cache#insecure'      accepts any certificate, also an impostor's
@@ -70,14 +80,14 @@ const NOTES: &str = r#"Examples:
 of their time to live; values that have expired are left out and counted. Each value is stored as a new
 write with a new version. Storing a line twice changes nothing, so the import repeats requests that fail
 or end with an unknown outcome. But it may overwrite what others write under the same keys at the same
-time. --only-newer reads each key first, and leaves lines out whose key has the same or a newer version in
-the ring. It still restores keys that were deleted since the export, and overwrites a value that is
-written between its read and its write. The import stops at a broken line: all lines before it are stored,
-and none after it. Until the import is complete, FILE.imported holds its progress.
+time. --only-newer never replaces the same or a newer version, even one that is written meanwhile. It
+restores keys that were deleted since the export. The import stops at a broken line: all lines before it
+are stored, and none after it. Until the import is complete, FILE.imported holds its progress.
 
 From Redis come strings, hashes, sets and sorted sets, with their expiry. Keys of Redis, etcd and Consul that
-the ring can't store are left out and counted, such as lists, or values of more than 1 MiB. The import
-fails unless it has scanned every requested database of a Redis that has all keys.
+the ring can't store as they are, such as lists, keys with a lease, or values of more than 1 MiB, are left
+out and named, the largest first. The import fails unless it has scanned every requested database of a
+Redis that has all keys. It then says how many keys of the ring this Redis lacks.
 
 Exit codes: 0 all stored, 2 wrong usage or a broken line, 3 unavailable, 4 keys or broken lines were left
 out, the source may lack keys, or FILE has changed since the interrupted import, 5 outcome unknown. If the
@@ -109,6 +119,15 @@ pub(crate) struct Import {
     /// Skip keys that have the same or a newer version in the ring. The lines need a version
     #[arg(long)]
     only_newer: bool,
+
+    /// Also delete the ring's keys that the Redis of --from lacks, in the databases that are imported. Stop the
+    /// writers of both first
+    #[arg(long)]
+    exactly: bool,
+
+    /// Change nothing, and only say what the import would store, leave out and delete
+    #[arg(long, conflicts_with = "resume")]
+    dry_run: bool,
 
     /// What it replaces, if it restores a backup.
     #[arg(skip)]
@@ -156,6 +175,9 @@ struct State {
     stopped: Option<Failure>,
     /// Whether lines after `place` were sent, too. Any of them may be stored.
     has_sent_more: bool,
+    left_out: Vec<LeftOut>,
+    /// Only for an import from Redis.
+    source_keys: Option<SourceKeys>,
 }
 
 impl Import {
@@ -175,6 +197,11 @@ impl Import {
                 "only --from rediss://HOST uses certificates: leave them out",
             ));
         }
+        let source_keys = self.from.as_ref().map(Origin::source_keys).transpose()?.flatten();
+        if self.exactly && source_keys.is_none() {
+            let message = "--exactly needs --from redis://HOST:PORT, because a file doesn't show whether it has all keys";
+            return Err(Failure::new(Exit::Usage, message));
+        }
         if self.file.is_dir() {
             let folder = self.file.display();
             let message =
@@ -182,15 +209,16 @@ impl Import {
             return Err(Failure::new(Exit::Usage, message));
         }
         let mut file = if stdin { None } else { Some(self.open()?) };
-        // A pipe can be read only once, and so can the files of other programs.
-        let pipe =
-            file.take_if(|file| self.from.is_some() || !file.metadata().is_ok_and(|file| file.is_file()));
+        // A pipe can be read only once, and so can the files of other programs. A dry run records no progress.
+        let pipe = file.take_if(|file| {
+            self.from.is_some() || self.dry_run || !file.metadata().is_ok_and(|file| file.is_file())
+        });
         if pipe.is_some() && self.resume {
             let message = format!("--resume needs a file, and {} is none", self.file.display());
             return Err(Failure::new(Exit::Usage, message));
         }
         let client = target.store(&self.care).await?;
-        let mut state = State::default();
+        let mut state = State { source_keys, ..State::default() };
         let mut source = None;
         let input: Box<dyn Read + Send> = match (file, pipe) {
             (None, None) => Box::new(io::stdin()),
@@ -215,7 +243,10 @@ impl Import {
         let length = source.as_ref().and_then(|source| source.file.metadata().ok()).map(|file| file.len());
         let clock = RingClock::read(&client, "nothing was stored").await?;
         self.store(&client, clock, input, &mut state, source.as_ref(), length).await;
-        self.report(state, source.as_ref())
+        left_out::report(&mut state.left_out);
+        self.must_be_complete(&state, source.as_ref())?;
+        let surplus = self.surplus(&client, &mut state).await?;
+        self.report(&state, surplus)
     }
 
     /// The import of a backup. Repeating it does no harm, because it skips what is stored already.
@@ -229,6 +260,8 @@ impl Import {
             resume,
             keep_going,
             only_newer,
+            exactly: false,
+            dry_run: false,
             restores: Some(replaces),
             concurrency: 4,
             care,
@@ -244,10 +277,11 @@ impl Import {
     fn read(&self, input: Box<dyn Read + Send>, place: LinePosition) -> mpsc::Receiver<Chunk> {
         let ((sender, receiver), from, versions) = (mpsc::channel(1), self.from.clone(), self.only_newer);
         let certificates = self.certificates.clone();
+        let exactly = self.exactly;
         let chunks = Chunks::new(sender, place, self.unit(), self.keep_going);
         std::thread::spawn(move || {
             chunks.fill(|chunks| match from {
-                Some(from) => from.read(input, &certificates, chunks),
+                Some(from) => from.read(input, &certificates, exactly, chunks),
                 None => lines::read(input, versions, chunks),
             })
         });
@@ -341,6 +375,7 @@ impl Import {
                     clock,
                     (chunk, self.unit()),
                     self.replaces(),
+                    self.dry_run,
                     &trouble,
                 ));
             }
@@ -351,10 +386,15 @@ impl Import {
                 chunk = chunks.recv(), if waiting.is_none() && !ended => {
                     ended = chunk.is_none();
                     waiting = chunk.map(|chunk| self.in_ring_time(chunk, clock));
+                    if let Some(chunk) = &mut waiting {
+                        state.left_out.append(&mut chunk.left_out);
+                    }
                 }
                 Some(sent) = under_way.next(), if !under_way.is_empty() => {
-                    sent.keys.iter().for_each(|key| _ = keys.remove(key));
-                    state.take(sent);
+                    for (_, line) in &sent.lines {
+                        keys.remove(&line.key);
+                    }
+                    state.take(sent, clock.now_ms());
                     if state.stopped.is_some() {
                         (waiting, ended) = (None, true);
                     }
@@ -370,13 +410,16 @@ impl Import {
         }
     }
 
-    /// Prints the result, or returns the failure with the line up to which everything is stored.
-    fn report(&self, state: State, source: Option<&Source>) -> Result<(), Failure> {
+    /// Fails unless the whole input was read, and then says up to which line everything is stored.
+    fn must_be_complete(&self, state: &State, source: Option<&Source>) -> Result<(), Failure> {
         if let Some(achieved) = state.achieved {
             self.care.check(TOOL, "stored", achieved);
         }
-        let State { place, tally, .. } = state;
+        let State { place, tally, .. } = *state;
         if let Some(Failure { exit, message }) = &state.stopped {
+            if self.dry_run {
+                return Err(Failure::new(*exit, format!("{message}; this dry run has changed nothing")));
+            }
             let more = state.perhaps_more();
             let nothing = match state.has_sent_more {
                 true => "some keys may be stored, and it does no harm to repeat the import",
@@ -386,11 +429,16 @@ impl Import {
                 let again =
                     if *exit == Exit::Conflict { "" } else { ", and it does no harm to repeat the import" };
                 let so_far = if tally.stored == 0 { nothing.into() } else { format!("{tally}{more}{again}") };
-                return Err(Failure::new(*exit, format!("{message}; {so_far}")));
+                let kept = if self.exactly {
+                    "; --exactly needs all keys of the source, and has deleted nothing"
+                } else {
+                    ""
+                };
+                return Err(Failure::new(*exit, format!("{message}; {so_far}{kept}")));
             }
             let lines = place.lines;
             let how = match source {
-                Some(source) if source.note_down(&state) => "continue with --resume",
+                Some(source) if source.note_down(state) => "continue with --resume",
                 Some(_) => "the progress could not be saved, so another import may store them again",
                 None => "send the lines after them again",
             };
@@ -401,9 +449,52 @@ impl Import {
         if let Some(source) = source {
             let _as_good = note::remove(&source.note_path);
         }
-        match self.json {
-            true => cli::print(json!(tally))?,
-            false => cli::print(tally)?,
+        Ok(())
+    }
+
+    /// After an import from Redis, counts or deletes the ring's keys that the source lacks.
+    async fn surplus(&self, client: &Client, state: &mut State) -> Result<Option<u64>, Failure> {
+        let Some(mut source_keys) = state.source_keys.take() else { return Ok(None) };
+        for token in state.left_out.iter().filter_map(|key| key.token) {
+            source_keys.add(token);
+        }
+        let action = match (self.exactly, self.dry_run) {
+            (false, _) => Action::Count,
+            (true, true) => Action::Name,
+            (true, false) => Action::Delete,
+        };
+        let surplus = source_keys.surplus(client, action).await?;
+        match surplus {
+            None => {
+                notice(TOOL, "the ring may have keys that the source lacks: this user may not list all keys")
+            }
+            Some(keys @ 1..) if action == Action::Count => {
+                let keys = counted(keys, "key");
+                notice(
+                    TOOL,
+                    &format!("the ring keeps {keys} that the source lacks: --exactly deletes such keys"),
+                );
+            }
+            Some(_) => {}
+        }
+        Ok(surplus)
+    }
+
+    /// Prints the result, and fails if anything was left out. The ring had `surplus` keys that the source lacks.
+    fn report(&self, state: &State, surplus: Option<u64>) -> Result<(), Failure> {
+        let tally = state.tally;
+        let mut text = if self.dry_run { format!("would have {tally}") } else { tally.to_string() };
+        let mut object = json!(tally);
+        if let Some(keys) = surplus {
+            object[if self.exactly { "deleted" } else { "not_in_source" }] = keys.into();
+            if self.exactly {
+                text = format!("{text}, deleted {keys} that the source lacks");
+            }
+        }
+        cli::print(if self.json { object.to_string() } else { text })?;
+        if let [largest, _, ..] = &state.left_out[..] {
+            let message = format!("left out {} keys; the largest is {}", state.left_out.len(), largest.name);
+            return Err(Failure::new(Exit::Conflict, message));
         }
         match tally.broken {
             0 => Ok(()),
@@ -424,7 +515,13 @@ impl State {
     }
 
     /// Adds the result of the next chunk, in the order of the file.
-    fn take(&mut self, sent: Sent) {
+    fn take(&mut self, sent: Sent, now_ms: u64) {
+        if let Some(source_keys) = &mut self.source_keys {
+            // A value that has expired on its way may not be stored, so the ring may have an older one.
+            for (_, line) in sent.lines.iter().filter(|(_, line)| !line.has_expired(now_ms)) {
+                source_keys.add(Token::of(&line.key));
+            }
+        }
         if let Some(achieved) = sent.achieved {
             self.achieved = Some(self.achieved.map_or(achieved, |least| least.min(achieved)));
         }

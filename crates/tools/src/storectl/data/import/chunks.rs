@@ -1,5 +1,6 @@
 //! Collects the entries of an input into chunks, for the task that sends them.
 
+use super::left_out::LeftOut;
 use crate::cli::{Exit, Failure, notice};
 use crate::storectl::TOOL;
 use crate::storectl::data::line::Line;
@@ -12,9 +13,6 @@ const CHUNK_LINES: usize = 1000;
 
 /// A chunk ends with the line in which it reaches this length.
 pub(super) const CHUNK_BYTES: u64 = 1 << 20;
-
-/// The most broken entries that are reported one by one.
-const TOLD: u64 = 20;
 
 /// A position between two lines, or other entries of an input.
 #[derive(Serialize, Deserialize, Clone, Copy, Default, PartialEq, Eq, Debug)]
@@ -32,8 +30,10 @@ pub(super) struct Chunk {
     pub(super) lines: Vec<(u64, Line)>,
     /// The position after the last line.
     pub(super) end: LinePosition,
-    /// The number of broken lines that were left out.
+    /// The number of entries that were left out.
     pub(super) broken: u64,
+    /// Those of them that are keys of another store.
+    pub(super) left_out: Vec<LeftOut>,
     /// Why reading stopped before the end of the input.
     pub(super) stop: Option<Failure>,
 }
@@ -51,14 +51,13 @@ pub(super) struct Chunks {
     chunk: Chunk,
     /// Where the chunk begins.
     begun: LinePosition,
-    broken: u64,
 }
 
 impl Chunks {
     /// Chunks of the entries after `from`.
     pub(super) fn new(sender: Sender<Chunk>, from: LinePosition, unit: Unit, keep_going: bool) -> Self {
         let chunk = Chunk { end: from, ..Chunk::default() };
-        Chunks { sender, unit, keep_going, chunk, begun: from, broken: 0 }
+        Chunks { sender, unit, keep_going, chunk, begun: from }
     }
 
     /// Lets `read` add the entries of an input. Its failure ends the import after the entries before it.
@@ -88,7 +87,7 @@ impl Chunks {
         match entry {
             Ok(Some(line)) => self.chunk.lines.push((number, line)),
             Ok(None) => {}
-            Err(why) => self.leave_out(number, &why)?,
+            Err(why) => self.skip_broken(number, &why)?,
         }
         self.chunk.end = LinePosition { lines: number, bytes: self.end().bytes + bytes };
         let is_full =
@@ -96,19 +95,22 @@ impl Chunks {
         if is_full { self.send() } else { Ok(()) }
     }
 
-    /// Counts a broken entry, or fails with it.
-    fn leave_out(&mut self, number: u64, why: &str) -> Result<(), Failure> {
-        let said = match self.unit {
-            Some(unit) if self.keep_going => format!("{unit} {number} is left out: {why}"),
-            Some(unit) => return Err(Failure::new(Exit::Usage, format!("{unit} {number}: {why}"))),
-            None => format!("left out {why}"),
-        };
-        (self.chunk.broken, self.broken) = (self.chunk.broken + 1, self.broken + 1);
-        match self.broken {
-            ..=TOLD => notice(TOOL, &said),
-            next if next == TOLD + 1 => notice(TOOL, "further ones are only counted"),
-            _ => {}
+    /// Adds a key of another store that the ring can't have.
+    pub(super) fn leave_out(&mut self, key: LeftOut) -> Result<(), Failure> {
+        self.chunk.broken += 1;
+        self.chunk.left_out.push(key);
+        self.add(Ok(None), 0)
+    }
+
+    /// Names and counts a broken entry of a file, or fails with it. It is named at once, because `--resume` doesn't
+    /// read it again.
+    fn skip_broken(&mut self, number: u64, why: &str) -> Result<(), Failure> {
+        let unit = self.unit.unwrap_or("entry");
+        if !self.keep_going {
+            return Err(Failure::new(Exit::Usage, format!("{unit} {number}: {why}")));
         }
+        self.chunk.broken += 1;
+        notice(TOOL, &format!("{unit} {number} is left out: {why}"));
         Ok(())
     }
 
@@ -149,7 +151,7 @@ pub(super) mod tests {
     /// The entries of a file as `KEY=VALUE`, or the message with which it fails.
     pub(in super::super) fn read(origin: Origin, input: &[u8]) -> Result<String, String> {
         let mut all = collect((LinePosition::default(), origin.unit(), false), |chunks| {
-            origin.read(input, &Certificates::default(), chunks)
+            origin.read(input, &Certificates::default(), false, chunks)
         });
         if let Some(stop) = all.last_mut().and_then(|last| last.stop.take()) {
             return Err(stop.message);

@@ -35,7 +35,7 @@ pub(crate) struct Tally {
     /// Left out because the ring has the same value.
     #[serde(default)]
     pub(super) same: u64,
-    /// Left out because the line is invalid.
+    /// Left out because the line is invalid, or the ring can't store the key as it is.
     pub(crate) broken: u64,
 }
 
@@ -77,8 +77,8 @@ type OnLine = (u64, ClientError);
 
 /// The result of sending a chunk.
 pub(super) struct Sent {
-    /// The keys of its lines.
-    pub(super) keys: Vec<Bytes>,
+    /// Its lines, with their numbers.
+    pub(super) lines: Vec<(u64, Line)>,
     /// The place after its last line.
     pub(super) end: LinePosition,
     pub(super) tally: Tally,
@@ -90,18 +90,19 @@ pub(super) struct Sent {
     pub(super) failed: bool,
 }
 
-/// Stores a chunk, with retries.
+/// Stores a chunk, with retries. A dry run only counts what it would store.
 pub(super) async fn send(
     client: &Client,
     clock: RingClock,
     (chunk, unit): (Chunk, Unit),
     replaces: Replaces,
+    is_dry_run: bool,
     trouble: &Trouble,
 ) -> Sent {
-    let Chunk { lines, end, broken, stop } = chunk;
-    let keys = lines.iter().map(|(_, line)| line.key.clone()).collect();
+    let Chunk { lines, end, broken, stop, left_out: _ } = chunk;
     let mut tally = Tally { broken, ..Tally::default() };
-    let (achieved, failed) = match store(client, clock, &lines, replaces, &mut tally, trouble).await {
+    let stored = store(client, clock, &lines, replaces, is_dry_run, &mut tally, trouble).await;
+    let (achieved, failed) = match stored {
         Ok(achieved) => (achieved, None),
         Err((number, error)) => {
             let line = lines.iter().find(|(other, _)| *other == number);
@@ -112,7 +113,7 @@ pub(super) async fn send(
             (None, Some(Failure::new(Failure::from(error).exit, message)))
         }
     };
-    Sent { keys, end, tally, achieved, failed: failed.is_some(), failure: failed.or(stop) }
+    Sent { lines, end, tally, achieved, failed: failed.is_some(), failure: failed.or(stop) }
 }
 
 async fn store(
@@ -120,6 +121,7 @@ async fn store(
     clock: RingClock,
     lines: &[(u64, Line)],
     replaces: Replaces,
+    is_dry_run: bool,
     tally: &mut Tally,
     trouble: &Trouble,
 ) -> Result<Option<Consistency>, OnLine> {
@@ -151,6 +153,10 @@ async fn store(
     let all = puts.len();
     let puts: Vec<_> = puts.into_iter().filter_map(|(number, put)| Some((number, put?))).collect();
     tally.expired += (all - puts.len()) as u64;
+    if is_dry_run {
+        tally.stored += puts.len() as u64;
+        return Ok(None);
+    }
     let mut achieved = None;
     for ended in carried_out(client, puts, trouble).await? {
         match ended {

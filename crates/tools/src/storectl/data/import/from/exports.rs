@@ -1,9 +1,9 @@
 //! The exports of etcd and Consul. Each is one JSON document, which is read entry by entry because it may be large.
 
-use super::{add, wrong};
-use crate::cli::{Exit, Failure, notice};
-use crate::storectl::TOOL;
+use super::wrong;
+use crate::cli::{Exit, Failure};
 use crate::storectl::data::import::chunks::Chunks;
+use crate::storectl::data::import::left_out::LeftOut;
 use crate::storectl::data::import::lines::{BYTE_ORDER_MARK, MAX_LINE_BYTES, escaped_length};
 use crate::storectl::data::line::Line;
 use bytes::Bytes;
@@ -13,7 +13,17 @@ use serde_json::de::IoRead;
 use std::cell::Cell;
 use std::fmt;
 use std::io::{self, BufRead, BufReader, Read};
-use thrifty_wire::text::{bytes::from_base64, counted};
+use thrifty_wire::text::bytes::from_base64;
+
+/// The most memory for the keys at the start of an export of etcd, while none of them has a value.
+const MAX_DOUBTFUL_BYTES: usize = 32 << 20;
+
+const KEYS_ONLY: &str = "this export has no values, as from --keys-only, and would make those in the ring empty: \
+                         make one with values. If they are empty in etcd, pass it through `jq '.kvs[].value //= \"\"'`";
+
+const LEASED: &str = "it has a lease, whose time is not in the export, so it would never expire";
+
+const FLAGGED: &str = "it has flags, which thrifty can't store";
 
 /// A key in either export. Values are in base64, and so are the keys of etcd.
 #[derive(Deserialize)]
@@ -32,12 +42,17 @@ struct Entries<'a> {
     key: fn(&str) -> Result<Bytes, String>,
     /// The bytes that the next entry may still have.
     room: &'a Cell<u64>,
-    /// How many have a lease or flags, which the ring can't keep.
-    with_more: u64,
-    /// Whether any has a value that is not empty.
-    has_values: bool,
+    /// `None` once it is certain that the export has values.
+    doubtful: Option<Doubtful>,
     /// Why it has stopped, if that is no fault of the JSON.
     stop: Option<Failure>,
+}
+
+/// The entries before the first one with a value. etcd omits an empty value, as it does all values with `--keys-only`.
+#[derive(Default)]
+struct Doubtful {
+    entries: Vec<Entry>,
+    bytes: usize,
 }
 
 /// Fails when an entry passes its limit. The parser would otherwise keep a text of any length in memory.
@@ -57,10 +72,10 @@ impl<R: Read> Read for Limited<'_, R> {
 
 pub(super) fn etcd(input: impl Read, chunks: &mut Chunks) -> Result<(), Failure> {
     let room = &Cell::new(MAX_LINE_BYTES);
-    let mut entries = Entries { chunks, key: from_base64, room, with_more: 0, has_values: false, stop: None };
+    let doubtful = Some(Doubtful::default());
+    let mut entries = Entries { chunks, key: from_base64, room, doubtful, stop: None };
     let read = document(Limited { input, room }, |json| json.deserialize_map(Answer(&mut entries)));
-    let lost = "a lease, whose time is not in the export: such keys stay until they are deleted";
-    if entries.end(read, "etcdctl get \"\" --prefix -w json", lost)? {
+    if entries.end(read, "etcdctl get \"\" --prefix -w json")? {
         return Err(Failure::new(
             Exit::Conflict,
             "etcd has more keys than this export: make one without --limit",
@@ -71,16 +86,10 @@ pub(super) fn etcd(input: impl Read, chunks: &mut Chunks) -> Result<(), Failure>
 
 pub(super) fn consul(input: impl Read, chunks: &mut Chunks) -> Result<(), Failure> {
     let room = &Cell::new(MAX_LINE_BYTES);
-    let mut entries = Entries {
-        chunks,
-        key: |key| Ok(key.to_owned().into()),
-        room,
-        with_more: 0,
-        has_values: false,
-        stop: None,
-    };
+    let mut entries =
+        Entries { chunks, key: |key| Ok(key.to_owned().into()), room, doubtful: None, stop: None };
     let read = document(Limited { input, room }, |json| json.deserialize_seq(&mut entries));
-    entries.end(read, "consul kv export", "flags, which thrifty doesn't keep")
+    entries.end(read, "consul kv export")
 }
 
 /// Reads a whole input.
@@ -97,28 +106,51 @@ fn document<R: Read, T>(
 }
 
 impl Entries<'_> {
-    fn add(&mut self, Entry { key, value, lease, flags }: Entry) -> Result<(), Failure> {
-        self.has_values |= value.as_ref().is_some_and(|value| !value.is_empty());
-        self.with_more += u64::from(lease.unwrap_or(0) != 0 || flags.unwrap_or(0) != 0);
-        let key =
-            (self.key)(&key).map_err(|why| wrong(format!("a key of etcd has to be in base64: {why}")))?;
-        let line =
-            from_base64(&value.unwrap_or_default()).and_then(|value| Line::new(0, key.clone(), value, ""));
-        add(self.chunks, (0, &key), line)
+    /// Adds an entry, or holds it back while the export may lack its values.
+    fn take(&mut self, entry: Entry) -> Result<(), Failure> {
+        if let Some(doubtful) = &mut self.doubtful
+            && entry.value.is_none()
+        {
+            doubtful.bytes += size_of::<Entry>() + entry.key.len();
+            doubtful.entries.push(entry);
+            return if doubtful.bytes > MAX_DOUBTFUL_BYTES { Err(keys_only()) } else { Ok(()) };
+        }
+        for earlier in self.doubtful.take().unwrap_or_default().entries {
+            self.add(earlier)?;
+        }
+        self.add(entry)
     }
 
-    /// Reports what the ring doesn't keep, and explains an error.
-    fn end<T>(self, read: serde_json::Result<T>, command: &str, lost: &str) -> Result<T, Failure> {
-        if !self.has_values && self.chunks.end().lines > 0 {
-            notice(TOOL, &format!("all values are empty: if that is wrong, import what `{command}` prints"));
+    fn add(&mut self, Entry { key, value, lease, flags }: Entry) -> Result<(), Failure> {
+        let key =
+            (self.key)(&key).map_err(|why| wrong(format!("a key of etcd has to be in base64: {why}")))?;
+        let value = from_base64(&value.unwrap_or_default());
+        let bytes = (key.len() + value.as_ref().map_or(0, Bytes::len)) as u64;
+        let line = match value {
+            _ if lease.is_some_and(|lease| lease != 0) => Err(LEASED.into()),
+            _ if flags.is_some_and(|flags| flags != 0) => Err(FLAGGED.into()),
+            value => value.and_then(|value| Line::new(0, key.clone(), value, "")),
+        };
+        match line {
+            Ok(line) => self.chunks.add(Ok(Some(line)), bytes),
+            Err(why) => self.chunks.leave_out(LeftOut::new(0, &key, why, Some(bytes))),
         }
-        if self.with_more > 0 {
-            notice(TOOL, &format!("{} had {lost}", counted(self.with_more, "key")));
-        }
+    }
+
+    /// Explains an error, and fails if no entry had a value.
+    fn end<T>(self, read: serde_json::Result<T>, command: &str) -> Result<T, Failure> {
         let unexpected =
             |error| wrong(format!("this is not what `{command}` prints, in UTF-8: {error:.200}"));
-        read.map_err(|error| self.stop.unwrap_or_else(|| unexpected(error.to_string())))
+        let read = read.map_err(|error| self.stop.unwrap_or_else(|| unexpected(error.to_string())))?;
+        if self.doubtful.is_some_and(|doubtful| !doubtful.entries.is_empty()) {
+            return Err(keys_only());
+        }
+        Ok(read)
     }
+}
+
+fn keys_only() -> Failure {
+    Failure::new(Exit::Conflict, KEYS_ONLY)
 }
 
 impl<'de> Visitor<'de> for &mut Entries<'_> {
@@ -131,7 +163,7 @@ impl<'de> Visitor<'de> for &mut Entries<'_> {
     fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<(), A::Error> {
         while let Some(entry) = list.next_element()? {
             self.room.set(MAX_LINE_BYTES);
-            self.stop = self.add(entry).err();
+            self.stop = self.take(entry).err();
             if self.stop.is_some() {
                 return Err(A::Error::custom("stopped"));
             }
@@ -178,8 +210,25 @@ mod tests {
     use crate::storectl::data::import::chunks::tests::read;
 
     #[test]
+    fn keys_with_a_lease_or_flags_are_left_out() {
+        let etcd =
+            br#"{"kvs":[{"key":"YQ==","value":"eA==","lease":7},{"key":"Yg==","value":"eA==","lease":0}]}"#;
+        let consul = br#"[{"key":"a","flags":1,"value":"eA=="},{"key":"b","flags":0,"value":"eA=="}]"#;
+        assert_eq!(read(Origin::Etcd, etcd), Ok("b=x".into()));
+        assert_eq!(read(Origin::Consul, consul), Ok("b=x".into()));
+    }
+
+    #[test]
+    fn missing_values_of_etcd_are_empty_only_if_the_export_has_any_value() {
+        let export = |last| read(Origin::Etcd, format!(r#"{{"kvs":[{{"key":"YQ=="}},{last}]}}"#).as_bytes());
+        assert_eq!(export(r#"{"key":"Yg==","value":"eA=="}"#), Ok("a= b=x".into()));
+        assert_eq!(export(r#"{"key":"Yg==","value":""}"#), Ok("a= b=".into()));
+        assert!(export(r#"{"key":"Yg=="}"#).unwrap_err().contains("--keys-only"));
+    }
+
+    #[test]
     fn exports_keep_empty_values_and_are_refused_if_they_are_incomplete() {
-        let etcd = r#"{"header":{"revision":3},"kvs":[{"key":"YQ==","version":1,"value":"eA==","lease":7},{"key":"Yg=="}],"count":2}"#;
+        let etcd = r#"{"header":{"revision":3},"kvs":[{"key":"YQ==","version":1,"value":"eA=="},{"key":"Yg=="}],"count":2}"#;
         let consul = "\u{feff}[\n\t{\"key\": \"a\", \"flags\": 0, \"value\": \"eA==\"},\r\n{\"key\": \"b\", \"value\": null}]\n";
         assert_eq!(read(Origin::Etcd, etcd.as_bytes()), Ok("a=x b=".into()));
         assert_eq!(read(Origin::Consul, consul.as_bytes()), Ok("a=x b=".into()));

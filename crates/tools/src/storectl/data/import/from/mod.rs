@@ -7,8 +7,8 @@ mod redis;
 pub(super) use redis::Certificates;
 
 use super::chunks::{Chunks, Unit};
+use super::surplus::SourceKeys;
 use crate::cli::{Exit, Failure};
-use crate::storectl::data::line::{Line, named};
 use std::io::Read;
 
 /// Where the keys come from, if not from lines of JSON.
@@ -37,30 +37,28 @@ impl Origin {
         matches!(self, Origin::Csv).then_some("row")
     }
 
-    /// Adds all its entries. Redis needs no input, and only Redis needs certificates.
+    /// For Redis, the list in which the import notes its keys. Fails if the URL is invalid.
+    pub(super) fn source_keys(&self) -> Result<Option<SourceKeys>, Failure> {
+        let Origin::Redis(url) = self else { return Ok(None) };
+        Ok(Some(SourceKeys::new(redis::database(url)?)))
+    }
+
+    /// Adds all its entries. Redis needs no input, and only Redis needs certificates. With `exactly`, the import will
+    /// delete the keys that it hasn't seen.
     pub(super) fn read(
         &self,
         input: impl Read,
         certificates: &Certificates,
+        exactly: bool,
         chunks: &mut Chunks,
     ) -> Result<(), Failure> {
         match self {
-            Origin::Redis(url) => redis::read(url, certificates, chunks),
+            Origin::Redis(url) => redis::read(url, certificates, exactly, chunks),
             Origin::Etcd => exports::etcd(input, chunks),
             Origin::Consul => exports::consul(input, chunks),
             Origin::Csv => csv::read(input, chunks),
         }
     }
-}
-
-/// Adds a key of another store, or says why the ring can't have it.
-fn add(
-    chunks: &mut Chunks,
-    (database, key): (u64, &[u8]),
-    line: Result<Line, String>,
-) -> Result<(), Failure> {
-    let bytes = key.len() + line.as_ref().map_or(0, |line| line.value.len());
-    chunks.add(line.map(Some).map_err(|why| format!("{}: {why}", named(database, key))), bytes as u64)
 }
 
 fn wrong(why: impl Into<String>) -> Failure {

@@ -23,6 +23,9 @@ const LONGEST_REPLY: Duration = Duration::from_secs(600);
 /// The buffer for replies.
 const BUFFER_BYTES: usize = 64 << 10;
 
+/// The variable with the password, as for `redis-cli`. Other users can read the arguments of a process, but not this.
+const PASSWORD_VARIABLE: &str = "REDISCLI_AUTH";
+
 /// A socket, with or without TLS.
 pub(super) trait Stream: Read + Write {}
 
@@ -56,6 +59,13 @@ struct Timed {
 impl Connection {
     /// Connects and logs in.
     pub(super) fn open(server: &SourceUrl, certificates: &Certificates) -> Result<Self, Failure> {
+        let password = std::env::var_os(PASSWORD_VARIABLE).filter(|password| !password.is_empty());
+        // `redis-cli` takes a lone word before the `@` for the password, so the message doesn't quote it.
+        if server.user.is_some() && password.is_none() {
+            return Err(wrong(format!(
+                "the URL names a user: put its password into the variable {PASSWORD_VARIABLE}"
+            )));
+        }
         let stream: Box<dyn Stream> = match &server.socket {
             Socket::Tls { host, port, is_insecure } => {
                 let session = certificates.session(host, *is_insecure)?;
@@ -68,8 +78,8 @@ impl Connection {
             Socket::Unix(path) => Box::new(unix(path).map_err(broken)?),
         };
         let mut connection = Connection::new(stream);
-        if let Some(password) = &server.password {
-            connection.log_in(server.user.as_deref(), password)?;
+        if let Some(password) = &password {
+            connection.log_in(server.user.as_deref(), password.as_encoded_bytes())?;
         }
         Ok(connection)
     }
@@ -98,7 +108,7 @@ impl Connection {
         Reply::read(&mut self.0).map_err(broken)
     }
 
-    fn log_in(&mut self, user: Option<&str>, password: &str) -> Result<(), Failure> {
+    fn log_in(&mut self, user: Option<&str>, password: &[u8]) -> Result<(), Failure> {
         let auth = match user {
             Some(user) => Command::new(&[&"AUTH", &user, &password]),
             None => Command::new(&[&"AUTH", &password]),
@@ -110,7 +120,10 @@ impl Connection {
             }
             // The text of the refusal may repeat the password.
             Reply::Error(refusal) if refusal.is_lasting() || refusal.code() == "WRONGPASS" => {
-                Err(unreadable(Exit::Usage, "it refuses this user or password"))
+                Err(unreadable(
+                    Exit::Usage,
+                    format!("it refuses this user, or the password in {PASSWORD_VARIABLE}"),
+                ))
             }
             reply => reply.text("AUTH").map(drop),
         }

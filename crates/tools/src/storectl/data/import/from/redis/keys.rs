@@ -1,11 +1,12 @@
 //! Reads the values of keys. It never keeps much more of one than the ring can store.
 
-use super::super::add;
 use super::connection::{Command, Connection};
 use super::reply::{Reply, foreign};
 use super::scan::{Cursor, KEYS, PAUSE};
+use super::{Checks, fields};
 use crate::cli::Failure;
 use crate::storectl::data::import::chunks::Chunks;
+use crate::storectl::data::import::left_out::LeftOut;
 use crate::storectl::data::line::Line;
 use bytes::Bytes;
 use std::collections::HashSet;
@@ -22,7 +23,12 @@ const TRIES: u32 = 30;
 /// What `PTTL` says of a key that doesn't exist.
 const MISSING: i64 = -2;
 
-const TOO_LARGE: &str = "it has more than 1 MiB";
+/// A hash up to this size waits in memory for a joint request about the expiry of fields. That makes 8 MiB for all.
+const MAX_WAITING_HASH_BYTES: usize = (8 << 20) / KEYS;
+
+const HYPERLOGLOG: &str = "it is a HyperLogLog, which thrifty can't count";
+
+const EXPIRING_FIELDS: &str = "its fields have an expiry of their own, which thrifty can't store";
 
 /// The result of reading a key.
 enum Content {
@@ -30,6 +36,8 @@ enum Content {
     Value(Bytes, &'static str),
     /// Why the ring can't store it.
     Unfit(String),
+    /// It has more than a value may have.
+    TooLarge,
     /// It was deleted, or has expired, since it was listed.
     Gone,
     /// It needs further requests, or has another type by now.
@@ -41,19 +49,22 @@ pub(super) fn copy(
     server: &mut Connection,
     database: u64,
     listed: &[Vec<u8>],
+    checks: Checks,
     chunks: &mut Chunks,
 ) -> Result<(), Failure> {
     // The reply has only the beginning of a very long key, and that names another key.
     let (keys, long): (Vec<&[u8]>, Vec<_>) =
         listed.iter().map(Vec::as_slice).partition(|key| key.len() <= MAX_KEY_BYTES);
     for key in long {
-        add(chunks, (database, key), Err(format!("a key has at most {MAX_KEY_BYTES} bytes")))?;
+        let why = format!("a key has at most {MAX_KEY_BYTES} bytes");
+        chunks.leave_out(LeftOut::new(database, key, why, Some(key.len() as u64)))?;
     }
-    let mut copier = Copier { server, database, chunks };
+    let mut copier = Copier { server, database, checks, chunks, unfit: Vec::new() };
     for keys in keys.chunks(KEYS) {
         for key in copier.copy_together(keys)? {
             copier.copy_alone(key)?;
         }
+        copier.leave_out_unfit()?;
     }
     Ok(())
 }
@@ -62,11 +73,14 @@ pub(super) fn copy(
 struct Copier<'a> {
     server: &'a mut Connection,
     database: u64,
+    checks: Checks,
     chunks: &'a mut Chunks,
+    /// The keys that are left out, until the server is asked for their sizes.
+    unfit: Vec<(Vec<u8>, LeftOut)>,
 }
 
 impl Copier<'_> {
-    /// Copies keys in two round trips, and returns those that need more.
+    /// Copies keys in two or three round trips, and returns those that need more.
     fn copy_together<'k>(&mut self, keys: &[&'k [u8]]) -> Result<Vec<&'k [u8]>, Failure> {
         self.server.send(keys.iter().map(|key| Command::new(&[&"TYPE", key])))?;
         let types: Vec<_> =
@@ -79,10 +93,26 @@ impl Copier<'_> {
         let began_ms = now_ms();
         self.server.send(reads)?;
         let mut unfinished = Vec::new();
+        let mut hashes = Vec::new();
         for (key, type_name) in keys.iter().zip(&types) {
             let (reply, left_ms) = (self.server.receive()?, self.server.receive()?.integer("PTTL")?);
             match first_content(type_name, reply)? {
                 Content::Unfinished => unfinished.push(*key),
+                Content::Value(value, kind) if self.may_have_expiring_fields(kind) => {
+                    if value.len() > MAX_WAITING_HASH_BYTES {
+                        unfinished.push(*key);
+                    } else {
+                        hashes.push((*key, value, left_ms));
+                    }
+                }
+                content => self.add(key, content, began_ms, left_ms)?,
+            }
+        }
+        let requests = hashes.iter().map(|(key, value, _)| Ok(fields::request(key, &decode_hash(value)?)));
+        self.server.send(requests.collect::<Result<Vec<_>, Failure>>()?)?;
+        for (key, value, left_ms) in hashes {
+            match checked_hash(&value, self.server.receive()?)? {
+                Content::Unfinished => unfinished.push(key),
                 content => self.add(key, content, began_ms, left_ms)?,
             }
         }
@@ -91,28 +121,64 @@ impl Copier<'_> {
 
     /// Copies a key in as many round trips as it needs.
     fn copy_alone(&mut self, key: &[u8]) -> Result<(), Failure> {
-        let mut content = whole_content(self.server, key)?;
+        let mut content = self.checked_content(key)?;
         for _ in 1..TRIES {
             let Content::Unfinished = content else { break };
             std::thread::sleep(PAUSE);
-            content = whole_content(self.server, key)?;
+            content = self.checked_content(key)?;
         }
         let began_ms = now_ms();
         let left_ms = self.server.ask(Command::new(&[&"PTTL", &key]))?.integer("PTTL")?;
         self.add(key, content, began_ms, left_ms)
     }
 
+    /// The whole content of a key. That of a hash has only lasting fields.
+    fn checked_content(&mut self, key: &[u8]) -> Result<Content, Failure> {
+        match whole_content(self.server, key)? {
+            Content::Value(value, kind) if self.may_have_expiring_fields(kind) => {
+                let reply = self.server.ask(fields::request(key, &decode_hash(&value)?))?;
+                checked_hash(&value, reply)
+            }
+            content => Ok(content),
+        }
+    }
+
+    fn may_have_expiring_fields(&self, content_type: &str) -> bool {
+        self.checks.field_expiry && content_type == Kind::Hash.content_type()
+    }
+
     /// Adds a key. `left_ms` is the reply to a `PTTL` that was sent after `began_ms`.
     fn add(&mut self, key: &[u8], content: Content, began_ms: u64, left_ms: i64) -> Result<(), Failure> {
-        let line = match content {
+        let (why, least_bytes) = match content {
             _ if left_ms == MISSING => return Ok(()),
             Content::Gone => return Ok(()),
-            Content::Value(value, kind) => Line::new(self.database, Bytes::copy_from_slice(key), value, kind),
-            Content::Unfit(why) => Err(why),
-            Content::Unfinished => Err("its type has changed each time that it was read".into()),
+            Content::Value(value, kind) => {
+                let bytes = (key.len() + value.len()) as u64;
+                let expires_at_ms =
+                    u64::try_from(left_ms).ok().map(|left_ms| began_ms.saturating_add(left_ms));
+                match Line::new(self.database, Bytes::copy_from_slice(key), value, kind) {
+                    Ok(line) => return self.chunks.add(Ok(Some(Line { expires_at_ms, ..line })), bytes),
+                    Err(why) => (why, Some(bytes)),
+                }
+            }
+            Content::Unfit(why) => (why, None),
+            Content::TooLarge => ("it has more than 1 MiB".into(), Some(MAX_VALUE_BYTES as u64)),
+            Content::Unfinished => ("its type has changed each time that it was read".into(), None),
         };
-        let expires_at_ms = u64::try_from(left_ms).ok().map(|left_ms| began_ms.saturating_add(left_ms));
-        add(self.chunks, (self.database, key), line.map(|line| Line { expires_at_ms, ..line }))
+        self.unfit.push((key.to_vec(), LeftOut::new(self.database, key, why, least_bytes)));
+        Ok(())
+    }
+
+    /// Hands the keys that are left out to the chunks, with their sizes as far as the server tells them.
+    fn leave_out_unfit(&mut self) -> Result<(), Failure> {
+        self.server.send(self.unfit.iter().map(|(key, _)| Command::new(&[&"MEMORY", &"USAGE", key])))?;
+        for (_, mut left_out) in self.unfit.drain(..) {
+            if let Reply::Integer(bytes) = self.server.receive()? {
+                left_out.bytes = left_out.bytes.max(u64::try_from(bytes).ok());
+            }
+            self.chunks.leave_out(left_out)?;
+        }
+        Ok(())
     }
 }
 
@@ -176,10 +242,34 @@ fn has_other_type(reply: &Reply) -> bool {
 
 fn string(value: Vec<u8>) -> Content {
     if value.len() > MAX_VALUE_BYTES {
-        Content::Unfit(TOO_LARGE.into())
-    } else {
-        Content::Value(value.into(), "")
+        return Content::TooLarge;
     }
+    if is_hyperloglog(&value) {
+        return Content::Unfit(HYPERLOGLOG.into());
+    }
+    Content::Value(value.into(), "")
+}
+
+/// Redis calls a HyperLogLog a string. Its header has a name, one of two encodings, and three zeros.
+fn is_hyperloglog(value: &[u8]) -> bool {
+    matches!(value, [b'H', b'Y', b'L', b'L', 0 | 1, 0, 0, 0, ..])
+}
+
+/// A hash that this module has encoded.
+fn decode_hash(value: &[u8]) -> Result<Structure<'_>, Failure> {
+    Structure::decode(Kind::Hash, value).ok_or_else(|| foreign("HSCAN"))
+}
+
+/// The content of a hash, given the reply about the expiry of its fields.
+fn checked_hash(value: &[u8], reply: Reply) -> Result<Content, Failure> {
+    if has_other_type(&reply) {
+        return Ok(Content::Unfinished);
+    }
+    Ok(match fields::lasting(decode_hash(value)?, reply)? {
+        None => Content::Unfit(EXPIRING_FIELDS.into()),
+        Some(hash) if hash.entries.is_empty() => Content::Gone,
+        Some(hash) => Content::Value(hash.encode(), Kind::Hash.content_type()),
+    })
 }
 
 /// The content of a key that is neither a string nor a structure.
@@ -222,7 +312,7 @@ impl Entries {
     /// Takes the reply to the request. The result is `None` if there is a further page.
     fn take(&mut self, reply: Reply) -> Result<Option<Content>, Failure> {
         let (next, texts) = match reply {
-            Reply::TooLarge => return Ok(Some(Content::Unfit(TOO_LARGE.into()))),
+            Reply::TooLarge => return Ok(Some(Content::TooLarge)),
             reply if has_other_type(&reply) => return Ok(Some(Content::Unfinished)),
             reply => reply.page(self.command())?,
         };
@@ -239,7 +329,7 @@ impl Entries {
                 self.texts.push((name, value));
             }
             if self.bytes > MAX_VALUE_BYTES {
-                return Ok(Some(Content::Unfit(TOO_LARGE.into())));
+                return Ok(Some(Content::TooLarge));
             }
         }
         match next {

@@ -8,6 +8,7 @@
 //! a limit.
 
 mod connection;
+mod fields;
 mod keys;
 mod reply;
 mod scan;
@@ -30,26 +31,52 @@ use source_url::SourceUrl;
 /// A server that accepts this number of a database is taken to accept any. Redis has 16 databases by default.
 const MAX_DATABASES: u64 = 1 << 16;
 
-const INVALID: &str = "--from needs a URL like redis://HOST:PORT, or redis://USER:PASSWORD@HOST:PORT/DATABASE. In a \
-                       password, write %2F for /, %3F for ?, %23 for # and %25 for %";
-
 const NAME_ONE: &str = "If you need only database 0, end the URL with /0";
 
-/// Reads all databases, or the one that the URL names.
-pub(super) fn read(url: &str, certificates: &Certificates, chunks: &mut Chunks) -> Result<(), Failure> {
-    let server = SourceUrl::parse(url).ok_or_else(|| wrong(INVALID))?;
-    copy(&mut Connection::open(&server, certificates)?, server.database, chunks)
+/// What an import checks, beyond what it does for every server.
+#[derive(Clone, Copy)]
+struct Checks {
+    /// Whether the import will delete the keys that it hasn't seen, so that any doubt has to stop it.
+    exactly: bool,
+    /// Whether a field of a hash can have its own expiry on this server.
+    field_expiry: bool,
 }
 
-fn copy(server: &mut Connection, database: Option<u64>, chunks: &mut Chunks) -> Result<(), Failure> {
+/// The database that a URL names; `None` stands for all.
+pub(super) fn database(url: &str) -> Result<Option<u64>, Failure> {
+    Ok(SourceUrl::parse(url).map_err(wrong)?.database)
+}
+
+/// Reads all databases, or the one that the URL names.
+pub(super) fn read(
+    url: &str,
+    certificates: &Certificates,
+    exactly: bool,
+    chunks: &mut Chunks,
+) -> Result<(), Failure> {
+    let server = SourceUrl::parse(url).map_err(wrong)?;
+    copy(&mut Connection::open(&server, certificates)?, server.database, exactly, chunks)
+}
+
+fn copy(
+    server: &mut Connection,
+    database: Option<u64>,
+    exactly: bool,
+    chunks: &mut Chunks,
+) -> Result<(), Failure> {
     let source = Source::ask(server)?;
     source.must_be_ready()?;
+    if exactly {
+        source.must_have_all_keys()?;
+    }
+    let checks = Checks { exactly, field_expiry: fields::can_expire(server)? };
     let first = database.unwrap_or(0);
     if first > 0 {
         select(server, first)??;
     }
-    copy_database(server, first, chunks)?;
-    let unread = if database.is_none() { copy_other_databases(server, &source, chunks)? } else { None };
+    copy_database(server, first, checks, chunks)?;
+    let unread =
+        if database.is_none() { copy_other_databases(server, &source, checks, chunks)? } else { None };
     Source::ask(server)?.must_still_be(&source)?;
     source.must_have_all_keys()?;
     unread.map_or(Ok(()), Err)
@@ -59,6 +86,7 @@ fn copy(server: &mut Connection, database: Option<u64>, chunks: &mut Chunks) -> 
 fn copy_other_databases(
     server: &mut Connection,
     source: &Source,
+    checks: Checks,
     chunks: &mut Chunks,
 ) -> Result<Option<Failure>, Failure> {
     // Some servers ignore `SELECT`. Their keys would be stored in every database.
@@ -70,7 +98,7 @@ fn copy_other_databases(
     }
     for database in 1..MAX_DATABASES {
         match select(server, database)? {
-            Ok(()) => copy_database(server, database, chunks)?,
+            Ok(()) => copy_database(server, database, checks, chunks)?,
             Err(refusal) => return Ok(unread(source, database, &refusal)),
         }
     }
@@ -96,8 +124,15 @@ fn select(server: &mut Connection, database: u64) -> Result<Result<(), Refusal>,
     }
 }
 
-fn copy_database(server: &mut Connection, database: u64, chunks: &mut Chunks) -> Result<(), Failure> {
-    scan::all_keys(server, database, |server, listed| keys::copy(server, database, listed, chunks))
+fn copy_database(
+    server: &mut Connection,
+    database: u64,
+    checks: Checks,
+    chunks: &mut Chunks,
+) -> Result<(), Failure> {
+    scan::all_keys(server, database, checks, |server, listed| {
+        keys::copy(server, database, listed, checks, chunks)
+    })
 }
 
 /// The failure of a request to the source.

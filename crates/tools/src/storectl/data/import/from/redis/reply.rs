@@ -66,9 +66,17 @@ impl Reply {
         }
     }
 
+    /// The list with which the server has answered this command.
+    pub(super) fn list(self, command: &str) -> Result<Vec<Reply>, Failure> {
+        match self {
+            Reply::List(items) => Ok(items),
+            other => Err(other.unexpected(command)),
+        }
+    }
+
     /// The next cursor and the texts, with which the server has answered a command like `SCAN`.
     pub(super) fn page(self, command: &str) -> Result<(u64, Vec<Vec<u8>>), Failure> {
-        let Reply::List(parts) = self else { return Err(self.unexpected(command)) };
+        let parts = self.list(command)?;
         let Ok([Reply::Text(cursor), Reply::List(items)]) = <[Reply; 2]>::try_from(parts) else {
             return Err(foreign(command));
         };
@@ -133,7 +141,7 @@ impl fmt::Display for Refusal {
 impl From<Refusal> for Failure {
     fn from(refusal: Refusal) -> Self {
         let (exit, advice) = match refusal.code() {
-            "NOAUTH" => (Exit::Usage, ". Write redis://USER:PASSWORD@HOST"),
+            "NOAUTH" => (Exit::Usage, ". Put the password into the variable REDISCLI_AUTH"),
             "NOPERM" => (Exit::Usage, ". The user needs the permissions `~* +@read +select +info`"),
             "MOVED" | "ASK" => (Exit::Unavailable, ". It is a part of a cluster: import from each master"),
             _ => (Exit::Unavailable, ""),

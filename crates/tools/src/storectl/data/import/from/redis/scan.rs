@@ -3,11 +3,12 @@
 //! Redis promises that a scan returns every key that exists from its start to its end. A proxy may scan only one of its
 //! servers, so the number of keys is compared with the size of the database. Writes can make a correct scan fall short,
 //! too, but only by chance: at most every second time. So a short scan is a failure only if many further ones are short.
+//! With `--exactly`, the writers have stopped, and each key that is not listed would be deleted. So one is a failure.
 
 use super::connection::{Command, Connection};
 use super::reply::Reply;
 use super::source::Source;
-use super::unreadable;
+use super::{Checks, unreadable};
 use crate::cli::{Exit, Failure};
 use std::time::Duration;
 use thrifty_wire::text::counted;
@@ -58,13 +59,15 @@ impl Cursor {
 pub(super) fn all_keys(
     server: &mut Connection,
     database: u64,
+    checks: Checks,
     take: impl FnMut(&mut Connection, &[Vec<u8>]) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     let Count { listed, expected } = scan(server, database, take)?;
     if listed >= expected {
         return Ok(());
     }
-    for _ in 0..RECOUNTS {
+    let recounts = if checks.exactly { 0 } else { RECOUNTS };
+    for _ in 0..recounts {
         std::thread::sleep(PAUSE);
         let again = scan(server, database, |_, _| Ok(()))?;
         if again.listed >= again.expected {
@@ -73,7 +76,7 @@ pub(super) fn all_keys(
     }
     let why = format!(
         "keys are missing: the server counts at least {} in database {database}, but its SCAN lists {listed}. If it is \
-         a proxy, import from each Redis behind it",
+         a proxy, import from each Redis behind it. Otherwise stop its writers",
         counted(expected, "key")
     );
     Err(Failure::new(Exit::Conflict, why))

@@ -6,13 +6,17 @@ use url::{Host, Url};
 
 const DEFAULT_PORT: u16 = 6379;
 
-/// What a URL says. It has a password, so it can't be printed.
-#[derive(PartialEq, Eq)]
-#[cfg_attr(test, derive(Debug))]
+const INVALID: &str = "--from needs a URL like redis://HOST:PORT, or redis://USER@HOST:PORT/DATABASE. A password \
+                       belongs into the variable REDISCLI_AUTH";
+
+const HAS_PASSWORD: &str = "the URL has a password, which other users can read in the list of processes: take it out, \
+                            and put it into the variable REDISCLI_AUTH";
+
+/// What a URL says.
+#[derive(PartialEq, Eq, Debug)]
 pub(super) struct SourceUrl {
     pub(super) socket: Socket,
     pub(super) user: Option<String>,
-    pub(super) password: Option<String>,
     /// `None` stands for all databases.
     pub(super) database: Option<u64>,
 }
@@ -34,9 +38,17 @@ pub(super) enum Socket {
 }
 
 impl SourceUrl {
-    /// `None` if it is no valid URL of a Redis or a Valkey.
-    pub(super) fn parse(text: &str) -> Option<Self> {
-        let url = Url::parse(text).ok()?;
+    /// Reads the URL of a Redis or a Valkey. The error doesn't quote it.
+    pub(super) fn parse(text: &str) -> Result<Self, &'static str> {
+        let url = Url::parse(text).map_err(|_why| INVALID)?;
+        let in_query = url.query_pairs().any(|(name, _)| name == "pass" || name == "password");
+        if url.password().is_some() || in_query {
+            return Err(HAS_PASSWORD);
+        }
+        SourceUrl::of(&url).ok_or(INVALID)
+    }
+
+    fn of(url: &Url) -> Option<Self> {
         let query =
             |name| url.query_pairs().find(|(key, _)| key == name).map(|(_, value)| value.into_owned());
         // Other programs take a database from the query. If that was ignored, all databases would be read.
@@ -45,7 +57,7 @@ impl SourceUrl {
         }
         if matches!(url.scheme(), "unix" | "redis+unix" | "valkey+unix") {
             let socket = Socket::Unix(url.to_file_path().ok()?);
-            return Some(SourceUrl { socket, user: query("user"), password: query("pass"), database: None });
+            return Some(SourceUrl { socket, user: query("user"), database: None });
         }
         let port = url.port().unwrap_or(DEFAULT_PORT);
         let host = match url.host()? {
@@ -60,9 +72,8 @@ impl SourceUrl {
         };
         let decode = |text| percent_decode_str(text).decode_utf8().map(String::from);
         let user = Some(url.username()).filter(|user| !user.is_empty()).map(decode).transpose().ok()?;
-        let password = url.password().map(decode).transpose().ok()?;
         let database = Some(url.path().trim_matches('/')).filter(|path| !path.is_empty());
-        Some(SourceUrl { socket, user, password, database: database.map(str::parse).transpose().ok()? })
+        Some(SourceUrl { socket, user, database: database.map(str::parse).transpose().ok()? })
     }
 }
 
@@ -87,12 +98,17 @@ mod tests {
     }
 
     #[test]
-    fn the_user_and_the_password_are_decoded() {
-        let login = |text| (parse(text).user, parse(text).password);
-        assert_eq!(login("redis://h"), (None, None));
-        assert_eq!(login("redis://:a%2Fb%25@h"), (None, Some("a/b%".into())));
-        assert_eq!(login("redis://u%40:p@h"), (Some("u@".into()), Some("p".into())));
-        assert_eq!(login("unix:///r.sock?user=u&pass=p%23"), (Some("u".into()), Some("p#".into())));
+    fn the_user_is_decoded() {
+        assert_eq!(parse("redis://h").user, None);
+        assert_eq!(parse("redis://u%40@h").user, Some("u@".into()));
+        assert_eq!(parse("unix:///r.sock?user=u%23").user, Some("u#".into()));
+    }
+
+    #[test]
+    fn a_password_is_refused() {
+        for text in ["redis://:p@h", "rediss://u:p@h", "unix:///r.sock?pass=p", "redis://h?password=p"] {
+            assert_eq!(SourceUrl::parse(text), Err(HAS_PASSWORD), "{text}");
+        }
     }
 
     #[test]
@@ -106,8 +122,8 @@ mod tests {
     fn what_could_be_misread_is_refused() {
         let urls =
             ["http://h", "redis://", "redis://h/x", "redis://h/-1", "redis://h?db=1", "unix:///r.sock?db=1"];
-        for text in urls.into_iter().chain(["rediss://h#secure", "redis://:%FF@h", "redis://:a/b@h"]) {
-            assert_eq!(SourceUrl::parse(text), None, "{text}");
+        for text in urls.into_iter().chain(["rediss://h#secure", "redis://%FF@h", "redis://:a/b@h"]) {
+            assert_eq!(SourceUrl::parse(text), Err(INVALID), "{text}");
         }
     }
 }

@@ -1,11 +1,12 @@
 //! Imports from servers that refuse commands, change meanwhile, or only resemble Redis.
 
 use super::*;
-use crate::storectl::data::import::chunks::LinePosition;
 use crate::storectl::data::import::chunks::tests::collect;
+use crate::storectl::data::import::chunks::{Chunk, LinePosition};
 use redis::{Parser, from_redis_value};
 use std::collections::VecDeque;
 use std::io::{self, Read, Write};
+use thrifty_core::record::structure::{Kind, Structure};
 
 const MASTER: &str = "redis_mode:standalone\r\nrole:master\r\n";
 
@@ -67,10 +68,14 @@ fn page(cursor: u64, texts: &[&str]) -> String {
     format!("*2\r\n{}{}", text(&cursor.to_string()), list(texts))
 }
 
+fn chunks(exactly: bool, differs: impl FnMut(&[&str]) -> Option<String> + 'static) -> Vec<Chunk> {
+    let mut server = Connection::new(Box::new(Server { differs, replies: VecDeque::new() }));
+    collect((LinePosition::default(), None, false), |chunks| copy(&mut server, None, exactly, chunks))
+}
+
 /// How many keys an import stores and leaves out, and its failure.
 fn import(differs: impl FnMut(&[&str]) -> Option<String> + 'static) -> (usize, u64, Option<Failure>) {
-    let mut server = Connection::new(Box::new(Server { differs, replies: VecDeque::new() }));
-    let mut all = collect((LinePosition::default(), None, false), |chunks| copy(&mut server, None, chunks));
+    let mut all = chunks(false, differs);
     let stored = all.iter().map(|chunk| chunk.lines.len()).sum();
     (stored, all.iter().map(|chunk| chunk.broken).sum(), all.pop().unwrap().stop)
 }
@@ -224,4 +229,41 @@ fn a_key_that_is_too_long_is_left_out_without_a_request() {
         (command[0] == "SCAN").then(|| long.clone())
     });
     assert!(matches!(ended, (1, 1, None)), "{ended:?}");
+}
+
+#[test]
+fn an_exact_import_reads_nothing_from_a_part_of_a_cluster_and_stops_at_the_first_short_scan() {
+    let last =
+        chunks(true, replies(&[("INFO", &text("role:master\r\ncluster_enabled:1\r\n"))])).pop().unwrap();
+    assert!(last.end.lines == 0 && last.stop.unwrap().message.contains("a part of a cluster"));
+    let mut short_scan = Some(page(0, &["a"]));
+    let last = chunks(true, move |command| short_scan.take_if(|_| command[0] == "SCAN")).pop().unwrap();
+    assert!(last.stop.unwrap().message.contains("keys are missing"));
+}
+
+#[test]
+fn a_hash_is_stored_only_with_fields_that_never_expire() {
+    // A hash with large values takes another way than a small one.
+    for value in ["x".to_owned(), "x".repeat(100_000)] {
+        let import = |times: &'static str| {
+            let fields = page(0, &["first", &value, "second", &value]);
+            let mut all = chunks(false, move |command| match command {
+                ["SCAN", ..] => Some(page(0, &["a", "a"])),
+                ["TYPE", _] => Some("+hash\r\n".into()),
+                ["HSCAN", ..] => Some(fields.clone()),
+                ["HPTTL"] => Some("-ERR wrong number of arguments for 'hpttl' command\r\n".into()),
+                ["HPTTL", "a", "FIELDS", "2", "first", "second"] => Some(times.into()),
+                _ => None,
+            });
+            let last = all.pop().unwrap();
+            assert!(last.stop.is_none(), "{:?}", last.stop);
+            let stored =
+                last.lines.first().map(|(_, line)| Structure::decode(Kind::Hash, &line.value).unwrap());
+            (stored.map(|hash| hash.entries.len()), !last.left_out.is_empty())
+        };
+        assert_eq!(import("*2\r\n:-1\r\n:-1\r\n"), (Some(2), false));
+        assert_eq!(import("*2\r\n:-1\r\n:5000\r\n"), (None, true));
+        assert_eq!(import("*2\r\n:-2\r\n:-1\r\n"), (Some(1), false));
+        assert_eq!(import("*2\r\n:-2\r\n:-2\r\n"), (None, false));
+    }
 }
