@@ -692,6 +692,10 @@ mutants! {
         ReadByLateTime,
         /// The next request of a sequence begins while the one before it is put off.
         PutOffLosesItsPlace,
+        /// The few commands of a short pipeline of Redis don't wait for each other.
+        FewStepsUnordered,
+        /// A command of a long pipeline doesn't wait for the earlier writes of lower stages.
+        StagesIgnored,
         /// A node copies a lost segment at the epoch at which it lost it.
         HealedAtSameEpoch,
         /// Tombstones are collected while an owner heals.
