@@ -58,11 +58,15 @@ fn no_command_overtakes_a_script_that_used_to_declare_its_keys() {
     let rig = Rig::new();
     let nodes = rig.ring_of(1);
     let mut redis = connect(&nodes[0]);
-    let [one, other] = ["1", "2"].map(|n| format!("EVAL return(redis.call('incrby',ARGV[1],{n})) 1 a"));
-    assert_eq!(replies(&mut redis, &format!("{one} a; {other} a")), "1; 3");
+    let [one, other, third] =
+        ["1", "2", "3"].map(|n| format!("EVAL return(redis.call('incrby',ARGV[1],{n})) 1 a"));
+    assert_eq!(replies(&mut redis, &format!("{one} a; {other} a; {third} a")), "1; 3; 6");
     assert_eq!(replies(&mut redis, &format!("{one} b; INCR c")), "1; 1");
-    assert_eq!(replies(&mut redis, &format!("{other} b; GET b")), "TRYAGAIN; 1");
-    assert_eq!(replies(&mut redis, &format!("{other} b; GET b")), "3; 3");
+    // Only in a long pipeline does the read begin before the script has ended.
+    let long = format!("{other} b; GET b; EXISTS x; EXISTS y; EXISTS z");
+    assert_eq!(replies(&mut redis, &long), "TRYAGAIN; 1; 0; 0; 0");
+    assert_eq!(replies(&mut redis, &long), "3; 3; 0; 0; 0");
+    assert_eq!(replies(&mut redis, &format!("{third} b; GET b")), "6; 6");
     let of_tag = "EVAL return(redis.call('del',KEYS[1],unpack(redis.call('SMEMBERS',KEYS[1])))) 1 tag";
     assert_eq!(replies(&mut redis, of_tag), "0");
     assert_eq!(replies(&mut redis, &format!("SADD tag b; {of_tag}; GET b")), "1; 2; nil");
