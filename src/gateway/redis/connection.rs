@@ -189,16 +189,18 @@ impl Connection {
             };
             if !is_well {
                 drop((reader, writer));
-                return self.send_last_messages().boxed().await;
+                return self.finish_without_client().boxed().await;
             }
         }
     }
 
-    /// Goes on without the client while its commands have messages. Their writes may commit in any case.
-    async fn send_last_messages(mut self: Box<Self>) {
+    /// Goes on without the client while its commands have messages, or wait for earlier ones. Those may commit in any
+    /// case, and some clients never wait for their replies.
+    async fn finish_without_client(mut self: Box<Self>) {
         self.subscriber = None;
         self.close();
-        while self.pipeline.may_publish() {
+        let had_waiting = self.pipeline.has_waiting();
+        while self.pipeline.may_publish() || (had_waiting && !self.pipeline.is_idle()) {
             self.output = Output::new();
             self = self.advance_on_thread().await;
             if self.pipeline.is_running() {

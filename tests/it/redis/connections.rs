@@ -1,5 +1,7 @@
 //! How connections begin and end, and bursts of commands.
 
+mod order;
+
 use crate::rig::redis::{connect, connect_to};
 use crate::rig::{Rig, resumed, until};
 use redis::{Commands, pipe};

@@ -371,3 +371,21 @@ async fn confirmations_that_are_not_read_count_as_memory() {
     served.await.unwrap();
     assert_eq!(client.budget.held(), 0);
 }
+
+#[tokio::test(start_paused = true)]
+async fn commands_that_wait_for_earlier_ones_are_carried_out_after_their_client_has_gone() {
+    let client = client(1 << 20).await;
+    let (mut ours, theirs) = tokio::io::duplex(1 << 20);
+    // The first reply is large, so it leaves at once and shows that the client has gone.
+    let commands = format!("ECHO {}\r\nSET a 1\r\nSET b 2\r\nSET c 3\r\nSET d 4\r\n", "x".repeat(17_000));
+    ours.write_all(commands.as_bytes()).await.unwrap();
+    drop(ours);
+    serve(theirs, client.clone()).await;
+
+    let (mut ours, theirs) = tokio::io::duplex(1 << 14);
+    tokio::spawn(serve(theirs, client));
+    ours.write_all(b"GET d\r\nQUIT\r\n").await.unwrap();
+    let mut replies = String::new();
+    ours.read_to_string(&mut replies).await.unwrap();
+    assert_eq!(replies, "$1\r\n4\r\n+OK\r\n");
+}

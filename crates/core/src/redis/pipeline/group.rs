@@ -1,6 +1,7 @@
 //! A group: the commands that share a request. The request is always at `QUORUM`.
 
 use super::Node;
+use super::waiting::Wait;
 use crate::coordinator::Operation;
 use crate::record::MAX_VALUE_BYTES;
 use crate::redis::action::{Action, Watched};
@@ -39,6 +40,9 @@ pub(super) struct Group {
     pub(super) sum: Sum,
     /// How many values the commands before its first one may return.
     pub(super) values_before: usize,
+    pub(super) wait: Wait,
+    /// See [`waves`](super::waves).
+    pub(super) wave: u32,
     pub(super) state: State,
     /// The memory that its request has reserved.
     pub(super) reserved: usize,
@@ -50,6 +54,8 @@ pub(super) struct Group {
 pub(super) enum State {
     /// It has not begun, or waits to run again.
     Queued,
+    /// It [waits](super::waiting) for earlier commands.
+    Waiting,
     /// The commands will look at the record that it reads.
     Reading,
     /// This program will run on the record that it reads. If it changes that, its commands get this error.
@@ -111,7 +117,7 @@ impl Sum {
 }
 
 impl Group {
-    pub(super) fn new(name: &'static str) -> Self {
+    pub(super) fn new(name: &'static str, wait: Wait) -> Self {
         let (parts, sum) = Default::default();
         Group {
             parts,
@@ -119,14 +125,16 @@ impl Group {
             token: Token(0),
             sum,
             values_before: 0,
+            wait,
+            wave: 0,
             state: State::Queued,
             reserved: 0,
             locking: None,
         }
     }
 
-    pub(super) fn of_transaction(name: &'static str, exec: Option<Exec>) -> Self {
-        Group { locking: Some(Box::new(Locking { exec, ..Locking::default() })), ..Group::new(name) }
+    pub(super) fn of_transaction(name: &'static str, wait: Wait, exec: Option<Exec>) -> Self {
+        Group { locking: Some(Box::new(Locking { exec, ..Locking::default() })), ..Group::new(name, wait) }
     }
 
     pub(super) fn add(&mut self, slot: u64, part: Box<Part>, name: &'static str) {
@@ -159,6 +167,32 @@ impl Group {
     #[inline]
     pub(super) fn is_queued(&self) -> bool {
         matches!(self.state, State::Queued)
+    }
+
+    #[inline]
+    pub(super) fn is_waiting(&self) -> bool {
+        matches!(self.state, State::Waiting)
+    }
+
+    /// Visits the keys that its commands name, and those that it watches. Some may come several times.
+    #[inline]
+    pub(super) fn for_each_declared_key(&self, mut visit: impl FnMut(&Bytes)) {
+        if self.locking.is_none() {
+            if let Some(part) = self.parts().next().filter(|part| !part.key.is_empty()) {
+                visit(&part.key);
+            }
+            return;
+        }
+        for (key, _) in self.parts().flat_map(Part::keys) {
+            visit(&key);
+        }
+        for (key, _) in self.watched() {
+            visit(key);
+        }
+    }
+
+    pub(super) fn has_slot(&self, slot: u64) -> bool {
+        self.parts.binary_search_by_key(&slot, |(own, _)| *own).is_ok()
     }
 
     /// Whether it has a command with this slot or a later one.

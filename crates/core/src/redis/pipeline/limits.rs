@@ -31,10 +31,12 @@ pub(super) struct Limits {
 impl Limits {
     /// Counts a request that may return so many values, and that makes so many bytes itself. Returns the memory that it
     /// has reserved; `None` if it has to wait. `frees_memory` says whether the connection will have more soon.
+    /// Earlier requests that wait may return `earlier_values`.
     #[inline]
     pub(super) fn admit(
         &mut self,
         (values, made): (usize, usize),
+        earlier_values: usize,
         frees_memory: bool,
         reserve: impl FnOnce(usize) -> bool,
     ) -> Option<usize> {
@@ -44,8 +46,8 @@ impl Limits {
             return None;
         }
         let size = self.expected.unwrap_or(0);
-        // Earlier requests may have begun before this size was known. Their values need memory first.
-        let owed = (self.values * size).saturating_sub(self.reserved);
+        // Earlier requests may wait, or have begun before this size was known. Their values need memory first.
+        let owed = (self.values * size).saturating_sub(self.reserved) + earlier_values * size;
         let reserved = match made + values * size {
             needed if needed == 0 || reserve(owed + needed) => needed,
             _ if frees_memory || self.reserved > 0 => return None,

@@ -7,17 +7,20 @@
 //!
 //! | module | what it decides |
 //! | --- | --- |
-//! | `grouping` | which commands share a request |
+//! | `steps` | which commands run one after the other |
+//! | `stages` | which earlier writes the others wait for |
+//! | `grouping`, `waves` | which commands share a request |
 //! | `group` | which request they become |
-//! | `limits` | when it may begin |
+//! | `waiting`, `limits` | when it may begin |
 //! | `credits` | how many requests all connections of a node have in progress |
 //! | `results` | which replies follow from its result |
 //! | `reruns` | whether it runs again, because a script has missed keys |
 //! | `outbox` | when a message is published |
 //! | `order` | when a reply may leave |
 //!
-//! Requests begin in the order of their first commands. They wait only for the limits, for a login or a listing, and
-//! for scripts whose keys are not known.
+//! Other clients can see the order of different keys, so a request may have to wait for earlier ones. Later requests
+//! pass it meanwhile. Otherwise they begin in the order of their first commands. All wait for the limits, for a login
+//! or a listing, and for scripts whose keys are not known.
 
 mod credits;
 mod group;
@@ -28,6 +31,10 @@ mod order;
 mod outbox;
 mod reruns;
 mod results;
+mod stages;
+mod steps;
+mod waiting;
+mod waves;
 
 pub use credits::{Credits, Loan};
 pub use limits::REQUESTS_AT_ONCE;
@@ -49,9 +56,12 @@ use credits::OWN_CREDITS;
 use group::{Exec, State};
 use grouping::{Grouping, Sharing};
 use limits::Limits;
+use numbered::IDLE_CAPACITY;
 use order::{ReplyQueue, Slot};
 use outbox::Outbox;
 use std::collections::VecDeque;
+use steps::{Arrived, Steps};
+use waiting::{MAX_WAITING, Waiting};
 
 /// A command or a `MULTI` with more keys is *large*: it is too much work for a thread that serves other connections.
 pub const MANY_KEYS: usize = 2048;
@@ -149,11 +159,16 @@ pub struct Pipeline<N: Node> {
     /// Tells the scripts of this connection from those of others, on all nodes.
     id: u64,
     random: Random,
+    /// The commands of the present read, and their memory.
+    arrived: Vec<Arrived<N>>,
+    arrived_bytes: usize,
+    steps: Steps,
     grouping: Grouping,
+    waiting: Waiting,
     limits: Limits,
     replies: ReplyQueue,
     outbox: Outbox,
-    /// The groups before this one have begun.
+    /// The groups before this one have begun, or are waiting.
     begun: u64,
     /// The groups before this one have their tokens.
     hashed: u64,
@@ -176,7 +191,11 @@ impl<N: Node> Pipeline<N> {
             node,
             id,
             random,
+            arrived: Vec::new(),
+            arrived_bytes: 0,
+            steps: Steps::default(),
             grouping,
+            waiting: Waiting::default(),
             limits,
             replies,
             outbox,
@@ -199,15 +218,24 @@ impl<N: Node> Pipeline<N> {
         self.replies.slots.start() == self.replies.slots.end()
     }
 
-    /// The number of requests that have never begun.
+    /// Whether some requests wait for earlier commands.
+    pub fn has_waiting(&self) -> bool {
+        !self.waiting.is_empty()
+    }
+
+    /// The number of requests that have neither begun nor are waiting.
     pub fn new_requests(&self) -> usize {
         (self.grouping.groups.end() - self.begun) as usize
     }
 
-    /// Whether some commands have not begun.
+    /// Whether some commands have not begun. Those that wait for earlier ones count only if they are too many.
     pub fn is_behind(&self) -> bool {
         let runs_again = |number: &u64| self.grouping.groups[*number].is_queued();
-        self.new_requests() > 0 || !self.barriers.is_empty() || self.blocking.iter().any(runs_again)
+        self.new_requests() > 0
+            || self.waiting.is_due()
+            || self.waiting.len() >= MAX_WAITING
+            || !self.barriers.is_empty()
+            || self.blocking.iter().any(runs_again)
     }
 
     /// Whether a [large](MANY_KEYS) change has replies left.
@@ -217,7 +245,7 @@ impl<N: Node> Pipeline<N> {
 
     /// The memory that it uses.
     pub fn bytes(&self) -> usize {
-        self.replies.bytes + self.limits.reserved
+        self.arrived_bytes + self.replies.bytes + self.limits.reserved
     }
 
     /// Reserves memory for `more` bytes.
@@ -227,16 +255,47 @@ impl<N: Node> Pipeline<N> {
 
     /// The following commands are those of this user.
     pub fn log_in(&mut self, user: N::User) {
-        self.push_barrier(Barrier::Login(user));
+        self.arrive(Arrived::Login(user));
     }
 
     /// Adds a command that takes `bytes` of memory.
     pub fn add(&mut self, task: Task<N::Listing>, name: &'static str, bytes: usize, version: Version) {
+        self.arrive(Arrived::One(task, name, bytes, version));
+    }
+
+    /// Adds the commands between `MULTI` and `EXEC`.
+    pub fn add_all(
+        &mut self,
+        tasks: Vec<(Task<N::Listing>, usize)>,
+        watched: Vec<(Bytes, Watched)>,
+        version: Version,
+    ) {
+        self.arrive(Arrived::Multi(tasks, watched, version));
+    }
+
+    #[inline]
+    fn arrive(&mut self, item: Arrived<N>) {
+        self.arrived_bytes += item.bytes();
+        self.arrived.push(item);
+    }
+
+    /// Gives an item of the present step its slots and its groups.
+    #[inline]
+    fn add_arrived(&mut self, item: Arrived<N>) {
+        match item {
+            Arrived::One(task, name, bytes, version) => self.add_one(task, name, bytes, version),
+            Arrived::Multi(tasks, watched, version) => self.add_multi(tasks, watched, version),
+            Arrived::Login(user) => self.push_barrier(Barrier::Login(user)),
+        }
+    }
+
+    fn add_one(&mut self, task: Task<N::Listing>, name: &'static str, bytes: usize, version: Version) {
         let task = match task {
             Task::Command(Command { first, .. }) if matches!(&first.action, Action::Run(it) if it.declares) =>
             {
                 let writes = !first.action.only_reads();
-                let slot = self.replies.push(Slot { bytes, version, writes, ..Slot::default() });
+                let stage = self.grouping.step.stage;
+                let slot = self.replies.push(Slot { bytes, version, writes, stage, ..Slot::default() });
                 return self.grouping.add_script(slot, first, name);
             }
             other => other,
@@ -259,8 +318,8 @@ impl<N: Node> Pipeline<N> {
         self.end_change(first);
     }
 
-    /// Adds the commands between `MULTI` and `EXEC`. They are one change, unless one of them concerns all keys.
-    pub fn add_all(
+    /// The commands of a `MULTI` are one change, unless one of them concerns all keys.
+    fn add_multi(
         &mut self,
         tasks: Vec<(Task<N::Listing>, usize)>,
         watched: Vec<(Bytes, Watched)>,
@@ -323,6 +382,7 @@ impl<N: Node> Pipeline<N> {
                         others,
                         gathered,
                         writes,
+                        stage: self.grouping.step.stage,
                         ..Slot::default()
                     });
                     // The user is known only if no barrier waits, because that may be a login.
@@ -346,6 +406,7 @@ impl<N: Node> Pipeline<N> {
 
     /// The commands of a read have been added. No request of theirs begins before this call.
     pub fn end_read(&mut self) {
+        self.add_steps();
         self.grouping.close();
         let (groups, slots) = (&mut self.grouping.groups, &mut self.replies.slots);
         let new = std::mem::replace(&mut self.hashed, groups.end())..groups.end();
@@ -357,7 +418,7 @@ impl<N: Node> Pipeline<N> {
     }
 
     /// Begins what the limits allow. `frees_memory` says whether the connection will have more memory soon.
-    pub fn begin(&mut self, frees_memory: bool) {
+    pub fn begin(&mut self, mut frees_memory: bool) {
         self.borrow_for_next();
         while let Some(&first) =
             self.blocking.first().filter(|first| self.grouping.groups[**first].is_queued())
@@ -366,6 +427,7 @@ impl<N: Node> Pipeline<N> {
         }
         while self.blocking.is_empty() && self.listing.is_none() {
             let has_begun = match self.barriers.front() {
+                _ if self.waiting.is_due() => self.begin_waiting(&mut frees_memory),
                 Some((next, _)) if *next == self.begun => self.begin_barrier(frees_memory),
                 _ => self.begun < self.hashed && self.begin_next(frees_memory),
             };
@@ -378,7 +440,7 @@ impl<N: Node> Pipeline<N> {
     /// Borrows credits for the requests before the next barrier. Those after it may be another client's.
     fn borrow_for_next(&mut self) {
         let end = self.barriers.front().map_or(self.grouping.groups.end(), |(next, _)| *next);
-        self.borrow_for(self.limits.running + (end - self.begun) as usize);
+        self.borrow_for(self.limits.running + self.waiting.len() + (end - self.begun) as usize);
     }
 
     /// Borrows or returns credits to match this number of `requests`. The node may lend fewer.
@@ -389,10 +451,16 @@ impl<N: Node> Pipeline<N> {
         }
     }
 
+    /// Whether all requests have ended that have begun or were waiting.
+    fn is_drained(&self) -> bool {
+        self.limits.running == 0 && self.waiting.is_empty()
+    }
+
     fn begin_barrier(&mut self, frees_memory: bool) -> bool {
+        let is_drained = self.is_drained();
         let may_begin = |(_, barrier): &mut (u64, Barrier<N>)| {
             let is_login = matches!(barrier, Barrier::Login(_));
-            self.limits.running == 0 && (is_login || !frees_memory || self.node.has_room_for_listing())
+            is_drained && (is_login || !frees_memory || self.node.has_room_for_listing())
         };
         match self.barriers.front_mut().is_some_and(may_begin).then(|| self.barriers.pop_front()).flatten() {
             Some((_, Barrier::Login(user))) => {
@@ -409,16 +477,35 @@ impl<N: Node> Pipeline<N> {
         true
     }
 
+    /// Begins the next new request, or lets it wait. Returns `false` if all later ones have to wait with it.
     fn begin_next(&mut self, frees_memory: bool) -> bool {
-        let (number, used) = (self.begun, self.bytes());
-        let group = &mut self.grouping.groups[number];
+        let number = self.begun;
+        let group = &self.grouping.groups[number];
         // A transaction needs what the reads of its `WATCH` have found.
-        if self.limits.running > 0 && group.watched().iter().any(|(_, watched)| watched.get().is_none()) {
+        if !self.is_drained() && group.watched().iter().any(|(_, watched)| watched.get().is_none()) {
             return false;
         }
+        // Its script may use the keys of any other request.
+        if group.sum.blocks && (self.has_waiting() || !self.is_wait_over(number)) {
+            return false;
+        }
+        if !self.holds_back(number) && !self.admit(number, self.waiting.values, frees_memory) {
+            return false;
+        }
+        self.begun = number + 1;
+        true
+    }
+
+    /// Begins a request if the limits allow that. Those that wait before it may return `earlier_values`.
+    #[inline]
+    fn admit(&mut self, number: u64, earlier_values: usize, frees_memory: bool) -> bool {
+        let used = self.bytes();
+        let group = &mut self.grouping.groups[number];
         let reserve = |more| self.node.reserve(used + more).is_ok();
-        let Some(reserved) = self.limits.admit(group.demand(), frees_memory, reserve) else { return false };
-        (group.reserved, self.begun) = (reserved, number + 1);
+        let Some(reserved) = self.limits.admit(group.demand(), earlier_values, frees_memory, reserve) else {
+            return false;
+        };
+        group.reserved = reserved;
         if group.sum.blocks {
             self.blocking.push(number);
         }
@@ -466,7 +553,10 @@ impl<N: Node> Pipeline<N> {
         if self.barriers.is_empty() {
             self.barriers.shrink_to_fit();
         }
-        completes_read || !self.is_running()
+        if self.is_idle() {
+            self.arrived.shrink_to(IDLE_CAPACITY);
+        }
+        completes_read || !(self.is_running() || self.has_waiting())
     }
 
     /// The client has sent nothing more. If it has all its replies, its next values may have another size.

@@ -1,6 +1,7 @@
 //! Puts the replies of a connection into the order of its commands.
 
 use super::numbered::Numbered;
+use super::stages::Stage;
 use crate::redis::commands::Gathered;
 use crate::redis::reply::{Reply, Version};
 use std::collections::BTreeSet;
@@ -16,12 +17,22 @@ pub(super) struct Slot {
     pub(super) others: u32,
     pub(super) gathered: Gathered,
     pub(super) writes: bool,
+    /// That of its step.
+    pub(super) stage: Stage,
     /// Whether it is the last one of its read. The replies up to here are then sent together.
     pub(super) ends_read: bool,
     /// Whether it is left out of the replies, because a watched key has changed.
     pub(super) is_dropped: bool,
     /// Whether its reply waits only for its messages.
     pub(super) publishes: bool,
+}
+
+impl Slot {
+    /// Whether its command has ended, except for its messages.
+    #[inline]
+    pub(super) fn has_ended(&self) -> bool {
+        self.reply.is_some() || self.publishes
+    }
 }
 
 /// Slots are filled in any order, and leave in the order in which they were added.

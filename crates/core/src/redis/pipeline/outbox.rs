@@ -88,7 +88,7 @@ impl<N: Node> Pipeline<N> {
         let Pipeline { outbox, replies, node, .. } = self;
         while let Some(&slot) = outbox.waiting.keys().next() {
             let until = outbox.multi(slot).map_or(slot, |multi| multi.end);
-            let has_ended = |at: &u64| replies.slots[*at].reply.is_some() || replies.slots[*at].publishes;
+            let has_ended = |at: &u64| replies.slots[*at].has_ended();
             outbox.ready = outbox.ready.max(replies.slots.start());
             outbox.ready += (outbox.ready..until).take_while(has_ended).count() as u64;
             if outbox.ready < until {

@@ -2,7 +2,8 @@
 //!
 //! The commands after a script may use those keys, too, and must not overtake it. So they wait for its end, unless it
 //! has run on this node before and has always declared its keys. If such a script misses a key after all, it runs again
-//! only if no later command has begun on one of its keys. Otherwise it fails, and counts as not declaring from then on.
+//! only if no later command has begun on one of its keys, and no earlier one still waits for one. Otherwise it fails,
+//! and counts as not declaring from then on.
 
 use super::group::{Group, State};
 use super::{MANY_KEYS, Node, Pipeline};
@@ -22,8 +23,8 @@ const KEY_BYTES: usize = 256;
 const TOO_MANY: &str = "ERR the script still used new keys after 32 runs, or their names exceed 2 MiB; nothing was \
     done: declare its keys, or use fewer at once";
 
-const OVERTAKEN: &str = "TRYAGAIN the script has used a key that it doesn't declare, and a later command of this \
-    pipeline has overtaken it; nothing was done: send it again, and later commands will wait for it";
+const OVERTAKEN: &str = "TRYAGAIN the script has used a key that it doesn't declare, and it could not keep its \
+    order with another command for that key; nothing was done: send it again, and the node will keep the order";
 
 impl Group {
     /// The keys of its commands, and those that its scripts have missed.
@@ -68,22 +69,21 @@ impl<N: Node> Pipeline<N> {
     }
 
     /// Whether a later command has begun that uses or watches a key of this request, or writes a key that it watches.
-    /// Such a command may have joined an earlier group.
+    /// Such a command may have joined an earlier group. An earlier command that waits counts, too: another run would
+    /// overtake it, and can't wait for it, because its group may wait for later commands.
     fn is_overtaken(&self, number: u64) -> bool {
         let groups = &self.grouping.groups;
         let used = BTreeSet::from_iter(groups[number].keys().map(|(key, _)| key));
         let watched = BTreeSet::from_iter(groups[number].watched().iter().map(|(key, _)| key));
         let slot = groups[number].parts[0].0;
-        let earlier = (groups.start()..number).filter(|earlier| groups[*earlier].reaches(slot));
-        earlier
-            .chain(number + 1..self.begun)
-            .map(|later| &groups[later])
-            .filter(|later| !later.is_queued())
-            .any(|later| {
-                later
-                    .keys()
-                    .any(|(key, usage)| used.contains(&key) || (usage.writes && watched.contains(&key)))
-                    || later.watched().iter().any(|(key, _)| used.contains(key))
-            })
+        let has_begun = |group: &Group| !group.is_queued() && !group.is_waiting();
+        let earlier = (groups.start()..number)
+            .map(|earlier| &groups[earlier])
+            .filter(|earlier| earlier.is_waiting() || (earlier.reaches(slot) && has_begun(earlier)));
+        let later = (number + 1..self.begun).map(|later| &groups[later]).filter(|later| has_begun(later));
+        earlier.chain(later).any(|other| {
+            other.keys().any(|(key, usage)| used.contains(&key) || (usage.writes && watched.contains(&key)))
+                || other.watched().iter().any(|(key, _)| used.contains(key))
+        })
     }
 }

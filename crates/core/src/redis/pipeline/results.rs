@@ -205,6 +205,7 @@ impl<N: Node> Pipeline<N> {
         let (count, values) = (group.parts.len(), group.sum.values);
         group.state = State::Ended;
         self.limits.release(values, group.reserved);
+        self.waiting.look_again();
         self.blocking.retain(|other| *other != number);
         if let Some(exec) = group.exec() {
             self.replies.fill(exec.header, Reply::ListOf(exec.items));

@@ -1,5 +1,7 @@
 //! Compares pipelines, whose requests run and end in any order, with their commands one at a time.
 
+mod order;
+
 use super::limits::{FIRST_VALUES, VALUES_AT_ONCE};
 use super::*;
 use crate::coordinator::{Operation, Reply as Stored};
@@ -577,6 +579,7 @@ fn beside_a_full_node_a_write_shares_a_request_only_with_the_same_command() {
             let name = text.split(' ').next().unwrap();
             pipeline.add(Sent::Command(text.into()).task(), name, COMMAND_BYTES, Version::Two);
         }
+        pipeline.end_read();
         let groups = &pipeline.grouping.groups;
         Vec::from_iter((0..groups.end()).map(|at| groups[at].parts.len()))
     };
@@ -667,7 +670,8 @@ fn a_read_with_an_unknown_outcome_may_be_repeated() {
     }
 }
 
-/// The replies if a script that has always declared its keys misses one. All later requests end before its first run.
+/// The replies if a script that has always declared its keys misses one. All later requests end before its first run,
+/// because further reads make the pipeline a long one.
 fn replies_after_a_late_miss(watched: &'static str, all: Vec<Sent>) -> Vec<Reply> {
     let mut connection = Connection::new();
     let finish = |connection: &mut Connection| {
@@ -679,7 +683,7 @@ fn replies_after_a_late_miss(watched: &'static str, all: Vec<Sent>) -> Vec<Reply
     };
     connection.read([Sent::Watch(watched)]);
     finish(&mut connection);
-    connection.read(all);
+    connection.read(all.into_iter().chain(commands("GET #", 4)));
     finish(&mut connection);
     connection.replies.into_iter().skip(1).collect()
 }
@@ -699,6 +703,8 @@ fn a_script_runs_again_unless_that_would_change_what_a_later_request_has_done() 
     assert!(!is_overtaken("d", vec![script(), command("SET c 1")]));
     assert!(is_overtaken("d", vec![command("INCR a"), script(), command("INCR a")]));
     assert!(!is_overtaken("d", vec![command("INCR a"), command("INCR a"), script()]));
+    let waits = ["INCR c", "DEL a", "SET d 1", "DEL c"].map(command);
+    assert!(!is_overtaken("d", [&waits[..], &[script()]].concat()));
 }
 
 /// The messages of these commands, each with the number of keys that had values then. Later requests end first.
