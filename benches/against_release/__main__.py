@@ -1,7 +1,8 @@
 """Runs ordinary work on this build and on an earlier one, in turns: `just against-release`.
 
 It fails if this build refuses what the earlier one serves, or takes a quarter more CPU time in the median. That is the
-time of the nodes and of thrifty's tools. It needs root, because each node has a network namespace.
+time of the nodes and of thrifty's tools. For pipelines of Redis, whose commands may wait for each other, the time that
+passes counts, too. Some of these may take half as long again. It needs root, because each node has a network namespace.
 """
 
 import argparse
@@ -20,8 +21,6 @@ from cluster.router import Link
 from cluster.servers import BenchmarkError, Ring
 
 from .loads import LOADS, Load, Turn
-
-MOST_GROWTH = 1.25
 
 ADAPT = 10
 """Seconds until a ring has measured its links."""
@@ -55,6 +54,10 @@ async def measure(load: Load, builds: tuple[Path, Path], rounds: int) -> list[li
 def judge(name: str, earlier: list[Turn], now: list[Turn]) -> bool:
     """Prints the row of a load, and returns whether it holds."""
     then_ms, now_ms = (1e3 * statistics.median(turn.cpu_seconds for turn in it) for it in (earlier, now))
+    cpu_ratio = now_ms / then_ms
+    time_ratio = statistics.median(turn.seconds for turn in now) / statistics.median(turn.seconds for turn in earlier)
+    load = LOADS[name]
+    growth = max(cpu_ratio, time_ratio) if load.is_timed else cpu_ratio
     then_refused, now_refused = ([text for turn in it for text in turn.refused] for it in (earlier, now))
     # If both refuse some requests, their numbers vary too much for a closer comparison.
     always_more = min(len(turn.refused) for turn in now) > max(len(turn.refused) for turn in earlier)
@@ -62,15 +65,16 @@ def judge(name: str, earlier: list[Turn], now: list[Turn]) -> bool:
     if always_more or (now_refused and not then_refused):
         fault = f"REFUSED: {now_refused[0]:.200}"
     # A request that is refused costs less.
-    elif now_ms > MOST_GROWTH * then_ms and len(now_refused) >= len(then_refused):
+    elif growth * load.least_speed > 1 and len(now_refused) >= len(then_refused):
         fault = "SLOWER"
-    times = f"{then_ms:10.1f}{now_ms:10.1f}{now_ms / then_ms:7.2f}"
+    times = f"{then_ms:10.1f}{now_ms:10.1f}{cpu_ratio:7.2f}{time_ratio:12.2f}"
     print(f"{name:22}{times}{len(then_refused):15}{len(now_refused):6}  {fault}".rstrip(), flush=True)
     return not fault
 
 
 async def compare(options: argparse.Namespace) -> int:
-    print(f"{'load':22}{'CPU ms then':>10}{'now':>9}{'ratio':>7}{'refused then':>15}{'now':>6}", flush=True)
+    times = f"{'CPU ms then':>10}{'now':>9}{'ratio':>7}{'time ratio':>12}"
+    print(f"{'load':22}{times}{'refused then':>15}{'now':>6}", flush=True)
     worse = []
     for name in options.loads:
         if not judge(name, *await measure(LOADS[name], (options.earlier, options.programs), options.rounds)):

@@ -2,8 +2,10 @@
 
 import asyncio
 import json
+import random
 import resource
 import signal
+import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
@@ -16,6 +18,12 @@ LARGE = "x" * 500_000
 
 LIMITER = "return(redis.call('INCR',KEYS[1]))"
 
+APPLICATION = (*["GET key/{}"] * 6, f"SET key/{{}} {VALUE}", f"SET page/{{}} {VALUE}", "INCR hits/{}", "DEL page/{}")
+"""The commands of a cache, with some of each stage that a pipeline waits for."""
+
+SIMILAR = 0.8
+"""The part of the earlier speed that counts as the same."""
+
 RARE_PAUSE = 0.3
 """Seconds between two rare requests. A node has ended its idle threads by then."""
 
@@ -26,21 +34,24 @@ class Turn:
 
     ring: Ring
     cpu_seconds: float = 0
+    seconds: float = 0
     refused: list[str] = field(default_factory=list)
 
     @contextmanager
     def measured(self) -> Iterator[None]:
-        """Adds the CPU time of the nodes, and that of the tools which end meanwhile."""
+        """Adds the time that passes, the CPU time of the nodes, and that of the tools which end meanwhile."""
 
         def used() -> float:
             tools = resource.getrusage(resource.RUSAGE_CHILDREN)
             return tools.ru_utime + tools.ru_stime + sum(node.cpu_seconds() for node in self.ring.members)
 
         before = used()
+        began = time.monotonic()
         try:
             yield
         except (RequestError, BenchmarkError) as error:
             self.refused.append(str(error))
+        self.seconds += time.monotonic() - began
         self.cpu_seconds += used() - before
 
     @property
@@ -78,6 +89,33 @@ def redis(count: int, *templates: str, depth: int, reads_late: bool = False) -> 
                             writer.transport.resume_reading()  # type: ignore[attr-defined]
                         replies = [await client.read_reply(reader) for _ in pipeline]
                     turn.refused += [str(it) for it in replies if isinstance(it, RequestError)]
+            except (OSError, EOFError) as error:
+                raise RequestError(f"no reply: {type(error).__name__}") from error
+
+    return send
+
+
+def multiplexed(count: int, *templates: str, callers: int) -> Step:
+    """Callers share a connection, as in ioredis. Each sends a command of its own when it has the reply to its last."""
+
+    async def send(turn: Turn) -> None:
+        client = Redis(*turn.address)
+        choose = random.Random(0)
+        commands = [
+            Redis.encode(*choose.choice(templates).format(choose.randrange(count)).split()) for _ in range(count)
+        ]
+        reader, writer = await asyncio.open_connection(client.host, client.port)
+        with closing(writer), turn.measured():
+            try:
+                async with asyncio.timeout(TIMEOUT):
+                    for first in commands[:callers]:
+                        writer.write(first)
+                    for number in range(count):
+                        reply = await client.read_reply(reader)
+                        if isinstance(reply, RequestError):
+                            turn.refused.append(str(reply))
+                        if number + callers < count:
+                            writer.write(commands[number + callers])
             except (OSError, EOFError) as error:
                 raise RequestError(f"no reply: {type(error).__name__}") from error
 
@@ -174,6 +212,10 @@ class Load:
     nodes: int = 3
     round_trip_ms: float = 0
     """Between two nodes."""
+    least_speed: float = SIMILAR
+    """The part of the earlier build's speed that it must keep."""
+    is_timed: bool = False
+    """Whether that also holds for the time that passes. A wait costs no CPU time."""
 
 
 def filled(count: int, prefix: str, value: str) -> Step:
@@ -183,11 +225,19 @@ def filled(count: int, prefix: str, value: str) -> Step:
 
 on_small_values = partial(Load, before=(filled(20_000, "key", VALUE),))
 on_large_values = partial(Load, before=(filled(120, "page", LARGE),))
+timed = partial(Load, is_timed=True)
 
 LOADS = {
     "no-pipeline": Load(redis(300, f"SET key/{{}} {VALUE}", "GET key/{}", depth=1)),
     "deep-sets": Load(redis(30_000, f"SET key/{{}} {VALUE}", depth=5000)),
     "deep-gets": on_small_values(redis(20_000, "GET key/{}", "GET absent/{}", depth=5000)),
+    "plain-sets": timed(redis(10_000, f"SET key/{{}} {VALUE}", depth=1000)),
+    "few-sets": timed(redis(4000, f"SET key/{{}} {VALUE}", depth=16)),
+    "set-and-expire": timed(redis(10_000, f"SET key/{{}} {VALUE}", "EXPIRE key/{} 600", depth=2000)),
+    "delete-and-hset": timed(redis(10_000, "DEL cart/{}", "HSET cart/{} apples 3", depth=2000)),
+    "store-and-index": timed(redis(2000, "HSET cart/{} apples 3", "SADD carts {}", depth=2000), least_speed=2 / 3),
+    "multiplexed": timed(multiplexed(8000, *APPLICATION, callers=64), least_speed=2 / 3),
+    "multiplexed-cache": timed(multiplexed(8000, *APPLICATION[:8], callers=64), least_speed=2 / 3),
     "large-sets": Load(redis(60, f"SET page/{{}} {LARGE}", depth=20)),
     "large-gets": on_large_values(redis(120, "GET page/{}", depth=120)),
     "reads-late": Load(redis(10_000, f"SET key/{{}} {VALUE * 10}", "GET key/{}", depth=20_000, reads_late=True)),
