@@ -63,9 +63,9 @@ impl Access {
         Access::limited_to(Limited { location: location.clone(), user: String::new(), bearer: None })
     }
 
-    /// Whether the ring has ever had users. Removing the last of them must not open the gates.
+    /// Whether the ring's users are in force.
     pub(crate) fn gates_need_tokens(location: &Location) -> bool {
-        location.shared.layout.load().as_ref().is_some_and(|layout| layout.users.revision > 0)
+        location.shared.layout.load().as_ref().is_some_and(|layout| layout.users.are_in_force())
     }
 
     fn limited_to(limited: Limited) -> Self {

@@ -290,7 +290,7 @@ fn tools_fall_back_to_the_survivor_of_two_nodes_if_asked_and_say_so() {
     assert_eq!((listed.code, &*listed.stdout), (Some(3), &b"a\n"[..]), "{listed:?}");
     assert!(listed.stderr.contains("some keys may be missing"), "{listed:?}");
     let exported = rig.tool("storectl", &["--peer", &peer, "--timeout", "1", "export"]);
-    exported.fails(3, &["too few owners are up"]);
+    exported.fails(3, &["too few nodes took a snapshot", "--allow-scan"]);
     assert!(rig.tool("storectl", &["--peer", &peer, "ls", "--consistency", "one"]).ok().contains('a'));
     for strict in [
         rig.tool("storeput", &["--peer", &peer, "--timeout", "1", "a", "avocado"]),

@@ -119,7 +119,8 @@ pub(crate) struct Options {
 
     /// Also serve plain HTTP as an older store did, on a port of its own. The dialect is `velour`, `simplestore` or
     /// `diststore`; `storegate` does the same without a node. `redis` is for clients of Redis that can't use the node's
-    /// port; without an address, it is 127.0.0.1:6379. May be given several times.
+    /// port; without an address, it is 127.0.0.1:6379. In a ring with users, these clients need a user's token as their
+    /// password. May be given several times.
     #[arg(long, value_name = "DIALECT=HOST:PORT", env = "THRIFTY_GATE", value_delimiter = ',', value_parser = gates::asked)]
     pub(crate) gate: Vec<gates::Asked>,
 

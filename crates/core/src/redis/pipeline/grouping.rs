@@ -57,9 +57,6 @@ impl Grouping {
         self.open.clear();
         self.waves = Waves::default();
         self.script_waves.clear();
-        if let Sharing::Transaction(group) = &mut self.sharing {
-            *group = None;
-        }
     }
 
     /// The same, and chooses how the next commands share requests.

@@ -377,6 +377,7 @@ impl Import {
                     self.replaces(),
                     self.dry_run,
                     &trouble,
+                    &self.care,
                 ));
             }
             if under_way.is_empty() && waiting.is_none() && (ended || state.stopped.is_some()) {

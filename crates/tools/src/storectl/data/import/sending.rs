@@ -2,6 +2,7 @@
 
 use super::chunks::{Chunk, LinePosition, Unit};
 use crate::cli::Failure;
+use crate::cli::options::Care;
 pub(super) use crate::storectl::data::batch::Trouble;
 use crate::storectl::data::batch::{self, Ended};
 use crate::storectl::data::line::{Line, named};
@@ -98,6 +99,7 @@ pub(super) async fn send(
     replaces: Replaces,
     is_dry_run: bool,
     trouble: &Trouble,
+    care: &Care,
 ) -> Sent {
     let Chunk { lines, end, broken, stop, left_out: _ } = chunk;
     let mut tally = Tally { broken, ..Tally::default() };
@@ -105,12 +107,13 @@ pub(super) async fn send(
     let (achieved, failed) = match stored {
         Ok(achieved) => (achieved, None),
         Err((number, error)) => {
+            let Failure { exit, message: why } = care.failure(error);
             let line = lines.iter().find(|(other, _)| *other == number);
             let message = match (unit, line.map(|(_, line)| Database::of(&line.key))) {
-                (None, Some((database, key))) => format!("{}: {error}", named(database.number().into(), key)),
-                _ => format!("{} {number}: {error}", unit.unwrap_or("key")),
+                (None, Some((database, key))) => format!("{}: {why}", named(database.number().into(), key)),
+                _ => format!("{} {number}: {why}", unit.unwrap_or("key")),
             };
-            (None, Some(Failure::new(Failure::from(error).exit, message)))
+            (None, Some(Failure::new(exit, message)))
         }
     };
     Sent { lines, end, tally, achieved, failed: failed.is_some(), failure: failed.or(stop) }
