@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use thrifty::client::ClientConfig;
 
 #[test]
 fn metrics_follow_what_happens() {
@@ -18,7 +19,9 @@ fn metrics_follow_what_happens() {
     assert_eq!((before["thrifty_nodes_may_fail"], before["thrifty_segments_without_all_owners"]), (1.0, 0.0));
     assert_eq!((before["thrifty_ready"], before["thrifty_keys"]), (1.0, 0.0));
 
-    let client = rig.client(&[nodes[0].address()]);
+    // On a busy machine, a second coordinator would repeat a slow put and count it, too. A fallback rules repeats out.
+    let config = ClientConfig { fallback_to_one: true, ..ClientConfig::default() };
+    let client = rig.client_with(&[nodes[0].address()], config);
     for key in 0..10 {
         rig.wait(client.put(format!("{key}"), "value")).unwrap();
     }
