@@ -105,6 +105,8 @@ pub(crate) struct Setup {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Program {
     Store,
+    /// A store that tells the ring that it has no disk.
+    InMemory,
     Location,
     /// It accepts connections and never answers, like a process that is paused.
     Silent,
@@ -407,7 +409,7 @@ impl Ring {
         });
         let store = StoreSettings { engine, free_space: None, cache: CacheConfig::default() };
         let role = match program {
-            Program::Store => Role::Store(store),
+            Program::Store | Program::InMemory => Role::Store(store),
             Program::Location => Role::Location,
             Program::Silent => {
                 let mut open = Vec::new();

@@ -1,7 +1,7 @@
 //! What the Rust client does in the background, and how long its callers wait.
 
 use crate::rig::{Rig, setup, silent, story, until_true};
-use crate::ring::{CLIENT, LATENCY, address, name};
+use crate::ring::{CLIENT, LATENCY, Program, address, name};
 use futures_util::future::{join, join_all};
 use std::cell::Cell;
 use std::sync::Arc;
@@ -305,9 +305,20 @@ fn client_avoids_another_ring_at_the_address_of_a_member() {
 }
 
 #[test]
-fn client_moves_to_a_new_ring_only_when_its_own_is_gone() {
+fn client_never_moves_from_a_ring_on_disk() {
     story(async |rig| {
-        let nodes = rig.ring_of(2).await;
+        let client = rig.client(&rig.ring_of(1).await).await;
+        rig.replace(0, setup(&[])).await;
+        rig.settled(&[0]).await;
+        let refused = client.put("a", "apple").await.unwrap_err();
+        assert!(refused.to_string().contains("another ring"), "{refused:?}");
+    });
+}
+
+#[test]
+fn client_moves_from_a_ring_in_memory_only_when_that_is_gone() {
+    story(async |rig| {
+        let nodes = rig.ring_with(2, |setup| setup.program = Program::InMemory).await;
         let (client, impatient) = (rig.client(&nodes).await, rig.client_with(&nodes, within(4_000)).await);
         rig.replace(1, silent()).await;
         rig.replace(0, setup(&[])).await;
