@@ -107,15 +107,16 @@ def multiplexed(count: int, *templates: str, callers: int) -> Step:
         reader, writer = await asyncio.open_connection(client.host, client.port)
         with closing(writer), turn.measured():
             try:
-                async with asyncio.timeout(TIMEOUT):
-                    for first in commands[:callers]:
-                        writer.write(first)
-                    for number in range(count):
-                        reply = await client.read_reply(reader)
-                        if isinstance(reply, RequestError):
-                            turn.refused.append(str(reply))
-                        if number + callers < count:
-                            writer.write(commands[number + callers])
+                for opening in commands[:callers]:
+                    writer.write(opening)
+                for first in range(0, count, callers):
+                    async with asyncio.timeout(TIMEOUT):
+                        for number in range(first, min(first + callers, count)):
+                            reply = await client.read_reply(reader)
+                            if isinstance(reply, RequestError):
+                                turn.refused.append(str(reply))
+                            if number + callers < count:
+                                writer.write(commands[number + callers])
             except (OSError, EOFError) as error:
                 raise RequestError(f"no reply: {type(error).__name__}") from error
 
