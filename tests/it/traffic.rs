@@ -116,11 +116,12 @@ fn slow_requests_are_named_by_their_commands() {
     let nodes = rig.ring_of(2);
     let (peer, mut redis) = (nodes[0].address(), connect(&nodes[0]));
     // Only commands that are read together share a request, and a node reads the start of a connection apart.
-    cmd("PING").exec(&mut redis).unwrap();
+    cmd("EVAL").arg(&["return", "1", "f"]).exec(&mut redis).unwrap();
     nodes[1].signal(Signal::STOP);
     let mut all = redis::pipe();
+    // The script is known now, and no command has a higher stage than those before it. So none waits for another.
     for command in
-        ["INCR a", "INCR a", "GET b", "INCR b", "MULTI", "INCR c", "EXEC", "MSET d 1 e 2", "EVAL return 1 f"]
+        ["EVAL return 1 f", "MULTI", "INCR c", "EXEC", "INCR a", "INCR a", "GET b", "INCR b", "MSET d 1 e 2"]
     {
         all.add_command(redis::Cmd::new().arg(Vec::from_iter(command.split(' '))).clone());
     }
