@@ -703,8 +703,6 @@ fn a_script_runs_again_unless_that_would_change_what_a_later_request_has_done() 
     assert!(!is_overtaken("d", vec![script(), command("SET c 1")]));
     assert!(is_overtaken("d", vec![command("INCR a"), script(), command("INCR a")]));
     assert!(!is_overtaken("d", vec![command("INCR a"), command("INCR a"), script()]));
-    let waits = ["INCR c", "DEL a", "SET d 1", "DEL c"].map(command);
-    assert!(!is_overtaken("d", [&waits[..], &[script()]].concat()));
 }
 
 /// The messages of these commands, each with the number of keys that had values then. Later requests end first.

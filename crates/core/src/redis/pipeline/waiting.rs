@@ -1,7 +1,8 @@
 //! Holds back the requests that must not overtake earlier commands.
 //!
-//! A request waits for what its [steps](super::steps) and [stages](super::stages) say, and for the waiting requests with
-//! one of its keys. Once it has begun, the coordinator keeps the order of its keys. Later requests pass those that wait.
+//! A request waits for what its [steps](super::steps) and [stages](super::stages) say, and for the waiting requests
+//! with one of its keys. Once it has begun, the coordinator keeps the order of its keys. Later requests pass those that
+//! wait.
 //!
 //! A command counts as ended even if it has failed. Redis goes on after an error, too.
 
@@ -18,8 +19,8 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 use std::ops::Range;
 
-/// With so many waiting requests, a connection parses no further commands. That is a full set of requests for each stage
-/// that waits, and bounds the work of looking at them after each result.
+/// With so many waiting requests, a connection parses no further commands. That is a full set of requests for each
+/// stage that waits, and bounds the work of looking at them after each result.
 pub(super) const MAX_WAITING: usize = AWAITED_STAGES * REQUESTS_AT_ONCE;
 
 /// The commands that must have ended before the request of a group begins.

@@ -5,7 +5,7 @@
 //! higher than those of the writes that it waits for, and not lower than that of the last group for its key. A command
 //! joins a group only if that stays true.
 //!
-//! Only groups that can still be joined may come to wait for later ones. So the waves begin again when those are closed.
+//! Only groups that can still be joined may come to wait for later ones. So the waves begin again when those close.
 
 use super::stages::{AWAITED_STAGES, Stage};
 

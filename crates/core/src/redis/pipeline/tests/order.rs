@@ -192,6 +192,20 @@ fn request_begins_after_the_one_before_it_has_failed() {
 }
 
 #[test]
+fn script_does_not_run_again_ahead_of_an_earlier_command_that_waits() {
+    let mut connection = Connection::new();
+    let script = Sent::Script { source: "SET a 1".into(), keys: vec!["b"], declares: true };
+    connection.take(parsed("GET c; GET a"));
+    connection.take([parsed("GET d; GET e"), vec![script], parsed("GET f; GET g")].concat());
+    let first = connection.pipeline.node.work.remove(0);
+    connection.round_trip();
+    connection.pipeline.node.work.push(first);
+    assert_eq!(connection.round_trips(), "c < a");
+    assert_eq!(connection.replies[1], Reply::Null);
+    assert!(matches!(&connection.replies[4], Reply::Error(why) if why.starts_with("TRYAGAIN")));
+}
+
+#[test]
 fn later_reads_leave_memory_to_the_commands_that_wait() {
     // The first request ends last. The read that waits for it must not displace those that have passed it.
     let first = parsed("SET a 1; EXPIRE b 9; GET c; EXPIRE 0 9; GET 0");
