@@ -82,7 +82,7 @@ fn live_member_of_the_same_name_is_never_replaced() {
 fn successor_that_starts_first_is_not_ready_while_an_earlier_predecessor_is_a_dead_member() {
     let rig = Rig::new();
     let first = rig.first();
-    let mut old = vec![named(&rig, "2", "db2", &first), named(&rig, "3", "db3", &first)];
+    let mut old = [named(&rig, "2", "db2", &first), named(&rig, "3", "db3", &first)];
     old.iter_mut().for_each(|node| node.says("joined ring"));
     let second = named(&rig, "new-2", "db2", &first);
     until("it is ready", || is_ready(&second).then_some(()));
