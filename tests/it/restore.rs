@@ -240,6 +240,9 @@ fn restore_into_another_ring_keeps_later_writes_although_the_clock_of_the_backup
     assert_eq!(get("a"), "saved");
 
     clock.set(2);
+    // A node that runs would take this step only after an hour.
+    let old = clock.spawn("storeserver", &place);
+    rig.settled(std::slice::from_ref(&old));
     let is_ahead = || {
         storectl(&rig, &old, &["put", "b", "saved"]).ok();
         let found = rig.wait(patient_client(&rig, std::slice::from_ref(&old)).get("b")).unwrap()?;

@@ -213,6 +213,26 @@ fn lock_has_one_holder_and_lasts_no_longer_when_one_clock_jumps() {
 }
 
 #[test]
+fn running_time_to_live_survives_a_step_of_all_clocks() {
+    for names in [&["1"][..], &["1", "2", "3"]] {
+        let rig = Rig::new();
+        let Some(clocks) = Clocks::new(&rig) else { return };
+        let nodes = clocks.ring(&vec![0; names.len()]);
+        let take = |key: &str, ttl: &str| {
+            let request = format!("PUT /v1/kv/{key}?ttl={ttl}");
+            ask(&nodes[0].address(), &request, &["if-none-match: *"], b"me").unwrap().status
+        };
+        assert_eq!([take("long", "5m"), take("short", "3s")], [204, 204]);
+        // The nodes of one machine see a step at the same moment.
+        nodes.iter().for_each(|node| node.signal(Signal::STOP));
+        names.iter().for_each(|name| clocks.set(name, 1_800));
+        nodes.iter().for_each(|node| node.signal(Signal::CONT));
+        until("the short lock ends", || (take("short", "3s") == 204).then_some(()));
+        assert_eq!(take("long", "5m"), 412);
+    }
+}
+
+#[test]
 fn first_locks_after_a_suspension_of_the_ring_last_for_their_time_to_live() {
     let rig = Rig::new();
     let Some(clocks) = Clocks::new(&rig) else { return };

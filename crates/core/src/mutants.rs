@@ -643,6 +643,22 @@ mutants! {
         RepeatIgnoresEarlyExpiry,
         /// A put succeeds although another write has found its value expired, long before its time.
         ReplacedEarlyExpiryAcknowledged,
+        /// A repeat judges the start of a time to live by its own arrival, and not by when its put was sent.
+        RepeatForgetsItsAge,
+        /// The only owner of a key starts a time to live without a reply from another member.
+        NoWitness,
+        /// The only owner of a key acknowledges a time to live although it has heard no other clock.
+        UnknownTimeTrusted,
+        /// The ring's time takes a step of all clocks at once.
+        StepEndsTimesToLive,
+        /// The time of a lone node stands still after its clock was set back.
+        TimeStandsStill,
+        /// A plain write takes no lock although its version is ahead of the time.
+        AheadWithoutLock,
+        /// A node with a slow clock makes versions that are behind the ring's time.
+        StampsFromSlowClock,
+        /// A scan at QUORUM shows a record that only a minority of the owners has.
+        UnconfirmedRecordListed,
         /// A node joins although no member has called it.
         JoinerNotCalled,
         /// Any node that answers at the address of a new one counts for that.

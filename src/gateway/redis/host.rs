@@ -224,6 +224,8 @@ impl Node for Host {
             // A read has no time if its node doesn't know that, and its record never expires.
             let time = match time.filter(|time| time.now_ms > 0) {
                 Some(time) => time,
+                // No owner has replied for a script without keys, so nothing has shown a pause of this machine.
+                None if key.is_empty() && program::may_read_time(&text) => requests.confirmed_time().await,
                 None => location.learn_time().await,
             };
             let run = program::run(&text, &key, there.as_ref(), time);

@@ -124,7 +124,7 @@ impl Listing {
             }
             Listing::Flush(database) => Ok(flush(database, &client.store, access, TIMEOUT).await),
             Listing::Info(info) => Ok(info.with_keys(client, access).await),
-            Listing::Time => Ok(Reply::time(client.store.requests.confirmed_time().await.now_ms)),
+            Listing::Time => Ok(Reply::time(client.store.requests.confirmed_time().await.clock_ms())),
             Listing::Channels(question) => question.reply(client, access).await,
             Listing::Sentinel(question) => question.reply(client).await,
         };

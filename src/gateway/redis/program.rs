@@ -108,6 +108,12 @@ pub(super) async fn run(
     of_key(run_on(program, contents_of(key, there, time, None)).await, key)
 }
 
+/// Whether a program names the command `TIME`, in a script or as an argument.
+pub(super) fn may_read_time(program: &[u8]) -> bool {
+    const NAME: &[u8] = b"time";
+    program.windows(NAME.len()).any(|word| word.eq_ignore_ascii_case(NAME))
+}
+
 fn contents_of(key: &Bytes, there: Option<&Record>, time: Time, workspace: Option<Workspace>) -> Contents {
     Contents::new([(key.clone(), there.cloned())], time, workspace.unwrap_or_else(new_workspace))
 }
@@ -223,7 +229,7 @@ mod tests {
                 .collect(),
             base: Some(Record::value(Version { hlc: 1, node: 1 }, value.to_owned())),
             version: Version { hlc: 100, node: 1 },
-            time: Time { now_ms: 1_000, latest_ms: 1_000 },
+            time: Time::new(1_000, 1_000),
         });
         let output = |effect: &Effect| match effect {
             Effect::Changed(_, output) | Effect::Unchanged(output) => replies(output),

@@ -475,7 +475,7 @@ impl Session {
                 return Err("ERR there are no settings to change here".into());
             }
             ("info", sections) => Info::new(sections).reply(&self.client, None),
-            ("time", []) => Reply::time(self.client.store.ring.location().ring_time().now_ms),
+            ("time", []) => Reply::time(self.client.store.ring.location().ring_time().clock_ms()),
             ("wait", [_, _]) => Reply::Integer(self.copies_beside_the_first()),
             _ => return Err(wrong_number(name)),
         })

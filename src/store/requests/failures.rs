@@ -140,8 +140,8 @@ impl Requests {
                  what came of it, or have not kept its long reply"
             )),
             Failure::ExpiresEarly => StoreError::Aborted(
-                "the time of the write's coordinator may have been behind, as after a pause of its machine, so the \
-                 value may expire too early"
+                "the time of the write's coordinator may have been behind, so the value may expire too early: its \
+                 machine was paused, or it has heard no other member's clock since its start"
                     .into(),
             ),
             Failure::InDoubt(Some(why)) => {

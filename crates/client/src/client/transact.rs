@@ -279,7 +279,7 @@ fn changed(found: Option<&Found>, change: &Change) -> Result<Option<Found>, Unme
         ..Record::value(version, value)
     });
     // Only the ring decides that a value has expired, so none has at `now_ms`.
-    let time = Time { now_ms: 0, latest_ms: UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64 };
+    let time = Time::new(0, UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64);
     let Record { value, version, content_type, expires_at_ms, .. } =
         change.apply(record.as_ref(), Version::ABSENT, time)?;
     Ok(value.map(|value| Found {

@@ -196,7 +196,9 @@ impl<W: Waiter> Coordinator<W> {
         while let Some(event) = local.cx.next_event() {
             match event {
                 Event::RoundEnded(round) => local.executor.conclude(round, local.cx, now),
-                Event::Scanned(id, reply) => local.leader.show_page(id, reply, local.cx),
+                Event::Scanned(id, reply, unconfirmed) => {
+                    local.leader.show_page(id, reply, unconfirmed, local.cx)
+                }
                 Event::Ended { id, result, expired_at_ms } => {
                     router.end_once_saved(id, result, expired_at_ms, local, now);
                 }

@@ -125,7 +125,7 @@ impl Rig {
             moment: Duration::from_millis(self.ms),
             wall_ms: now_ms,
             node_ms: now_ms,
-            time: Time { now_ms, latest_ms: now_ms },
+            time: Time::new(now_ms, now_ms),
             knows_time: self.knows_time,
             must_save: &|at_ms| at_ms > self.saved_ms,
             liveness: &|id| if self.down.contains(&node(id)) { Liveness::Down } else { Liveness::Up },

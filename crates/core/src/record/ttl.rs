@@ -50,7 +50,7 @@ impl Ttl {
 
     /// When a value that is written at this time expires, in milliseconds since 1970.
     pub fn expires_at_ms(self, time: Time) -> u64 {
-        self.ends_at_ms.unwrap_or(time.latest_ms.saturating_add(self.ms))
+        self.ends_at_ms.unwrap_or(time.after(self.ms))
     }
 }
 
@@ -183,7 +183,7 @@ mod tests {
     #[test]
     fn a_ttl_counts_from_the_time_of_the_write() {
         for (latest_ms, expires_at_ms) in [(100, 130), (u64::MAX, u64::MAX)] {
-            let time = Time { now_ms: 90, latest_ms };
+            let time = Time::new(90, latest_ms);
             let ttl = Ttl::from_ms(30).unwrap();
             assert_eq!(ttl.expires_at_ms(time), expires_at_ms);
             assert_eq!(ttl.ending_at(Some(77)).expires_at_ms(time), 77);

@@ -17,11 +17,13 @@
 //!
 //! Stamps come from this time. The ring's time (`wall/ring.rs`) decides whether values have expired.
 
+mod hold;
 mod ring;
 
 use crate::ring::node::{Moment, NodeId};
 use ring::{Own, RingClock};
 use std::collections::BTreeMap;
+use std::num::NonZeroU64;
 
 /// If two clocks differ by more than this, one of them is wrong; in milliseconds: an hour.
 pub const APART_MS: i64 = 3_600_000;
@@ -49,6 +51,38 @@ pub struct Time {
     pub now_ms: u64,
     /// It is at most so late. A time to live starts here.
     pub latest_ms: u64,
+    /// The step of the clocks that this time has not taken yet.
+    pub step: Step,
+}
+
+impl Time {
+    /// A time between these bounds that follows the clocks.
+    pub const fn new(now_ms: u64, latest_ms: u64) -> Self {
+        Time { now_ms, latest_ms, step: Step { length_ms: 0, due_at_ms: None } }
+    }
+
+    /// When a time to live ends that starts now.
+    pub fn after(self, ttl_ms: u64) -> u64 {
+        let end_ms = self.latest_ms.saturating_add(ttl_ms);
+        match self.step.due_at_ms {
+            Some(at_ms) if end_ms >= at_ms.get() => end_ms.saturating_add(self.step.length_ms),
+            _ => end_ms,
+        }
+    }
+
+    /// The time to show to a client that asks for it.
+    pub fn clock_ms(self) -> u64 {
+        self.now_ms.saturating_add(self.step.length_ms)
+    }
+}
+
+/// A step of the wall clocks that the ring's time takes later, so that it ends no running time to live.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Step {
+    /// How far the clocks are ahead of the ring's time, in milliseconds.
+    length_ms: u64,
+    /// The time at which the upper bound takes the step; `None` if it has done so.
+    due_at_ms: Option<NonZeroU64>,
 }
 
 /// What another member has sent of the time, in milliseconds since 1970.
@@ -170,6 +204,7 @@ impl WallClock {
     /// paused. The other arguments are those of [`WallClock::time`].
     pub fn heard_bound(&mut self, bound_ms: u64, wall_ms: u64, now: Moment, alone: bool) {
         let latest_ms = self.time(wall_ms, now, alone).latest_ms;
+        self.ring.heard_passed(millis(bound_ms), now);
         if millis(bound_ms) > millis(latest_ms).saturating_add(JUMP_MS) {
             self.ring.fell_behind(millis(bound_ms), now);
         }

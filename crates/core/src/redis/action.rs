@@ -417,7 +417,7 @@ mod tests {
     use crate::record::Version;
     use crate::redis::number::NOT_A_FLOAT;
 
-    const NOW: Time = Time { now_ms: 10_000, latest_ms: 10_100 };
+    const NOW: Time = Time::new(10_000, 10_100);
 
     fn record(value: &str, expires_at_ms: Option<u64>) -> Record {
         let version = Version { hlc: 5, node: 1 };

@@ -81,7 +81,7 @@ impl Script {
         let (name, arguments) = command.split_first().ok_or("ERR redis.call needs a command")?;
         let Some(known) = Known::named(name) else {
             return match (name.to_ascii_lowercase().as_slice(), arguments) {
-                (b"time", []) => Ok(Reply::time(contents.time().now_ms)),
+                (b"time", []) => Ok(Reply::time(contents.time().clock_ms())),
                 (b"ping", []) => Ok(Reply::Word("PONG".into())),
                 (b"ping" | b"echo", [text]) => Ok(Reply::Text(text.clone())),
                 (b"publish", _) if self.read_only => {

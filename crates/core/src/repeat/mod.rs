@@ -28,9 +28,6 @@ use std::time::Duration;
 /// A write of more bytes is *large*. A window's margin covers the upload of the others.
 pub const QUICK_BYTES: usize = 32 << 10;
 
-/// A repeat arrives within so many milliseconds of the first attempt, unless its client waits longer than by default.
-pub(crate) const REPEAT_WITHIN_MS: u64 = 2_000;
-
 /// The upload rate that a window allows for the rest of a large write: 1 Mbit/s.
 const BYTES_PER_MS: usize = 125;
 

@@ -149,7 +149,7 @@ fn sum(there: Option<&Record>, by: i64) -> Result<i64, Unmet> {
 mod tests {
     use super::*;
 
-    const NOW: Time = Time { now_ms: 1_000, latest_ms: 1_100 };
+    const NOW: Time = Time::new(1_000, 1_100);
 
     fn at(hlc: u64) -> Version {
         Version { hlc, node: 1 }

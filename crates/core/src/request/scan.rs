@@ -8,15 +8,17 @@
 //! after it. So a scan returns each key once, and misses none that a quorum holds. If a value is
 //! [lost](Record::lost), the coordinator also asks the other owners, which may have a good copy.
 //!
-//! Unlike a read, a scan writes nothing back. So while a write is in progress, one scan may show its value and a later
-//! scan may not. Writes that were acknowledged before the scan are always included.
+//! The newest record of a key may be on a minority only, and come from an attempt that fails. So if the pages differ,
+//! the coordinator asks the other owners as well. It [names](Scan::unconfirmed) the records that no quorum of the read
+//! set has even then, and their keys are read like any other.
 //!
-//! The read set alone would be enough for that, if there were no forced removals. The members that a forced removal
-//! drops may still have a majority and continue up to a ReadNew. Reads fail there, because they need owners that have
-//! moved to the other ring. Scans have to fail there too, and they do because they ask a quorum of each owner set.
+//! Writes that were acknowledged before the scan are always included. The read set alone would be enough for that, if
+//! there were no forced removals. The members that a forced removal drops may still have a majority and continue up to
+//! a ReadNew. Reads fail there, because they need owners that have moved to the other ring. Scans have to fail there
+//! too, and they do because they ask a quorum of each owner set.
 
 use crate::mutants::{Mutant, planted};
-use crate::record::Record;
+use crate::record::{Record, Version};
 use crate::request::answers::{Of, Owner, OwnerAnswers, Whom};
 use crate::request::machine::{Action, Machine, Outcome, Terms};
 use crate::request::question::{Answer, Ask, Direction, ScanPage, Stretch};
@@ -39,6 +41,9 @@ pub struct Scan {
     terms: Terms,
     consistency: Consistency,
     pages: OwnerAnswers<ScanPage>,
+    /// When the pages were first found to differ.
+    differ_since: Option<Moment>,
+    unconfirmed: Vec<usize>,
     outcome: Option<Outcome<ScanPage>>,
 }
 
@@ -86,13 +91,28 @@ impl Scan {
     fn new(me: NodeId, layout: Arc<Layout>, stretch: Stretch, terms: Terms) -> Self {
         let pages = OwnerAnswers::new(layout);
         let (local, consistency, outcome) = (false, terms.consistency, None);
-        Scan { me, stretch, local, terms, consistency, pages, outcome }
+        Scan {
+            me,
+            stretch,
+            local,
+            terms,
+            consistency,
+            pages,
+            differ_since: None,
+            unconfirmed: Vec::new(),
+            outcome,
+        }
     }
 
     /// The outcome; `None` while the scan is in progress. The page includes deleted and expired records, so that the
     /// next stretch can start after its last key. An empty page means the end of the segment.
     pub fn outcome(&self) -> Option<&Outcome<ScanPage>> {
         self.outcome.as_ref()
+    }
+
+    /// The positions of the records in that page that may never take effect, in order.
+    pub fn unconfirmed(&self) -> &[usize] {
+        &self.unconfirmed
     }
 
     /// Asks just enough owners of each set.
@@ -136,6 +156,10 @@ impl Scan {
             if may_get_more && page.records.iter().any(|(_, record)| record.is_lost()) {
                 return self.pages.widen(now);
             }
+            self.unconfirmed = self.find_unconfirmed(&page);
+            if !self.unconfirmed.is_empty() && self.awaits_others(now) {
+                return self.pages.widen(now);
+            }
             self.outcome = Some(Outcome::Done(page, self.consistency));
         } else if fallback {
             self.outcome = Some(Outcome::Done(self.merged(), Consistency::One));
@@ -144,12 +168,60 @@ impl Scan {
         }
     }
 
+    /// Whether to wait for the pages of more owners. One of those costs far less than a read of each key that an owner
+    /// has missed.
+    fn awaits_others(&mut self, now: Moment) -> bool {
+        let since = *self.differ_since.get_or_insert(now);
+        let until = self.terms.patience.min(since + self.terms.last_answers());
+        now < until && self.pages.missing().any(|owner| owner.is_up() && owner.answers_reads())
+    }
+
+    /// The positions of the records of the merged page that no quorum has.
+    fn find_unconfirmed(&self, merged: &ScanPage) -> Vec<usize> {
+        if self.consistency == Consistency::One || self.do_pages_agree() {
+            return Vec::new();
+        }
+        if planted(Mutant::UnconfirmedRecordListed) {
+            return Vec::new();
+        }
+        let direction = self.stretch.direction;
+        let is_unconfirmed = |(key, newest): &(Bytes, Record)| {
+            // If no owner has a value, it doesn't matter which of their tombstones counts.
+            let mut copies = self.pages.all().filter_map(|page| page.find(key, direction));
+            if newest.is_lost() || copies.all(|copy| copy.value.is_none()) {
+                return false;
+            }
+            let has_newest = |owner: &Owner<ScanPage>| {
+                let copy = owner.answer().and_then(|page| page.find(key, direction));
+                copy.is_some_and(|copy| copy.version == newest.version)
+            };
+            !self.pages.has(Consistency::Quorum, Of::ReadSet, has_newest)
+        };
+        (0..merged.records.len()).filter(|at| is_unconfirmed(&merged.records[*at])).collect()
+    }
+
+    /// Whether all pages have the same versions of the same keys, as they mostly do.
+    fn do_pages_agree(&self) -> bool {
+        let mut pages = self.pages.all();
+        let Some(first) = pages.next() else { return true };
+        pages.all(|page| page.versions().eq(first.versions()))
+    }
+
     fn merged(&self) -> ScanPage {
         ScanPage::merge(self.pages.all().cloned().collect(), self.stretch.direction)
     }
 }
 
 impl ScanPage {
+    fn versions(&self) -> impl Iterator<Item = (&Bytes, Version)> {
+        self.records.iter().map(|(key, record)| (key, record.version))
+    }
+
+    fn find(&self, key: &[u8], direction: Direction) -> Option<&Record> {
+        let at = self.records.binary_search_by(|(other, _)| direction.compare(other, key)).ok()?;
+        Some(&self.records[at].1)
+    }
+
     /// The newest record of each key, in the range that all these pages of one stretch cover.
     pub(crate) fn merge(mut pages: Vec<ScanPage>, direction: Direction) -> ScanPage {
         if pages.len() == 1 {

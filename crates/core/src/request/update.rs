@@ -114,12 +114,15 @@ enum Step {
         version: Version,
         base: Version,
         has_value: bool,
+        expires_at_ms: Option<u64>,
         silent: Owners,
     },
     Write {
         write: Box<Write>,
         judged: Judged,
         base: Version,
+        /// Whether the record expires, and at another time than its base.
+        starts_ttl: bool,
         /// The owners that have not answered whether they lock the key.
         silent: Owners,
     },
@@ -233,6 +236,11 @@ impl Update {
         if let Step::Write { judged, .. } = &self.step { &judged.effects } else { &[] }
     }
 
+    /// Whether the record that is being written has got a new expiry.
+    pub(crate) fn starts_ttl(&self) -> bool {
+        matches!(self.step, Step::Write { starts_ttl: true, .. })
+    }
+
     /// Whether it waits for [`Update::judged`].
     pub fn is_judging(&self) -> bool {
         matches!(self.step, Step::Judge { .. })
@@ -296,14 +304,15 @@ impl Update {
         let (version, base) = (prepare.version, prepare.base.take().map(meaning));
         let has_value = base.as_ref().is_some_and(|base| base.visible(time.now_ms).is_some());
         let base_version = base.as_ref().map_or(Version::ABSENT, |base| base.version);
-        self.step = Step::Judge { version, base: base_version, has_value, silent };
+        let expires_at_ms = base.as_ref().and_then(|base| base.expires_at_ms);
+        self.step = Step::Judge { version, base: base_version, has_value, expires_at_ms, silent };
         let time = if planted(Mutant::JudgedByEarlyTime) { self.time } else { time };
         Some(Judging { key, mutations, base, version, time })
     }
 
     /// Writes the result of [`Update::judging`].
     pub fn judged(&mut self, judged: Judged, now: Moment, out: &mut Vec<Action>) {
-        let Step::Judge { version, base, has_value, silent } = &self.step else { return };
+        let Step::Judge { version, base, has_value, expires_at_ms, silent } = &self.step else { return };
         if self.outcome.is_some() || judged.record.version != *version {
             return;
         }
@@ -322,7 +331,8 @@ impl Update {
                     self.windows.label(Label::after(*base).with_value_found(*has_value), &judged.effects),
                 );
         write.observe(&|id| self.liveness(id));
-        self.step = Step::Write { write, judged, base: *base, silent: silent.clone() };
+        let starts_ttl = judged.record.expires_at_ms.is_some_and(|at_ms| Some(at_ms) != *expires_at_ms);
+        self.step = Step::Write { write, judged, base: *base, starts_ttl, silent: silent.clone() };
     }
 
     /// The version for which owners are asked to lock the key, or that they are asked to store.

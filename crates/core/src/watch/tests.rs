@@ -5,7 +5,7 @@ use super::*;
 use crate::record::Version;
 use crate::testing::ring_of;
 
-const TIME: Time = Time { now_ms: 0, latest_ms: 0 };
+const TIME: Time = Time::new(0, 0);
 
 const FIRST: SubscriberId = SubscriberId(1);
 const SECOND: SubscriberId = SubscriberId(2);

@@ -25,12 +25,14 @@ use thrifty_core::coordinator::{
     Now, Operation, Request, RequestId, RoundId, Submitted, Ticket, TraceId, Waiter,
 };
 use thrifty_core::mutants::{Mutant, planted};
-use thrifty_core::record::Record;
 use thrifty_core::record::clock::wall_ms;
+use thrifty_core::record::{Record, Version};
+use thrifty_core::repeat::label::Labelled;
 use thrifty_core::request::deadline::time_left;
 use thrifty_core::request::judge::Judging;
-use thrifty_core::request::question::{Answer, Ask};
+use thrifty_core::request::question::{Answer, Ask, Question};
 use thrifty_core::request::quorum::Consistency;
+use thrifty_core::request::update::Writing;
 use thrifty_core::ring::layout::Layout;
 use thrifty_core::ring::node::{Liveness, Moment, NodeId};
 use thrifty_core::transaction::Ran;
@@ -393,6 +395,9 @@ impl Process {
                 env.count(Kind::WriteBack);
             }
             question.ask.record().into_iter().for_each(|record| env.deals.sent(&question.key, record));
+            if trace.is_none() {
+                self.report_unlock(&question, env);
+            }
             let ask_id = env.fresh();
             let on_link = env.links.as_ref().map_or(0, |links| links.round_trip(self.index, index_of(to)));
             let until = env.now + env.plan.ask_timeout + on_link;
@@ -427,6 +432,21 @@ impl Process {
                 env.send(self.index, index_of(to), Packet::Forward(forward));
             }
         }
+    }
+
+    /// Tells the checker of the record with which a scan's read unlocks a key. It doesn't follow the rounds of those.
+    fn report_unlock(&mut self, question: &Question, env: &mut Env) {
+        let Ask::WriteBack(record) = &question.ask else { return };
+        let Some(key) = env.plan.keys.iter().position(|known| *known == question.key) else { return };
+        let account = env.checker.account(self.layout().ring, key);
+        let label = Labelled::read(question.annex.clone(), record.version);
+        let Some(label) = label.filter(|_| env.checker.written(account, record.version).is_none()) else {
+            return;
+        };
+        let base = label.base.unwrap_or(Version::ABSENT);
+        let writing = Writing { record, base, renews: true, now_ms: self.time(env).now_ms };
+        let begun = env.checker.time();
+        env.checker.updates(account, begun, writing, 0);
     }
 
     fn reply(&mut self, Ended { request, waiter, result, .. }: Ended<Caller>, env: &mut Env) {

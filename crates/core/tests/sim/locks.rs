@@ -7,6 +7,8 @@
 //!
 //! In the other runs several clocks are wrong at the same time, so a lock may have two holders there.
 
+mod scenes;
+
 use crate::client::{Command, Reply, Wish, choose};
 use crate::cluster::Cluster;
 use crate::env::{Index, MS, Micros, SECOND};
@@ -15,11 +17,11 @@ use crate::schedule::Schedule;
 use crate::setting;
 use check::rng::Rng;
 use std::collections::BTreeMap;
+use thrifty_core::record::Record;
 use thrifty_core::record::ttl::Ttl;
 use thrifty_core::record::wall::Sent;
 use thrifty_core::replica::engine::Engine;
 use thrifty_core::request::quorum::Consistency;
-use thrifty_core::ring::layout::Replicas;
 use thrifty_core::ring::node::Moment;
 
 /// How many clients want locks.
@@ -154,14 +156,28 @@ impl Cluster {
         }
         // Then the taker must have been first, and the put must have replaced its value.
         let holds_value = |index: Index| {
-            let (process, key) = (self.seats[index].process.as_ref()?, &self.env.plan.keys[key]);
-            let slot = process.layout().slot(process.id, process.layout().segment(key))?;
-            let record = process.disk.engine.get(slot, key).ok()??;
+            let record = self.record_at(index, key)?;
             Some((record.version, record.value? == number.to_string()))
         };
         match self.running().into_iter().filter_map(holds_value).max() {
             Some((_, true)) if races => Ok(()),
             _ => Err("a value of 60 s was gone at once".into()),
+        }
+    }
+
+    /// What a running node has stored under a key.
+    pub(crate) fn record_at(&self, index: Index, key: usize) -> Option<Record> {
+        let process = self.seats[index].process.as_ref()?;
+        let key = &self.env.plan.keys[key];
+        let slot = process.layout().slot(process.id, process.layout().segment(key))?;
+        process.disk.engine.get(slot, key).ok()?
+    }
+
+    /// Makes all nodes take a step of the clocks that they hold back, as a member does that has restarted.
+    fn end_holds(&mut self) {
+        let right_ms = self.env.wall_ms(0);
+        for process in self.seats.iter_mut().filter_map(|seat| seat.process.as_mut()) {
+            process.hear_bound(right_ms, &self.env);
         }
     }
 
@@ -196,6 +212,7 @@ impl Cluster {
         let (mut takers, mut held) = ([None::<Wanted>; TAKERS], BTreeMap::new());
         let (mut taken, mut next_fault) = (0, SECOND);
         let wrong = luck.below(self.env.plan.nodes as u64) as Index;
+        let mut holds_end_at = None;
         if trouble == Trouble::Pauses {
             // The members have to know each other's clocks.
             (self.env.replies_have_time, next_fault) = (true, 3 * SECOND);
@@ -207,6 +224,10 @@ impl Cluster {
         }
         while self.env.now < self.env.plan.duration {
             self.pass(5 * MS)?;
+            // Until then, no lock would expire, however early it had started.
+            if holds_end_at.take_if(|at| self.env.now >= *at).is_some() {
+                self.end_holds();
+            }
             if self.env.now >= next_fault {
                 next_fault += luck.range(MS, 800 * MS);
                 match trouble {
@@ -214,7 +235,10 @@ impl Cluster {
                     Trouble::Suspensions | Trouble::Pauses => {
                         match luck.pick(&SUSPENSIONS_MS) {
                             time_ms if trouble == Trouble::Pauses => self.pause_machine(wrong, time_ms),
-                            time_ms => self.env.suspended_ms += time_ms,
+                            time_ms => {
+                                self.env.suspended_ms += time_ms;
+                                holds_end_at = Some(self.env.now + 500 * MS);
+                            }
                         }
                         // The locks from before it have expired.
                         (takers, held, next_fault) = ([None; TAKERS], BTreeMap::new(), next_fault + SECOND);
@@ -278,10 +302,6 @@ fn run(trouble: Trouble, first: u64, many: u64) -> (usize, Option<(u64, String)>
         if cluster.env.plan.keys.len() == cluster.env.plan.lasting || cluster.env.plan.nodes == 1 {
             continue;
         }
-        // The only owner of a key gets no reply from another node.
-        if trouble == Trouble::Pauses && cluster.env.plan.replicas == Replicas::Count(1) {
-            continue;
-        }
         let returned = match trouble {
             // A race has to hit a few milliseconds, so it gets several tries.
             Trouble::Pauses => (0..12).try_for_each(|case| {
@@ -330,13 +350,9 @@ fn every_mutant_of_clocks_is_caught() {
     // Here a late message is soon followed by newer ones, so only the model finds the bugs with those.
     let of_clocks = Mutant::CLOCKS.into_iter().filter(|mutant| *mutant != Mutant::LateClocksBelieved);
     let all = of_clocks.map(|mutant| (mutant, Trouble::Faults));
-    let of_pauses = [
-        Mutant::PauseUnnoticed,
-        Mutant::EarlyExpiryAcknowledged,
-        Mutant::RepeatIgnoresEarlyExpiry,
-        Mutant::ReplacedEarlyExpiryAcknowledged,
-    ]
-    .map(|it| (it, Trouble::Pauses));
+    let of_pauses =
+        [Mutant::PauseUnnoticed, Mutant::EarlyExpiryAcknowledged, Mutant::ReplacedEarlyExpiryAcknowledged]
+            .map(|it| (it, Trouble::Pauses));
     for (mutant, trouble) in all.chain([(Mutant::SuspensionUnnoticed, Trouble::Suspensions)]).chain(of_pauses)
     {
         plant(Some(mutant));

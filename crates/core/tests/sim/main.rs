@@ -29,6 +29,7 @@
 //! | `long_lived` | what users rely on in a ring that lives for days |
 //! | `no_data` | rings that keep no data, and lose members for good |
 //! | `locks` | keys as locks while one clock is wrong |
+//! | `unconfirmed` | a put that has failed neither replaces a later one, nor is listed unless it stays |
 //! | `contenders`, `waiters` | clients that wait for a lock, and their order |
 //! | `renewals` | values that are renewed and read in their last moment |
 //! | `watches` | clients that watch keys, and what they must get |
@@ -83,6 +84,7 @@ mod stragglers;
 mod strikes;
 mod transactions;
 mod trouble;
+mod unconfirmed;
 mod unnoticed;
 mod upkeep;
 mod waiters;
@@ -385,41 +387,44 @@ fn theme_of(mutant: thrifty_core::mutants::Mutant) -> Option<faults::Theme> {
 fn first_seed_of(mutant: thrifty_core::mutants::Mutant) -> u64 {
     use thrifty_core::mutants::Mutant;
     match mutant {
-        Mutant::LatePagesMerged => 16_754,
+        Mutant::LatePagesMerged => 36_812,
+        Mutant::LateAfterCollection => 36_087,
+        Mutant::LeftoversTrusted => 16_406,
         Mutant::HeldPastCollection => 15_056,
-        Mutant::LeftoversTrusted => 13_623,
         Mutant::LeftoversMerged => 13_216,
-        Mutant::LockedCollected => 11_374,
-        Mutant::LateAfterCollection => 5_699,
-        Mutant::LeaverNotAwaited => 4_757,
-        Mutant::SweptByScanAlone => 4_752,
-        Mutant::SnapshotIgnoresCollection => 4_216,
-        Mutant::SyncedOfAnotherDual => 3_217,
-        Mutant::SnapshotAtAnyEpoch => 3_087,
+        Mutant::LockedCollected => 12_644,
+        Mutant::LeaverNotAwaited => 6_923,
+        Mutant::SnapshotIgnoresCollection => 5_496,
+        Mutant::SweptByScanAlone => 4_896,
+        Mutant::SnapshotAtAnyEpoch => 4_148,
+        Mutant::VotesNotDurable => 3_477,
+        Mutant::SyncedOfAnotherDual => 3_442,
         Mutant::GatheredUnsynced => 2_576,
-        Mutant::VotesNotDurable => 2_557,
-        Mutant::PromiseForgotten => 1_648,
-        Mutant::HealedUnsynced => 1_522,
-        Mutant::WonWithoutMajority => 1_423,
-        Mutant::ExpiryUnwatched => 1_668,
-        Mutant::SendersClockIgnored => 851,
-        Mutant::LocksNotPulled => 674,
-        Mutant::RowsLeftShort => 636,
+        Mutant::PromiseForgotten => 2_058,
+        Mutant::WonWithoutMajority => 1_750,
+        Mutant::ExpiryUnwatched => 1_683,
+        Mutant::HealedUnsynced => 1_627,
+        Mutant::SendersClockIgnored => 1_531,
+        Mutant::PagesOfTwoEpochs => 1_464,
+        Mutant::SnapshotBeforeInstall => 1_118,
+        Mutant::RowsLeftShort => 973,
+        Mutant::LocksNotPulled => 693,
         Mutant::AcceptedIgnored => 617,
-        Mutant::SnapshotBeforeInstall => 573,
-        Mutant::LossForgotten => 512,
+        Mutant::LossForgotten => 557,
+        Mutant::ExpiredByOneClock => 510,
         Mutant::UnfencedWrites => 455,
         Mutant::LostSegmentEmpty => 421,
         Mutant::ClaimantUninformed => 392,
-        Mutant::ExpiredByOneClock => 341,
         Mutant::RemovedByOne => 338,
         Mutant::EqualAnsweredUnsynced => 320,
+        Mutant::WriteBackLeavesNoNote => 300,
         Mutant::CollectedUnconfirmed => 278,
         Mutant::NoHorizonAfterRestart => 260,
         Mutant::NewcomersAlwaysSuffice => 252,
-        Mutant::PagesOfTwoEpochs => 239,
         Mutant::LostSegmentSaved => 164,
-        Mutant::WriteBackLeavesNoNote => 125,
+        Mutant::UnfencedReads => 152,
+        Mutant::ClockFromZero => 130,
+        Mutant::OptimisticReadTrustsNewest => 101,
         _ => 0,
     }
 }

@@ -227,6 +227,13 @@ impl Process {
             // What the key held in the old ring when the scan began says nothing about a new ring.
             let floor = (scan.least > Consistency::One && account == *began_in).then_some(*floor);
             let found = scan.met.get(&env.plan.keys[*key]).cloned().and_then(Record::unlocked);
+            // A key that was read again has no value if that has expired.
+            let found = found.map(|found| match env.checker.written(account, found.version) {
+                Some(written) if found.value.is_none() && found.expires_at_ms.is_some() => {
+                    Record { value: written.value.clone(), ..found }
+                }
+                _ => found,
+            });
             // A value that was left out is like one that was lost.
             let found =
                 found.map(|it| if scan.stretch.keys_only && it.value.is_some() { it.lost() } else { it });

@@ -92,11 +92,8 @@ mod tests {
         let runner = Runner::default();
         let run = async |source: &'static str| {
             let script = Script { source: source.into(), keys: vec!["k".into()], ..Script::default() };
-            let mut contents = Contents::new(
-                [("k".into(), None)],
-                Time { now_ms: 1_000, latest_ms: 1_000 },
-                Default::default(),
-            );
+            let mut contents =
+                Contents::new([("k".into(), None)], Time::new(1_000, 1_000), Default::default());
             (runner.run(&script, &mut contents, &mut Author::default()).await, contents.value("k"))
         };
         let threads = &runner.queues.slow.free;

@@ -15,8 +15,7 @@ fn run_with(
     value: Option<&str>,
 ) -> (Result<Reply, String>, Option<Bytes>) {
     let record = value.map(|value| Record::value(Version { hlc: 1, node: 1 }, value.to_owned()));
-    let mut contents =
-        Contents::new([("k".into(), record)], Time { now_ms: 1_000, latest_ms: 1_000 }, Default::default());
+    let mut contents = Contents::new([("k".into(), record)], Time::new(1_000, 1_000), Default::default());
     let arguments = arguments.iter().map(|text| Bytes::from((*text).to_owned())).collect();
     let script =
         Script { source: source.to_owned().into(), arguments, keys: vec!["k".into()], ..Script::default() };
@@ -286,8 +285,7 @@ fn large_numbers_of_values_do_not_end_the_node() {
             keys: vec!["k".into()],
             ..Script::default()
         };
-        let mut contents =
-            Contents::new([("k".into(), None)], Time { now_ms: 1_000, latest_ms: 1_000 }, Default::default());
+        let mut contents = Contents::new([("k".into(), None)], Time::new(1_000, 1_000), Default::default());
         super::run(&script, &mut contents, Limits { time, time_with_calls: time, ..limits::FULL })
     };
     let fails = |source: &str, why: &str| {

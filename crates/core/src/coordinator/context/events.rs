@@ -22,8 +22,8 @@ pub(crate) enum Event {
         /// The expiry that the result shows. The node saves the ring's time first, if the saved one is earlier.
         expired_at_ms: Option<u64>,
     },
-    /// A scan has read its page, which may still have intents.
-    Scanned(RequestId, Box<Reply>),
+    /// A scan has read its page, which may still have intents. Has the positions of the records that no quorum has.
+    Scanned(RequestId, Box<Reply>, Vec<usize>),
     /// A request is to be routed again.
     Route(RequestId),
     /// The executor doesn't carry out a request, for this reason. The node that has its client routes it again.

@@ -52,7 +52,7 @@ pub(crate) const MOST_REQUESTS: usize = 8192;
 
 /// A [window](Window) reaches this far beyond the node's time, in milliseconds. So with right clocks, a write may wait
 /// for half of the usual timeout. A repeat puts the ring's stamps this far ahead of the time.
-const REACH_MS: u64 = 1_000;
+pub(crate) const REACH_MS: u64 = 1_000;
 
 /// The width of a window if the stamps are ahead of the time, in milliseconds. It is small, because each repeat puts
 /// them further ahead. It doubles each time that a coordinator finds it too narrow.
@@ -152,7 +152,7 @@ impl<W> Context<W> {
         match event {
             Event::RoundEnded(id) => return self.ended_rounds.push_back(id),
             Event::Ended { id, .. }
-            | Event::Scanned(id, _)
+            | Event::Scanned(id, ..)
             | Event::Route(id)
             | Event::GiveBack(id, _)
             | Event::AwaitLayout(id)

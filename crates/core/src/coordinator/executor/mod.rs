@@ -6,6 +6,8 @@
 //! | `rounds` | which questions the owners get. All writes that have waited for a key share one round |
 //! | `results` | what the outcome of a round means for each of its requests |
 //! | `repeats` | how a round treats a write that may have been done before |
+//! | `ahead` | whether a plain write takes the lock, because its version would be ahead of the time |
+//! | `witness` | how the only owner of a key learns that a time to live has started too early |
 //! | `optimistic_reads` | whether another owner than the coordinator can answer a get |
 //! | `holds` | how long a key stays locked between the steps of a [transaction](crate::transaction) |
 //! | `queues` | which of the puts that wait for a key without a value tries next |
@@ -14,6 +16,7 @@
 //! The executor ends no request, and forwards none. It emits an [`Event`], and the router does
 //! that.
 
+mod ahead;
 mod beginning;
 mod cleanup;
 mod holds;
@@ -23,6 +26,7 @@ mod queues;
 mod repeats;
 mod results;
 mod rounds;
+mod witness;
 
 use super::context::{Context, Due, Event, Pending, Place};
 use super::{Cause, Failure, Now, RequestId, RoundId, Waiter};

@@ -2,13 +2,14 @@
 //!
 //! A write gets a stamp within its window. If its record loses a race, the executor repeats the write itself.
 
-use crate::coordinator::context::{Context, Pending};
+use crate::coordinator::context::{Context, Pending, REACH_MS};
 use crate::coordinator::{Failure, Now, Operation};
 use crate::mutants::{Mutant, planted};
 use crate::record::Version;
-use crate::record::clock::Stamp;
+use crate::record::clock::{Stamp, wall_ms};
 use crate::record::ttl::Ttl;
-use crate::repeat::REPEAT_WITHIN_MS;
+use crate::record::wall::JUMP_MS;
+use crate::repeat::upload_time;
 use crate::request::judge::Effect;
 use crate::request::update::Updated;
 use crate::ring::node::{Liveness, Moment};
@@ -77,7 +78,20 @@ impl<W> Pending<W> {
         // An owner may have freed the expired value, which leaves a tombstone of the same version.
         let started_ms = record.expires_at_ms.unwrap_or(updated.now_ms).saturating_sub(ttl.as_ms());
         let arrived_ms = updated.now_ms.saturating_sub(now.saturating_sub(self.since).as_millis() as u64);
-        started_ms + REPEAT_WITHIN_MS < arrived_ms && !planted(Mutant::RepeatIgnoresEarlyExpiry)
+        started_ms + JUMP_MS.unsigned_abs() < self.sent_ms(arrived_ms)
+            && !planted(Mutant::RepeatIgnoresEarlyExpiry)
+    }
+
+    /// When the origin sent the first attempt of a repeat, by the ring's time. The ceiling of its window shows that.
+    /// It comes from another clock, so it counts only as far as the arrival of the repeat makes it likely.
+    fn sent_ms(&self, arrived_ms: u64) -> u64 {
+        let earliest_ms = arrived_ms.saturating_sub(REACH_MS);
+        if planted(Mutant::RepeatForgetsItsAge) {
+            return earliest_ms;
+        }
+        let Some(window) = self.window else { return arrived_ms };
+        let reach_ms = REACH_MS + upload_time(self.request.bytes()).as_millis() as u64;
+        wall_ms(window.ceiling).saturating_sub(reach_ms).clamp(earliest_ms, arrived_ms)
     }
 
     /// Makes a plain write a repeat that stores its value again with a later expiry, unless the record of this version

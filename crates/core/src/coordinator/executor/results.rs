@@ -108,6 +108,7 @@ impl Executor {
         let Some(mut round) = self.remove_round(id, cx) else { return };
         let first = round.requests.first().copied().filter(|id| cx.requests.contains_key(*id));
         let was_behind = round.began_behind(now);
+        let lacks_witness = round.lacks_witness(now);
         match &mut round.task {
             Task::Read { read, time_ms } => {
                 time_ms.take_if(|_| was_behind);
@@ -147,6 +148,7 @@ impl Executor {
                             false => cx.end(id, Err(Failure::ExpiresEarly)),
                         }
                     }
+                    Ok(_) if lacks_witness => cx.end(id, Err(Failure::ExpiresEarly)),
                     result => cx.end(id, result.map(reply)),
                 }
             }
@@ -156,7 +158,11 @@ impl Executor {
                     Ok((page, achieved)) => {
                         let reply = Reply::new(RequestKind::Get, Version::ABSENT, achieved, scan.epoch());
                         let page = Some(Box::new(page.clone()));
-                        cx.emit(Event::Scanned(id, Box::new(Reply { page, ..reply })));
+                        cx.emit(Event::Scanned(
+                            id,
+                            Box::new(Reply { page, ..reply }),
+                            scan.unconfirmed().to_vec(),
+                        ));
                     }
                     Err(failure) => cx.end(id, Err(failure)),
                 }
@@ -223,6 +229,13 @@ impl Executor {
         for (at, &id) in round.requests.iter().enumerate() {
             let waits = cx.requests.contains_key(id)
                 && match &result {
+                    Ok((updated, _))
+                        if round.lacks_witness(now)
+                            && updated.effects.get(at).is_some_and(Effect::changes) =>
+                    {
+                        cx.end(id, Err(Failure::ExpiresEarly));
+                        false
+                    }
                     Ok((updated, _)) => self.has_judged(id, updated, at, update.epoch(), cx, now),
                     Err(failure) => has_failed(id, failure, round, at, cx, now),
                 };
@@ -347,7 +360,8 @@ fn has_failed<W>(
         // There may be space for some of the writes, such as deletes without a lock.
         Failure::Owners(Outcome::NoSpace, _) => {
             pending.executor.is_alone = true;
-            round.requests.len() > 1 || !pending.needs_lock()
+            let pending = &cx.requests[id];
+            round.requests.len() > 1 || !(pending.needs_lock() || pending.is_ahead(cx, now))
         }
         _ => now.moment >= round.terms.judge_by || leaves,
     };

@@ -7,12 +7,14 @@
 
 use super::latches::LatchMode;
 use super::repeats::StampRange;
+use super::witness::{self, Witness};
 use super::{Executor, ExecutorPlace};
 use crate::coordinator::context::{Context, Decision, Event, Place, ReplyTo, STALL};
 use crate::coordinator::{
     Cause, Declined, Failure, Need, Now, Operation, Request, RequestId, RoundId, Scanning, Ticket, TraceId,
     Traced, Waiter,
 };
+use crate::mutants::{Mutant, planted};
 use crate::prefetch::{boxed, prefetch};
 use crate::record::Version;
 use crate::record::intent::{AttemptId, is_decision};
@@ -48,7 +50,7 @@ pub(super) struct Round {
     pub(super) token: Token,
     /// Its requests, in order. Some may have ended. Only the write of a key that is held may have none.
     pub(super) requests: SmallVec<[RequestId; 1]>,
-    pub(super) traces: Vec<TraceId>,
+    pub(super) traces: Box<[TraceId]>,
     pub(super) task: Task,
     /// The latch that it has. A local or optimistic read and a scan have none, and that of a held key is the hold's.
     pub(super) latch: Option<LatchMode>,
@@ -56,6 +58,7 @@ pub(super) struct Round {
     pub(super) since: Moment,
     /// The upper bound of the ring's time when it began.
     latest_ms: u64,
+    pub(super) witness: Witness,
     /// Whether it waits for stamps that the clock's mark covers.
     pub(super) lacks_stamps: bool,
     /// The allowance of a read, as its questions have it.
@@ -113,12 +116,13 @@ impl Round {
             key,
             token,
             requests: SmallVec::new(),
-            traces: Vec::new(),
+            traces: Box::default(),
             task,
             latch: None,
             terms,
             since: now,
             latest_ms: u64::MAX,
+            witness: Witness::Needless,
             lacks_stamps: false,
             allowance: None,
             stamps: StampRange::ALL,
@@ -231,7 +235,7 @@ impl Executor {
         now: &Now<'_>,
     ) {
         let first = &cx.requests[writes[0]];
-        if writes.len() == 1 && !first.needs_lock() && !first.stands_in(cx, now) {
+        if writes.len() == 1 && !first.needs_lock() && !first.stands_in(cx, now) && !first.is_ahead(cx, now) {
             self.actions.push(Action::Stamp);
             return self.begin(
                 writes,
@@ -292,12 +296,14 @@ impl Executor {
     /// Adds a round to those in progress, and sends its first questions.
     pub(super) fn run(&mut self, mut round: Box<Round>, cx: &mut Context<impl Waiter>, now: &Now<'_>) {
         round.latest_ms = now.time.latest_ms;
+        let mut traces = Vec::new();
         for id in &round.requests {
             let pending = &mut cx.requests[*id];
             pending.place = Place::Executor(ExecutorPlace::Round);
             round.stamps = round.stamps.intersect(pending.stamps());
-            round.traces.extend(pending.request.trace);
+            traces.extend(pending.request.trace);
         }
+        round.traces = traces.into();
         cx.out.trace(&round.traces, || match round.task {
             Task::OptimisticRead(_) => Traced::OptimisticRead,
             _ => Traced::Began,
@@ -365,6 +371,13 @@ impl Executor {
         now: &Now<'_>,
     ) {
         let Some(round) = self.rounds.get_mut(ticket.round) else { return };
+        if ticket.epoch == witness::EPOCH {
+            if matches!((round.witness, &answer), (Witness::Awaited(_), Answer::Stale(_))) {
+                round.witness = Witness::Confirmed;
+                self.perform(ticket.round, cx, now);
+            }
+            return;
+        }
         if let Answer::OverAllowance(size) = answer
             && round.allowance.is_none_or(|allowance| size <= u32::from_be_bytes(allowance))
         {
@@ -388,6 +401,7 @@ impl Executor {
                 self.abandon(id, &Failure::SlowDisk, cx, now);
                 continue;
             }
+            round.ask_witness(id, cx, now);
             round.doublings = MOST_DOUBLINGS.min(round.doublings + 1);
             let limits =
                 [round.terms.judge_by, round.terms.deadline].into_iter().filter(|at| *at > now.moment);
@@ -449,7 +463,10 @@ impl Executor {
                 None => {}
             }
         }
-        let task = &mut self.rounds[id].task;
+        let Round { task, witness, .. } = &mut *self.rounds[id];
+        if matches!(witness, Witness::Awaited(_)) {
+            return;
+        }
         if matches!(task, Task::Locked(_)) || task.machine().is_some_and(|machine| machine.has_ended()) {
             cx.emit(Event::RoundEnded(id));
         }
@@ -497,7 +514,12 @@ impl Executor {
             if let Task::Update(it) = &round.task { (it.stamps(), it.above()) } else { (1, 0) };
         let mut clock = (now.clock)();
         clock.observe(round.stamps.above.max(above));
-        let hlc = clock.tick(now.node_ms).and_then(|first| first.checked_add(count as u64 - 1));
+        // With a slow clock, this write would lose to an earlier one that has failed at another node.
+        let mut time_ms = now.node_ms.max(now.time.now_ms);
+        if planted(Mutant::StampsFromSlowClock) {
+            time_ms = now.node_ms;
+        }
+        let hlc = clock.tick(time_ms).and_then(|first| first.checked_add(count as u64 - 1));
         let version = Version { hlc: hlc.ok_or(Failure::NoStamps)?, node: cx.me.low() };
         clock.observe(version.hlc);
         if version.hlc > round.stamps.at_most {
@@ -532,11 +554,16 @@ impl Executor {
             earlier,
             now_ms,
         });
-        let (layout, liveness) = (cx.layout.clone(), cx.owners(round.terms, now));
-        let write = Write::start(cx.me, layout, segment, record, round.terms, &liveness, &mut self.actions);
+        let (layout, terms) = (cx.layout.clone(), round.terms);
+        let write =
+            Write::start(cx.me, layout, segment, record, terms, &cx.owners(terms, now), &mut self.actions);
+        let starts_ttl = change.started_ttl().is_some() && round.terms.consistency != Consistency::One;
         let ids = pending.and_then(|pending| pending.window).map(|window| window.id).into_iter();
         let write = write.labelled(ids.fold(Label::after(Version::ABSENT), Label::with_change));
         round.task = Task::Write { write, version };
+        if starts_ttl {
+            round.call_witness(id, cx, now);
+        }
         Ok(())
     }
 
@@ -549,7 +576,7 @@ impl Executor {
         } else if judging.programs().next().is_some() {
             cx.out.judgings.push((id, judging));
         } else {
-            self.write_judged(id, judging.judge(|_, _| None), cx, now.moment);
+            self.write_judged(id, judging.judge(|_, _| None), cx, now);
         }
     }
 
@@ -562,22 +589,29 @@ impl Executor {
         now: &Now<'_>,
     ) {
         if self.rounds.contains_key(id) {
-            self.write_judged(id, judged, cx, now.moment);
+            self.write_judged(id, judged, cx, now);
             self.perform(id, cx, now);
         }
     }
 
-    fn write_judged<W>(&mut self, id: RoundId, judged: Judged, cx: &mut Context<W>, now: Moment) {
-        let Round { traces, task: Task::Update(update), .. } = &mut *self.rounds[id] else { return };
+    fn write_judged<W>(&mut self, id: RoundId, judged: Judged, cx: &mut Context<W>, now: &Now<'_>) {
+        let Round { requests, traces, task: Task::Update(update), .. } = &mut *self.rounds[id] else {
+            return;
+        };
         let was_judging = update.is_judging();
-        update.judged(judged, now, &mut self.actions);
+        update.judged(judged, now.moment, &mut self.actions);
         if let Some(Writing { record, base, renews, now_ms }) = update.writing().filter(|_| was_judging) {
-            let earlier =
-                update.effects().iter().enumerate().filter(|(_, it)| matches!(it, Effect::Earlier(_)));
+            let is_traced = |id: &RequestId| cx.requests.get(*id).is_none_or(|it| it.request.trace.is_some());
             cx.out.trace(traces, || {
+                let effects = requests.iter().zip(update.effects()).filter(|(id, _)| is_traced(id));
+                let earlier =
+                    effects.enumerate().filter(|(_, (_, effect))| matches!(effect, Effect::Earlier(_)));
                 let earlier = earlier.map(|(at, _)| at).collect();
                 Traced::Sent { record: record.clone(), base: Some(base), renews, earlier, now_ms }
             });
+        }
+        if was_judging && update.starts_ttl() {
+            self.rounds[id].call_witness(id, cx, now);
         }
     }
 }

@@ -72,7 +72,7 @@ impl Rig {
             moment: self.moment,
             wall_ms: now_ms,
             node_ms: now_ms,
-            time: Time { now_ms, latest_ms: now_ms },
+            time: Time::new(now_ms, now_ms),
             knows_time: true,
             must_save: &|_| false,
             liveness: &|_| Liveness::Up,

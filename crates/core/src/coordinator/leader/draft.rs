@@ -77,7 +77,7 @@ impl Draft {
     pub(super) fn judge(transaction: &Transaction, found: Found, time: Time, out: &mut Vec<Next>) -> Self {
         let gone = found.records.iter().flatten().filter(|record| record.value.is_none());
         let now_ms = gone.filter_map(|record| record.expires_at_ms).fold(time.now_ms, u64::max);
-        let time = Time { now_ms, latest_ms: time.latest_ms.max(now_ms) };
+        let time = Time { now_ms, latest_ms: time.latest_ms.max(now_ms), ..time };
         let changes = vec![None; found.records.len()];
         let mut draft = Draft { changes, bytes: found.bytes, found, time, result: None };
         let applied = match transaction.number() {

@@ -34,6 +34,7 @@ use crate::record::intent::AttemptId;
 use crate::request::question::TraceId;
 use crate::request::quorum::{Consistency, all_meet};
 use crate::ring::node::{Liveness, Moment, NodeId};
+use crate::ring::protocol::TRANSACTIONS;
 use crate::ring::token::Token;
 use crate::transaction::{MAX_KEYS, Ran, STEP_TIMEOUT};
 use attempt::Attempt;
@@ -242,16 +243,26 @@ impl Leader {
         self.begin(id, Box::new(sweep), Weight::default(), cx);
     }
 
-    /// Ends a scan with the page in this reply, once that has no intents and no decisions.
-    pub(crate) fn show_page<W>(&mut self, id: RequestId, mut reply: Box<Reply>, cx: &mut Context<W>) {
-        let Operation::Scan(scan) = &cx.requests[id].request.operation else { return cx.end(id, Ok(reply)) };
-        let (intents, needs_values) = (page::hide(&mut reply, scan), !scan.stretch.keys_only);
-        match intents.is_empty() {
-            true => cx.end(id, Ok(reply)),
-            false => {
-                self.begin(id, Box::new(Page::start(*reply, intents, needs_values)), Weight::default(), cx)
-            }
+    /// Ends a scan with the page in this reply, once that has no intents, no decisions and no unconfirmed records.
+    pub(crate) fn show_page<W>(
+        &mut self,
+        id: RequestId,
+        mut reply: Box<Reply>,
+        mut unconfirmed: Vec<usize>,
+        cx: &mut Context<W>,
+    ) {
+        let pending = &cx.requests[id];
+        let Operation::Scan(scan) = &pending.request.operation else { return cx.end(id, Ok(reply)) };
+        // A sweep wants only the keys. And nodes without transactions can't read a record for a lead.
+        if matches!(pending.reply_to, ReplyTo::Lead { .. }) || !cx.layout.speaks(TRANSACTIONS) {
+            unconfirmed.clear();
         }
+        let doubts = page::hide(&mut reply, scan, &unconfirmed);
+        if doubts.is_empty() {
+            return cx.end(id, Ok(reply));
+        }
+        let page = Page::start(*reply, doubts, !scan.stretch.keys_only);
+        self.begin(id, Box::new(page), Weight::default(), cx);
     }
 
     /// Notes that a request of a lead is given to this node.

@@ -1,9 +1,12 @@
-//! Keeps intents and decisions out of the pages of scans.
+//! Keeps intents, decisions and unconfirmed records out of the pages of scans.
 //!
 //! A reserved key stays in its page as a tombstone, because the next page begins after the last key. At ONE, an intent
 //! shows its old content. Otherwise its transaction may have been acknowledged, so its decision is read. If there is
 //! one, the intent shows its new content, and the scan doesn't wait for a large transaction to clean up. A missing
 //! decision may have been deleted, so the key is then read again.
+//!
+//! A record that no quorum has may come from an attempt that fails. Its key is read again, too, which either makes the
+//! record final or finds the one that is.
 
 use super::plan::{InFlight, MOST_IN_FLIGHT, Next, Part, Plan, Times};
 use crate::coordinator::{Failure, Operation, Reply, Scanning};
@@ -14,30 +17,42 @@ use crate::request::quorum::Consistency;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 
-/// The positions of the intents in a page, by their attempts.
-type Intents = BTreeMap<AttemptId, Vec<usize>>;
+/// The positions of the records that a page can't show as they are.
+#[derive(Debug, Default)]
+pub(super) struct Doubts {
+    /// Those of intents, by their attempts.
+    intents: BTreeMap<AttemptId, Vec<usize>>,
+    unconfirmed: Vec<usize>,
+}
+
+impl Doubts {
+    pub(super) fn is_empty(&self) -> bool {
+        self.intents.is_empty() && self.unconfirmed.is_empty()
+    }
+}
 
 fn records(reply: &mut Reply) -> &mut [(Bytes, Record)] {
     reply.page.as_mut().map_or(&mut [], |page| &mut page.records)
 }
 
-/// Hides what it can in the reply to a scan. Returns the intents that are left.
-pub(super) fn hide(reply: &mut Reply, scan: &Scanning) -> Intents {
+/// Hides what it can in the reply to a scan. Returns what is left. `unconfirmed` has positions, in order.
+pub(super) fn hide(reply: &mut Reply, scan: &Scanning, unconfirmed: &[usize]) -> Doubts {
     let may_be_stale = reply.consistency == Consistency::One;
-    let mut intents = Intents::new();
+    let mut doubts = Doubts::default();
     for (at, (key, record)) in records(reply).iter_mut().enumerate() {
         match record.intent() {
             _ if !scan.shows(key) => *record = Record::tombstone(record.version),
             Some(intent) if may_be_stale => *record = intent.old,
             Some(intent) if planted(Mutant::IntentScannedAsOld) => *record = intent.old,
-            Some(intent) => intents.entry(intent.attempt).or_default().push(at),
+            Some(intent) => doubts.intents.entry(intent.attempt).or_default().push(at),
+            None if unconfirmed.binary_search(&at).is_ok() => doubts.unconfirmed.push(at),
             None => {}
         }
     }
-    intents
+    doubts
 }
 
-/// The reply to a scan, while its intents are looked up.
+/// The reply to a scan, while its [`Doubts`] are looked up.
 #[derive(Debug)]
 pub(super) struct Page {
     result: Result<Reply, Failure>,
@@ -50,8 +65,10 @@ pub(super) struct Page {
 }
 
 impl Page {
-    pub(super) fn start(reply: Reply, intents: Intents, needs_values: bool) -> Self {
-        let requests = InFlight::of(0..intents.len(), MOST_IN_FLIGHT);
+    pub(super) fn start(reply: Reply, doubts: Doubts, needs_values: bool) -> Self {
+        let Doubts { intents, unconfirmed } = doubts;
+        let keys = unconfirmed.into_iter().map(|at| intents.len() + at);
+        let requests = InFlight::of((0..intents.len()).chain(keys), MOST_IN_FLIGHT);
         Page { result: Ok(reply), attempts: intents.into_iter().collect(), requests, needs_values }
     }
 }
@@ -86,6 +103,13 @@ impl Plan for Page {
             (None, Ok(read)) => {
                 let record = read.record.map_or(Record::tombstone(Version::ABSENT), |it| *it);
                 records(reply)[number - self.attempts.len()].1 = record;
+            }
+            // The scan decides what a lost value means for it.
+            (None, Err(Failure::ValueLost))
+                if !records(reply)[number - self.attempts.len()].1.is_intent() =>
+            {
+                let (_, record) = &mut records(reply)[number - self.attempts.len()];
+                *record = record.clone().lost();
             }
             (None, Err(why)) => self.result = Err(Failure::Undone(key, Box::new(why))),
         }

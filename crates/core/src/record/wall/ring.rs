@@ -13,7 +13,8 @@
 //! nothing.
 //!
 //! While a node knows no clock but its own, its lower bound follows the steady clock alone. Only a ring of one node
-//! trusts a single clock.
+//! trusts a single clock. If that is set back, its time runs [a little slower](SLOWER_BY_ONE_IN) until the two agree.
+//! If all clocks step ahead, the lower bound is [held back](super::hold).
 //!
 //! **What has expired stays expired.** The lower bound never goes back while the node runs. Before the node says that a
 //! value has expired, it saves the bound, and after a restart it continues from there.
@@ -37,7 +38,8 @@
 //! with their replies. A node that is behind it uses that time, and asks again as well. It doesn't pass
 //! that time on, because two nodes could then keep each other at a wrong one.
 
-use super::{APART_MS, JUMP_MS, Time, millis, steady_ms};
+use super::hold::Hold;
+use super::{APART_MS, JUMP_MS, Step, Time, millis, steady_ms};
 use crate::mutants::{Mutant, planted};
 use crate::ring::node::{Moment, NodeId};
 use std::collections::BTreeMap;
@@ -57,6 +59,10 @@ const ASKED_ABOUT_FOR: Moment = Moment::from_secs(60);
 /// Each node rounds its steady clock to milliseconds. A bound loses this much when it is passed on, so that it can't
 /// grow by going back and forth.
 const ROUNDING_MS: i64 = 1;
+
+/// While the time of a lone node is ahead of its clock, it loses one in so many milliseconds. If it stood still, no
+/// value would expire meanwhile.
+const SLOWER_BY_ONE_IN: i64 = 10;
 
 /// How far another member's clock is ahead of this node's steady clock, in milliseconds.
 ///
@@ -100,6 +106,9 @@ pub(super) struct RingClock {
     /// Those of them that are not stale.
     fresh: Vec<i64>,
     jump: Option<Jump>,
+    hold: Option<Hold>,
+    /// When the time of a lone node was read last.
+    read_at: Moment,
     /// When the node last fell behind the bound of an owner, and how far that was ahead of the steady clock.
     behind: Option<(Moment, i64)>,
     /// How far the lower bound is ahead of the steady clock.
@@ -123,6 +132,8 @@ impl RingClock {
             sorted: Vec::new(),
             fresh: Vec::new(),
             jump: None,
+            hold: None,
+            read_at: now,
             behind: None,
             lower_ms: reached_ms.saturating_sub(steady_ms(now)).saturating_sub(MESSAGE_MS),
             upper_ms: None,
@@ -175,6 +186,14 @@ impl RingClock {
             return;
         }
         self.doubt(Some(length_ms), now);
+        if planted(Mutant::StepEndsTimesToLive) {
+            return;
+        }
+        // Without an upper bound, the node has not known the time before the jump.
+        if self.upper_ms.is_some() {
+            let lower_ms = self.lower_ms.max(self.confirmed_ms.unwrap_or(i64::MIN));
+            self.hold = Some(Hold::after_jump(self.hold, lower_ms, now));
+        }
     }
 
     /// The confirmed bound of an owner is far beyond this node's upper bound.
@@ -208,15 +227,30 @@ impl RingClock {
 
     /// Another member has this confirmed bound. A late message only makes it lower.
     pub(super) fn heard_bound(&mut self, bound_ms: i64, now: Moment) {
+        self.heard_passed(bound_ms, now);
         if !planted(Mutant::BoundNotAdopted) {
             let ahead_ms = bound_ms.saturating_sub(steady_ms(now)).saturating_sub(ROUNDING_MS);
             self.confirmed_ms = self.confirmed_ms.max(Some(ahead_ms));
         }
     }
 
+    /// Values have expired by this time at another member, so this node doesn't hold its own further back.
+    pub(super) fn heard_passed(&mut self, bound_ms: i64, now: Moment) {
+        if let Some(hold) = &mut self.hold {
+            let ahead_ms = bound_ms.saturating_sub(steady_ms(now)).saturating_sub(ROUNDING_MS);
+            hold.ahead_ms = hold.ahead_ms.max(ahead_ms);
+        }
+    }
+
+    /// How far a lower bound may be ahead of the steady clock.
+    fn limit_ms(&self) -> i64 {
+        self.hold.map_or(i64::MAX, |hold| hold.ahead_ms)
+    }
+
     /// The confirmed bound, as of the last call of [`RingClock::time`].
     pub(super) fn bound_ms(&self, now: Moment) -> Option<u64> {
-        let ahead_ms = if planted(Mutant::UpperBoundSent) { self.upper_ms } else { self.confirmed_ms };
+        let held_ms = self.confirmed_ms.map(|confirmed_ms| confirmed_ms.min(self.limit_ms()));
+        let ahead_ms = if planted(Mutant::UpperBoundSent) { self.upper_ms } else { held_ms };
         u64::try_from(steady_ms(now).saturating_add(ahead_ms?)).ok()
     }
 
@@ -243,13 +277,15 @@ impl RingClock {
     pub(super) fn time(&mut self, clock: Own, now: Moment, alone: bool) -> Time {
         let (steady_ms, own_ms) = (steady_ms(now), clock.time_ms);
         let (own, own_latest) = (own_ms.saturating_sub(steady_ms), clock.latest_ms.saturating_sub(steady_ms));
+        self.hold.take_if(|hold| hold.has_ended(now, alone));
+        let lone_lower_ms = alone.then(|| self.approach(own, now));
         let (others, fresh) = if alone { Default::default() } else { (&self.sorted[..], &self.fresh[..]) };
         let (least, most) = medians(others, own);
         let by_clocks = (!others.is_empty()).then_some(least);
         self.confirmed_ms = self.confirmed_ms.max(by_clocks).map(|confirmed| confirmed.min(most));
         self.lower_ms = self.lower_ms.max(self.confirmed_ms.unwrap_or(i64::MIN));
         if alone || !others.is_empty() {
-            self.lower_ms = self.lower_ms.clamp(least, most);
+            self.lower_ms = lone_lower_ms.unwrap_or(self.lower_ms.clamp(least, most));
             self.upper_ms.get_or_insert(if fresh.is_empty() { most.max(own) } else { most });
         }
         if alone || !fresh.is_empty() {
@@ -270,12 +306,38 @@ impl RingClock {
         let by_latest = (!others.is_empty()).then(|| medians(others, own_latest).0);
         let recent =
             [told, by_latest].into_iter().flatten().map(|ahead_ms| steady_ms.saturating_add(ahead_ms));
-        self.reached_ms = recent.filter(|ms| *ms <= upper_ms).fold(self.reached_ms.max(lower_ms), i64::max);
+        let by_clocks_ms = recent.filter(|ms| *ms <= upper_ms).fold(lower_ms, i64::max);
+        self.reached_ms = self.reached_ms.max(by_clocks_ms.min(steady_ms.saturating_add(self.limit_ms())));
         let upper_ms = upper_ms.max(self.reached_ms);
         let expired_ms = if planted(Mutant::ExpiredByOwnClock) { own_ms } else { self.reached_ms };
         let start_ms = if planted(Mutant::TtlFromOwnClock) { own_ms } else { upper_ms };
         let ms = |ms| u64::try_from(ms).unwrap_or(0);
-        Time { now_ms: ms(expired_ms), latest_ms: ms(start_ms) }
+        let time = Time::new(ms(expired_ms), ms(start_ms));
+        match self.hold {
+            None => time,
+            Some(hold) if alone => {
+                let step = hold.lone_step(time.latest_ms.saturating_sub(time.now_ms));
+                Time { latest_ms: time.now_ms, step, ..time }
+            }
+            Some(_) => {
+                let length_ms = ms(by_clocks_ms).saturating_sub(time.now_ms);
+                Time { step: Step { length_ms, due_at_ms: None }, ..time }
+            }
+        }
+    }
+
+    /// How far the lower bound of a lone node is ahead of the steady clock, while its own clock is `own_ms` ahead.
+    fn approach(&mut self, own_ms: i64, now: Moment) -> i64 {
+        let before = std::mem::replace(&mut self.read_at, now);
+        let lower_ms = self.lower_ms.min(self.limit_ms());
+        if lower_ms.saturating_sub(own_ms) > APART_MS {
+            return own_ms;
+        }
+        if planted(Mutant::TimeStandsStill) {
+            return own_ms;
+        }
+        let lost_ms = steady_ms(now) / SLOWER_BY_ONE_IN - steady_ms(before) / SLOWER_BY_ONE_IN;
+        own_ms.max(lower_ms.saturating_sub(lost_ms.max(0)))
     }
 
     /// Whether this node has learned the time from another clock, or was told that there is none. It has to do that

@@ -204,10 +204,65 @@ fn ring_follows_when_most_of_its_clocks_are_set() {
 }
 
 #[test]
-fn a_ring_of_one_node_follows_its_clock() {
+fn a_lone_node_takes_a_step_of_its_clock_after_an_hour_and_new_values_live_for_their_time() {
+    for step in [5 * MINUTE, DAY] {
+        let mut ring = Ring::started(&[0]);
+        ring.ring_off();
+        ring.set(0, step);
+        ring.ring_off();
+        ring.run(3_599);
+        assert_eq!(ring.ring_off(), [(0, 0)]);
+        let wall = ring.wall(0);
+        let time = ring.nodes[0].0.time(wall, ring.now, true);
+        assert_eq!([time.after(999), time.after(1_000)], [time.now_ms + 999, wall + 1_000]);
+        assert_eq!(time.clock_ms(), wall);
+        ring.run(1);
+        assert_eq!(ring.ring_off(), [(step, step)]);
+    }
+}
+
+#[test]
+fn a_lone_node_takes_no_step_that_is_undone_in_time() {
     let mut ring = Ring::started(&[0]);
-    ring.set(0, 5 * MINUTE);
-    assert_eq!(ring.ring_off(), [(5 * MINUTE, 5 * MINUTE)]);
+    for (off, seconds) in [(0, 1), (50 * MINUTE, 600), (0, 4_000)] {
+        ring.set(0, off);
+        ring.ring_off();
+        ring.run(seconds);
+        assert_eq!(ring.ring_off(), [(0, 0)]);
+    }
+}
+
+#[test]
+fn the_time_of_a_lone_node_runs_slower_until_a_clock_that_was_set_back_has_caught_up() {
+    let mut ring = Ring::started(&[0]);
+    ring.ring_off();
+    ring.set(0, -MINUTE);
+    for (seconds, off) in [(10, -1_000), (590, -MINUTE), (10, -MINUTE)] {
+        ring.run(seconds);
+        assert_eq!(ring.ring_off(), [(off, off)]);
+    }
+}
+
+#[test]
+fn nodes_whose_clocks_all_step_ahead_let_values_expire_by_that_after_a_minute() {
+    let mut ring = Ring::started(&[0, 0, 0]);
+    ring.ring_off();
+    (0..3).for_each(|node| ring.set(node, 5 * MINUTE));
+    ring.run(59);
+    assert_eq!(ring.ring_off(), vec![(0, 5 * MINUTE); 3]);
+    ring.run(2);
+    assert_eq!(ring.ring_off(), vec![(5 * MINUTE, 5 * MINUTE); 3]);
+}
+
+#[test]
+fn a_node_holds_its_time_back_no_further_than_another_member() {
+    let mut ring = Ring::started(&[0, 0, 0]);
+    ring.ring_off();
+    (0..3).for_each(|node| ring.set(node, 5 * MINUTE));
+    ring.run(2);
+    let wall = ring.wall(0);
+    ring.nodes[0].0.heard(NodeId(1), Sent { bound_ms: Some(wall), ..gossip(wall) }, wall, ring.now);
+    assert_eq!(ring.ring_off()[0], (5 * MINUTE - 1, 5 * MINUTE));
 }
 
 #[test]
@@ -219,7 +274,7 @@ fn a_restarted_node_that_knows_no_other_clock_continues_from_the_saved_time() {
     assert_eq!(clock.time(wall + 7_000, later, false).now_ms, saved + 7_000);
     // Its own clock is wrong. Except for the time that a message may take, it counts only for a time to live.
     clock.heard(peer, gossip(saved + 60_000), wall + 7_000, later);
-    let time = Time { now_ms: saved + 60_100, latest_ms: wall + 7_000 };
+    let time = Time::new(saved + 60_100, wall + 7_000);
     assert_eq!(clock.time(wall + 7_000, later, false), time);
 }
 
@@ -272,7 +327,7 @@ fn a_saved_time_is_given_up_if_all_clocks_are_far_behind_it() {
     let mut clock = WallClock::new(wall, Moment::ZERO, wall, saved);
     assert_eq!(clock.time(wall, Moment::ZERO, false).now_ms, saved);
     clock.heard(NodeId(2), gossip(wall), wall, Moment::ZERO);
-    assert_eq!(clock.time(wall, Moment::ZERO, false), Time { now_ms: wall, latest_ms: wall });
+    assert_eq!(clock.time(wall, Moment::ZERO, false), Time::new(wall, wall));
     assert!(clock.must_save(wall));
 }
 
@@ -319,7 +374,6 @@ fn after_a_suspension_a_time_to_live_starts_at_the_new_time() {
             off.iter().enumerate().for_each(|(node, off)| ring.set(node, off + slept));
             assert_eq!(ring.start_after_asking(answering), slept, "{off:?}, {answering:?}");
         };
-        check(&[0], &[]);
         check(&[0, 0], &[1]);
         check(&[0, 0, 0], &[]);
         for off in [[0, 0, 0], [-5 * MINUTE, 0, 0], [0, -5 * MINUTE, 0], [0, 5 * MINUTE, 0]] {

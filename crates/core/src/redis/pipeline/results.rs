@@ -126,7 +126,7 @@ impl<N: Node> Pipeline<N> {
         let group = &mut self.grouping.groups[number];
         // Without a value, no reply of a read depends on the time.
         let now_ms = if let Outcome::Done(found) = &outcome { found.now_ms } else { 0 };
-        let time = Time { now_ms, latest_ms: now_ms };
+        let time = Time::new(now_ms, now_ms);
         let record = |read| if let Outcome::Done(found) = read { Some(found.into_record()) } else { None };
         match (replace(&mut group.state, State::Running), outcome) {
             (State::Changing, outcome) => {

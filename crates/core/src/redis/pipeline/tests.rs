@@ -18,7 +18,7 @@ use proptest::prelude::*;
 use std::collections::BTreeMap;
 
 const KEYS: [&str; 4] = ["a", "b", "c", "d"];
-const NOW: Time = Time { now_ms: 1, latest_ms: 1 };
+const NOW: Time = Time::new(1, 1);
 const COMMAND_BYTES: usize = 1 << 10;
 
 /// A user who may not write.

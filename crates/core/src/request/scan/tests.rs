@@ -1,6 +1,5 @@
 use super::*;
-use crate::record::Version;
-use crate::request::machine::RETRY;
+use crate::request::machine::{LAST_ANSWERS, RETRY};
 use crate::ring::token::Segment;
 use crate::testing::{member, ring_of};
 use std::collections::BTreeSet;
@@ -65,8 +64,11 @@ fn a_scan_merges_the_pages_of_a_quorum_and_keeps_the_newest_records() {
     assert_eq!(asked.len(), 2);
     assert_eq!(answer(&mut scan, asked[0], page(&[("a", 1), ("b", 5), ("d", 0)], true)), []);
     assert_eq!(done(&scan), None);
-    answer(&mut scan, asked[1], page(&[("a", 2), ("c", 3), ("d", 4)], true));
-    assert_eq!(done(&scan), Some((vec![("a", 2), ("b", 5), ("c", 3), ("d", 9)], true)));
+    let third = answer(&mut scan, asked[1], page(&[("a", 2), ("c", 3), ("d", 4)], true));
+    assert_eq!(done(&scan), None, "the pages differ");
+    answer(&mut scan, third[0], page(&[("a", 2), ("b", 5), ("e", 0)], true));
+    assert_eq!(done(&scan), Some((vec![("a", 2), ("b", 5), ("c", 3), ("d", 9), ("e", 9)], true)));
+    assert_eq!(scan.unconfirmed(), [2, 3], "no owner has a value of e");
 }
 
 #[test]
@@ -77,6 +79,8 @@ fn a_backward_scan_ends_where_the_first_of_its_pages_ends() {
     answer(&mut scan, asked[1], page(&[("c", 1), ("d", 1)], true));
     assert_eq!(done(&scan), None, "that page goes forward");
     answer(&mut scan, asked[1], page(&[("d", 1), ("c", 1)], false));
+    scan.tick(LAST_ANSWERS, &mut Vec::new());
+    assert_eq!(scan.unconfirmed(), [0, 1, 2]);
     assert_eq!(done(&scan), Some((vec![("e", 1), ("d", 1), ("c", 1)], false)));
 }
 
@@ -85,6 +89,7 @@ fn a_scan_returns_only_the_range_that_all_pages_cover() {
     let (mut scan, asked) = start(&ring_of(3, 3, 4), Consistency::Quorum);
     answer(&mut scan, asked[0], page(&[("a", 1), ("b", 1), ("e", 1)], true));
     answer(&mut scan, asked[1], page(&[("b", 2), ("c", 2)], false));
+    scan.tick(LAST_ANSWERS, &mut Vec::new());
     assert_eq!(
         done(&scan),
         Some((vec![("a", 1), ("b", 2), ("c", 2)], false)),
@@ -126,7 +131,7 @@ fn other_owners_are_asked_when_one_does_not_answer() {
     let mut out = Vec::new();
     scan.tick(RETRY, &mut out);
     assert_eq!(out.len(), 2, "both are asked again: {out:?}");
-    answer(&mut scan, asked[1], page(&[], true));
+    answer(&mut scan, asked[1], page(&[("a", 1)], true));
     assert_eq!(done(&scan), Some((vec![("a", 1)], true)));
 }
 

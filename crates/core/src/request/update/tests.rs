@@ -137,7 +137,7 @@ fn a_value_that_expires_before_its_key_is_locked_is_not_renewed() {
     let mut run = Run::of(&ring_of(3, 3, 1), None, Edit::Touch(None));
     let there = Some(Box::new(Record { expires_at_ms: Some(500), ..Record::value(at(5), "mine") }));
     run.stamp(9).answer(A, Answer::Record(there.clone())).answer(A, Answer::Granted(at(9), there.clone()));
-    run.clocks.0 = Time { now_ms: 500, latest_ms: 500 };
+    run.clocks.0 = Time::new(500, 500);
     run.answer(B, Answer::Granted(at(9), there));
     run.answer(A, Answer::Accepted(at(9))).answer(B, Answer::Accepted(at(9)));
     let (record, made) = run.done();

@@ -4,9 +4,10 @@ use super::prepare::Prepare;
 use crate::mutants::{Mutant, planted};
 use crate::record::Version;
 use crate::record::clock::Stamp;
+use crate::record::wall::JUMP_MS;
+use crate::repeat::Window;
 use crate::repeat::fate::{Fate, History};
 use crate::repeat::label::Label;
-use crate::repeat::{REPEAT_WITHIN_MS, Window};
 use crate::request::judge::{Effect, Mutation};
 use crate::ring::layout::Layout;
 use crate::ring::token::Segment;
@@ -101,7 +102,7 @@ impl Windows {
 /// Whether the value of a put has expired sooner than its time to live allows, because its coordinator's time was behind.
 fn has_expired_early(mutation: &Mutation, effect: &Effect, prepare: &Prepare) -> bool {
     let (Mutation::Change(change), Effect::Changed(version, _)) = (mutation, effect) else { return false };
-    change.started_ttl().is_some_and(|ttl| ttl.as_ms() > REPEAT_WITHIN_MS)
+    change.started_ttl().is_some_and(|ttl| ttl.as_ms() > JUMP_MS.unsigned_abs())
         && prepare.evidence.was_found_expired(*version)
         && !planted(Mutant::ReplacedEarlyExpiryAcknowledged)
 }

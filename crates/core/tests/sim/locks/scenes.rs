@@ -1,0 +1,199 @@
+//! One trouble with the clocks at a time, in a ring that has no other faults.
+
+use super::TOLERANCE;
+use crate::client::{Command, Reply, Wish};
+use crate::cluster::Cluster;
+use crate::env::{Index, MS, Micros, SECOND, index_of};
+use crate::faults::{CALMED, Plan};
+use crate::repeats::Repeats;
+use crate::schedule::Schedule;
+use crate::unconfirmed::check;
+use check::rng::Rng;
+use thrifty_core::mutants::Mutant;
+use thrifty_core::record::ttl::Ttl;
+use thrifty_core::record::wall::JUMP_MS;
+use thrifty_core::request::quorum::Consistency;
+use thrifty_core::ring::layout::Replicas;
+
+const KEY: usize = 0;
+
+/// A ring whose members know each other's clocks.
+fn ring(seed: u64, nodes: usize, replicas: u16) -> Result<Cluster, String> {
+    let schedule =
+        Schedule { calm: CALMED.to_vec(), strikes: Some(Vec::new()), ..Schedule::repeating(8 * seed) };
+    let mut ring = Cluster::with_plan(&schedule, false, |plan| Plan {
+        nodes,
+        replicas: Replicas::Count(replicas),
+        keys: vec!["lock".into()],
+        lasting: 0,
+        delay: 300,
+        sync_delay: MS,
+        detect: 2 * SECOND,
+        patience: Default::default(),
+        repeats: Repeats { notes: 1000, breaks: 0, by_clients: 0, older: 0 },
+        ..plan
+    });
+    ring.env.replies_have_time = true;
+    ring.pass(2 * SECOND)?;
+    Ok(ring)
+}
+
+impl Cluster {
+    fn coordinator(&self) -> Index {
+        let layout = self.env.checker.newest().expect("a ring has a layout");
+        index_of(layout.coordinators(layout.segment(&self.env.plan.keys[KEY]))[0])
+    }
+
+    fn begin_write(&mut self, node: Index, wish: Wish, ttl: Micros) -> u64 {
+        let number = self.env.fresh();
+        let ttl = Ttl::from_ms(ttl / MS).ok();
+        let consistency = Consistency::Quorum;
+        self.submit(
+            node,
+            Command { number, key: KEY, wish, ttl, consistency, fallback: false, patience: 2 * SECOND },
+        );
+        number
+    }
+
+    fn is_acknowledged(&mut self, number: u64) -> Result<bool, String> {
+        let until = self.env.now + 3 * SECOND;
+        self.run_until_checking(1, |ring| ring.ended.contains_key(&number) || ring.env.now >= until)?;
+        Ok(self.ended.get(&number) == Some(&Reply::Done))
+    }
+
+    fn writes(&mut self, node: Index, wish: Wish, ttl: Micros) -> Result<bool, String> {
+        let number = self.begin_write(node, wish, ttl);
+        self.is_acknowledged(number)
+    }
+
+    /// Tries to take the lock until that succeeds, and returns when it did.
+    fn take_when_free(&mut self, ttl: Micros, within: Micros) -> Result<Micros, String> {
+        let until = self.env.now + within;
+        while !self.writes(0, Wish::Lock, ttl)? {
+            if self.env.now >= until {
+                return Err("a lock outlasts its time to live".into());
+            }
+            self.pass(100 * MS)?;
+        }
+        Ok(self.env.now)
+    }
+
+    /// Fails if the value that was written at the right time `sent_ms` expires more than `tolerance_ms` too early.
+    fn check_expiry(&self, sent_ms: u64, ttl: Micros, tolerance_ms: u64) -> Result<(), String> {
+        let records = self.running().into_iter().filter_map(|node| self.record_at(node, KEY));
+        let expires_at_ms =
+            records.max_by_key(|record| record.version).and_then(|record| record.expires_at_ms);
+        match (sent_ms + ttl / MS).saturating_sub(expires_at_ms.unwrap_or(0)) {
+            early_ms if early_ms > tolerance_ms => Err(format!("a value expires {early_ms} ms too early")),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// All clocks step while a lock is held. It lasts for its time to live, and on a lone node so does the next one.
+fn step_of_all_clocks(seed: u64, nodes: usize, steps_ms: &[i64]) -> Result<(), String> {
+    const TTL: Micros = 3 * SECOND;
+    let mut ring = ring(seed, nodes, 3)?;
+    let mut luck = Rng::new(seed);
+    let mut taken_at = ring.take_when_free(TTL, 0)?;
+    ring.pass(luck.below(SECOND))?;
+    let step_ms = luck.pick(steps_ms);
+    for node in 0..nodes {
+        ring.set_clock(node, step_ms);
+    }
+    for _ in 0..if nodes == 1 { 2 } else { 1 } {
+        let next_at = ring.take_when_free(TTL, TTL + SECOND)?;
+        if next_at + TOLERANCE < taken_at + TTL {
+            return Err(format!("a step of {step_ms} ms gives a lock a second holder"));
+        }
+        taken_at = next_at;
+    }
+    Ok(())
+}
+
+/// The only owner of a key writes it just after its machine was paused.
+fn pause_of_the_only_owner(seed: u64, wish: Wish) -> Result<(), String> {
+    const TTL: Micros = 60 * SECOND;
+    let mut ring = ring(seed, 3, 1)?;
+    let owner = ring.coordinator();
+    ring.pause_machine(owner, 600_000);
+    // It may not be able to ask the first member that it tries.
+    if seed % 2 == 1 {
+        ring.crash((owner + 1) % 3);
+    }
+    let sent_ms = ring.env.wall_ms(0);
+    if ring.writes(owner, wish, TTL)? {
+        return ring.check_expiry(sent_ms, TTL, TOLERANCE / MS);
+    }
+    if ring.writes(owner, wish, TTL)? { Ok(()) } else { Err("the second attempt fails, too".into()) }
+}
+
+/// The only owner of a key starts with a slow clock, while all other members are down.
+fn lonely_start_with_a_slow_clock(seed: u64, wish: Wish) -> Result<(), String> {
+    const TTL: Micros = 60 * SECOND;
+    let mut ring = ring(seed, 3, 1)?;
+    let owner = ring.coordinator();
+    for node in 0..3 {
+        ring.crash(node);
+    }
+    ring.set_clock(owner, -300_000);
+    ring.restart_later(owner, 10 * MS);
+    ring.pass(Rng::new(seed).range(100 * MS, 8 * SECOND))?;
+    let sent_ms = ring.env.wall_ms(0);
+    if ring.writes(owner, wish, TTL)? { ring.check_expiry(sent_ms, TTL, TOLERANCE / MS) } else { Ok(()) }
+}
+
+/// A coordinator stores a put just after a short pause of its machine, and dies. Another node repeats the put.
+fn repeat_after_a_short_pause(seed: u64) -> Result<(), String> {
+    const TTL: Micros = 60 * SECOND;
+    let mut ring = ring(seed, 3, 3)?;
+    let paused = ring.coordinator();
+    let origin = (paused + 1) % 3;
+    // After a longer pause, the window of the put would be so far ahead that it takes the lock.
+    ring.pause_machine(paused, 1_300);
+    let sent_ms = ring.env.wall_ms(0);
+    let number = ring.begin_write(origin, Wish::Put, TTL);
+    ring.run_until_checking(1, |ring| ring.record_at(origin, KEY).is_some())?;
+    ring.crash(paused);
+    if ring.is_acknowledged(number)? {
+        ring.check_expiry(sent_ms, TTL, JUMP_MS.unsigned_abs())
+    } else {
+        Ok(())
+    }
+}
+
+#[test]
+fn running_time_to_live_follows_the_steady_clock_when_all_clocks_step_ahead() {
+    for nodes in [1, 3] {
+        check(
+            |seed| step_of_all_clocks(seed, nodes, &[2_000, 60_000, 8 * 3_600_000]),
+            Mutant::StepEndsTimesToLive,
+        );
+    }
+}
+
+#[test]
+fn values_of_a_lone_node_go_on_expiring_after_its_clock_was_set_back() {
+    check(|seed| step_of_all_clocks(seed, 1, &[-60_000, -3_000_000]), Mutant::TimeStandsStill);
+}
+
+#[test]
+fn only_owner_acknowledges_no_early_expiry_after_a_pause() {
+    for wish in [Wish::Put, Wish::Lock] {
+        check(|seed| pause_of_the_only_owner(seed, wish), Mutant::NoWitness);
+    }
+}
+
+#[test]
+fn only_owner_acknowledges_no_time_to_live_by_its_own_clock_alone() {
+    for wish in [Wish::Put, Wish::Lock] {
+        check(|seed| lonely_start_with_a_slow_clock(seed, wish), Mutant::UnknownTimeTrusted);
+    }
+}
+
+#[test]
+fn repeat_acknowledges_no_early_expiry_after_a_short_pause() {
+    for mutant in [Mutant::RepeatIgnoresEarlyExpiry, Mutant::RepeatForgetsItsAge] {
+        check(repeat_after_a_short_pause, mutant);
+    }
+}
