@@ -457,7 +457,7 @@ impl Session {
                 return Err("ERR there are no settings to change here".into());
             }
             ("info", sections) => Info::new(sections).reply(&self.client, None),
-            ("time", []) => Reply::time(self.client.store.ring.location().ring_time().now_ms),
+            ("time", []) => Reply::time(self.client.store.ring.location().ring_time().clock_ms()),
             ("wait", [wanted, timeout]) => self.wait(integer(wanted)?, integer(timeout)?)?,
             _ => return Err(wrong_number(name)),
         })
