@@ -287,9 +287,9 @@ impl<W> Outputs<W> {
         }
     }
 
-    pub(super) fn trace(&mut self, traces: &[TraceId], step: impl FnOnce() -> Traced) {
-        if !traces.is_empty() {
-            self.traced.push((traces.to_vec(), step()));
+    pub(super) fn trace(&mut self, traces: &[Option<TraceId>], step: impl FnOnce() -> Traced) {
+        if traces.iter().any(Option::is_some) {
+            self.traced.push((traces.iter().flatten().copied().collect(), step()));
         }
     }
 }

@@ -293,7 +293,7 @@ impl Executor {
     fn has_read<W>(
         &self,
         request: Option<RequestId>,
-        traces: &[TraceId],
+        traces: &[Option<TraceId>],
         read: &mut Read,
         time_ms: Option<u64>,
         cx: &mut Context<W>,

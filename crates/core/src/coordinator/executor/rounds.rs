@@ -50,7 +50,8 @@ pub(super) struct Round {
     pub(super) token: Token,
     /// Its requests, in order. Some may have ended. Only the write of a key that is held may have none.
     pub(super) requests: SmallVec<[RequestId; 1]>,
-    pub(super) traces: Box<[TraceId]>,
+    /// The trace of each of its requests, or nothing if none has one.
+    pub(super) traces: Box<[Option<TraceId>]>,
     pub(super) task: Task,
     /// The latch that it has. A local or optimistic read and a scan have none, and that of a held key is the hold's.
     pub(super) latch: Option<LatchMode>,
@@ -296,14 +297,16 @@ impl Executor {
     /// Adds a round to those in progress, and sends its first questions.
     pub(super) fn run(&mut self, mut round: Box<Round>, cx: &mut Context<impl Waiter>, now: &Now<'_>) {
         round.latest_ms = now.time.latest_ms;
-        let mut traces = Vec::new();
+        let mut is_traced = false;
         for id in &round.requests {
             let pending = &mut cx.requests[*id];
             pending.place = Place::Executor(ExecutorPlace::Round);
             round.stamps = round.stamps.intersect(pending.stamps());
-            traces.extend(pending.request.trace);
+            is_traced |= pending.request.trace.is_some();
         }
-        round.traces = traces.into();
+        if is_traced {
+            round.traces = round.requests.iter().map(|id| cx.requests[*id].request.trace).collect();
+        }
         cx.out.trace(&round.traces, || match round.task {
             Task::OptimisticRead(_) => Traced::OptimisticRead,
             _ => Traced::Began,
@@ -455,7 +458,8 @@ impl Executor {
                         if matches!(ask, Ask::Prepare(_) | Ask::Write(_) | Ask::WriteBack(_)) {
                             self.cleanup.hurry();
                         }
-                        let (ticket, trace) = (Ticket { round: id, epoch }, round.traces.first().copied());
+                        let (ticket, trace) =
+                            (Ticket { round: id, epoch }, round.traces.iter().find_map(|trace| *trace));
                         let annex = match &round.allowance {
                             Some(allowance) if !ask.writes() => &allowance[..],
                             _ => round.task.machine().map_or(&[][..], |machine| machine.annex(ask)),
@@ -611,15 +615,14 @@ impl Executor {
     }
 
     fn write_judged<W>(&mut self, id: RoundId, judged: Judged, cx: &mut Context<W>, now: &Now<'_>) {
-        let Round { requests, traces, task: Task::Update(update), .. } = &mut *self.rounds[id] else {
+        let Round { traces, task: Task::Update(update), .. } = &mut *self.rounds[id] else {
             return;
         };
         let was_judging = update.is_judging();
         update.judged(judged, now.moment, &mut self.actions);
         if let Some(Writing { record, base, renews, now_ms }) = update.writing().filter(|_| was_judging) {
-            let is_traced = |id: &RequestId| cx.requests.get(*id).is_none_or(|it| it.request.trace.is_some());
             cx.out.trace(traces, || {
-                let effects = requests.iter().zip(update.effects()).filter(|(id, _)| is_traced(id));
+                let effects = traces.iter().zip(update.effects()).filter(|(trace, _)| trace.is_some());
                 let earlier =
                     effects.enumerate().filter(|(_, (_, effect))| matches!(effect, Effect::Earlier(_)));
                 let earlier = earlier.map(|(at, _)| at).collect();

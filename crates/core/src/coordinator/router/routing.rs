@@ -153,7 +153,7 @@ impl<W: Waiter> Router<W> {
         if window.is_some_and(|window| !window.is_repeat) {
             route.first_at = Some(to.low());
         }
-        cx.out.trace(request.trace.as_slice(), || Traced::Forwarded(to));
+        cx.out.trace(&[request.trace], || Traced::Forwarded(to));
         let forwarded =
             Forwarded { id, request: request.clone(), window: *window, allowance: *allowance, left };
         cx.out.frame(to).forwards.push(forwarded);
