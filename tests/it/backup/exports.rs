@@ -154,8 +154,7 @@ fn user_gets_nothing_else_from_a_snapshot() {
     let rig = Rig::new();
     let nodes = ring_with_users(&rig);
     let peer = nodes[0].address();
-    let config =
-        ClientConfig { tls: Some(Tls::open(rig.data("first")).unwrap()), ..ClientConfig::default() };
+    let config = ClientConfig { tls: Some(Tls::open(rig.data("first")).unwrap()), ..ClientConfig::default() };
     let client = rig.client_with(std::slice::from_ref(&peer), config);
     let mut store = rig.wait(async { client.store_at(&peer.parse().unwrap()) });
     let own = convert::selection_to(&Selection { prefix: Bytes::new(), is_one_database: true });
