@@ -16,6 +16,7 @@ use crate::core::redis::pubsub::Message;
 use crate::core::redis::pubsub::broadcast::Failure;
 use crate::core::redis::pubsub::channels::Channels;
 use crate::core::redis::reply::{Reply, Version};
+use crate::core::ring::node::Moment;
 use crate::core::ring::users::Level;
 use crate::gateway::offload::{self, processor_time};
 use crate::location::access::Access;
@@ -32,6 +33,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 
 /// The capacity for results that an idle connection keeps.
 const IDLE_RESULTS: usize = 32;
@@ -86,6 +88,9 @@ pub(super) struct Host {
     /// `None` until the client has logged in.
     access: Option<Access>,
     sequence: u64,
+    opened: Instant,
+    /// The time since then, as of the last turn. One reading of the clock serves all requests of a turn.
+    now: Moment,
     /// The requests that are submitted together next.
     calls: Vec<Call>,
     recipient: Arc<Holding<Results>>,
@@ -120,6 +125,8 @@ impl Host {
             client,
             access,
             sequence,
+            opened: Instant::now(),
+            now: Moment::ZERO,
             calls,
             recipient,
             results,
@@ -136,6 +143,7 @@ impl Host {
     /// Submits the requests that may begin. See [`Pipeline::begin`].
     pub(super) fn begin(pipeline: &mut Pipeline<Host>, frees_memory: bool) {
         pipeline.node.calls = Vec::with_capacity(pipeline.new_requests().min(REQUESTS_AT_ONCE));
+        pipeline.node.now = pipeline.node.opened.elapsed();
         pipeline.begin(frees_memory);
         let (mut calls, host) = (take(&mut pipeline.node.calls), &pipeline.node);
         if !calls.is_empty() {
@@ -176,6 +184,7 @@ impl Host {
 
     /// Gives the pipeline what has arrived.
     pub(super) fn take_results(pipeline: &mut Pipeline<Host>) {
+        pipeline.node.now = pipeline.node.opened.elapsed();
         let mut arrived = take(&mut pipeline.node.arrived);
         for (number, result) in &arrived {
             result.iter().for_each(|reply| prefetch(&**reply));
@@ -206,6 +215,10 @@ impl Host {
 impl Node for Host {
     type Listing = Listing;
     type User = Access;
+
+    fn now(&self) -> Moment {
+        self.now
+    }
 
     fn reserve(&self, bytes: usize) -> Result<(), String> {
         self.reservation.reserve(bytes)

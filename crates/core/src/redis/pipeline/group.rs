@@ -10,6 +10,7 @@ use crate::redis::contents::MAX_GROWTH_BYTES;
 use crate::redis::program;
 use crate::redis::undeclared::Undeclared;
 use crate::request::judge::MOST_SENT;
+use crate::ring::node::Moment;
 use crate::ring::token::Token;
 use crate::transaction::{Item, Transaction};
 use bytes::Bytes;
@@ -46,6 +47,8 @@ pub(super) struct Group {
     pub(super) state: State,
     /// The memory that its request has reserved.
     pub(super) reserved: usize,
+    /// When its request began.
+    pub(super) began: Moment,
     /// Set if its request is a transaction.
     pub(super) locking: Option<Box<Locking>>,
 }
@@ -129,6 +132,7 @@ impl Group {
             wave: 0,
             state: State::Queued,
             reserved: 0,
+            began: Moment::ZERO,
             locking: None,
         }
     }

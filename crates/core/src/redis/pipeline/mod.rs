@@ -50,6 +50,7 @@ use crate::coordinator::Request;
 use crate::record::Record;
 use crate::record::wall::Time;
 use crate::request::quorum::Consistency;
+use crate::ring::node::Moment;
 use crate::ring::token::Token;
 use bytes::Bytes;
 use credits::OWN_CREDITS;
@@ -61,7 +62,7 @@ use order::{ReplyQueue, Slot};
 use outbox::Outbox;
 use std::collections::VecDeque;
 use steps::{Arrived, Steps};
-use waiting::{MAX_WAITING, Waiting};
+use waiting::{MAX_WAITING, OUTDATED, Waiting};
 
 /// A command or a `MULTI` with more keys is *large*: it is too much work for a thread that serves other connections.
 pub const MANY_KEYS: usize = 2048;
@@ -71,6 +72,9 @@ pub trait Node {
     /// A command that concerns all keys.
     type Listing;
     type User;
+
+    /// The time of the present [`Pipeline::begin`] or [`Pipeline::ended`], by the steady clock.
+    fn now(&self) -> Moment;
 
     /// Lets the pipeline use so much memory in all.
     fn reserve(&self, bytes: usize) -> Result<(), String>;
@@ -175,6 +179,8 @@ pub struct Pipeline<N: Node> {
     begun: u64,
     /// The groups before this one have their tokens.
     hashed: u64,
+    /// The groups before this one fail instead of beginning, because they have waited for a request that timed out.
+    outdated: u64,
     /// Each with the number of the first group after it.
     barriers: VecDeque<(u64, Barrier<N>)>,
     /// The slot of the listing in progress.
@@ -204,6 +210,7 @@ impl<N: Node> Pipeline<N> {
             outbox,
             begun,
             hashed,
+            outdated: 0,
             barriers,
             listing,
             blocking,
@@ -528,6 +535,11 @@ impl<N: Node> Pipeline<N> {
             return false;
         };
         group.reserved = reserved;
+        group.began = self.node.now();
+        if number < self.outdated {
+            self.answer(number, &mut Replies::Same(Reply::Error(OUTDATED.into())));
+            return true;
+        }
         if group.sum.blocks {
             self.blocking.push(number);
         }

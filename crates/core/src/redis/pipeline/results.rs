@@ -123,6 +123,9 @@ impl<N: Node> Pipeline<N> {
 
     /// Takes the result of [`Node::submit`].
     pub fn ended(&mut self, number: u64, outcome: Outcome) {
+        if matches!(outcome, Outcome::Failed(_) | Outcome::Unknown(_)) {
+            self.note_failure(number);
+        }
         let group = &mut self.grouping.groups[number];
         // Without a value, no reply of a read depends on the time.
         let now_ms = if let Outcome::Done(found) = &outcome { found.now_ms } else { 0 };

@@ -200,6 +200,7 @@ enum Work {
 
 #[derive(Default)]
 struct Simulated {
+    now: Moment,
     store: Store,
     work: Vec<Work>,
     user: &'static str,
@@ -228,6 +229,10 @@ impl Simulated {
 impl Node for Simulated {
     type Listing = ();
     type User = &'static str;
+
+    fn now(&self) -> Moment {
+        self.now
+    }
 
     fn reserve(&self, bytes: usize) -> Result<(), String> {
         if self.lacks_memory || self.memory.is_some_and(|most| bytes > most) {

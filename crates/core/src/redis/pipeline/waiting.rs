@@ -4,7 +4,8 @@
 //! with one of its keys. Once it has begun, the coordinator keeps the order of its keys. Later requests pass those that
 //! wait.
 //!
-//! A command counts as ended even if it has failed. Redis goes on after an error, too.
+//! A command counts as ended even if it has failed. Redis goes on after an error, too. But after a timeout, the commands
+//! that have not begun fail as well. Their client may have given up and written newer values, which they would undo.
 
 use super::group::{Group, State};
 use super::limits::REQUESTS_AT_ONCE;
@@ -18,10 +19,17 @@ use crate::quick::QuickMap;
 use bytes::Bytes;
 use smallvec::SmallVec;
 use std::ops::Range;
+use std::time::Duration;
 
 /// With so many waiting requests, a connection parses no further commands. That is a full set of requests for each
 /// stage that waits, and bounds the work of looking at them after each result.
 pub(super) const MAX_WAITING: usize = AWAITED_STAGES * REQUESTS_AT_ONCE;
+
+/// A request that fails after this time has timed out. That is half of the timeout, for which it may wait in a queue.
+const TIMED_OUT_AFTER: Duration = Duration::from_secs(1);
+
+pub(super) const OUTDATED: &str =
+    "TRYAGAIN this command has waited for an earlier one that timed out; nothing was done: send it again";
 
 /// The commands that must have ended before the request of a group begins.
 pub(super) struct Wait {
@@ -164,6 +172,14 @@ impl<N: Node> Pipeline<N> {
     #[inline]
     pub(super) fn is_wait_over(&mut self, number: u64) -> bool {
         self.waiting.is_over(number, &self.grouping.groups[number], &self.replies.slots)
+    }
+
+    /// The request of this group has failed. If it has timed out, so do all that have arrived and not begun.
+    pub(super) fn note_failure(&mut self, number: u64) {
+        let took = self.node.now().saturating_sub(self.grouping.groups[number].began);
+        if took >= TIMED_OUT_AFTER {
+            self.outdated = self.hashed;
+        }
     }
 
     /// Lets a new group wait if it has to. Returns whether it does.

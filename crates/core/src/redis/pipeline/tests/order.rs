@@ -192,6 +192,23 @@ fn request_begins_after_the_one_before_it_has_failed() {
 }
 
 #[test]
+fn commands_that_have_waited_for_a_timeout_fail_with_it() {
+    for sent in
+        ["SET a 1; SET b 1; MULTI SET c 1, SET d 1; EVAL b", "SET a 1; DEL b; DEL c; INCR d; EVAL b; DEL e"]
+    {
+        let mut connection = Connection::new();
+        connection.take(parsed(sent));
+        connection.pipeline.node.work.clear();
+        connection.pipeline.node.now += Moment::from_secs(2);
+        connection.pipeline.ended(0, Outcome::Unknown("UNKNOWN".into()));
+        connection.begin(false);
+        assert_eq!(connection.round_trips(), "", "{sent}");
+        connection.take(parsed("SET b 2"));
+        assert_eq!(connection.round_trips(), "b");
+    }
+}
+
+#[test]
 fn script_does_not_run_again_ahead_of_an_earlier_command_that_waits() {
     let mut connection = Connection::new();
     let script = Sent::Script { source: "SET a 1".into(), keys: vec!["b"], declares: true };
