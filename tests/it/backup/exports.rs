@@ -58,7 +58,10 @@ fn resumed_export_keeps_its_moment_or_begins_again() {
     fill(&rig, &peer, "a");
     interrupt();
     fill(&rig, &peer, "b");
-    assert!(rig.tool("storectl", &export).silent().contains("of them earlier"));
+    // It shows its progress if it takes a few seconds.
+    let resumed = rig.tool("storectl", &export);
+    assert!(resumed.stderr.lines().all(|line| line.contains(" keys, ")), "{resumed:?}");
+    assert!(resumed.ok().contains("of them earlier"));
     assert_only(&fs::read_to_string(rig.data("all")).unwrap(), "a");
 
     interrupt();

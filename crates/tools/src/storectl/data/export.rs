@@ -133,7 +133,7 @@ impl Export {
     /// Writes the values of one moment. If that fails and the user allows it, a scan continues after the last key.
     async fn read(&self, nodes: &RemoteNodes<'_>, wanted: &Wanted, writer: &mut Writer) -> Result<(), Stop> {
         if wanted.consistency == Consistency::One {
-            return scan(nodes, wanted, writer).await;
+            return scan(nodes, wanted, &self.care, writer).await;
         }
         let why = match (self.fallback(), writer.continues_scan()) {
             (Fallback::Scan, true) => "it continues a scan".into(),
@@ -154,15 +154,20 @@ impl Export {
         };
         let warning = "this export is not of one moment, so it may have a part of a transaction";
         notice(TOOL, &format!("warning: {warning}: {why}"));
-        scan(nodes, wanted, writer).await
+        scan(nodes, wanted, &self.care, writer).await
     }
 }
 
 /// Writes the keys after the last one, each as it is when its turn comes.
-async fn scan(nodes: &RemoteNodes<'_>, wanted: &Wanted, writer: &mut Writer) -> Result<(), Stop> {
+async fn scan(
+    nodes: &RemoteNodes<'_>,
+    wanted: &Wanted,
+    care: &Care,
+    writer: &mut Writer,
+) -> Result<(), Stop> {
     let mut scan = nodes.scan(writer.page_token());
     while let Some(found) = next(&mut scan, wanted.retry_for, |why| writer.show(Some(why))).await {
-        let found = found.map_err(|error| writer.stopped(error.into()))?;
+        let found = found.map_err(|error| writer.stopped(care.listing_failure(error)))?;
         writer.add_scanned(found)?;
     }
     Ok(())

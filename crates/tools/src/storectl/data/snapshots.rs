@@ -67,7 +67,7 @@ impl<'a> RemoteNodes<'a> {
         if self.selection.is_one_database { scan } else { scan.all_databases() }
     }
 
-    /// The failure of a command that has got no snapshots. It names a scan only if the ring would allow one.
+    /// The failure of a command that has got no snapshots. It names a scan, unless the tool may not read the keys.
     pub(super) async fn failure(&self, what: &str, why: &Refused) -> Failure {
         let how = match why {
             Refused::ForNow(_) => "Try again later",
