@@ -158,8 +158,38 @@ fn removing_a_user_grants_nothing() {
     assert!(run("admin", "user rm client").ok().contains("may do nothing"));
     run("client", "get secret").fails(3, &["may not read any key"]);
 
-    node.stop();
+    node.kill();
     let _open = rig.node("1", &at, &[&options[..], &["--gate-all-keys"]].concat());
     ready(&gate);
     is(&get(&gate, "/secret"), 200, "4711");
+}
+
+#[test]
+#[ignore = "gate"]
+fn restore_keeps_the_gates_closed_and_gives_a_ring_without_tls_only_the_keys() {
+    let rig = Rig::new();
+    certify(&rig, "certs");
+    let run = |at: &str, command: &str| {
+        let line = format!("--peer {at} {command}");
+        rig.tool("storectl", &Vec::from_iter(line.split(' ')))
+    };
+    let old = lone_node(&rig);
+    for command in
+        ["put a apple", "user add jobs --right read", "backup with", "user rm jobs", "backup without"]
+    {
+        run(&old.address(), &format!("--tls certs/admin {command}")).ok();
+    }
+
+    let gate = rig.at(8000);
+    let options = ["--tls", "certs/node", "--bootstrap", "--gate", &format!("velour={gate}")];
+    let new = rig.node("2", &rig.any_port(), &options);
+    ready(&gate);
+    run(&new.address(), "--tls certs/admin restore without").ok();
+    assert_eq!(get(&gate, "/a").status, 403);
+
+    let mut open = rig.node("3", &rig.any_port(), &["--bootstrap"]);
+    open.says("started ring");
+    let restored = run(&open.address(), "restore with");
+    assert!(restored.code == Some(4) && restored.stderr.contains("but not the users"), "{restored:?}");
+    assert_eq!(run(&open.address(), "get a").ok(), "apple");
 }

@@ -138,7 +138,7 @@ impl UsersStep {
     pub fn of(saved: Option<&Users>, found: &Users, uses_tls: bool) -> Self {
         // A ring without users may have removed them, and their tokens must stay invalid.
         let is_new = found.revision == 0;
-        if is_new && saved.is_some_and(|saved| !saved.all.is_empty()) {
+        if is_new && uses_tls && saved.is_some_and(Users::are_in_force) {
             return UsersStep::Restore;
         }
         let may_have_been_limited = saved.is_none_or(|saved| saved.all.contains_key(CERTIFIED));
@@ -341,6 +341,12 @@ mod tests {
         assert_eq!(UsersStep::of(Some(&limited), &users(1, &["web"]), true), UsersStep::Refuse);
         assert_eq!(UsersStep::of(None, &limited, true), UsersStep::Keep);
         assert_eq!(UsersStep::of(None, &new, false), UsersStep::Keep);
+        assert_eq!(UsersStep::of(Some(&limited), &new, false), UsersStep::Keep);
+        assert_eq!(
+            UsersStep::of(Some(&users(2, &[])), &new, true),
+            UsersStep::Restore,
+            "its gates were closed"
+        );
         assert_eq!(UsersStep::of(Some(&new), &new, true), UsersStep::Keep);
     }
 }

@@ -351,7 +351,7 @@ pub(crate) async fn change(
         if users == before {
             return Ok(());
         }
-        users.revision += 1;
+        users.revision = before.revision + 1;
         let new = convert::users_to(&users);
         let request = || timed(SetUsersRequest { users: Some(new.clone()) });
         match ask_any(client, async |mut node| node.set_users(request()).await).await {

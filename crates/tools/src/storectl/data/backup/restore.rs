@@ -165,7 +165,12 @@ impl Restore {
             cli::print(restoring.stored)?;
         }
         self.report(outcome, &client.layout().name)?;
-        all_valid(checked.invalid, "restored")
+        all_valid(checked.invalid, "restored")?;
+        let layout = client.layout();
+        if checked.origin.rings.iter().any(|ring| layout.continues(*ring)) {
+            return Ok(());
+        }
+        users::must_have_tls(checked.users.as_ref(), uses_tls)
     }
 
     /// Says where the ring of this name differs from the backup.

@@ -47,7 +47,7 @@ pub(super) async fn restore(client: &Client, saved: Option<&Users>, uses_tls: bo
                 TOOL,
                 "the backup has no users, because it was made without the permission to read them",
             ),
-            (_, Some(saved)) if saved.all.is_empty() || saved.all == found.all => {}
+            (_, Some(saved)) if saved.all.is_empty() || saved.all == found.all || !uses_tls => {}
             (_, Some(_)) => {
                 notice(TOOL, "the ring has had users already, so those in the backup are left out")
             }
@@ -59,12 +59,24 @@ pub(super) async fn restore(client: &Client, saved: Option<&Users>, uses_tls: bo
     })
 }
 
+/// Fails if the users of a backup are left out, because the ring can have none without TLS.
+pub(super) fn must_have_tls(saved: Option<&Users>, uses_tls: bool) -> Result<(), Failure> {
+    if uses_tls || saved.is_none_or(|saved| saved.all.is_empty()) {
+        return Ok(());
+    }
+    let message = "the keys are restored, but not the users, because this ring doesn't use TLS: everybody who reaches \
+        it may use all keys. To get the users, too, start its nodes with --tls, and run the same command again";
+    Err(Failure::new(Exit::Conflict, message))
+}
+
 async fn replace(client: &Client, found: &Users, saved: &Users) -> Result<(), Failure> {
     let edit = |current: &mut Users| {
         if current != found && current.all != saved.all {
             return Err(Failure::new(Exit::Conflict, "they have just changed: run the same command again"));
         }
         current.all.clone_from(&saved.all);
+        // Also a table without any user is in force.
+        current.revision = current.revision.max(1);
         Ok(())
     };
     user::change(client, edit).await?;
