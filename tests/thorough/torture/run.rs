@@ -476,7 +476,7 @@ impl Run<'_> {
         let reinstalled = self.ring.used().nth(1).unwrap();
         let (address, segments) = (reinstalled.address.clone(), self.client.layout().segments.get());
         reinstalled.wipe();
-        reinstalled.start_with(&["--bootstrap", &format!("--segments={segments}")]);
+        reinstalled.start_with(&["--bootstrap", "--allow-second-ring", &format!("--segments={segments}")]);
         self.rig.settled_at(&[address]);
         self.backups.begin(&self.ring, true);
         let begun = Instant::now();
