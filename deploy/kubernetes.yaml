@@ -53,7 +53,7 @@ metadata:
   name: thrifty
   annotations:
     # By this, the chart knows whether an upgrade restarts the pods.
-    checksum/pod: "699cb5498eef6d762b49cb595541c3f1e57cf718ab721efe951eb724266b1e6e"
+    checksum/pod: "b5597a3735d7aa9dac1f63adbde7fa2219e0f5593e9faf4936f2f2fceace9734"
 spec:
   replicas: 3
   serviceName: thrifty
