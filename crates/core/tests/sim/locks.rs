@@ -167,8 +167,12 @@ impl Cluster {
 
     /// What a running node has stored under a key.
     pub(crate) fn record_at(&self, index: Index, key: usize) -> Option<Record> {
+        self.record_of(index, &self.env.plan.keys[key])
+    }
+
+    /// The same for any key.
+    fn record_of(&self, index: Index, key: &[u8]) -> Option<Record> {
         let process = self.seats[index].process.as_ref()?;
-        let key = &self.env.plan.keys[key];
         let slot = process.layout().slot(process.id, process.layout().segment(key))?;
         process.disk.engine.get(slot, key).ok()?
     }

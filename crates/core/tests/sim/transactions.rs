@@ -26,6 +26,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use thrifty_core::coordinator::{Failure, Limit, Operation, Request, Scanning, Submitted};
+use thrifty_core::record::ttl::Ttl;
 use thrifty_core::record::{Record, Version, is_reserved};
 use thrifty_core::request::change::{Change, Condition, Edit};
 use thrifty_core::request::question::{Direction, Stretch};
@@ -367,6 +368,18 @@ impl Cluster {
         let owners = layout.coordinators(layout.segment(&request.key));
         let node = if request.coordinate_here { index_of(env.rng.pick(&owners)) } else { node };
         self.submit_deal(id, node, (request, patience), asked, (reads, writes));
+    }
+
+    /// Sends a transaction that puts the first account with a time to live. Returns its number.
+    pub(crate) fn send_expiring_deal(&mut self, node: Index, ttl: Ttl, is_internal: bool) -> u64 {
+        let id = self.env.fresh();
+        let edit = Edit::Put { value: id.to_string().into(), content_type: String::new(), ttl: Some(ttl) };
+        let transaction = Transaction::of(vec![(account(0), Item::Change(Change { condition: None, edit }))]);
+        let operation = Operation::Transact(Arc::new(transaction.as_if_internal(is_internal)));
+        let request = Request::new(Bytes::new(), operation, Consistency::Quorum);
+        let writes = vec![(0, Some(id))];
+        self.submit_deal(id, node, (request, 2 * SECOND), Asked::Gets(Vec::new()), (Vec::new(), writes));
+        id
     }
 
     fn submit_deal(

@@ -13,6 +13,7 @@
 use super::latches::LatchMode;
 use super::results::{done, ended, expired, looked};
 use super::rounds::{Round, Task};
+use super::witness::{TimeReading, Witness};
 use super::{Executor, ExecutorPlace};
 use crate::coordinator::context::{Context, Event, Place, ReplyTo};
 use crate::coordinator::{Excess, Failure, Now, Operation, Reply, Request, RequestId, RequestKind, Waiter};
@@ -74,6 +75,8 @@ struct Hold {
     /// The ring and the epoch at which the key was locked.
     ring: RingId,
     epoch: Epoch,
+    /// The time then. The leader has evaluated the transaction after it.
+    locked_at: TimeReading,
     writing: Option<Writing>,
 }
 
@@ -93,6 +96,8 @@ struct HeldWrite {
     writing: Writing,
     /// Whether a full disk refuses it.
     adds_value: bool,
+    /// Whether it has a new expiry, which this node has computed as the leader.
+    starts_ttl: bool,
     /// The step that it carries out; `None` if this node ends the hold by itself.
     request: Option<RequestId>,
 }
@@ -295,6 +300,7 @@ impl Executor {
             new: None,
             ring: cx.layout.ring,
             epoch: cx.layout.epoch,
+            locked_at: TimeReading::of(now),
             writing: None,
         };
         let fits = self.holds.admit(attempt, id, hold.bytes(), cx);
@@ -354,8 +360,21 @@ impl Executor {
         let adds_value = is_large
             || (matches!(&**step, Step::Propose(new) | Step::Commit(new) if new.value.is_some())
                 && !is_internal(key));
+        let starts_ttl = match &**step {
+            Step::Propose(new) | Step::Commit(new)
+                if matches!(cx.requests[id].reply_to, ReplyTo::Lead { .. }) =>
+            {
+                new.expires_at_ms.is_some() && new.expires_at_ms != self.holds.keys[&token].old.expires_at_ms
+            }
+            _ => false,
+        };
         self.holds.renew(attempt, now.moment);
-        self.write_held(token, HeldWrite { record, writing, adds_value, request: Some(id) }, cx, now);
+        self.write_held(
+            token,
+            HeldWrite { record, writing, adds_value, starts_ttl, request: Some(id) },
+            cx,
+            now,
+        );
     }
 
     /// Carries out a [`Step::Keep`].
@@ -475,12 +494,13 @@ impl Executor {
             Some(_) if planted(Mutant::SilenceTakenAsAbort) => replacement(&hold.old),
             Some(_) => return self.end_hold(token, false, cx, now.moment),
         };
-        let write = HeldWrite { record, writing: Writing::Last, adds_value: false, request: None };
+        let write =
+            HeldWrite { record, writing: Writing::Last, adds_value: false, starts_ttl: false, request: None };
         self.write_held(token, write, cx, now);
     }
 
     fn write_held(&mut self, token: Token, write: HeldWrite, cx: &mut Context<impl Waiter>, now: &Now<'_>) {
-        let HeldWrite { record, writing, adds_value, request } = write;
+        let HeldWrite { record, writing, adds_value, starts_ttl, request } = write;
         let Some(hold) = self.holds.keys.get_mut(&token) else { return };
         let (layout, segment) = (cx.layout.clone(), cx.layout.segments.segment(token));
         let mut may_be_collected =
@@ -509,7 +529,10 @@ impl Executor {
         write.observe(&cx.owners(terms, now));
         let mut round = Round::new(hold.key.clone(), token, Task::Held(write), terms, now.moment);
         round.requests.extend(request);
-        self.run(round, cx, now);
+        let id = self.run(round, cx, now);
+        if starts_ttl {
+            self.rounds[id].call_witness(id, cx, now);
+        }
     }
 
     /// Goes on with a hold whose write has ended.
@@ -518,6 +541,7 @@ impl Executor {
         token: Token,
         request: Option<RequestId>,
         write: &Write,
+        witness: Witness,
         cx: &mut Context<impl Waiter>,
         now: &Now<'_>,
     ) {
@@ -525,13 +549,16 @@ impl Executor {
         let Some(hold) = self.holds.keys.get_mut(&token) else { return };
         let (version, attempt) = (hold.old.version, hold.attempt);
         let value_bytes = hold.bytes();
+        let may_expire_early = witness.doubts(hold.locked_at, now);
         match hold.writing.take() {
             Some(Writing::Intent) if self.holds.is_aborted(attempt) => self.give_up(token, cx, now),
             Some(Writing::Intent) if result.is_ok() => {}
             _ => self.end_hold(token, result.is_ok(), cx, now.moment),
         }
-        if let Some(id) = request {
-            cx.end(id, result.map(|_| Box::new(Reply { value_bytes, ..stepped(version, cx) })));
+        let Some(id) = request else { return };
+        match result {
+            Ok(_) if may_expire_early => cx.end(id, Err(Failure::ExpiresEarly)),
+            result => cx.end(id, result.map(|_| Box::new(Reply { value_bytes, ..stepped(version, cx) }))),
         }
     }
 

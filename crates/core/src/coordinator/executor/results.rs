@@ -172,7 +172,7 @@ impl Executor {
                 if matches!(write.outcome(), Some(Outcome::Done(..))) {
                     cx.grace.wrote(now.moment.saturating_sub(round.since), now.moment);
                 }
-                self.has_written_held(round.token, first, write, cx, now);
+                self.has_written_held(round.token, first, write, round.witness, cx, now);
                 self.queues.written(&round.key, false, cx, now);
             }
             Task::Update(_) => self.has_updated(&round, cx, now),

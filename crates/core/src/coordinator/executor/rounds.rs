@@ -7,7 +7,7 @@
 
 use super::latches::LatchMode;
 use super::repeats::StampRange;
-use super::witness::{self, Witness};
+use super::witness::{self, TimeReading, Witness};
 use super::{Executor, ExecutorPlace};
 use crate::coordinator::context::{Context, Decision, Event, Place, ReplyTo, STALL};
 use crate::coordinator::{
@@ -18,7 +18,6 @@ use crate::mutants::{Mutant, planted};
 use crate::prefetch::{boxed, prefetch};
 use crate::record::Version;
 use crate::record::intent::{AttemptId, is_decision};
-use crate::record::wall::JUMP_MS;
 use crate::repeat::label::Label;
 use crate::request::judge::{Effect, Judged, Judging};
 use crate::request::machine::{Action, Machine, Terms};
@@ -135,8 +134,11 @@ impl Round {
 
     /// Whether the ring's time has turned out to be far later than the node thought when it began.
     pub(super) fn began_behind(&self, now: &Now<'_>) -> bool {
-        let took_ms = now.moment.saturating_sub(self.since).as_millis() as u64;
-        now.time.latest_ms > self.latest_ms.saturating_add(took_ms + JUMP_MS.unsigned_abs())
+        self.began_at().was_behind(now)
+    }
+
+    pub(super) fn began_at(&self) -> TimeReading {
+        TimeReading { at: self.since, latest_ms: self.latest_ms }
     }
 
     /// What it waits for.
@@ -295,7 +297,12 @@ impl Executor {
     }
 
     /// Adds a round to those in progress, and sends its first questions.
-    pub(super) fn run(&mut self, mut round: Box<Round>, cx: &mut Context<impl Waiter>, now: &Now<'_>) {
+    pub(super) fn run(
+        &mut self,
+        mut round: Box<Round>,
+        cx: &mut Context<impl Waiter>,
+        now: &Now<'_>,
+    ) -> RoundId {
         round.latest_ms = now.time.latest_ms;
         let mut is_traced = false;
         for id in &round.requests {
@@ -313,6 +320,7 @@ impl Executor {
         });
         let id = self.rounds.insert(round);
         self.perform(id, cx, now);
+        id
     }
 
     /// Raises the clock, because the next version of this node has to be newer than those in the answers of other owners.

@@ -4,6 +4,9 @@
 //! A write of a key with one owner gets none. So while its disk syncs, that owner asks another member, the *witness*,
 //! and the round ends only after a reply. The question has the epoch 0, which a replica refuses without a look.
 //!
+//! The leader of a transaction is in the same position if it is the only owner of the keys. So it asks while it writes an
+//! intent or a commit that starts a time to live.
+//!
 //! If no other member is up, the node relies on the clocks that it has heard before. If it has heard none since its
 //! start, its own clock may be slow, and the outcome is unknown.
 
@@ -11,12 +14,32 @@ use super::rounds::Round;
 use crate::coordinator::context::Context;
 use crate::coordinator::{Now, RoundId, Ticket};
 use crate::mutants::{Mutant, planted};
+use crate::record::wall::JUMP_MS;
 use crate::request::question::Ask;
-use crate::ring::node::{Liveness, NodeId};
+use crate::ring::node::{Liveness, Moment, NodeId};
 use crate::ring::token::Epoch;
 
 /// The epoch of the questions to a witness. No layout has it.
 pub(super) const EPOCH: Epoch = 0;
+
+/// The upper bound of the ring's time, as this node has known it at some moment.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct TimeReading {
+    pub(super) at: Moment,
+    pub(super) latest_ms: u64,
+}
+
+impl TimeReading {
+    pub(super) fn of(now: &Now<'_>) -> Self {
+        TimeReading { at: now.moment, latest_ms: now.time.latest_ms }
+    }
+
+    /// Whether the ring's time has since turned out to be far later.
+    pub(super) fn was_behind(self, now: &Now<'_>) -> bool {
+        let passed_ms = now.moment.saturating_sub(self.at).as_millis() as u64;
+        now.time.latest_ms > self.latest_ms.saturating_add(passed_ms + JUMP_MS.unsigned_abs())
+    }
+}
 
 /// Whether another member has confirmed the time at which a round has started a time to live.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -29,6 +52,17 @@ pub(super) enum Witness {
     Confirmed,
     /// No member has replied in time, or the node knows no clock but its own.
     Unconfirmed,
+}
+
+impl Witness {
+    /// Whether a time to live may have started too early, if it was computed at the time of this reading or later.
+    pub(super) fn doubts(self, reading: TimeReading, now: &Now<'_>) -> bool {
+        match self {
+            Witness::Needless => false,
+            Witness::Confirmed => reading.was_behind(now),
+            Witness::Awaited(_) | Witness::Unconfirmed => true,
+        }
+    }
 }
 
 impl Round {
@@ -69,10 +103,6 @@ impl Round {
 
     /// Whether the round had to confirm the start of a time to live, and that may have been too early.
     pub(super) fn lacks_witness(&self, now: &Now<'_>) -> bool {
-        match self.witness {
-            Witness::Needless => false,
-            Witness::Confirmed => self.began_behind(now),
-            Witness::Awaited(_) | Witness::Unconfirmed => true,
-        }
+        self.witness.doubts(self.began_at(), now)
     }
 }

@@ -253,6 +253,11 @@ impl Attempt {
                 self.begin(Stage::Write, (0..self.locks.len()).filter(|at| Some(*at) != commits));
             }
             (Stage::Write, _) => self.begin(Stage::Commit, self.commits),
+            // It has committed, but the client must not rely on its time to live.
+            (Stage::Commit, Some(Failed { why: why @ Failure::ExpiresEarly, .. })) => {
+                out.push(Next::reply(Err(why)));
+                return false;
+            }
             (Stage::Commit, Some(failure)) => {
                 self.failure = Some(failure);
                 self.begin(Stage::Verify, self.commits);

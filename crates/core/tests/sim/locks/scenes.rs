@@ -7,6 +7,7 @@ use crate::env::{Index, MS, Micros, SECOND, index_of};
 use crate::faults::{CALMED, Plan};
 use crate::repeats::Repeats;
 use crate::schedule::Schedule;
+use crate::transactions::account;
 use crate::unconfirmed::check;
 use check::rng::Rng;
 use thrifty_core::mutants::Mutant;
@@ -128,6 +129,28 @@ fn pause_of_the_only_owner(seed: u64, wish: Wish) -> Result<(), String> {
     if ring.writes(owner, wish, TTL)? { Ok(()) } else { Err("the second attempt fails, too".into()) }
 }
 
+/// The same with a transaction. One of a client begins again by itself, and an internal one may end as unknown.
+fn transaction_after_a_pause_of_the_only_owner(seed: u64, is_internal: bool) -> Result<(), String> {
+    const TTL_MS: u64 = 60_000;
+    let mut ring = ring(seed, 3, 1)?;
+    let key = account(0);
+    let layout = ring.env.checker.newest().expect("a ring has a layout");
+    let owner = index_of(layout.coordinators(layout.segment(&key))[0]);
+    ring.pause_machine(owner, 600_000);
+    let sent_ms = ring.env.wall_ms(0);
+    let number = ring.send_expiring_deal(owner, Ttl::from_ms(TTL_MS).expect("it is short"), is_internal);
+    if !ring.is_acknowledged(number)? {
+        return if is_internal { Ok(()) } else { Err("the transaction fails".into()) };
+    }
+    // Its intent is replaced after the reply.
+    ring.pass(SECOND)?;
+    let expires_at_ms = ring.record_of(owner, &key).and_then(|record| record.expires_at_ms);
+    match expires_at_ms {
+        Some(at_ms) if at_ms + TOLERANCE / MS >= sent_ms + TTL_MS => Ok(()),
+        _ => Err(format!("a value of {sent_ms} expires at {expires_at_ms:?}")),
+    }
+}
+
 /// The only owner of a key starts with a slow clock, while all other members are down.
 fn lonely_start_with_a_slow_clock(seed: u64, wish: Wish) -> Result<(), String> {
     const TTL: Micros = 60 * SECOND;
@@ -181,6 +204,13 @@ fn values_of_a_lone_node_go_on_expiring_after_its_clock_was_set_back() {
 fn only_owner_acknowledges_no_early_expiry_after_a_pause() {
     for wish in [Wish::Put, Wish::Lock] {
         check(|seed| pause_of_the_only_owner(seed, wish), Mutant::NoWitness);
+    }
+}
+
+#[test]
+fn transaction_at_the_only_owner_acknowledges_no_early_expiry_after_a_pause() {
+    for is_internal in [false, true] {
+        check(|seed| transaction_after_a_pause_of_the_only_owner(seed, is_internal), Mutant::NoWitness);
     }
 }
 
