@@ -524,7 +524,7 @@ impl Location {
 
     /// A new connection to another node.
     pub(crate) fn connect(&self, address: &Address) -> crate::wire::channel::Channel {
-        crate::wire::channel::lazy_for_nodes(address, self.tls(), Default::default())
+        crate::wire::channel::lazy_for_nodes(address, self.tls())
     }
 
     /// The installed layout; `None` until this node is a member of a ring.

@@ -129,7 +129,7 @@ impl Peers {
         }
         let channel = match is_small {
             true => channel::lazy_with_small_packets(address, self.tls.as_ref()),
-            false => channel::lazy_for_nodes(address, self.tls.as_ref(), Default::default()),
+            false => channel::lazy_for_nodes(address, self.tls.as_ref()),
         };
         channels.insert(address.clone(), (channel.clone(), is_small));
         channel
@@ -144,7 +144,7 @@ impl Peers {
     /// connection of gossip, so the call gets one of its own.
     fn channel_for_layout(&self, address: &Address) -> Channel {
         if self.apart().contains(address) {
-            channel::lazy_for_nodes(address, self.tls.as_ref(), Default::default())
+            channel::lazy_for_nodes(address, self.tls.as_ref())
         } else {
             self.channel(address)
         }

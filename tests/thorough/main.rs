@@ -17,6 +17,8 @@ mod at_once;
 mod clocks;
 mod comes_back;
 mod copies;
+#[cfg(target_os = "linux")]
+mod cut_off;
 mod damage;
 #[cfg(target_os = "linux")]
 mod discover;

@@ -194,11 +194,22 @@ pub fn lazy(address: &Address, tls: Option<&Tls>) -> Channel {
     lazy_to(endpoint(LARGE_WINDOWS, OF_REQUESTS, address), tls, Received::default(), NO_OPTIONS)
 }
 
-/// The same from one node to another. It notices that its connection is dead only during a call. Its answers count
-/// in `received`.
+/// The same from one node to another. It notices that its connection is dead only during a call.
 #[cfg(feature = "location")]
-pub fn lazy_for_nodes(address: &Address, tls: Option<&Tls>, received: Received) -> Channel {
-    lazy_to(endpoint_of_node(address), tls, received, NO_OPTIONS)
+pub fn lazy_for_nodes(address: &Address, tls: Option<&Tls>) -> Channel {
+    lazy_to(endpoint_of_node(address), tls, Received::default(), NO_OPTIONS)
+}
+
+/// The same as one of these `connections`, which can be reset. Its answers count in `received`.
+#[cfg(feature = "store")]
+pub fn lazy_resettable(
+    address: &Address,
+    tls: Option<&Tls>,
+    connections: crate::reset::Connections,
+    received: Received,
+) -> Channel {
+    let endpoint = endpoint_of_node(address).executor(connections);
+    lazy_to(endpoint, tls, received, crate::reset::discard_on_close)
 }
 
 /// The same with packets of at most 1,280 bytes in both directions, the smallest MTU of IPv6.

@@ -41,6 +41,8 @@ pub mod pipe;
 pub mod probe;
 pub mod progress;
 pub mod race;
+#[cfg(feature = "store")]
+pub mod reset;
 pub mod ring_header;
 pub mod status;
 pub mod text;

@@ -7,6 +7,7 @@ use crate::core::ring::node::NodeId;
 use crate::wire::channel;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::sync::Arc;
 use tokio::time::{Instant, timeout};
@@ -39,7 +40,20 @@ impl Links {
                     signs.extend(probes.into_iter().map(|probe| self.sign_of(probe)));
                 }
             }
+            let was_cut_off = interruptions.cut().is_some();
             interruptions.set_minority(contact.minority());
+            if !was_cut_off && let Some(minority) = contact.minority() {
+                self.reset_links_beyond(minority);
+            }
+        }
+    }
+
+    /// Discards the writes that wait in the links. Their clients go to other nodes now, and may write newer values there.
+    fn reset_links_beyond(&self, minority: &BTreeSet<NodeId>) {
+        for (id, peer) in self.peers.lock().iter() {
+            if !minority.contains(id) {
+                peer.connections.reset();
+            }
         }
     }
 

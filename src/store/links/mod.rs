@@ -42,6 +42,7 @@ use crate::wire::channel::{self, Channel};
 use crate::wire::convert::{self, Malformed, id_bytes};
 use crate::wire::pipe::{FRAME_BYTES, Frames, Outcomes, Pipe, PipePair, Protocol, Unanswered};
 use crate::wire::progress::Received;
+use crate::wire::reset::Connections;
 use crate::wire::store::question::Ask;
 use crate::wire::store::store_peer_service_client::StorePeerServiceClient;
 use crate::wire::store::{self as pb, LinkHello, LinkRequest, LinkResponse, answer};
@@ -234,6 +235,8 @@ struct Peer {
     pipes: PipePair<Link>,
     /// What these pipes have received.
     received: Received,
+    /// Their connections.
+    connections: Connections,
     /// For the polls of watches. A node of version 0.1.0 closes the link on which it gets one.
     polls: PipePair<Link>,
     probes: PipePair<Link>,
@@ -497,9 +500,15 @@ impl Links {
     ) -> Option<T> {
         let location = self.ring.location();
         let (address, ring) = (location.address_of(to)?, location.layout()?.ring);
-        let new = || {
-            let (pipes, received, polls, probes) = Default::default();
-            Peer { address: address.clone(), ring, pipes, received, polls, probes, pages: None }
+        let new = || Peer {
+            address: address.clone(),
+            ring,
+            pipes: PipePair::default(),
+            received: Received::default(),
+            connections: Connections::default(),
+            polls: PipePair::default(),
+            probes: PipePair::default(),
+            pages: None,
         };
         let mut peers = self.peers.lock();
         let peer = peers.entry(to).or_insert_with(new);
@@ -507,8 +516,10 @@ impl Links {
             *peer = new();
         }
         let received = peer.received.clone();
-        let open =
-            || self.open(to, ring, channel::lazy_for_nodes(&address, location.tls(), received.clone()));
+        let connections = peer.connections.clone();
+        let connect =
+            || channel::lazy_resettable(&address, location.tls(), connections.clone(), received.clone());
+        let open = || self.open(to, ring, connect());
         Some(use_peer(peer, &open))
     }
 

@@ -10,7 +10,6 @@ use crate::core::ring::probes::{AGAIN, PROBE_BYTES, PROBE_TIMEOUT, Probe};
 use crate::location::clocks::ASK_FOR;
 use crate::wire::channel;
 use crate::wire::pipe::{Outcomes, PendingAnswer, Unanswered};
-use crate::wire::progress::Received;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::try_join_all;
@@ -96,7 +95,7 @@ impl Links {
         asking: Asking,
     ) -> PendingAnswer<Link> {
         let Peer { probes, address, ring, .. } = peer;
-        let connect = || channel::lazy_for_nodes(address, self.ring.location().tls(), Received::default());
+        let connect = || channel::lazy_for_nodes(address, self.ring.location().tls());
         probes.ask(asking, || self.open(to, *ring, connect()))
     }
 

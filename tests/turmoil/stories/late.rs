@@ -45,8 +45,12 @@ fn late_write_does_not_replace_a_newer_one(unreached: &'static [usize], is_repea
         unreached.iter().for_each(|node| turmoil::release(name(1), name(*node)));
         rig.settled(&nodes).await;
         // This follows the late write on its link, and then waits for the key's turn.
-        let mut cut_off = connect(1).await;
-        assert_eq!(insist(&mut cut_off, &["SETNX", key, "other"]).await, Reply::Integer(0));
+        let setnx = [vec![command(&[b"SETNX", key, b"other"])]];
+        until("the cut has ended", async || match exchange(&mut connect(1).await, &setnx).await {
+            Ok(replies) if replies == [Reply::Integer(0)] => Ok(()),
+            outcome => Err(format!("{outcome:?}")),
+        })
+        .await;
         assert_eq!(insist(&mut other, &["GET", key]).await, text("new"));
     });
 }

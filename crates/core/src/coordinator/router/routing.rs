@@ -113,6 +113,10 @@ impl<W: Waiter> Router<W> {
     /// Gives a request to its next candidate. After the last one, it is routed again a little later.
     pub(super) fn try_next(&mut self, id: RequestId, local: &mut Local<'_, W>, now: &Now<'_>) {
         let pending = &mut local.cx.requests[id];
+        if pending.away_at().is_some() && pending.is_waiter_gone() {
+            // Its client may have written a newer value while the last candidate had the request.
+            return self.end(id, Err(Failure::Late), local, now);
+        }
         if pending.is_repeat() {
             // A result doesn't name its attempt, so no node gets two at once.
             let Route { untried, first_at, .. } = &mut pending.router.route;
