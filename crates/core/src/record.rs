@@ -178,7 +178,7 @@ impl Record {
     }
 
     /// The size of its value.
-    pub(crate) fn value_bytes(&self) -> usize {
+    pub fn value_bytes(&self) -> usize {
         self.value.as_ref().map_or(0, Bytes::len)
     }
 

@@ -37,7 +37,7 @@ mod invariants;
 mod leader;
 mod messages;
 mod request;
-pub(crate) mod round_robin;
+pub mod round_robin;
 mod router;
 mod waits;
 

@@ -182,12 +182,7 @@ impl Request {
 
     /// The same for a key whose token is known.
     #[inline]
-    pub(crate) fn with_token(
-        key: Bytes,
-        token: Token,
-        operation: Operation,
-        consistency: Consistency,
-    ) -> Self {
+    pub fn with_token(key: Bytes, token: Token, operation: Operation, consistency: Consistency) -> Self {
         let (fallback_to_one, coordinate_here) = (false, false);
         Request {
             key,
@@ -371,7 +366,7 @@ impl Reply {
     }
 
     /// The reply to a get at QUORUM that has found the value of this record.
-    pub(crate) fn of_value(record: Record, epoch: Epoch) -> Self {
+    pub fn of_value(record: Record, epoch: Epoch) -> Self {
         let reply = Reply::new(RequestKind::Get, record.shown_version(), Consistency::Quorum, epoch);
         let Record { value, content_type, expires_at_ms, .. } = record;
         Reply { value: value.unwrap_or_default(), content_type, expires_at_ms, ..reply }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 /// See the module's documentation.
 #[derive(Debug)]
-pub(crate) struct RoundRobin<T> {
+pub struct RoundRobin<T> {
     /// What waits, by the ids of the clients. No queue is empty.
     queues: BTreeMap<u64, VecDeque<T>>,
     /// It is the turn of the first client from this id on.
@@ -22,7 +22,8 @@ impl<T> RoundRobin<T> {
         self.queues.is_empty()
     }
 
-    pub(crate) fn push_back(&mut self, client: u64, item: T) {
+    /// Adds an item behind the others of its client.
+    pub fn push_back(&mut self, client: u64, item: T) {
         self.queues.entry(client).or_default().push_back(item);
     }
 
@@ -32,7 +33,7 @@ impl<T> RoundRobin<T> {
     }
 
     /// Takes the next item if it `may_begin`. Otherwise its client keeps its turn.
-    pub(crate) fn pop_if(&mut self, may_begin: impl FnOnce(&T) -> bool) -> Option<T> {
+    pub fn pop_if(&mut self, may_begin: impl FnOnce(&T) -> bool) -> Option<T> {
         let (&client, queue) = self.queues.range(self.next_client..).chain(&self.queues).next()?;
         self.next_client = client;
         if !may_begin(queue.front()?) {

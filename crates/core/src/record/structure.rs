@@ -11,7 +11,7 @@ use bytes::Bytes;
 use std::cmp::Ordering;
 
 /// The first byte. It is no digit, so no structure is a number.
-pub(crate) const FORMAT: u8 = 1;
+pub const FORMAT: u8 = 1;
 
 /// The type of a structure.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -67,7 +67,7 @@ impl<'a> Entry<'a> {
 
     /// Takes an entry from the beginning of `rest`.
     #[inline]
-    pub(crate) fn decode(kind: Kind, rest: &mut &'a [u8]) -> Option<Self> {
+    pub fn decode(kind: Kind, rest: &mut &'a [u8]) -> Option<Self> {
         let mut entry = Entry::named(take_text(rest)?);
         match kind {
             Kind::Hash => entry.value = take_text(rest)?,
@@ -80,7 +80,8 @@ impl<'a> Entry<'a> {
         Some(entry)
     }
 
-    pub(crate) fn encode(&self, kind: Kind, out: &mut Vec<u8>) {
+    /// Appends it to the value of a structure of this kind.
+    pub fn encode(&self, kind: Kind, out: &mut Vec<u8>) {
         put_text(self.name, out);
         match kind {
             Kind::Hash => put_text(self.value, out),
@@ -90,7 +91,7 @@ impl<'a> Entry<'a> {
     }
 
     /// The length of its encoded form.
-    pub(crate) fn bytes(&self, kind: Kind) -> usize {
+    pub fn bytes(&self, kind: Kind) -> usize {
         let of_text = |text: &[u8]| text.len().max(1).ilog2() as usize / 7 + 1 + text.len();
         match kind {
             Kind::Hash => of_text(self.name) + of_text(self.value),
@@ -147,7 +148,7 @@ impl<'a> Structure<'a> {
 }
 
 /// See [`Structure::sort`].
-pub(crate) fn order(kind: Kind, a: &Entry<'_>, b: &Entry<'_>) -> Ordering {
+pub fn order(kind: Kind, a: &Entry<'_>, b: &Entry<'_>) -> Ordering {
     match kind {
         Kind::Hash => Ordering::Equal,
         Kind::Set => (a.name.len(), a.name).cmp(&(b.name.len(), b.name)),

@@ -19,7 +19,7 @@ impl Token {
     }
 
     /// The tokens of these keys. From three short keys on, it is quicker to hash them together.
-    pub(crate) fn of_each<'a>(mut keys: impl Iterator<Item = &'a [u8]>) -> SmallVec<[Token; LANES]> {
+    pub fn of_each<'a>(mut keys: impl Iterator<Item = &'a [u8]>) -> SmallVec<[Token; LANES]> {
         let (mut tokens, mut next) = (SmallVec::with_capacity(keys.size_hint().0), [&[][..]; LANES]);
         loop {
             let count = next.iter_mut().zip(&mut keys).map(|(place, key)| *place = key).count();

@@ -50,6 +50,10 @@ pub const MAX_READ_BYTES: usize = 32 << 20;
 /// The same if it may write. Even a new expiry needs the value.
 pub const MAX_USED_BYTES: usize = 256 << 20;
 
+/// The most bytes that one program adds to the values of its keys. It is twice what its commands can carry, but a short
+/// command can make a large value.
+pub const MAX_GROWTH_BYTES: usize = 64 << 20;
+
 /// The most bytes of values that the gets of a transaction return. They have to fit into one message.
 pub const MAX_RETURNED_BYTES: usize = (4 << 20) - (64 << 10);
 
@@ -224,7 +228,8 @@ impl Transaction {
         self.number
     }
 
-    pub(crate) fn program(&self) -> Option<&Bytes> {
+    /// Its program, if it has one.
+    pub fn program(&self) -> Option<&Bytes> {
         self.program.as_ref()
     }
 
