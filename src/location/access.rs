@@ -10,14 +10,14 @@ use super::Location;
 use crate::core::accounts::{Account, Purpose};
 use crate::core::coordinator::Client;
 use crate::core::record::database::OTHER_DATABASES;
-#[cfg(feature = "store")]
-use crate::core::redis::pubsub::channels::Channels;
 use crate::core::ring::users::{CERTIFIED, Level, TokenHash, User};
 use crate::wire::bearer::BearerToken;
 use crate::wire::status;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::net::SocketAddr;
 use std::sync::Arc;
+#[cfg(feature = "store")]
+use thrifty_redis::pubsub::channels::Channels;
 use tonic::{Code, Status};
 
 /// The sender of a request, and its rights. Cheap to clone.

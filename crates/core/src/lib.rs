@@ -23,10 +23,9 @@
 //! | [`backup`] | how all nodes take snapshots of one moment, and what a backup reads from them |
 //! | [`watch`] | which changes a watch reports, and from where its client can continue |
 //! | [`group`] | which worker holds which shard, and when a lease has ended |
-//! | `redis` | what the commands of Redis do with keys and channels, and which node a Sentinel names |
 //!
 //! Cargo and Clippy enforce the rules above: the crate depends on nothing that does I/O, and `clippy.toml` lists the
-//! disallowed methods and types, which only this crate denies.
+//! disallowed methods and types.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 pub mod accounts;
@@ -40,9 +39,6 @@ pub mod prefetch;
 #[doc(hidden)]
 pub mod quick;
 pub mod record;
-#[cfg(feature = "redis")]
-#[doc(hidden)]
-pub mod redis;
 pub mod repeat;
 pub mod replica;
 pub mod request;

@@ -12,7 +12,6 @@ use crate::cli::setting::{List, name, path, replicas, yes};
 use crate::cli::{self, command_line, duration, hosts, listen, variables};
 use crate::core::record::clock::{ACCEPT_AHEAD, MOST_ACCEPT_AHEAD};
 use crate::core::record::ttl::Ttl;
-use crate::core::redis::sentinel;
 use crate::core::ring::layout::{Kind, MAX_NAME_BYTES, MAX_WEIGHT, Replicas};
 use crate::core::ring::names::Name;
 use crate::core::ring::node::{Address, ShortId};
@@ -30,6 +29,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
+use thrifty_redis::sentinel;
 
 /// New nodes ask at most this many others at a time.
 const MAX_EXPECTED: i64 = 64;

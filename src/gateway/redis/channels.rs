@@ -3,17 +3,17 @@
 use super::Client;
 use super::listing::MAX_PATTERN_BYTES;
 use crate::core::record::MAX_VALUE_BYTES;
-use crate::core::redis::commands::wrong_number;
-use crate::core::redis::pattern::Pattern;
-use crate::core::redis::pubsub::keyspace;
-use crate::core::redis::pubsub::subscriptions::{Topic, Wanted};
-use crate::core::redis::reply::Reply;
 use crate::core::ring::users::Level;
 use crate::gateway::offload;
 use crate::location::access::Access;
 use crate::store::error::StoreError;
 use bytes::Bytes;
 use std::collections::BTreeSet;
+use thrifty_redis::commands::wrong_number;
+use thrifty_redis::pattern::Pattern;
+use thrifty_redis::pubsub::keyspace;
+use thrifty_redis::pubsub::subscriptions::{Topic, Wanted};
+use thrifty_redis::reply::Reply;
 
 /// A subcommand with its arguments.
 #[derive(Clone, Debug)]

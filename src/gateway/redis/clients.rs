@@ -1,8 +1,6 @@
 //! `CLIENT LIST` and `CLIENT INFO`: the connections of Redis that this node has.
 
 use crate::core::record::database::Database;
-use crate::core::redis::commands::SYNTAX;
-use crate::core::redis::reply::{Reply, Version};
 use crate::location::access::Access;
 use crate::wire::budget::Budget;
 use bytes::Bytes;
@@ -10,6 +8,8 @@ use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
+use thrifty_redis::commands::SYNTAX;
+use thrifty_redis::reply::{Reply, Version};
 use tokio::time::Instant;
 
 /// What others can see of a connection.

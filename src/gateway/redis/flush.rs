@@ -3,7 +3,6 @@
 use super::host;
 use crate::core::coordinator::Operation;
 use crate::core::record::database::{Database, OTHER_DATABASES};
-use crate::core::redis::reply::Reply;
 use crate::core::request::change::{Change, Edit};
 use crate::core::request::quorum::Consistency;
 use crate::core::ring::token::Segment;
@@ -17,6 +16,7 @@ use bytes::Bytes;
 use futures_util::TryStreamExt;
 use futures_util::future::join_all;
 use std::time::Duration;
+use thrifty_redis::reply::Reply;
 use tokio::time::Instant;
 
 /// How many keys are deleted at the same time.

@@ -8,13 +8,13 @@ use super::keyspace::{KeyCounter, Keys};
 use super::listing::MAX_PATTERN_BYTES;
 use crate::core::coordinator::SLOW;
 use crate::core::record::database::Database;
-use crate::core::redis::pattern::Pattern;
-use crate::core::redis::pubsub::keyspace;
-use crate::core::redis::reply::Reply;
 use crate::location::access::Access;
 use crate::wire::MOST_SLOW;
 use bytes::Bytes;
 use std::sync::atomic::{AtomicU64, Ordering};
+use thrifty_redis::pattern::Pattern;
+use thrifty_redis::pubsub::keyspace;
+use thrifty_redis::reply::Reply;
 use tokio::time::Instant;
 
 /// The version of Redis whose commands these are. Some clients only work with a recent one.

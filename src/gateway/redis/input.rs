@@ -4,9 +4,9 @@
 //! connections only for a while, and never for memory that only further commands of its own could free.
 
 use super::output::DELIVERY;
-use crate::core::redis::resp::Rest;
 use crate::wire::arrival::{ARRIVAL, renews_timeout};
 use std::time::Duration;
+use thrifty_redis::resp::Rest;
 use tokio::time::Instant;
 
 /// How long a connection waits for the memory of others while it keeps some. They may be waiting for that, too.

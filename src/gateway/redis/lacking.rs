@@ -1,8 +1,8 @@
 //! Finds what clients have asked for in vain, because thrifty lacks it. `storectl doctor` shows that.
 
-use crate::core::redis::multi::WOULD_SPLIT;
-use crate::core::redis::pubsub::keyspace;
-use crate::core::redis::script::lacked_command;
+use thrifty_redis::multi::WOULD_SPLIT;
+use thrifty_redis::pubsub::keyspace;
+use thrifty_redis::script::lacked_command;
 
 /// Longer names are no commands, and may be a user's data.
 const MAX_NAME_BYTES: usize = 24;

@@ -9,11 +9,6 @@ use super::info::Info;
 use super::{Client, channels, sentinel};
 use crate::core::record::database::Database;
 use crate::core::record::{MAX_KEY_BYTES, Record};
-use crate::core::redis::action::type_name;
-use crate::core::redis::commands::{Arguments, SYNTAX};
-use crate::core::redis::multi::Item;
-use crate::core::redis::pattern::Pattern;
-use crate::core::redis::reply::Reply;
 use crate::core::ring::layout::Layout;
 use crate::core::ring::token::{Segment, Token};
 use crate::gateway::offload;
@@ -28,6 +23,11 @@ use futures_util::TryStreamExt;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
+use thrifty_redis::action::type_name;
+use thrifty_redis::commands::{Arguments, SYNTAX};
+use thrifty_redis::multi::Item;
+use thrifty_redis::pattern::Pattern;
+use thrifty_redis::reply::Reply;
 use tokio::time::Instant;
 
 /// The longest pattern: the longest key, with each byte escaped.

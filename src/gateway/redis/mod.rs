@@ -46,9 +46,6 @@ pub(crate) use connection::serve;
 pub(crate) use inline::is_redis;
 pub(crate) use program::interpreter;
 
-use crate::core::redis::pipeline::Credits;
-use crate::core::redis::program::MAX_PROGRAM_BYTES;
-use crate::core::redis::resp::MAX_COMMAND_BYTES;
 use crate::core::ring::protocol::TRANSACTIONS;
 use crate::location::access::Access;
 use crate::location::interruptions::Period;
@@ -63,6 +60,9 @@ use script::{Compiling, Scripts};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
+use thrifty_redis::pipeline::Credits;
+use thrifty_redis::program::MAX_PROGRAM_BYTES;
+use thrifty_redis::resp::MAX_COMMAND_BYTES;
 use tonic::Status;
 
 /// How long a request may take, once it may begin.

@@ -1,9 +1,9 @@
 //! The commands that this node knows.
 
 use super::Client;
-use crate::core::redis::commands::{COMMANDS, Known, left_out};
-use crate::core::redis::reply::Reply;
 use bytes::Bytes;
+use thrifty_redis::commands::{COMMANDS, Known, left_out};
+use thrifty_redis::reply::Reply;
 
 /// The most names in `COMMAND INFO`, whose reply is a hundred times as large. Redis has fewer commands.
 const MAX_NAMES: usize = 1000;

@@ -4,12 +4,12 @@
 //! while replies wait here. They count against its memory. When that is full, and the client sends more and
 //! still reads nothing, further commands are refused. Otherwise both ends would wait for each other.
 
-use crate::core::redis::reply::{Reply, Version};
 use bytes::BytesMut;
 use futures_util::FutureExt;
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind};
 use std::time::Duration;
+use thrifty_redis::reply::{Reply, Version};
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::time::{Instant, timeout_at};
 

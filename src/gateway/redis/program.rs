@@ -1,4 +1,4 @@
-//! Runs [programs](crate::core::redis::program). A program for one key runs on its coordinator. That of a transaction
+//! Runs [programs](thrifty_redis::program). A program for one key runs on its coordinator. That of a transaction
 //! runs on the node that has the client.
 //!
 //! **Time.** The first program of a judging always runs, and its scripts may use the full limits. The others get
@@ -16,11 +16,6 @@ use super::TIMEOUT;
 use super::script::{RUNNER, run_quickly};
 use crate::core::record::Record;
 use crate::core::record::wall::Time;
-use crate::core::redis::action::{Action, Workspace};
-use crate::core::redis::commands::Part;
-use crate::core::redis::contents::Contents;
-use crate::core::redis::number::Random;
-use crate::core::redis::program::{Ended, Running, UNKNOWN_COMMAND, WITH_SCRIPTS, failed};
 use crate::core::request::judge::{Judged, Judging, Ran};
 use crate::core::transaction::{self, Program};
 use crate::gateway::offload::{self, INLINE_WORK, KEY_WORK, SLICE};
@@ -30,6 +25,11 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use thrifty_redis::action::{Action, Workspace};
+use thrifty_redis::commands::Part;
+use thrifty_redis::contents::Contents;
+use thrifty_redis::number::Random;
+use thrifty_redis::program::{Ended, Running, UNKNOWN_COMMAND, WITH_SCRIPTS, failed};
 
 /// See the module's documentation.
 const OTHERS: Duration = Duration::from_millis(20);
@@ -201,9 +201,9 @@ fn run_slice(mut running: Running, first: Part) -> Result<Running, String> {
 mod tests {
     use super::*;
     use crate::core::record::{MAX_VALUE_BYTES, Version};
-    use crate::core::redis::reply::{Reply, encode_command};
     use crate::core::request::judge::{Effect, Mutation};
     use bytes::BytesMut;
+    use thrifty_redis::reply::{Reply, encode_command};
 
     /// A program for the key `k`. Each word is an argument.
     fn program(commands: &[&str]) -> Bytes {
@@ -242,7 +242,7 @@ mod tests {
     fn commands_without_scripts_are_judged_at_once_and_fail_by_themselves() {
         let commands = program(&["INCR k", "EXPIRE k 5", "APPEND k x", "INCR k", "PTTL k", "GET k"]);
         let (replies, value) = judged("1", &[commands]).now_or_never().unwrap();
-        let error = Reply::Error(crate::core::redis::number::NOT_AN_INTEGER.into());
+        let error = Reply::Error(thrifty_redis::number::NOT_AN_INTEGER.into());
         let [two, one, left] = [2, 1, 5_000].map(Reply::Integer);
         assert_eq!(replies, [[two.clone(), one, two, error, left, Reply::text("2x")]]);
         assert_eq!(value, Some("2x".into()));

@@ -1,5 +1,5 @@
 //! Lua scripts, as clients use them for locks and rate limits. A script works on the keys that it declares, and
-//! on those that an earlier run has [missed](crate::core::redis::undeclared).
+//! on those that an earlier run has [missed](thrifty_redis::undeclared).
 //!
 //! It is a part of a [program](super::program), so it runs while they are locked. It may run more than once, and
 //! only the last run counts.
@@ -25,9 +25,6 @@ mod values;
 pub(super) use cache::{Compiling, Scripts};
 pub(super) use runner::RUNNER;
 
-use crate::core::redis::contents::Contents;
-use crate::core::redis::reply::Reply;
-use crate::core::redis::script::Script;
 use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use bytes::Bytes;
 use failure::{Failure, TOO_LARGE, TOO_LONG};
@@ -36,6 +33,9 @@ use mlua::debug::DebugEvent;
 use mlua::{FromLuaMulti, Function, HookTriggers, Lua, LuaOptions, LuaString, StdLib, Table, Value, VmState};
 use parking_lot::Mutex;
 use std::sync::Arc;
+use thrifty_redis::contents::Contents;
+use thrifty_redis::reply::Reply;
+use thrifty_redis::script::Script;
 
 /// The number of instructions between two checks of the clock. One of them may copy megabytes.
 const CHECK_EVERY: u32 = 100;

@@ -2,9 +2,6 @@
 //! has replicas.
 
 use super::Client;
-use crate::core::redis::commands::wrong_number;
-use crate::core::redis::reply::Reply;
-use crate::core::redis::sentinel::{DOWN_AFTER, MAX_NAME_BYTES, is_name};
 use crate::core::request::quorum::majority;
 use crate::core::ring::layout::{Layout, Standing};
 use crate::core::ring::node::{Address, NodeId};
@@ -13,6 +10,9 @@ use crate::store::redis::place;
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use std::collections::BTreeSet;
+use thrifty_redis::commands::wrong_number;
+use thrifty_redis::reply::Reply;
+use thrifty_redis::sentinel::{DOWN_AFTER, MAX_NAME_BYTES, is_name};
 
 /// The name in the examples of most clients.
 const USUAL_NAME: &str = "mymaster";

@@ -5,12 +5,12 @@
 
 use crate::core::coordinator::SLOW;
 use crate::core::record::database::Database;
-use crate::core::redis::reply::Reply;
 use crate::core::ring::users::Level;
 use crate::location::access::Access;
 use crate::store::traffic::{Traffic, visible};
 use crate::wire::store::SlowRequest;
 use bytes::Bytes;
+use thrifty_redis::reply::Reply;
 use thrifty_report::words;
 
 /// How many entries a client gets if it names no number.

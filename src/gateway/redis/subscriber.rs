@@ -6,11 +6,6 @@
 
 use super::{Client, sentinel};
 use crate::core::accounts::Purpose;
-use crate::core::redis::pattern::Pattern;
-use crate::core::redis::pubsub::channels::{check_name, is_of_sentinel, no_permission};
-use crate::core::redis::pubsub::keyspace;
-use crate::core::redis::pubsub::subscriptions::Topic;
-use crate::core::redis::reply::Reply;
 use crate::core::ring::users::Level;
 use crate::core::watch::Event;
 use crate::core::watch::hint::Scope;
@@ -26,6 +21,11 @@ use futures_util::{StreamExt, TryStreamExt};
 use std::collections::{BTreeMap, VecDeque};
 use std::task::{Context, Poll};
 use std::time::Duration;
+use thrifty_redis::pattern::Pattern;
+use thrifty_redis::pubsub::channels::{check_name, is_of_sentinel, no_permission};
+use thrifty_redis::pubsub::keyspace;
+use thrifty_redis::pubsub::subscriptions::Topic;
+use thrifty_redis::reply::Reply;
 use tokio::time::timeout;
 use tokio_stream::StreamMap;
 

@@ -5,7 +5,6 @@ use super::{Forward, Said, steps};
 use crate::core::coordinator::{Declined, Excess, Failure, Operation, Reply, Request, RequestKind, Wait};
 use crate::core::record::clock::Stamp;
 use crate::core::record::{Record, Version};
-use crate::core::redis::program::is_unreadable;
 use crate::core::request::change::Unmet;
 use crate::core::request::question::Answer;
 use crate::core::ring::node::NodeId;
@@ -19,6 +18,7 @@ use crate::wire::store::{self as pb};
 use crate::wire::texts;
 use bytes::Bytes;
 use std::time::Duration;
+use thrifty_redis::program::is_unreadable;
 use tonic::Code;
 
 /// The answer of another node's replica. An invalid one becomes [`Answer::Silence`], also if it has a stamp later than

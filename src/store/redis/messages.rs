@@ -1,12 +1,12 @@
 //! Converts the questions of pub/sub and of Sentinel from and to protobuf.
 
-use crate::core::redis::pubsub::Message;
-use crate::core::redis::pubsub::broadcast::{Ack, Gap, Push};
-use crate::core::redis::pubsub::subscriptions::Wanted;
-use crate::core::redis::sentinel::Health;
 use crate::wire::convert::{Malformed, id_bytes, node_id};
 use crate::wire::store as pb;
 use crate::wire::store::redis_question::Ask;
+use thrifty_redis::pubsub::Message;
+use thrifty_redis::pubsub::broadcast::{Ack, Gap, Push};
+use thrifty_redis::pubsub::subscriptions::Wanted;
+use thrifty_redis::sentinel::Health;
 
 pub(super) fn push(pb::Push { stream, first, messages, gaps: all }: pb::Push) -> Result<Push, Malformed> {
     let messages =

@@ -20,7 +20,6 @@ pub(crate) use subscribers::Unread;
 use super::links::Links;
 use super::owner::Owner;
 use super::ring::Ring;
-use crate::core::redis::pubsub::subscriptions::Wanted;
 use crate::core::ring::node::NodeId;
 use crate::wire::budget::Budget;
 use crate::wire::convert::Malformed;
@@ -29,6 +28,7 @@ use crate::wire::store::redis_question::Ask;
 use pubsub::PubSub;
 use sentinel::Sentinel;
 use std::sync::Arc;
+use thrifty_redis::pubsub::subscriptions::Wanted;
 
 /// See the module's documentation.
 pub(crate) struct Redis {

@@ -2,9 +2,6 @@
 
 use super::messages;
 use super::subscribers::{Subscribers, Unread};
-use crate::core::redis::pubsub::Message;
-use crate::core::redis::pubsub::broadcast::{Ack, Broadcast, Failure, Push, Subscribers as _, TIMEOUT};
-use crate::core::redis::pubsub::subscriptions::{Topic, Wanted};
 use crate::core::request::quorum::majority;
 use crate::core::ring::node::{Moment, NodeId};
 use crate::location::access::Access;
@@ -25,6 +22,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
+use thrifty_redis::pubsub::Message;
+use thrifty_redis::pubsub::broadcast::{Ack, Broadcast, Failure, Push, Subscribers as _, TIMEOUT};
+use thrifty_redis::pubsub::subscriptions::{Topic, Wanted};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout_at};
 

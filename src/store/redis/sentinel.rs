@@ -1,8 +1,7 @@
-//! Drives the core's [Sentinel](crate::core::redis::sentinel): sends its checks, and announces what it finds.
+//! Drives the core's [Sentinel](thrifty_redis::sentinel): sends its checks, and announces what it finds.
 
 use super::messages;
 use super::pubsub::PubSub;
-use crate::core::redis::sentinel::{self, Action, CHECK_TIMEOUT, Failures, Fitness, Health, Now, TICK};
 use crate::core::ring::layout::Layout;
 use crate::core::ring::node::{Address, Liveness, NodeId};
 use crate::store::error::StoreError;
@@ -18,6 +17,7 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
+use thrifty_redis::sentinel::{self, Action, CHECK_TIMEOUT, Failures, Fitness, Health, Now, TICK};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout_at};
 

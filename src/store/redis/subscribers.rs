@@ -4,11 +4,6 @@
 //! left, the subscriber that is furthest behind is disconnected.
 
 use crate::core::accounts::Purpose;
-use crate::core::redis::pattern::Pattern;
-use crate::core::redis::pubsub::Message;
-use crate::core::redis::pubsub::broadcast::{self, Missed};
-use crate::core::redis::pubsub::channels::Channels;
-use crate::core::redis::pubsub::subscriptions::{Subscriptions, Topic};
 use crate::core::ring::users::Level;
 use crate::location::access::Access;
 use crate::wire::MAX_CONNECTION_BYTES;
@@ -18,6 +13,11 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
+use thrifty_redis::pattern::Pattern;
+use thrifty_redis::pubsub::Message;
+use thrifty_redis::pubsub::broadcast::{self, Missed};
+use thrifty_redis::pubsub::channels::Channels;
+use thrifty_redis::pubsub::subscriptions::{Subscriptions, Topic};
 use tokio::time::Instant;
 use tonic::Status;
 

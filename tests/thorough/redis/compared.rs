@@ -17,7 +17,7 @@ use crate::rig::{Rig, setting};
 use bytes::Bytes;
 use redis::{Value, pipe};
 use thrifty::core::record::database::Database;
-use thrifty::core::redis::commands::Known;
+use thrifty_redis::commands::Known;
 
 /// The steps of one seed.
 const STEPS: usize = 300;

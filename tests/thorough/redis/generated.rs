@@ -6,7 +6,7 @@
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, IteratorRandom};
 use rand::{RngExt, SeedableRng};
-use thrifty::core::redis::commands::Known;
+use thrifty_redis::commands::Known;
 
 /// A name and its arguments.
 pub(super) type Command = Vec<String>;

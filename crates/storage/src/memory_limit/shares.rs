@@ -12,8 +12,7 @@ use std::sync::LazyLock;
 use thrifty_core::accounts::MAX_CONNECTION_BYTES;
 use thrifty_core::coordinator::MemoryLimits;
 use thrifty_core::record::MAX_VALUE_BYTES;
-use thrifty_core::redis::contents::MAX_GROWTH_BYTES;
-use thrifty_core::transaction::MAX_USED_BYTES;
+use thrifty_core::transaction::{MAX_GROWTH_BYTES, MAX_USED_BYTES};
 
 /// From this limit on, all shares in bytes have their full size.
 const AMPLE: u64 = 2 << 30;

@@ -1,7 +1,6 @@
 use super::super::interpreter;
 use super::super::output::DELIVERY;
 use super::*;
-use crate::core::redis::pipeline::{Loan, REQUESTS_AT_ONCE};
 use crate::core::ring::layout::Kind;
 use crate::core::ring::node::NodeId;
 use crate::core::testing::ring_of;
@@ -16,6 +15,7 @@ use crate::wire::arrival::ARRIVAL;
 use crate::wire::budget::Budget;
 use futures_util::FutureExt;
 use std::sync::Arc;
+use thrifty_redis::pipeline::{Loan, REQUESTS_AT_ONCE};
 use tokio::task::JoinSet;
 
 /// The only member of a ring without transactions. It runs programs.

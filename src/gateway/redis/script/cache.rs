@@ -5,9 +5,6 @@
 use super::shebang::{self, Flags};
 use super::{check, sha1_hex};
 use crate::core::record::database::Database;
-use crate::core::redis::commands::{Command, wrong_number};
-use crate::core::redis::reply::Reply;
-use crate::core::redis::script::Script;
 use crate::gateway::offload::processor_time;
 use crate::store;
 use crate::store::redis::Remembered;
@@ -15,6 +12,9 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use std::time::{Duration, Instant};
+use thrifty_redis::commands::{Command, wrong_number};
+use thrifty_redis::reply::Reply;
+use thrifty_redis::script::Script;
 
 /// `SCRIPT LOAD` compiles on the task of its connection, and one of this many parts of the time may go to that.
 const COMPILING_SHARE: u32 = 20;

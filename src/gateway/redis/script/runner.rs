@@ -2,13 +2,13 @@
 
 use super::limits::{FULL, QUICK, Queues};
 use super::{exceeds_limits, run};
-use crate::core::redis::contents::Contents;
-use crate::core::redis::reply::Reply;
-use crate::core::redis::script::Script;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::{Arc, LazyLock, Weak};
+use thrifty_redis::contents::Contents;
+use thrifty_redis::reply::Reply;
+use thrifty_redis::script::Script;
 use tokio::sync::OwnedMutexGuard;
 
 /// Shares the processors among the scripts of this process.

@@ -2,11 +2,11 @@
 
 use super::failure::Failure;
 use super::limits::Budget;
-use crate::core::redis::number::score_text;
-use crate::core::redis::reply::{DEEPEST, Reply};
 use crate::wire::MAX_MESSAGE_BYTES;
 use bytes::Bytes;
 use mlua::{Lua, Table, Value};
+use thrifty_redis::number::score_text;
+use thrifty_redis::reply::{DEEPEST, Reply};
 
 /// The argument of a command, if the value is a string or a number.
 pub(super) fn argument(value: &Value) -> Option<Bytes> {

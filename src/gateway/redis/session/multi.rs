@@ -2,13 +2,13 @@
 
 use super::{Queued, Session, TOO_LARGE, Transaction, WATCHED};
 use crate::core::record::database::Database;
-use crate::core::redis::multi::{self, Item, WOULD_SPLIT};
-use crate::core::redis::number::integer;
-use crate::core::redis::script::Script;
 use crate::gateway::redis::listing::Listing;
 use crate::store::requests::failures::NO_TRANSACTIONS;
 use bytes::Bytes;
 use std::collections::BTreeSet;
+use thrifty_redis::multi::{self, Item, WOULD_SPLIT};
+use thrifty_redis::number::integer;
+use thrifty_redis::script::Script;
 
 /// Some short commands have long replies, which `EXEC` makes all at once. A transaction has at most so many of them.
 const MAX_REPORTS: usize = 100;

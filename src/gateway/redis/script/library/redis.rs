@@ -3,10 +3,10 @@
 use super::super::failure::Failure;
 use super::super::{Run, sha1_hex, values};
 use super::log;
-use crate::core::redis::reply::Reply;
 use crate::gateway::redis::info::LIKE_REDIS;
 use crate::wire::MAX_MESSAGE_BYTES;
 use mlua::{Lua, MultiValue, Table, Value};
+use thrifty_redis::reply::Reply;
 
 /// The most arguments of a command in a script. Rust can refer to fewer than 8,000 values of Lua at a time.
 const MAX_ARGUMENTS: usize = 7000;

@@ -1,0 +1,135 @@
+//! Reads the arguments of a command, one after the other.
+
+use super::{Command, Gathered, Part, stored_key, wrong_number};
+use crate::action::Action;
+use crate::contents::Across;
+use crate::number::integer;
+use bytes::Bytes;
+use std::borrow::Cow;
+use thrifty_core::record::database::Database;
+
+pub const SYNTAX: &str = "ERR syntax error";
+
+/// The usual options. They are read without a copy.
+const OPTIONS: [&str; 4] = ["EX", "PX", "NX", "XX"];
+
+/// So much of an option is looked at.
+const MAX_OPTION_BYTES: usize = 64;
+
+/// The arguments of a command that were not read yet.
+pub struct Arguments<'a> {
+    name: &'a str,
+    database: Database,
+    rest: &'a [Bytes],
+    text: Bytes,
+}
+
+impl<'a> Arguments<'a> {
+    /// The arguments after the name. `text` is the whole command.
+    pub fn new(name: &'a str, database: Database, rest: &'a [Bytes], text: Bytes) -> Self {
+        Arguments { name, database, rest, text }
+    }
+
+    pub(super) fn name(&self) -> &'a str {
+        self.name
+    }
+
+    pub(super) fn database(&self) -> Database {
+        self.database
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.rest.len()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.rest.is_empty()
+    }
+
+    fn next(&mut self) -> Result<&'a Bytes, String> {
+        self.rest.split_off_first().ok_or_else(|| SYNTAX.into())
+    }
+
+    pub fn text(&mut self) -> Result<Bytes, String> {
+        self.next().cloned()
+    }
+
+    pub fn number(&mut self) -> Result<i64, String> {
+        integer(self.next()?)
+    }
+
+    pub fn cursor(&mut self) -> Result<u64, String> {
+        let cursor = std::str::from_utf8(self.next()?).ok().and_then(|cursor| cursor.parse().ok());
+        cursor.ok_or_else(|| "ERR invalid cursor".into())
+    }
+
+    /// A key, as it is stored.
+    pub(super) fn key(&mut self) -> Result<Bytes, String> {
+        stored_key(self.database, self.next()?)
+    }
+
+    /// The number of a database.
+    pub fn other_database(&mut self) -> Result<Database, String> {
+        Database::new(self.number()?).ok_or_else(|| "ERR DB index is out of range: there are 0 to 15".into())
+    }
+
+    /// The next option, in capitals.
+    pub fn option(&mut self) -> Option<Cow<'static, str>> {
+        let option = self.rest.split_off_first()?;
+        let usual = OPTIONS.into_iter().find(|usual| usual.as_bytes().eq_ignore_ascii_case(option));
+        let other =
+            || String::from_utf8_lossy(&option[..option.len().min(MAX_OPTION_BYTES)]).to_ascii_uppercase();
+        Some(usual.map_or_else(|| other().into(), Cow::Borrowed))
+    }
+
+    /// Takes this option if it is next.
+    pub(super) fn flag(&mut self, option: &str) -> bool {
+        let is_next = self.rest.first().is_some_and(|next| next.eq_ignore_ascii_case(option.as_bytes()));
+        self.rest = &self.rest[is_next.into()..];
+        is_next
+    }
+
+    /// All remaining arguments.
+    pub(super) fn texts(&mut self) -> Vec<Bytes> {
+        std::mem::take(&mut self.rest).to_vec()
+    }
+
+    /// The same, two by two.
+    pub(super) fn pairs(&mut self) -> Result<Vec<(Bytes, Bytes)>, String> {
+        let (pairs, []) = std::mem::take(&mut self.rest).as_chunks() else {
+            return Err(wrong_number(self.name));
+        };
+        Ok(pairs.iter().cloned().map(|[name, value]| (name, value)).collect())
+    }
+
+    /// A command with one key, which is the first argument.
+    pub(super) fn one(
+        &mut self,
+        read: impl FnOnce(&mut Self) -> Result<Action, String>,
+    ) -> Result<Command, String> {
+        let (key, action) = (self.key()?, read(self)?);
+        self.end(key, action)
+    }
+
+    /// A command whose keys depend on each other.
+    pub(super) fn across(
+        &mut self,
+        read: impl FnOnce(&mut Self) -> Result<Across, String>,
+    ) -> Result<Command, String> {
+        let across = read(self)?;
+        let (key, _) = across.keys().into_iter().next().ok_or(SYNTAX)?;
+        self.end(key, Action::Across(Box::new(across)))
+    }
+
+    #[inline]
+    fn end(&mut self, key: Bytes, action: Action) -> Result<Command, String> {
+        let part = Part { key, action, text: std::mem::take(&mut self.text) };
+        if self.is_empty() { Ok(Command::single(part)) } else { Err(SYNTAX.into()) }
+    }
+
+    /// A command whose arguments are all keys.
+    pub(super) fn each(&mut self, reply: Gathered, action: Action) -> Result<Command, String> {
+        let keys = (0..self.len()).map(|_| Ok((self.key()?, action.clone())));
+        Command::of_many(reply, keys.collect::<Result<_, String>>()?)
+    }
+}

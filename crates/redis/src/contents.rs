@@ -1,0 +1,453 @@
+//! What keys have while several commands work on them as one change, and the commands whose keys depend on each other.
+
+use super::action::{Action, Workspace, keeping_expiry};
+use super::pubsub::Message;
+use super::pubsub::channels::Channels;
+use super::reply::Reply;
+use super::structures::{Combination, Indexed, Output, Range, Read, Shown, Write};
+use super::undeclared::Undeclared;
+use bytes::Bytes;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use thrifty_core::record::structure::Kind;
+use thrifty_core::record::wall::Time;
+use thrifty_core::record::{Record, Version};
+use thrifty_core::request::change::{Change, Edit};
+use thrifty_core::transaction::MAX_GROWTH_BYTES;
+use thrifty_core::transaction::Usage;
+
+/// The most bytes of structures that wait to be encoded, because each keeps its index. Further ones are encoded after
+/// each change.
+const MAX_UNENCODED_BYTES: usize = 8 << 20;
+
+const GROWN_TOO_MUCH: &str =
+    "OOM the commands of one change add at most 64 MiB to their values; nothing was done: send fewer at once";
+
+/// The most bytes of the messages of one script.
+const MAX_MESSAGES_BYTES: usize = 2 << 20;
+
+const TOO_MANY_MESSAGES: &str =
+    "ERR the messages of a script have at most 2 MiB together: publish fewer at once";
+
+const UNEXPECTED_MESSAGE: &str = "ERR a script can publish only if its text or an argument has the word PUBLISH, and \
+    its client uses a node of version 0.7.0 or newer";
+
+const UNLOCKED: &str = "ERR an internal error on this node: a command uses a key that is not locked";
+
+/// A command for which the change of one key depends on another key.
+#[derive(Clone, PartialEq, Debug)]
+pub enum Across {
+    /// `MSETNX`.
+    SetAllIfAbsent(Vec<(Bytes, Bytes)>),
+    Rename {
+        from: Bytes,
+        to: Bytes,
+        replaces: bool,
+    },
+    Copy {
+        from: Bytes,
+        to: Bytes,
+        replaces: bool,
+    },
+    /// To another database.
+    Move {
+        from: Bytes,
+        to: Bytes,
+    },
+    MoveMember {
+        from: Bytes,
+        to: Bytes,
+        member: Bytes,
+    },
+    StoreRange {
+        from: Bytes,
+        to: Bytes,
+        range: Range,
+    },
+    Combine(Combination),
+}
+
+impl Across {
+    /// Its keys, and what it may do with each.
+    pub fn keys(&self) -> Vec<(Bytes, Usage)> {
+        let target = |key: &Bytes| (key.clone(), Usage { writes: true, needs_value: false });
+        let source = |key: &Bytes, writes| (key.clone(), Usage { writes, needs_value: true });
+        match self {
+            Across::SetAllIfAbsent(pairs) => pairs.iter().map(|(key, _)| target(key)).collect(),
+            Across::Rename { from, to, .. } | Across::Move { from, to } => {
+                vec![source(from, true), target(to)]
+            }
+            Across::Copy { from, to, .. } | Across::StoreRange { from, to, .. } => {
+                vec![source(from, false), target(to)]
+            }
+            Across::MoveMember { from, to, .. } => vec![source(from, true), source(to, true)],
+            Across::Combine(Combination { sources, output, .. }) => {
+                let stored = if let Output::Store(key) = output { Some(target(key)) } else { None };
+                sources.iter().map(|(key, _)| source(key, false)).chain(stored).collect()
+            }
+        }
+    }
+
+    pub(super) fn only_reads(&self) -> bool {
+        matches!(self, Across::Combine(it) if !matches!(it.output, Output::Store(_)))
+    }
+}
+
+/// See the module's documentation.
+#[derive(Clone)]
+pub struct Contents {
+    keys: BTreeMap<Bytes, Content>,
+    /// Those among them that all scripts may use.
+    undeclared: Arc<Undeclared>,
+    /// The keys that scripts have used beyond that. If there are any, nothing of this change counts.
+    missed: Undeclared,
+    time: Time,
+    workspace: Workspace,
+    /// How many bytes the values have gained.
+    growth: isize,
+    /// The size of the structures that wait to be encoded.
+    unencoded_bytes: usize,
+    /// Where scripts may publish; `None` unless the node that has their client expects messages.
+    channels: Option<Arc<Channels>>,
+    /// What the running script has published, and the size of that.
+    messages: (Vec<Message>, usize),
+    /// The last command that a script has called in vain, because there is no such command.
+    pub(super) lacked: Option<String>,
+}
+
+#[derive(Clone)]
+struct Content {
+    /// `None` if the key has no value.
+    record: Option<Record>,
+    /// Its structure, if that has changed since it was encoded. The record then has an empty value.
+    unencoded: Option<Arc<Indexed>>,
+    has_changed: bool,
+}
+
+impl Content {
+    fn unencoded_bytes(&self) -> usize {
+        self.unencoded.as_ref().map_or(0, |structure| structure.bytes())
+    }
+
+    fn value_bytes(&self) -> usize {
+        self.record.as_ref().map_or(0, Record::value_bytes) + self.unencoded_bytes()
+    }
+
+    fn unencoded(&self, kind: Kind) -> Option<&Arc<Indexed>> {
+        self.unencoded.as_ref().filter(|structure| structure.kind() == kind)
+    }
+}
+
+impl Contents {
+    /// These keys, each with its record if it has a value.
+    pub fn new(
+        keys: impl IntoIterator<Item = (Bytes, Option<Record>)>,
+        time: Time,
+        workspace: Workspace,
+    ) -> Self {
+        let keys = keys
+            .into_iter()
+            .map(|(key, record)| (key, Content { record, unencoded: None, has_changed: false }));
+        let (undeclared, missed, growth, unencoded_bytes, channels, messages, lacked) = Default::default();
+        let keys = keys.collect();
+        Contents {
+            keys,
+            undeclared,
+            missed,
+            time,
+            workspace,
+            growth,
+            unencoded_bytes,
+            channels,
+            messages,
+            lacked,
+        }
+    }
+
+    /// Lets scripts publish on these channels.
+    pub(super) fn allow_channels(&mut self, channels: Channels) {
+        self.channels = Some(Arc::new(channels));
+    }
+
+    /// Keeps a message of a script until that has ended.
+    pub(super) fn publish(&mut self, channel: &Bytes, payload: &Bytes) -> Result<(), String> {
+        let message = self.channels.as_ref().ok_or(UNEXPECTED_MESSAGE)?.message(channel, payload)?;
+        let (messages, bytes) = &mut self.messages;
+        if *bytes + message.bytes() > MAX_MESSAGES_BYTES {
+            return Err(TOO_MANY_MESSAGES.into());
+        }
+        *bytes += message.bytes();
+        messages.push(message);
+        Ok(())
+    }
+
+    /// The messages of the last script, if that has succeeded.
+    pub(super) fn take_messages(&mut self) -> Vec<Message> {
+        std::mem::take(&mut self.messages).0
+    }
+
+    /// Lets scripts use these keys, which an earlier run has missed.
+    pub fn allow(&mut self, undeclared: Undeclared) {
+        self.undeclared = Arc::new(undeclared);
+    }
+
+    /// The keys that scripts have used although they were not locked for that.
+    pub fn missed(&self) -> &Undeclared {
+        &self.missed
+    }
+
+    /// A script is about to use a key. One that it doesn't have is missed, and seems to be empty.
+    pub(super) fn admit(&mut self, key: Bytes, usage: Usage) {
+        let is_locked = match self.undeclared.usage(&key) {
+            Some(allowed) => allowed.with(usage) == allowed,
+            None => self.has(&key) && self.missed.usage(&key).is_none(),
+        };
+        if !is_locked {
+            self.missed.add(key.clone(), usage);
+            self.keys.entry(key).or_insert(Content { record: None, unencoded: None, has_changed: false });
+        }
+    }
+
+    /// With this, later commands needn't decode the same structures again.
+    pub fn into_workspace(self) -> Workspace {
+        self.workspace
+    }
+
+    pub fn has(&self, key: &[u8]) -> bool {
+        self.keys.contains_key(key)
+    }
+
+    /// A copy of the keys that a script may use, because it may fail.
+    pub fn part(&self, declared: &[Bytes]) -> Self {
+        let keys = declared.iter().cloned().chain(self.undeclared.iter().map(|(key, _)| key));
+        let keys = keys.filter_map(|key| self.keys.get(&key).map(|content| (key, content.clone()))).collect();
+        let (undeclared, channels, workspace) =
+            (self.undeclared.clone(), self.channels.clone(), self.workspace.clone());
+        let (missed, messages, lacked) = Default::default();
+        Contents { keys, undeclared, missed, workspace, channels, messages, lacked, ..*self }
+    }
+
+    /// Takes over what a [part](Contents::part) has missed. That also counts if its script has failed.
+    pub fn merge_missed(&mut self, part: &mut Contents) {
+        self.missed.merge(std::mem::take(&mut part.missed));
+    }
+
+    /// Takes back a [part](Contents::part).
+    pub fn merge(&mut self, mut part: Contents) {
+        self.merge_missed(&mut part);
+        self.keys.extend(part.keys);
+        (self.messages, self.lacked) = (part.messages, part.lacked.or(self.lacked.take()));
+        (self.workspace, self.growth, self.unencoded_bytes) =
+            (part.workspace, part.growth, part.unencoded_bytes);
+    }
+
+    /// The [work](Action::work) of an action.
+    pub fn work(&self, key: &[u8], action: &Action) -> usize {
+        let bytes = |key: &[u8]| self.keys.get(key).map_or(0, Content::value_bytes);
+        action.work(match action {
+            Action::Across(across) => {
+                across.keys().iter().map(|(key, _)| bytes(key)).fold(0, usize::saturating_add)
+            }
+            _ => bytes(key),
+        })
+    }
+
+    /// The work that is left for all [edits](Contents::edit).
+    pub fn unencoded_bytes(&self) -> usize {
+        self.unencoded_bytes
+    }
+
+    /// Fails if the values have grown by more than [`MAX_GROWTH_BYTES`]. The whole change must fail then.
+    pub fn check_growth(&self) -> Result<(), String> {
+        if self.growth > MAX_GROWTH_BYTES as isize { Err(GROWN_TOO_MUCH.into()) } else { Ok(()) }
+    }
+
+    /// The time at which the commands take effect.
+    pub fn time(&self) -> Time {
+        self.time
+    }
+
+    /// Carries out an action other than a script. If it fails, nothing changes.
+    pub fn act(&mut self, key: &[u8], action: &Action) -> Result<Reply, String> {
+        self.check_growth()?;
+        match action {
+            Action::Across(across) => self.across(across),
+            Action::Write(kind, write) => self.write(key, *kind, write),
+            _ => {
+                let (reply, edit) = self.judge(key, action)?;
+                self.apply(key, edit).map(|()| reply)
+            }
+        }
+    }
+
+    fn write(&mut self, key: &[u8], kind: Kind, write: &Write) -> Result<Reply, String> {
+        let content = self.keys.get(key).ok_or(UNLOCKED)?;
+        let mut structure = match content.unencoded(kind) {
+            Some(structure) => structure.clone(),
+            None => self.workspace.indexes.of(kind, content.record.as_ref())?,
+        };
+        let (reply, plan) = write.plan(&structure, &mut self.workspace.random)?;
+        let Some(plan) = plan else { return Ok(reply) };
+        let expires_at_ms = content.record.as_ref().and_then(|record| record.expires_at_ms);
+        // The workspace and the key drop their references, so that `make_mut` needs no copy.
+        self.workspace.indexes.forget(&structure);
+        self.set(key, None);
+        Arc::make_mut(&mut structure).apply(plan);
+        if structure.len() > 0 {
+            let content_type = kind.content_type().into();
+            let record =
+                Record { content_type, expires_at_ms, ..Record::value(Version::ABSENT, Bytes::new()) };
+            self.replace(key, Some(record), Some(structure));
+        }
+        if self.unencoded_bytes > MAX_UNENCODED_BYTES {
+            self.encode(key);
+        }
+        Ok(reply)
+    }
+
+    /// Gives the record of a key its value, if that waits to be encoded.
+    fn encode(&mut self, key: &[u8]) {
+        let Some(Content { record: Some(record), unencoded, .. }) = self.keys.get_mut(key) else { return };
+        let Some(mut structure) = unencoded.take() else { return };
+        record.value = Some(Arc::make_mut(&mut structure).encode());
+        self.unencoded_bytes -= structure.bytes();
+        self.workspace.indexes.keep(structure);
+    }
+
+    fn judge(&mut self, key: &[u8], action: &Action) -> Result<(Reply, Option<Edit>), String> {
+        let content = self.keys.get(key).ok_or(UNLOCKED)?;
+        if let Action::Read(kind, read) = action
+            && let Some(structure) = content.unencoded(*kind)
+        {
+            return Ok((read.reply(structure, &mut self.workspace.random)?, None));
+        }
+        action.judge(content.record.as_ref(), self.time, &mut self.workspace)
+    }
+
+    fn apply(&mut self, key: &[u8], edit: Option<Edit>) -> Result<(), String> {
+        if let Some(edit) = edit {
+            let next = Change { condition: None, edit }.apply(self.there(key)?, Version::ABSENT, self.time);
+            let next = next.map_err(|why| format!("ERR an internal error on this node: {why:?}"))?;
+            self.set(key, next.visible(self.time.now_ms).is_some().then_some(next));
+        }
+        Ok(())
+    }
+
+    fn across(&mut self, across: &Across) -> Result<Reply, String> {
+        for (key, _) in across.keys() {
+            self.there(&key)?;
+            // `SMOVE` edits the indexes. All other commands need the encoded values.
+            if !matches!(across, Across::MoveMember { .. }) {
+                self.encode(&key);
+            }
+        }
+        let as_number = |is_done: bool| Reply::Integer(is_done.into());
+        match across {
+            Across::SetAllIfAbsent(pairs) => {
+                let are_absent = pairs.iter().all(|(key, _)| self.there(key) == Ok(None));
+                for (key, value) in pairs.iter().filter(|_| are_absent) {
+                    self.set(key, Some(Record::value(Version::ABSENT, value.clone())));
+                }
+                Ok(as_number(are_absent))
+            }
+            Across::Rename { from, .. } if self.there(from)?.is_none() => Err("ERR no such key".into()),
+            Across::Rename { from, to, replaces: true } => self.rename(from, to, true).map(|_| Reply::OK),
+            Across::Move { from, to } | Across::Copy { from, to, .. } if from == to => {
+                Err("ERR source and destination objects are the same".into())
+            }
+            Across::Rename { from, to, .. } | Across::Move { from, to } => {
+                self.rename(from, to, false).map(as_number)
+            }
+            Across::Copy { from, to, replaces } => self.copy(from, to, *replaces).map(as_number),
+            Across::MoveMember { from, to, member } => self.move_member(from, to, member),
+            Across::StoreRange { from, to, range } => {
+                let there = self.there(from)?.cloned();
+                let source = self.workspace.indexes.of(Kind::SortedSet, there.as_ref())?;
+                let chosen = range.select(&source).map(|at| source.entry(at));
+                let (count, edit) = Indexed::edit(Kind::SortedSet, chosen)?;
+                self.apply(to, Some(edit)).map(|()| Reply::count(count))
+            }
+            Across::Combine(combination) => {
+                let sources = combination.sources.iter().map(|(key, _)| self.keys.get(key)?.record.as_ref());
+                let (reply, edit) =
+                    combination.judge(&sources.collect::<Vec<_>>(), &mut self.workspace.indexes)?;
+                if let Output::Store(key) = &combination.output {
+                    self.apply(key, edit)?;
+                }
+                Ok(reply)
+            }
+        }
+    }
+
+    /// Returns whether the value was copied.
+    fn copy(&mut self, from: &[u8], to: &[u8], replaces: bool) -> Result<bool, String> {
+        // This fails for a lost value.
+        self.judge(from, &Action::GetIfString)?;
+        let source = self.there(from)?.cloned();
+        let is_done = source.is_some() && from != to && (replaces || self.there(to)?.is_none());
+        if is_done {
+            self.set(to, source);
+        }
+        Ok(is_done)
+    }
+
+    fn rename(&mut self, from: &[u8], to: &[u8], replaces: bool) -> Result<bool, String> {
+        let is_done = self.copy(from, to, replaces)?;
+        if is_done {
+            self.set(from, None);
+        }
+        Ok(is_done)
+    }
+
+    fn move_member(&mut self, from: &[u8], to: &[u8], member: &Bytes) -> Result<Reply, String> {
+        let has_it = Action::Read(Kind::Set, Box::new(Read::One(member.clone(), Shown::Presence)));
+        let (reply, _) = self.judge(from, &has_it)?;
+        if self.there(from)?.is_some() {
+            self.judge(to, &has_it)?;
+        }
+        if reply == Reply::Integer(1) && from != to {
+            // Adding comes first, because only that can fail.
+            let add =
+                Write::Put { entries: vec![(member.clone(), Bytes::new())], replaces: false, says_ok: false };
+            self.write(to, Kind::Set, &add)?;
+            self.write(from, Kind::Set, &Write::Remove(vec![member.clone()]))?;
+        }
+        Ok(reply)
+    }
+
+    fn there(&self, key: &[u8]) -> Result<Option<&Record>, String> {
+        Ok(self.keys.get(key).ok_or(UNLOCKED)?.record.as_ref())
+    }
+
+    fn set(&mut self, key: &[u8], record: Option<Record>) {
+        // Of the commands that leave a structure unencoded, only a new expiry keeps the type of the value.
+        let kind = record.as_ref().and_then(|record| Kind::of(&record.content_type));
+        let unencoded = kind.and_then(|kind| self.keys.get(key)?.unencoded(kind).cloned());
+        self.replace(key, record, unencoded);
+    }
+
+    fn replace(&mut self, key: &[u8], record: Option<Record>, unencoded: Option<Arc<Indexed>>) {
+        if let Some(content) = self.keys.get_mut(key) {
+            let old = std::mem::replace(content, Content { record, unencoded, has_changed: true });
+            self.growth += content.value_bytes() as isize - old.value_bytes() as isize;
+            self.unencoded_bytes = self.unencoded_bytes + content.unencoded_bytes() - old.unencoded_bytes();
+        }
+    }
+
+    /// The change of a key that has the same result, if there was any.
+    pub fn edit(&mut self, key: &[u8]) -> Option<Edit> {
+        self.encode(key);
+        let record = self.keys.get(key).filter(|content| content.has_changed)?.record.clone();
+        let ttl = keeping_expiry(record.as_ref(), self.time.now_ms);
+        Some(match record {
+            Some(Record { value: Some(value), content_type, .. }) => Edit::Put { value, content_type, ttl },
+            _ => Edit::Delete,
+        })
+    }
+
+    #[cfg(any(test, feature = "testing"))]
+    pub fn value(&mut self, key: &str) -> Option<Bytes> {
+        self.encode(key.as_bytes());
+        self.there(key.as_bytes()).ok()??.value.clone()
+    }
+}

@@ -1,0 +1,207 @@
+//! Programs: commands that are carried out as one change, while their keys are locked.
+//!
+//! Nodes of other versions read their format, so it must not change. A program is its commands in RESP, as a client
+//! sends them, with the source of each script instead of its hash. A program with scripts begins with `CLIENT id`,
+//! which names the connection. `SELECT` chooses the database of the next commands, and has no reply. The output is the
+//! replies in their [internal form](Version::Internal). If the program fails as a whole, the output is one error, and
+//! nothing changes. The same holds if it has missed [undeclared](Undeclared) keys. Its next run is a transaction, whose
+//! program names them with `LOCKED keys`.
+//!
+//! Scripts may publish after `CHANNELS prefixes`, which older nodes can't read. Their messages come with their replies.
+//! If a script has caught the error for an unknown command, its name follows the replies, between two zero bytes.
+
+use super::action::Action;
+use super::commands::{Known, Part};
+use super::contents::Contents;
+use super::number::integer;
+use super::pubsub::channels::Channels;
+use super::reply::{Reply, Version, encode_command};
+use super::resp::{Parser, Received};
+use super::script::Script;
+use super::undeclared::Undeclared;
+use bytes::{Bytes, BytesMut};
+use thrifty_core::record::database::Database;
+
+/// The most bytes of a program, and of its output. A connection has no more memory.
+pub const MAX_PROGRAM_BYTES: usize = 32 << 20;
+
+/// The work of a command besides its text and its values.
+const COMMAND_WORK: usize = 64;
+
+/// How a program with scripts begins.
+pub const WITH_SCRIPTS: &[u8] = b"*2\r\n$6\r\nCLIENT\r\n";
+
+const TOO_LARGE: &str = "OOM the commands of one change, or their replies, need more than the 32 MiB of a connection; \
+    nothing was done: send fewer at once";
+
+pub const UNKNOWN_COMMAND: &str =
+    "ERR the key's coordinator can't read this command; nothing was done: upgrade all nodes to one version";
+
+/// The output of a program, and what its keys have afterwards unless it has failed as a whole.
+pub type Ended = (Bytes, Option<Contents>);
+
+/// The end of a program that has failed as a whole.
+pub fn failed(why: String) -> Ended {
+    let mut output = BytesMut::new();
+    Reply::Error(why).encode(Version::Internal, &mut output);
+    (output.freeze(), None)
+}
+
+/// Whether this output says that the coordinator can't read its program.
+pub fn is_unreadable(output: &[u8]) -> bool {
+    output.strip_prefix(b"-").and_then(|it| it.strip_suffix(b"\r\n")) == Some(UNKNOWN_COMMAND.as_bytes())
+}
+
+/// Removes the name of a command that a script has lacked from the end of an output.
+pub(super) fn take_lacked(output: &mut Bytes) -> Option<String> {
+    let rest = output.strip_suffix(b"\0")?;
+    let end = rest.iter().rposition(|byte| *byte == 0)?;
+    let name = String::from_utf8_lossy(&rest[end + 1..]).into_owned();
+    output.truncate(end);
+    Some(name)
+}
+
+/// A program in progress. It comes from another node, so it may be anything.
+pub struct Running {
+    has_scripts: bool,
+    database: Database,
+    parser: Parser,
+    rest: BytesMut,
+    arguments: Vec<Bytes>,
+    /// The next command, if it has been read already.
+    ahead: Option<Part>,
+    pub contents: Contents,
+    output: BytesMut,
+}
+
+impl Running {
+    pub fn new(program: &[u8], contents: Contents) -> Self {
+        Running {
+            has_scripts: program.starts_with(WITH_SCRIPTS),
+            database: Database::default(),
+            parser: Parser::default(),
+            rest: program.into(),
+            arguments: Vec::new(),
+            ahead: None,
+            contents,
+            output: BytesMut::new(),
+        }
+    }
+
+    /// Reads the beginning of a program with scripts.
+    pub fn client(&mut self) -> Option<Bytes> {
+        self.has_scripts.then(|| self.parser.command(&mut self.rest, &mut self.arguments))?.ok()?;
+        self.arguments.pop().filter(|id| id.len() <= size_of::<u64>())
+    }
+
+    pub fn next_part(&mut self) -> Result<Option<Part>, String> {
+        if self.ahead.is_some() {
+            return Ok(self.ahead.take());
+        }
+        while !self.rest.is_empty() {
+            let Ok(Received::Command(text)) = self.parser.command(&mut self.rest, &mut self.arguments) else {
+                return Err(UNKNOWN_COMMAND.into());
+            };
+            let (name, arguments) = self.arguments.split_first().ok_or(UNKNOWN_COMMAND)?;
+            let command = match (Known::named(name), &name[..], arguments) {
+                (Some(known), ..) => known.command(self.database, arguments, text),
+                (None, b"EVAL" | b"EVAL_RO", [source, rest @ ..]) if self.has_scripts => {
+                    Script::command(source.clone(), self.database, rest, name == "EVAL_RO", false)
+                }
+                (None, b"LOCKED", [keys]) => {
+                    self.contents.allow(Undeclared::decode(keys.clone()).ok_or(UNKNOWN_COMMAND)?);
+                    continue;
+                }
+                (None, b"CHANNELS", prefixes) => {
+                    self.contents.allow_channels(Channels(prefixes.to_vec()));
+                    continue;
+                }
+                (None, b"SELECT", [number]) => {
+                    self.database = integer(number).ok().and_then(Database::new).ok_or(UNKNOWN_COMMAND)?;
+                    continue;
+                }
+                _ => Err(String::new()),
+            };
+            let has_key = |key: &Bytes| key.is_empty() || self.contents.has(key);
+            let command = command.ok().filter(|it| has_key(&it.first.key) && it.others.is_empty());
+            return Ok(Some(*command.ok_or(UNKNOWN_COMMAND)?.first));
+        }
+        Ok(None)
+    }
+
+    pub fn work(&self, part: &Part) -> usize {
+        self.contents.work(&part.key, &part.action).saturating_add(COMMAND_WORK + part.text.len())
+    }
+
+    /// Carries out a command other than a script.
+    pub fn act(&mut self, part: &Part) -> Result<(), String> {
+        let reply = self.contents.act(&part.key, &part.action);
+        self.reply(reply)
+    }
+
+    /// Lets [`Running::next_part`] return this command again.
+    pub fn put_back(&mut self, part: Option<Part>) {
+        self.ahead = part;
+    }
+
+    /// A command that fails changes nothing, and the others still count.
+    pub fn reply(&mut self, reply: Result<Reply, String>) -> Result<(), String> {
+        self.contents.check_growth()?;
+        let (messages, reply) = (self.contents.take_messages(), reply.unwrap_or_else(Reply::Error));
+        let reply = if messages.is_empty() { reply } else { Reply::Publishing(Box::new((messages, reply))) };
+        reply.encode(Version::Internal, &mut self.output);
+        if self.output.len() > MAX_PROGRAM_BYTES { Err(TOO_LARGE.into()) } else { Ok(()) }
+    }
+
+    pub fn end(mut self) -> Ended {
+        if let Some(name) = &self.contents.lacked {
+            self.output.extend_from_slice(format!("\0{name}\0").as_bytes());
+        }
+        match self.contents.missed() {
+            missed if missed.is_empty() => (self.output.freeze(), Some(self.contents)),
+            missed => (missed.output(), None),
+        }
+    }
+}
+
+/// The program for these parts. `client` is set if they have scripts, which may also use the `undeclared` keys, and
+/// publish on the `channels`.
+pub(super) fn write<'a>(
+    parts: impl Iterator<Item = &'a Part> + Clone,
+    client: Option<u64>,
+    undeclared: Option<&Undeclared>,
+    channels: impl FnOnce() -> Channels,
+) -> Result<Bytes, String> {
+    let mut program = BytesMut::new();
+    if let Some(client) = client {
+        encode_command(&[b"CLIENT", &client.to_be_bytes()], &[], &mut program);
+        if parts.clone().any(Part::may_publish) {
+            encode_command(&[b"CHANNELS"], &channels().0, &mut program);
+        }
+    }
+    if let Some(undeclared) = undeclared {
+        encode_command(&[b"LOCKED", &undeclared.encode()], &[], &mut program);
+    }
+    let mut selected = Database::default();
+    for Part { key, action, text } in parts {
+        let (database, key) = Database::of(key);
+        // A script may have no key that would tell.
+        let database = if let Action::Run(script) = action { script.database } else { database };
+        if std::mem::replace(&mut selected, database) != database {
+            encode_command(&[b"SELECT", database.to_string().as_bytes()], &[], &mut program);
+        }
+        match action {
+            _ if !text.is_empty() => program.extend_from_slice(text),
+            Action::Run(script) => script.encode(&mut program),
+            Action::GetIfString => encode_command(&[b"MGET", key], &[], &mut program),
+            Action::Exists => encode_command(&[b"EXISTS", key], &[], &mut program),
+            Action::Delete { .. } => encode_command(&[b"DEL", key], &[], &mut program),
+            Action::Set { value, .. } => encode_command(&[b"SET", key, value], &[], &mut program),
+            _ => unreachable!("no command with several parts does this"),
+        }
+        if program.len() > MAX_PROGRAM_BYTES {
+            return Err(TOO_LARGE.into());
+        }
+    }
+    Ok(program.freeze())
+}

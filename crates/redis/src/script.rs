@@ -1,0 +1,110 @@
+//! A Lua script as a command, and the commands that it calls. The node runs the Lua itself.
+
+use super::action::Action;
+use super::commands::{Command, Known, Part, left_out, stored_key, wrong_number};
+use super::contents::Contents;
+use super::number::integer;
+use super::reply::{Reply, encode_command};
+use bytes::{Bytes, BytesMut};
+use thrifty_core::record::database::Database;
+
+/// How the error for a command that scripts don't have begins. Its name follows.
+const UNKNOWN: &str = "ERR Unknown Redis command '";
+
+/// The command that a script lacks, if it has ended with that error. The error may come from another node.
+pub fn lacked_command(error: &str) -> Option<&str> {
+    Some(error.strip_prefix(UNKNOWN)?.split_once('\'')?.0)
+}
+
+/// A script with its arguments.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Script {
+    pub source: Bytes,
+    pub database: Database,
+    /// As they are stored. An empty name stays empty: libraries pass a prefix this way.
+    pub keys: Vec<Bytes>,
+    pub arguments: Vec<Bytes>,
+    pub read_only: bool,
+    /// Whether it has run on this node before, and has always declared all its keys.
+    pub declares: bool,
+}
+
+impl Script {
+    /// Reads the arguments of `EVAL` that follow the script. The part of a script without keys has an empty key.
+    pub fn command(
+        source: Bytes,
+        database: Database,
+        arguments: &[Bytes],
+        read_only: bool,
+        declares: bool,
+    ) -> Result<Command, String> {
+        let (count, arguments) = arguments.split_first().ok_or_else(|| wrong_number("eval"))?;
+        let count =
+            usize::try_from(integer(count)?).map_err(|_negative| "ERR Number of keys can't be negative")?;
+        let (keys, arguments) = arguments
+            .split_at_checked(count)
+            .ok_or("ERR Number of keys can't be greater than number of args")?;
+        let stored = |key: &Bytes| if key.is_empty() { Ok(Bytes::new()) } else { stored_key(database, key) };
+        let keys = keys.iter().map(stored).collect::<Result<_, _>>()?;
+        let script = Script { source, database, keys, arguments: arguments.to_vec(), read_only, declares };
+        let key = script.declared().next().cloned().unwrap_or_default();
+        Ok(Command::single(Part { key, action: Action::Run(script), text: Bytes::new() }))
+    }
+
+    /// The keys that are locked for it.
+    pub fn declared(&self) -> impl Iterator<Item = &Bytes> {
+        self.keys.iter().filter(|key| !key.is_empty())
+    }
+
+    /// Its keys as the client has named them.
+    pub fn named_keys(&self) -> impl Iterator<Item = Bytes> {
+        self.keys.iter().map(|key| key.slice_ref(Database::of(key).1))
+    }
+
+    /// Whether its text or one of its arguments names the command `PUBLISH`.
+    pub fn may_publish(&self) -> bool {
+        const NAME: &[u8] = b"publish";
+        let is_name = |text: &[u8]| text.eq_ignore_ascii_case(NAME);
+        self.source.windows(NAME.len()).any(|it| it[0] | 0x20 == NAME[0] && is_name(it))
+            || self.arguments.iter().any(|it| is_name(it))
+    }
+
+    /// Appends the command that runs it.
+    pub fn encode(&self, out: &mut BytesMut) {
+        let name = if self.read_only { "EVAL_RO" } else { "EVAL" };
+        let rest: Vec<_> = self.named_keys().chain(self.arguments.iter().cloned()).collect();
+        encode_command(&[name.as_bytes(), &self.source, self.keys.len().to_string().as_bytes()], &rest, out);
+    }
+
+    /// Carries out a command that the script calls. If it fails, nothing changes.
+    pub fn call(&self, contents: &mut Contents, command: &[Bytes]) -> Result<Reply, String> {
+        let (name, arguments) = command.split_first().ok_or("ERR redis.call needs a command")?;
+        let Some(known) = Known::named(name) else {
+            return match (name.to_ascii_lowercase().as_slice(), arguments) {
+                (b"time", []) => Ok(Reply::time(contents.time().clock_ms())),
+                (b"ping", []) => Ok(Reply::Word("PONG".into())),
+                (b"ping" | b"echo", [text]) => Ok(Reply::Text(text.clone())),
+                (b"publish", _) if self.read_only => {
+                    Err("ERR a read-only script can't publish: use EVAL".into())
+                }
+                // The message is sent after the commit, so its subscribers are not known. Any number could be untrue.
+                (b"publish", [channel, payload]) => contents.publish(channel, payload).map(|()| Reply::Null),
+                (b"publish", _) => Err(wrong_number("publish")),
+                (name, _) => {
+                    let name = String::from_utf8_lossy(&name[..name.len().min(64)]);
+                    let why = left_out(&name)
+                        .unwrap_or_else(|| "it can use the commands for keys, PUBLISH and TIME".into());
+                    contents.lacked = Some(name.replace('\0', ""));
+                    Err(format!("{UNKNOWN}{name}' called from script: {why}"))
+                }
+            };
+        };
+        if self.read_only && known.writes {
+            return Err("ERR a read-only script can't change its keys: use EVAL".into());
+        }
+        let command = known.command(self.database, arguments, Bytes::new())?;
+        command.parts().flat_map(Part::keys).for_each(|(key, usage)| contents.admit(key, usage));
+        let replies = command.parts().map(|part| Ok((contents.act(&part.key, &part.action)?, false)));
+        Ok(command.reply.gather(replies.collect::<Result<Vec<_>, String>>()?.into_iter()))
+    }
+}
