@@ -72,7 +72,8 @@ const OLD_READING: Duration = Duration::from_secs(60);
 /// after the last answer.
 pub const NO_MORE: u64 = u64::MAX;
 
-/// A node sends this header when it accepts a pipe, if it heeds the [windows](crate::store::Window) of writes.
+/// A node sends this header when it accepts a pipe. It says that the node heeds the [windows](crate::store::Window) of
+/// writes, so that no repeat takes effect twice.
 pub const TAKES_WINDOWS: &str = "thrifty-windows";
 
 /// The messages of a pipe.
@@ -87,8 +88,6 @@ pub trait Protocol: Send + 'static {
     type Answers: Message;
     /// Says where an answer belongs that no task waits for, see [`Pipe::reporting_to`].
     type Tag: Send;
-    /// What the other end knows of the protocol. The default is what any version knows.
-    type Features: Default + Send;
 
     /// Whether a frame can tell the other end which answers are no longer wanted.
     const CANCELS: bool;
@@ -99,20 +98,12 @@ pub trait Protocol: Send + 'static {
     /// The fields `timeout_ms` and `deadline_us` of a question, if it has them. The pipe sets them when it sends it.
     fn times(ask: &mut Self::Ask) -> Option<(&mut u32, &mut u64)>;
 
-    /// Decodes the headers with which the other end has accepted the pipe.
-    fn features(headers: &MetadataMap) -> Self::Features;
-
-    /// Whether the other end understands a question. Otherwise it is not sent.
-    fn is_understood(_ask: &Self::Ask, _features: &Self::Features) -> bool {
-        true
-    }
+    /// Whether the other end is recent enough, by the headers with which it has accepted the pipe. Otherwise it gets no
+    /// question.
+    fn is_supported(headers: &MetadataMap) -> bool;
 
     /// Makes a frame of questions and of the numbers of earlier ones that are cancelled.
-    fn frame(
-        questions: Vec<(u64, Self::Ask)>,
-        cancelled: Vec<u64>,
-        features: &Self::Features,
-    ) -> Self::Questions;
+    fn frame(questions: Vec<(u64, Self::Ask)>, cancelled: Vec<u64>) -> Self::Questions;
 
     /// The field `age_us` of a frame.
     fn age_us(frame: &Self::Answers) -> u64;
@@ -138,9 +129,9 @@ pub enum Unanswered {
     /// The same, but only because the pipe has reached a proxy's limit. A new pipe takes the question.
     #[error("the request was not sent, because its stream was full")]
     PipeFull,
-    /// The same, because the other end is too old for it, see [`Protocol::is_understood`].
-    #[error("the request was not sent, because the node is of an earlier version")]
-    NotUnderstood,
+    /// The same, because the other end is not [supported](Protocol::is_supported).
+    #[error("the request was not sent, because the node is older than 0.7.0: upgrade the ring to 0.7.0 first")]
+    TooOld,
     /// The connection failed after the question was sent, or the answer makes no sense. The question may have been
     /// carried out.
     #[error("the connection broke")]
@@ -161,7 +152,6 @@ struct State<P: Protocol> {
     opened: Instant,
     /// The other end's clock, once that has accepted the pipe. Each end counts from when the pipe began there.
     clock: Option<PeerClock>,
-    features: P::Features,
     /// Behind nginx: the bytes of the frames that were sent.
     proxied_bytes: Option<usize>,
     /// Whether questions can still be sent.
@@ -241,7 +231,6 @@ impl<P: Protocol> Pipe<P> {
             hello,
             opened: Instant::now(),
             clock: None,
-            features: P::Features::default(),
             proxied_bytes: None,
             sends: true,
             queue: VecDeque::new(),
@@ -409,9 +398,11 @@ impl<P: Protocol> State<P> {
 
     /// The other end has accepted the pipe. A node sends no header `server`.
     fn accepted(&mut self, headers: MetadataMap) {
+        if !P::is_supported(&headers) {
+            return self.stop_sending(Unanswered::TooOld);
+        }
         let server = headers.get("server").and_then(|name| name.to_str().ok()).unwrap_or_default();
         self.proxied_bytes = (server.contains("nginx") || server.contains("openresty")).then_some(0);
-        self.features = P::features(&headers);
         self.read_clock(0);
     }
 
@@ -461,10 +452,6 @@ impl<P: Protocol> State<P> {
             && let Some(Queued { numbers, mut ask, size, since }) = self.queue.pop_front()
         {
             self.queued_bytes -= size;
-            if !P::is_understood(&ask, &self.features) {
-                numbers.for_each(|number| self.tell(number, Err(Unanswered::NotUnderstood)));
-                continue;
-            }
             // The caller may have given up, or its time may have run out while this process was suspended.
             if self.waiting.contains_key(&numbers.start) && Self::schedule(&mut ask, clock, since, now) {
                 if self.timed.is_none() && P::times(&mut ask).is_none() {
@@ -478,7 +465,7 @@ impl<P: Protocol> State<P> {
         }
         self.report();
         let cancelled = self.cancelled.len().min(FRAME_ITEMS);
-        let frame = P::frame(questions, self.cancelled.drain(..cancelled).collect(), &self.features);
+        let frame = P::frame(questions, self.cancelled.drain(..cancelled).collect());
         self.proxied_bytes = self.proxied_bytes.map(|sent| sent + GRPC_PREFIX_BYTES + frame.encoded_len());
         Poll::Ready(Some(frame))
     }

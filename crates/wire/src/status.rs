@@ -230,7 +230,7 @@ pub fn never_sent(status: &Status) -> bool {
 
 /// Whether the request was not sent, because the node is too old for it.
 pub fn not_understood(status: &Status) -> bool {
-    caused_by(status, |error| error.downcast_ref() == Some(&Unanswered::NotUnderstood))
+    caused_by(status, |error| error.downcast_ref() == Some(&Unanswered::TooOld))
 }
 
 /// Whether nothing came back in time, neither to the request nor to the attempt to connect.

@@ -34,8 +34,6 @@ impl Protocol for Pipeline {
     type Questions = PipelineRequest;
     type Answers = PipelineResponse;
     type Tag = std::convert::Infallible;
-    /// Whether the node heeds windows.
-    type Features = bool;
 
     // After a pause, a node must not begin a write that its client has given up.
     const CANCELS: bool = true;
@@ -48,20 +46,16 @@ impl Protocol for Pipeline {
         Some((&mut ask.timeout_ms, &mut ask.deadline_us))
     }
 
-    fn features(headers: &MetadataMap) -> bool {
+    fn is_supported(headers: &MetadataMap) -> bool {
+        // An earlier version ignores windows, and would carry out a write again when it is repeated.
         headers.contains_key(TAKES_WINDOWS)
-    }
-
-    fn is_understood(ask: &PipelinedRequest, takes_windows: &bool) -> bool {
-        // An earlier version ignores the window, and would carry out a write again when it is repeated.
-        ask.window.is_none() || *takes_windows
     }
 
     fn age_us(frame: &PipelineResponse) -> u64 {
         frame.age_us
     }
 
-    fn frame(requests: Vec<(u64, PipelinedRequest)>, cancelled: Vec<u64>, _: &bool) -> PipelineRequest {
+    fn frame(requests: Vec<(u64, PipelinedRequest)>, cancelled: Vec<u64>) -> PipelineRequest {
         let numbered = |(number, request)| PipelinedRequest { number, ..request };
         PipelineRequest { requests: requests.into_iter().map(numbered).collect(), cancelled }
     }
@@ -240,19 +234,4 @@ fn unanswered(why: Unanswered) -> Status {
 /// A node answered with something else than what it was asked for.
 pub(super) fn wrong_answer() -> Status {
     status::unknown(Code::Aborted, "the node sent the wrong kind of answer")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_window_is_sent_only_to_a_node_that_takes_windows() {
-        let windowed = PipelinedRequest { window: Some(Window::default()), ..Default::default() };
-        let mut headers = MetadataMap::new();
-        assert!(Pipeline::is_understood(&PipelinedRequest::default(), &Pipeline::features(&headers)));
-        assert!(!Pipeline::is_understood(&windowed, &Pipeline::features(&headers)));
-        headers.insert(TAKES_WINDOWS, "1".parse().unwrap());
-        assert!(Pipeline::is_understood(&windowed, &Pipeline::features(&headers)));
-    }
 }

@@ -11,7 +11,6 @@ impl Protocol for Sizes {
     type Ask = (usize, (u32, u64));
     type Answer = u64;
     type Tag = u64;
-    type Features = ();
     type Questions = prost_types::FieldMask;
     type Answers = prost_types::FieldMask;
 
@@ -25,13 +24,15 @@ impl Protocol for Sizes {
         Some((timeout_ms, deadline_us))
     }
 
-    fn features(_: &MetadataMap) {}
+    fn is_supported(headers: &MetadataMap) -> bool {
+        !headers.contains_key("old")
+    }
 
     fn age_us(_: &Self::Answers) -> u64 {
         AGE_US
     }
 
-    fn frame(questions: Vec<(u64, Self::Ask)>, cancelled: Vec<u64>, (): &()) -> Self::Questions {
+    fn frame(questions: Vec<(u64, Self::Ask)>, cancelled: Vec<u64>) -> Self::Questions {
         let asked = questions.into_iter().map(|(number, _)| number.to_string());
         let cancelled = cancelled.into_iter().map(|number| format!("not {number}"));
         prost_types::FieldMask { paths: asked.chain(cancelled).collect() }
@@ -71,6 +72,18 @@ fn nothing_but_the_hello_is_sent_before_the_other_end_accepts() {
     assert_eq!(next(&mut frames), None);
     pipe.0.close();
     assert_eq!(asked.now_or_never(), Some(Err(Unanswered::NeverSent)));
+}
+
+#[test]
+fn other_end_that_is_too_old_gets_no_question() {
+    let (pipe, mut frames) = Pipe::<Sizes>::new(None);
+    let asked = pipe.ask((1, LONG));
+    let mut headers = MetadataMap::new();
+    headers.insert("old", 1.into());
+    pipe.0.change(|state| state.accepted(headers));
+    assert_eq!(asked.now_or_never(), Some(Err(Unanswered::TooOld)));
+    assert_eq!(frames.next().now_or_never(), Some(None));
+    assert!(pipe.is_broken());
 }
 
 #[tokio::test(start_paused = true)]
