@@ -29,7 +29,7 @@ use crate::storage::vault::{self, MemoryVault, Vault};
 use crate::storage::{StorageError, disk};
 use crate::store::Store;
 use crate::store::error::StoreError;
-use crate::store::links::{flat, messages, older};
+use crate::store::links::{flat, messages};
 use crate::store::messages::{IntoRequest, request_to};
 use crate::store::watches::messages as watches;
 use crate::wire::convert::{self, Malformed};
@@ -339,7 +339,7 @@ fn link_request(link: sp::LinkRequest) -> Result<(), Malformed> {
             watches::poll(poll).map(|poll| survives(&poll, watches::poll_to, watches::poll))
         }
         question::Ask::Forward(forward) => forward.request.map_or(Ok(()), request),
-        single => older::question(single).map(survives_a_batch),
+        question::Ask::Redis(_) => Ok(()),
     })
 }
 

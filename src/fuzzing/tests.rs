@@ -3,6 +3,7 @@ use crate::core::record::{Record, Version};
 use crate::core::replica::collection::Found;
 use crate::core::replica::digest::{Digest, PARTS, Parts};
 use crate::core::request::change::Condition;
+use crate::core::request::question::Ask;
 use crate::core::ring::ballot::{Ballot, Vote};
 use crate::core::ring::protocol::Protocols;
 use crate::core::ring::token::{Segment, Slot, Token};
@@ -245,6 +246,10 @@ fn store_seeds() -> Vec<Seed> {
         condition: None,
         ..Default::default()
     };
+    let batch = |ask| {
+        let (epoch, items, large_value) = Batch::from(&Question::new(5, key(), ask)).into_parts();
+        question::Ask::Batch(sp::BatchQuestion { epoch, items, large_value })
+    };
     let ask = |number, ask| sp::Question { number, ask: Some(ask), ..Default::default() };
     let forwarded = |request| {
         question::Ask::Forward(Box::new(sp::ForwardedRequest {
@@ -272,16 +277,8 @@ fn store_seeds() -> Vec<Seed> {
         }),
         flat: Bytes::new(),
         questions: vec![
-            ask(
-                1,
-                question::Ask::Write(sp::WriteQuestion {
-                    epoch: 5,
-                    key: key(),
-                    record: of_wire(),
-                    write_back: true,
-                }),
-            ),
-            ask(2, question::Ask::Read(sp::ReadQuestion { epoch: 5, key: key(), version_only: true })),
+            ask(1, batch(Ask::WriteBack(record().into()))),
+            ask(2, batch(Ask::Version)),
             ask(3, forwarded(Request::Put(put.clone()))),
         ],
     };
@@ -300,7 +297,7 @@ fn store_seeds() -> Vec<Seed> {
         hello: None,
         flat: Bytes::new(),
         questions: vec![
-            ask(1, question::Ask::Prepare(sp::PrepareQuestion { epoch: 5, key: key(), version: version() })),
+            ask(1, batch(Ask::Prepare(record().version))),
             ask(2, forwarded(Request::Put(sp::PutRequest { condition: Some(condition), ..put.clone() }))),
             ask(
                 3,

@@ -327,6 +327,9 @@ const METHODS: [&str; 21] = [
 
 /// Valid messages of all kinds, to be damaged by [`spoilt`].
 fn samples(layout: &thrifty::core::ring::layout::Layout, rng: &mut StdRng) -> Vec<Bytes> {
+    use thrifty::core::record::{Record, Version};
+    use thrifty::core::replica::batch::Batch;
+    use thrifty::core::request::question::{Ask, Question};
     use thrifty::wire::store as sp;
     fn bytes(message: &impl prost::Message) -> Bytes {
         message.encode_to_vec().into()
@@ -336,26 +339,14 @@ fn samples(layout: &thrifty::core::ring::layout::Layout, rng: &mut StdRng) -> Ve
     let wire = convert::layout_to(layout);
     let ballot = Some(lp::Ballot { round: 3, node: from.clone() });
     let member = lp::Member { id: from.clone(), ..convert::member_to(&layout.members[0]) };
+    let batch = |number, ask| {
+        let (epoch, items, large_value) = Batch::from(&Question::new(1, "k", ask)).into_parts();
+        let ask = sp::question::Ask::Batch(sp::BatchQuestion { epoch, items, large_value });
+        sp::Question { number, ask: Some(ask), ..Default::default() }
+    };
     let questions = vec![
-        sp::Question {
-            number: 1,
-            ask: Some(sp::question::Ask::Read(sp::ReadQuestion {
-                epoch: 1,
-                key: "k".into(),
-                version_only: false,
-            })),
-            ..Default::default()
-        },
-        sp::Question {
-            number: 2,
-            ask: Some(sp::question::Ask::Write(sp::WriteQuestion {
-                epoch: 1,
-                key: "k".into(),
-                record: Some(sp::Record::default()),
-                write_back: false,
-            })),
-            ..Default::default()
-        },
+        batch(1, Ask::Read),
+        batch(2, Ask::Write(Record::value(Version::ABSENT, "v").into())),
         sp::Question {
             number: 3,
             ask: Some(sp::question::Ask::Forward(Box::new(sp::ForwardedRequest {

@@ -1,13 +1,14 @@
 //! Two writes of one key with equal stamps: every node that receives both must keep the same one, whatever the order.
 
 use crate::rig::{Rig, addresses};
+use thrifty::core::record::Record;
+use thrifty::core::replica::batch::Batch;
+use thrifty::core::request::question::{Ask, Question};
 use thrifty::core::ring::layout::Layout;
 use thrifty::core::ring::node::NodeId;
-use thrifty::wire::convert::id_bytes;
+use thrifty::wire::convert::{self, id_bytes};
 use thrifty::wire::store::store_peer_service_client::StorePeerServiceClient;
-use thrifty::wire::store::{
-    LinkHello, LinkRequest, Question, Record, Version, WriteQuestion, answer, question,
-};
+use thrifty::wire::store::{BatchQuestion, LinkHello, LinkRequest, Version, question};
 
 /// Makes one node store a record, and no other.
 pub(crate) async fn keep(layout: &Layout, to: NodeId, key: &str, version: Version, value: &str) {
@@ -15,23 +16,21 @@ pub(crate) async fn keep(layout: &Layout, to: NodeId, key: &str, version: Versio
     let mut peer = StorePeerServiceClient::connect(format!("http://{address}")).await.unwrap();
     let from = id_bytes(layout.ids().find(|id| *id != to).unwrap().0);
     let hello =
-        LinkHello { from, to: id_bytes(to.0), ring_id: id_bytes(layout.ring.0), ..LinkHello::default() };
-    let record = Record { version: Some(version), value: Some(value.to_owned().into()), ..Record::default() };
-    let write = WriteQuestion {
-        epoch: layout.epoch,
-        key: key.to_owned().into(),
-        record: Some(record),
-        write_back: false,
-    };
-    let question = Question { number: 1, ask: Some(question::Ask::Write(write)), ..Question::default() };
+        LinkHello { from, to: id_bytes(to.0), ring_id: id_bytes(layout.ring.0), takes_flat: true, admits: true };
+    let write = Ask::Write(Record::value(convert::version(Some(version)), value.to_owned()).into());
+    let (epoch, items, large_value) = Batch::from(&Question::new(layout.epoch, key.to_owned(), write)).into_parts();
+    let ask = question::Ask::Batch(BatchQuestion { epoch, items, large_value });
+    let question = thrifty::wire::store::Question { number: 1, ask: Some(ask), ..Default::default() };
     // The stream must stay open until the reply arrives.
     let (frames, sent) = tokio::sync::mpsc::channel(2);
     frames.send(LinkRequest { hello: Some(hello), ..LinkRequest::default() }).await.unwrap();
     frames.send(LinkRequest { questions: vec![question], ..LinkRequest::default() }).await.unwrap();
     let stream = tokio_stream::wrappers::ReceiverStream::new(sent);
     let mut answers = peer.link(stream).await.unwrap().into_inner();
-    let answered = answers.message().await.unwrap().unwrap().answers.remove(0).answer.unwrap();
-    assert!(matches!(answered, answer::Answer::Accepted(of) if of == version), "{answered:?}");
+    // The format of this answer is described in `src/store/links/flat.rs`.
+    let answered = answers.message().await.unwrap().unwrap().flat;
+    let accepted = [&[0][..], &version.hlc.to_be_bytes(), &version.node.to_be_bytes()].concat();
+    assert!(answered.ends_with(&accepted), "{answered:?}");
 }
 
 #[test]

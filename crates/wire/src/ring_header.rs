@@ -1,7 +1,7 @@
 //! The header by which a call names the ring that it is meant for.
 //!
 //! A node of another ring may take the address of a member, and gRPC reconnects without telling its caller. Without
-//! this header, that node would acknowledge writes that the client's ring never gets. Nodes of version 0.1.0 ignore it.
+//! this header, that node would acknowledge writes that the client's ring never gets.
 
 use super::status;
 use thrifty_core::ring::layout::Layout;

@@ -107,7 +107,7 @@ impl GroupService for Service {
         request: Request<pb::RemoveGroupRequest>,
     ) -> Result<Response<pb::RemoveGroupResponse>, Status> {
         let pb::RemoveGroupRequest { group, force } = request.get_ref();
-        // The time grows with the shards. Clients up to 0.4.0 don't say how long they wait.
+        // The time grows with the shards. So a call without a timeout gets the longest one.
         let timeout = time_limit(asked_timeout(&request).or(Some(Duration::MAX)));
         self.0.remove(&name(group)?, *force, timeout, &Access::of(request.extensions())?).await?;
         Ok(Response::new(pb::RemoveGroupResponse {}))

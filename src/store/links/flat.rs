@@ -1,7 +1,7 @@
 //! The usual answers and forwarded requests of a frame, in one flat buffer.
 //!
 //! A protobuf message for each would cost more than the request itself. Those that are rare or large are still sent as
-//! [messages](super::messages), and so is everything for nodes up to version 0.3.0.
+//! [messages](super::messages).
 //!
 //! Nodes of other versions read this format, so it must not change. Numbers are big-endian. Each item has the number
 //! of its question (8 bytes), the length of the rest (4), its kind (1), and a body:
@@ -14,7 +14,7 @@
 //! | 6 reply | its [kind](REPLIES) (1), [consistency](CONSISTENCIES) (1), epoch (8), sum (8), and the rest as a record |
 //! | 7 not found | nothing |
 //!
-//! Only an increment has a sum. Other replies have [`Reply::value_bytes`] in its place, or 0 up to version 0.4.0.
+//! Only an increment has a sum. Other replies have [`Reply::value_bytes`] in its place.
 //!
 //! The body of a request begins with `timeout_ms` (4), `deadline_us` (8), its consistency (1), whether it falls back to
 //! one owner (1), and its key (2 + n). If 64 is added to its kind, its [`Window`] comes next: the id, the epoch, the floor
@@ -22,7 +22,7 @@
 //!
 //! | kind of request | rest |
 //! |---|---|
-//! | 0 get | its allowance (4), if it has one. Nodes up to version 0.5.0 ignore that |
+//! | 0 get | its allowance (4), if it has one |
 //! | 1 delete | nothing |
 //! | 2 put | the time to live in milliseconds or 0 (8), the content type (1 + n), the value |
 //! | 3 program | the program |

@@ -1,6 +1,5 @@
 //! Forwarded requests, and the answers of other nodes, as protobuf messages.
 
-use super::older::Features;
 use super::{Forward, Said, steps};
 use crate::core::coordinator::{Declined, Excess, Failure, Operation, Reply, Request, RequestKind, Wait};
 use crate::core::record::clock::Stamp;
@@ -79,7 +78,7 @@ pub(super) fn answer_or_none(outcome: Result<Said, Unanswered>, latest: Stamp) -
         Ok(Said::Message(wire)) => answer(*wire, latest),
         Err(Unanswered::Lost) => Answer::Silence,
         Err(
-            Unanswered::NeverSent | Unanswered::QueueFull | Unanswered::PipeFull | Unanswered::NotUnderstood,
+            Unanswered::NeverSent | Unanswered::QueueFull | Unanswered::PipeFull | Unanswered::TooOld,
         ) => Answer::Unsent,
     }
 }
@@ -163,13 +162,9 @@ pub(in crate::store) fn forward(forward: pb::ForwardedRequest) -> Result<Forward
 }
 
 /// What came of a program that was forwarded to a node. `None` if it has changed nothing, and has no output: it was too
-/// large, or the node is so old that it can't read the program, or took it for a get.
+/// large, or it has a command that the node's version doesn't know.
 pub(super) fn ran(outcome: Result<Said, Unanswered>, node: NodeId) -> Option<Result<Box<Reply>, Failure>> {
-    if matches!(&outcome, Ok(Said::Message(wire)) if matches!(**wire, Wire::Get(_))) {
-        return None;
-    }
     match result(outcome, node, RequestKind::Put) {
-        Err(Failure::NotFound) => None,
         Ok(reply) if reply.value.is_empty() || is_unreadable(&reply.value) => None,
         result => Some(result),
     }
@@ -182,10 +177,9 @@ pub(super) fn result(
     kind: RequestKind,
 ) -> Result<Box<Reply>, Failure> {
     let reply = match outcome {
-        Err(Unanswered::NeverSent | Unanswered::QueueFull | Unanswered::PipeFull) => {
+        Err(Unanswered::NeverSent | Unanswered::QueueFull | Unanswered::PipeFull | Unanswered::TooOld) => {
             return Err(Failure::Unsent);
         }
-        Err(Unanswered::NotUnderstood) => return Err(Failure::Declined(Declined::Window)),
         Err(Unanswered::Lost) => return Err(Failure::CoordinatorLost(node)),
         Ok(Said::Flat(item)) => item.result().transpose()?,
         Ok(Said::Message(wire)) => reply(*wire)?.map(Box::new),
@@ -221,7 +215,8 @@ fn reply(wire: Wire) -> Result<Option<Reply>, Failure> {
 }
 
 fn reported(failure: pb::Failure) -> Failure {
-    let (reason, current) = (texts::reason(&failure), failure.current.map(|it| convert::version(Some(it))));
+    let reason = failure.reason();
+    let current = failure.current.map(|version| convert::version(Some(version)));
     let pb::Failure { code, message, outcome_unknown, condition_not_met, ticket, .. } = failure;
     match (reason, Code::from_i32(code)) {
         _ if ticket > 0 => Failure::NotYet { ticket, never_expires: reason == pb::Reason::NeverExpires },
@@ -238,8 +233,8 @@ fn reported(failure: pb::Failure) -> Failure {
     }
 }
 
-/// The reverse of [`result`], in a form that `peer` knows.
-pub(in crate::store) fn result_to(result: Result<Reply, StoreError>, peer: Features) -> Wire {
+/// The reverse of [`result`].
+pub(in crate::store) fn result_to(result: Result<Reply, StoreError>) -> Wire {
     match result {
         Ok(Reply { record: Some(record), kind: RequestKind::Get, .. }) => {
             Wire::Record(convert::record_to(*record))
@@ -254,10 +249,9 @@ pub(in crate::store) fn result_to(result: Result<Reply, StoreError>, peer: Featu
             RequestKind::Step | RequestKind::Transaction => Wire::Stepped(steps::reply_to(reply)),
         },
         Err(StoreError::PassedBack(epoch)) => Wire::NotOwnerEpoch(epoch),
-        Err(StoreError::Declined(Declined::Stalled)) if !peer.declines => Wire::NotOwnerEpoch(0),
         Err(StoreError::Declined(Declined::Stalled)) => Wire::Stalled(pb::Nothing {}),
         Err(StoreError::Declined(Declined::AboveCeiling(stamp))) => Wire::AboveCeiling(stamp),
-        Err(StoreError::Declined(Declined::Unfinished)) if peer.declines => Wire::Unfinished(pb::Nothing {}),
+        Err(StoreError::Declined(Declined::Unfinished)) => Wire::Unfinished(pb::Nothing {}),
         Err(StoreError::NotHeld) => Wire::NotHeld(pb::Nothing {}),
         Err(StoreError::OverAllowance(size)) => Wire::OverAllowance(size),
         Err(StoreError::PutOff) => Wire::PutOff(pb::Nothing {}),

@@ -5,14 +5,14 @@
 //! can't know how large an answer will be; [`crate::wire::answers`] handles that.
 //!
 //! The usual requests and answers travel in [`flat`] buffers. [`messages`] and `steps` convert the others from and to
-//! protobuf. [`older`] says what nodes of earlier versions know, and `programs` runs the programs that their
+//! protobuf. [`greeting`] keeps out nodes that are too old, and `programs` runs the programs that their
 //! coordinator can't. `probes` measures the links, and `contact` finds out whether this node is cut off. `redis`
 //! carries messages of pub/sub, and other questions for clients of Redis.
 
 mod contact;
 pub(crate) mod flat;
+pub(super) mod greeting;
 pub(crate) mod messages;
-pub(crate) mod older;
 mod probes;
 mod programs;
 mod redis;
@@ -45,13 +45,12 @@ use crate::wire::progress::Received;
 use crate::wire::reset::Connections;
 use crate::wire::store::question::Ask;
 use crate::wire::store::store_peer_service_client::StorePeerServiceClient;
-use crate::wire::store::{self as pb, LinkHello, LinkRequest, LinkResponse, answer};
+use crate::wire::store::{self as pb, LinkRequest, LinkResponse, answer};
 use crate::wire::trace::Trace;
 use bytes::Bytes;
 use futures_util::TryFutureExt;
-use older::Features;
 use parking_lot::Mutex;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -87,7 +86,7 @@ pub(crate) struct Forward {
     pub(crate) deadline_us: u64,
 }
 
-/// The questions in the queue of a link. They are encoded when they are sent, in a form that the other node knows.
+/// The questions in the queue of a link. They are encoded when they are sent.
 enum Asking {
     Batch(Batch),
     Forward(Forward),
@@ -127,7 +126,6 @@ impl Protocol for Link {
     type Questions = LinkRequest;
     type Answers = LinkResponse;
     type Tag = Sent;
-    type Features = Features;
 
     // A coordinator often has a quorum before the last owner answers. Telling that owner would only cost time.
     const CANCELS: bool = false;
@@ -154,36 +152,25 @@ impl Protocol for Link {
         Some(frame.time_bound_ms).filter(|bound_ms| *bound_ms > 0)
     }
 
-    fn features(headers: &MetadataMap) -> Features {
-        Features::of_headers(headers)
+    fn is_supported(headers: &MetadataMap) -> bool {
+        greeting::is_supported(headers)
     }
 
-    fn is_understood(asking: &Asking, peer: &Features) -> bool {
-        peer.windows || !matches!(asking, Asking::Forward(Forward { window: Some(_), .. }))
-    }
-
-    fn frame(asked: Vec<(u64, Asking)>, _: Vec<u64>, peer: &Features) -> LinkRequest {
-        let forwards = asked.iter().filter(|(_, asking)| peer.flat && matches!(asking, Asking::Forward(_)));
+    fn frame(asked: Vec<(u64, Asking)>, _: Vec<u64>) -> LinkRequest {
+        let forwards = asked.iter().filter(|(_, asking)| matches!(asking, Asking::Forward(_)));
         let flat_bytes =
             forwards.map(|(_, asking)| flat::REQUEST_BYTES + Self::size(asking).min(LARGE)).sum();
-        let (mut questions, mut flat) = (Vec::new(), Vec::with_capacity(flat_bytes));
+        let mut flat = Vec::with_capacity(flat_bytes);
+        let mut questions = Vec::new();
         for (number, asking) in asked {
-            // An older node gets a question that it knows, and so shows that it is up.
-            let asking =
-                if matches!(asking, Asking::Redis(_)) && !peer.redis { probes::refused(1) } else { asking };
             match asking {
-                Asking::Batch(batch) if peer.batches => {
-                    let batch = if peer.windows { batch } else { batch.without_annexes() };
+                Asking::Batch(batch) => {
                     let (epoch, items, large_value) = batch.into_parts();
-                    questions.push(numbered(
-                        number,
-                        Ask::Batch(pb::BatchQuestion { epoch, items, large_value }),
-                        None,
-                    ));
+                    let ask = Ask::Batch(pb::BatchQuestion { epoch, items, large_value });
+                    questions.push(numbered(number, ask, None));
                 }
-                Asking::Batch(batch) => questions.extend(older::questions_to(&batch, number)),
                 Asking::Forward(forward) => {
-                    if !(peer.flat && flat::put_request(number, &forward, &mut flat)) {
+                    if !flat::put_request(number, &forward, &mut flat) {
                         let ask = Ask::Forward(Box::new(messages::forward_to(&forward)));
                         questions.push(numbered(number, ask, forward.request.trace));
                     }
@@ -222,8 +209,6 @@ pub(super) struct Links {
     interpreter: Arc<dyn Interpreter>,
     peers: Mutex<HashMap<NodeId, Peer>>,
     prober: Mutex<Prober>,
-    /// The members whose last link has shown that they ignore allowances.
-    without_allowances: Mutex<BTreeSet<NodeId>>,
     /// The turns of the [programs] that run here, by the last byte of the key's token.
     turns: [tokio::sync::Mutex<()>; 256],
 }
@@ -237,11 +222,13 @@ struct Peer {
     received: Received,
     /// Their connections.
     connections: Connections,
-    /// For the polls of watches. A node of version 0.1.0 closes the link on which it gets one.
+    /// For the polls of watches. They wait for long, so their connection is pinged more often.
     polls: PipePair<Link>,
     probes: PipePair<Link>,
     /// A connection of its own, so that large pages delay neither small questions nor the ring's votes and gossip.
     pages: Option<Channel>,
+    /// Whether its last link has shown that it is too old.
+    is_too_old: bool,
 }
 
 impl Links {
@@ -253,7 +240,6 @@ impl Links {
             interpreter,
             peers: Mutex::default(),
             prober: Mutex::default(),
-            without_allowances: Mutex::default(),
             turns,
         }
     }
@@ -268,18 +254,12 @@ impl Links {
         self.peers.lock().get(&from)?.received.last().map(|part| part.at)
     }
 
-    /// Whether all members heed the allowances of reads, as far as their links have shown.
-    pub(super) fn all_heed_allowances(&self) -> bool {
-        self.without_allowances.lock().is_empty()
-    }
-
     /// Closes the links to former members.
     async fn close_former(&self) {
         loop {
             self.ring.location().pause(CLOSE_EVERY).await;
             if let Ok(layout) = self.ring.layout() {
                 self.peers.lock().retain(|id, _| layout.is_member(*id));
-                self.without_allowances.lock().retain(|id| layout.is_member(*id));
             }
         }
     }
@@ -509,6 +489,7 @@ impl Links {
             polls: PipePair::default(),
             probes: PipePair::default(),
             pages: None,
+            is_too_old: false,
         };
         let mut peers = self.peers.lock();
         let peer = peers.entry(to).or_insert_with(new);
@@ -534,24 +515,27 @@ impl Links {
         let hear_time = move |bound_ms| {
             links.upgrade().inspect(|links| links.ring.location().hear_time_bound(bound_ms));
         };
-        let (from, ring_id) = (id_bytes(self.ring.me.0), id_bytes(ring.0));
-        let hello = LinkHello { from, to: id_bytes(to.0), ring_id, ..Features::hello() };
+        let hello = greeting::hello(self.ring.me, to, ring);
         let hello = LinkRequest { hello: Some(hello), ..LinkRequest::default() };
         let links = Arc::downgrade(self);
         let note = move |accepted: &tonic::Response<_>| {
-            links
-                .upgrade()
-                .inspect(|links| links.note_features(to, Features::of_headers(accepted.metadata())));
+            if let Some(links) = links.upgrade() {
+                links.note_version(to, accepted.metadata());
+            }
         };
         Pipe::reporting_to(report, hear_time, hello, |frames| call(channel, frames).inspect_ok(note))
     }
 
-    fn note_features(&self, node: NodeId, features: Features) {
-        let mut without = self.without_allowances.lock();
-        if features.allowances {
-            without.remove(&node);
-        } else {
-            without.insert(node);
+    /// Warns once if a node has accepted a link with the headers of a version that is too old.
+    fn note_version(&self, node: NodeId, headers: &MetadataMap) {
+        let mut peers = self.peers.lock();
+        let Some(peer) = peers.get_mut(&node) else { return };
+        let was_too_old = std::mem::replace(&mut peer.is_too_old, !greeting::is_supported(headers));
+        if peer.is_too_old && !was_too_old {
+            tracing::warn!(
+                "node {node:.8} at {} is older than thrifty 0.7.0, so this node sends it no requests: upgrade it",
+                peer.address
+            );
         }
     }
 }

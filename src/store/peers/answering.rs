@@ -2,17 +2,15 @@
 
 use super::Peers;
 use super::inbound_links::InboundLink;
-use crate::core::coordinator::{Client, Declined, Operation, Reply};
+use crate::core::coordinator::{Declined, Operation, Reply};
 use crate::core::record::clock::Stamp;
-use crate::core::replica::batch::{Batch, Kind, Questions};
-use crate::core::request::question::{Answer, Question};
+use crate::core::replica::batch::{Batch, Kind};
+use crate::core::request::question::Answer;
 use crate::core::ring::node::NodeId;
-use crate::core::ring::token::Token;
 use crate::store::calls::{Call, Recipient, deadline_of};
 use crate::store::error::StoreError;
 use crate::store::links::messages::{self, answer_to, result_to};
-use crate::store::links::older::{self, Features};
-use crate::store::links::{Forward, flat};
+use crate::store::links::{Forward, flat, greeting};
 use crate::store::owner::{Unasked, paired};
 use crate::store::watches::messages::{self as watches, hints_to};
 use crate::wire::answers::Answering;
@@ -30,17 +28,16 @@ use tonic::Streaming;
 /// waits then if this node is about to join the ring.
 const HELLO: Duration = Duration::from_secs(3);
 
-/// Queues the answers of a link, in a form that the other node knows. Cheap to clone.
+/// Queues the answers of a link. Cheap to clone.
 #[derive(Clone)]
 struct AnswerSender {
     queue: Answering<pb::LinkResponse>,
-    peer: Features,
 }
 
 impl AnswerSender {
     /// Sends an answer of this node's replica.
     fn answer(&self, number: u64, answer: Answer) {
-        if let Some(write) = flat::answer_to(number, &answer).filter(|_| self.peer.flat) {
+        if let Some(write) = flat::answer_to(number, &answer) {
             return self.queue.send_flat(write);
         }
         self.message(number, answer_to(answer));
@@ -48,10 +45,10 @@ impl AnswerSender {
 
     /// Sends what came of a forwarded request.
     fn result(&self, number: u64, mut result: Result<Box<Reply>, StoreError>) {
-        if let Some(write) = flat::result_to(number, &mut result).filter(|_| self.peer.flat) {
+        if let Some(write) = flat::result_to(number, &mut result) {
             return self.queue.send_flat(write);
         }
-        self.message(number, result_to(result.map(|reply| *reply), self.peer));
+        self.message(number, result_to(result.map(|reply| *reply)));
     }
 
     fn message(&self, number: u64, answer: pb::answer::Answer) {
@@ -96,16 +93,16 @@ impl Peers {
             Ok(hello)
         };
         let hello = stranger.keeps(hello).await?;
+        greeting::check_hello(&hello)?;
         let from = self.greeted(&hello.from, &hello.to, &hello.ring_id)?;
         let mut link = match self.ring.layout()?.is_member(from) {
             true => self.inbound_links.take(Some(from)),
             false => stranger,
         };
-        let answers = AnswerSender { queue: queue.clone(), peer: Features::of_hello(&hello) };
-        let client = (!answers.peer.admits).then_some(Client { id: from.low(), connection: 0 });
+        let answers = AnswerSender { queue: queue.clone() };
         let questions = async {
             while let Some(frame) = queue.next(&mut frames).await? {
-                self.answer_all(from, client, frame, &answers).await?;
+                self.answer_all(from, frame, &answers).await?;
             }
             Ok(())
         };
@@ -124,15 +121,15 @@ impl Peers {
         Ok(convert::node_id(from)?)
     }
 
-    /// Begins to answer the questions of one frame. With a `client`, its requests wait in this node's queue.
+    /// Begins to answer the questions of one frame.
     async fn answer_all(
         &self,
         from: NodeId,
-        client: Option<Client>,
         frame: pb::LinkRequest,
         answers: &AnswerSender,
     ) -> Result<(), StoreError> {
-        let (arrived, mut batches, mut translated) = (Instant::now(), Vec::new(), Questions::default());
+        let arrived = Instant::now();
+        let mut batches = Vec::new();
         let mut calls = Vec::with_capacity(FRAME_ITEMS.min(frame.flat.len() / flat::REQUEST_BYTES));
         let latest = self.ring.location().clocks().latest_accepted();
         let mut take = |number, forward: Result<_, _>| match forward
@@ -146,7 +143,7 @@ impl Peers {
                 item.filter(|_| at < FRAME_ITEMS).ok_or(Malformed::Range("a flat buffer"))?;
             take(number, item.request());
         }
-        for pb::Question { number, ask, trace_high, trace_low } in frame.questions {
+        for pb::Question { number, ask, .. } in frame.questions {
             match ask.ok_or(Malformed::Missing("a question"))? {
                 question::Ask::Batch(pb::BatchQuestion { epoch, items, large_value }) => {
                     let batch =
@@ -168,32 +165,22 @@ impl Peers {
                     let answer = question.ask.map(|ask| self.redis.answer(from, ask)).transpose()?.flatten();
                     answers.message(number, pb::answer::Answer::Redis(Box::new(pb::RedisAnswer { answer })));
                 }
-                single => {
-                    let Question { epoch, key, ask, .. } = older::question(single)?;
-                    let trace = Trace::from_halves(trace_high, trace_low).map(Trace::id);
-                    translated.push(number, epoch, (&key, Token::of(&key)), (&ask, &[]), trace);
-                }
             }
         }
-        batches.extend(translated.into_batches());
         // A wait would keep the memory of the other requests for seconds.
-        self.begin(
-            client,
-            calls.extract_if(.., |call| call.request.operation == Operation::Wait).collect(),
-            answers,
-        );
-        self.begin(client, calls, answers);
+        let waits = calls.extract_if(.., |call| call.request.operation == Operation::Wait).collect();
+        self.begin(waits, answers);
+        self.begin(calls, answers);
         self.ask_replica(from, batches, latest, answers).await;
         Ok(())
     }
 
-    fn begin(&self, client: Option<Client>, calls: Vec<Call>, answers: &AnswerSender) {
+    fn begin(&self, calls: Vec<Call>, answers: &AnswerSender) {
         if calls.is_empty() {
             return;
         }
         match self.requests.budget.hold(calls.iter().map(|call| call.request.expected_bytes()).sum()) {
             Ok(_held) => self.requests.begin_forwarded(
-                client,
                 calls,
                 &(Arc::new(Forwarder { answers: answers.clone(), _held }) as _),
             ),
@@ -273,6 +260,7 @@ fn asked_of_replica(kind: Kind) -> Option<&'static str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::core::request::question::{Ask, Question};
     use crate::core::testing::ring_of;
     use crate::store::tests::member_of;
     use crate::wire::answers::Answers;
@@ -286,17 +274,17 @@ mod tests {
         let (queue, mut answers) = Answers::channel(Default::default());
         let record =
             pb::Record { version: Some(pb::Version { hlc: u64::MAX, node: 2 }), ..Default::default() };
-        let (epoch, written) = (layout.epoch, Some(record.clone()));
-        let ask = pb::WriteQuestion { epoch, key: "k".into(), record: written, write_back: false };
-        let question = pb::Question { number: 1, ask: Some(question::Ask::Write(ask)), ..Default::default() };
+        let write = Ask::Write(convert::record(record.clone(), Stamp::MAX).unwrap().into());
+        let (epoch, items, large_value) = Batch::from(&Question::new(layout.epoch, "k", write)).into_parts();
+        let ask = question::Ask::Batch(pb::BatchQuestion { epoch, items, large_value });
+        let question = pb::Question { number: 1, ask: Some(ask), ..Default::default() };
         let frame = pb::LinkRequest { questions: vec![question], ..Default::default() };
         store
             .peers
             .answer_all(
                 NodeId(2),
-                None,
                 frame,
-                &AnswerSender { queue, peer: Features::of_hello(&Features::hello()) },
+                &AnswerSender { queue },
             )
             .await
             .unwrap();

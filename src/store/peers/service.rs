@@ -6,7 +6,7 @@ use crate::core::request::question::ScanPage;
 use crate::core::ring::token::Segment;
 use crate::location::tasks;
 use crate::store::error::StoreError;
-use crate::store::links::older::Features;
+use crate::store::links::greeting;
 use crate::store::messages::{Streamed, held, streamed};
 use crate::store::owner::{Owner, segments};
 use crate::store::requests::scan::GROUP;
@@ -47,7 +47,7 @@ impl StorePeerService for Peers {
         let with_time =
             move |frame| pb::LinkResponse { time_bound_ms: location.time_bound_ms().unwrap_or(0), ..frame };
         let mut accepted = Response::new(Box::pin(answers.map_ok(with_time)) as Self::LinkStream);
-        Features::add_to_headers(accepted.metadata_mut());
+        greeting::add_headers(accepted.metadata_mut());
         Ok(accepted)
     }
 

@@ -52,7 +52,7 @@ impl Requests {
                 true => self.owner.count(layout.epoch, segments, now_ms).await,
                 false => self.links.count(node, layout.epoch, segments, now_ms).await,
             };
-            // Nodes of version 0.2.0 and before can't count.
+            // The segments of an owner that fails are counted by the others, or by a scan.
             (node, counts.unwrap_or_default())
         };
         let is_up = |node: &NodeId| self.ring.location().liveness(*node) != Liveness::Down;

@@ -220,9 +220,9 @@ impl Requests {
         self.inbox.send(Input::Stopping);
     }
 
-    /// Begins requests that another node has forwarded. If it has not admitted them, they wait as those of `client`.
-    pub(super) fn begin_forwarded(&self, client: Option<Client>, calls: Vec<Call>, to: &Arc<dyn Recipient>) {
-        self.begin_for(&Access::FULL, client, calls, true, to);
+    /// Begins requests that another node has forwarded. They have passed its queue already.
+    pub(super) fn begin_forwarded(&self, calls: Vec<Call>, to: &Arc<dyn Recipient>) {
+        self.begin_for(&Access::FULL, None, calls, true, to);
     }
 
     /// Begins requests that this node makes itself. Those for a client, as for its watch, wait in that client's queue.

@@ -433,8 +433,7 @@ impl Requests {
         Ok(ReceiverStream::new(receiver).inspect(move |_| _ = &of_results).boxed())
     }
 
-    /// Waits until a client may begin a scan. It has one permit of its own, so that others can't keep it out. But
-    /// while some owners ignore allowances, only the number of scans limits their memory.
+    /// Waits until a client may begin a scan. It has one permit of its own, so that others can't keep it out.
     pub(super) async fn turn_to_scan(
         &self,
         access: &Access,
@@ -443,7 +442,7 @@ impl Requests {
         let own = self.own_scans.get_or_insert_with(access.client().id, || Semaphore::new(1));
         tokio::select! {
             biased;
-            Ok(permit) = own.acquire_owned(), if self.links.all_heed_allowances() => Ok(permit),
+            Ok(permit) = own.acquire_owned() => Ok(permit),
             Ok(permit) = self.scans.clone().acquire_owned() => Ok(permit),
             () = tokio::time::sleep_until(deadline) => Err(too_many_scans()),
         }

@@ -181,7 +181,6 @@ impl Running {
         let (limits, of_others) = (shares().coordinator, requests.budget.held() - held.bytes());
         self.coordinator.limit_memory(MemoryLimits {
             total: limits.total.saturating_sub(of_others),
-            least_allowance: limits.least_allowance.filter(|_| requests.links.all_heed_allowances()),
             ..limits
         });
     }

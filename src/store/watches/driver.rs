@@ -27,8 +27,8 @@ use tokio::time::{Instant, sleep_until};
 const TOO_MANY_KEYS: &str =
     "the watches of this node cover as many keys as it can remember: use a longer prefix, or another node";
 
-const STALLED: &str = "too few owners of the watched keys answer this node: they are down, cut off, overloaded, or of \
-                       version 0.1.0. Continue from the last marker, at any node";
+const STALLED: &str = "too few owners of the watched keys answer this node: they are down, cut off or overloaded. \
+                       Continue from the last marker, at any node";
 
 /// What the task and its clients share. The task ends after the last client has left.
 pub(super) struct Shared {

@@ -196,7 +196,7 @@ pub struct Forwarded {
     /// The [window](Request::window) with which it has to arrive. A node that would ignore that must not get it: the
     /// result is then [`Declined::Window`](super::Declined::Window).
     pub window: Option<Window>,
-    /// The [allowance](Request::allowance) with which it arrives. A node up to version 0.5.0 ignores that.
+    /// The [allowance](Request::allowance) with which it arrives.
     pub allowance: Option<u32>,
     /// The time that it has left.
     pub left: Duration,

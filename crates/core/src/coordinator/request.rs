@@ -332,9 +332,9 @@ pub struct Reply {
     pub value_bytes: usize,
     /// How long a put has waited before it began, in milliseconds. Its time to live has started later.
     pub waited_ms: u32,
-    /// What [`Operation::GetWithWaiters`] has counted. A coordinator up to version 0.6.0 doesn't.
+    /// What [`Operation::GetWithWaiters`] has counted.
     pub waiters: Option<u16>,
-    /// What [`Operation::GetRecord`] has found. A coordinator of version 0.1.0 replies as to a get instead.
+    /// What [`Operation::GetRecord`] has found.
     pub record: Option<Box<Record>>,
     /// What [`Operation::Scan`] has found, with deleted and expired records.
     pub page: Option<Box<ScanPage>>,
@@ -484,7 +484,7 @@ pub enum Declined {
     Stalled,
     /// Its clock has this stamp, which is above the ceiling of the write's window. Nothing was done.
     AboveCeiling(Stamp),
-    /// It can't heed the write's window, for example because it is of an earlier version. Nothing was done.
+    /// It can't heed the write's window, for example because that is too far ahead. Nothing was done.
     Window,
     /// The write may have been done, and another owner has to finish it.
     Unfinished,

@@ -2,7 +2,7 @@
 //!
 //! Owners keep a label as it is, and nodes of other versions read it. So its format must not change. Numbers are
 //! big-endian. It begins with the byte 0, or with another byte and the version of the record's base (16). That byte is 2
-//! if the base had no value when it was judged; versions up to 0.6.0 always write 1. Each receipt then has the id of its
+//! if the base had no value when it was judged, and 1 otherwise. Each receipt then has the id of its
 //! write (8), its kind (1), and a body:
 //!
 //! | kind | body |

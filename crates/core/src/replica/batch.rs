@@ -12,7 +12,7 @@
 //! | 16 | the token of the key |
 //! | 4 + n | the key; for a page, the prefix |
 //! | 4 + n | the body |
-//! | 4 + n, if it has one | the [annex](Question::annex). Nodes of version 0.3.0 know none |
+//! | 4 + n, if it has one | the [annex](Question::annex) |
 //!
 //! | kind | body |
 //! |---|---|
@@ -180,17 +180,6 @@ impl Batch {
                 batch: self,
             })
         })
-    }
-
-    /// The same questions for a node that knows no annexes.
-    pub fn without_annexes(self) -> Batch {
-        let mut items = Vec::with_capacity(self.items.len());
-        for Item { all, annex, .. } in self.items() {
-            let annex_bytes = if all[0] & ANNEXED != 0 { size_of::<u32>() + annex.len() } else { 0 };
-            items.push(all[0] & !ANNEXED);
-            items.extend_from_slice(&all[1..all.len() - annex_bytes]);
-        }
-        Batch { items: items.into(), ..self }
     }
 
     /// Its last items; `None` if `count` is 0.
@@ -527,11 +516,10 @@ mod tests {
     }
 
     #[test]
-    fn an_annex_arrives_with_its_question_or_is_taken_off() {
+    fn an_annex_arrives_with_its_question() {
         let question = Question { annex: "label".into(), ..Question::new(1, "k", write(1)) };
         let batch = Batch::from(&question);
         assert_eq!(batch.items().next().unwrap().question().unwrap().annex, "label");
-        assert_eq!(batch.without_annexes(), batches(&[(1, write(1))]).remove(0).0);
     }
 
     #[test]

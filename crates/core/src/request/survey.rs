@@ -4,7 +4,7 @@
 //! end with an empty page: enough owners of each set have said so, at one epoch. The result stays valid at later epochs.
 //! A key that is in such a segment later did not exist during the whole scan.
 //!
-//! A survey can't fail. Without enough answers, as from older nodes, the scan reads the segment.
+//! A survey can't fail. Without enough answers, the scan reads the segment.
 
 use super::quorum::{Consistency, OwnerSet, OwnerSets};
 use crate::mutants::{Mutant, planted};

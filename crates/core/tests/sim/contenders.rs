@@ -33,7 +33,7 @@ pub(crate) enum Manner {
     Library,
     /// In calls that may last for an hour, as with curl.
     Plain,
-    /// Again and again without waiting, like a client of version 0.6.0.
+    /// Again and again without waiting, like a client of `SET NX`.
     Older,
     /// For a ticket each time, which it never uses.
     Forgetful,

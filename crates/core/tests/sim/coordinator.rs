@@ -425,8 +425,6 @@ impl Process {
             self.requests.forwarded.insert(ask_id, Awaited { id, to, until });
             if is_unsent {
                 self.requests.forward_ended(ask_id, Err(Failure::Unsent));
-            } else if request.window.is_some() && env.plan.repeats.is_older(index_of(to)) {
-                self.requests.forward_ended(ask_id, Err(Failure::Declined(Declined::Window)));
             } else {
                 let forward = Forward { ask_id, command, request, timeout, deadline: env.moment() + timeout };
                 env.send(self.index, index_of(to), Packet::Forward(forward));

@@ -321,7 +321,7 @@ impl Env {
         }
         if matches!(schedule.seed % 16, 10 | 11) {
             // The values here are small, and would never exceed an allowance.
-            plan.memory.least_allowance = Some(0);
+            plan.memory.least_allowance = 0;
         }
         plan.calm(&schedule.calm);
         plan.duration = schedule.until.unwrap_or(plan.duration);

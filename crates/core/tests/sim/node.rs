@@ -563,10 +563,7 @@ impl Process {
     }
 
     /// Replies to a coordinator: now, after a sync, or once the layout of the request is installed.
-    pub(crate) fn serve(&mut self, from: Index, ask_id: u64, mut request: Question, env: &mut Env) {
-        if env.plan.repeats.is_older(from) || env.plan.repeats.is_older(self.index) {
-            request.annex.clear();
-        }
+    pub(crate) fn serve(&mut self, from: Index, ask_id: u64, request: Question, env: &mut Env) {
         if request.ask.writes() && self.holds_back(env) {
             env.count(Kind::HeldBack);
             return self.barred.push((from, ask_id, request));

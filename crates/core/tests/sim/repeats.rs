@@ -26,8 +26,6 @@ pub(crate) struct Repeats {
     pub(crate) breaks: u64,
     /// How many writes in a thousand their clients repeat.
     pub(crate) by_clients: u64,
-    /// A bit for each node that knows neither windows nor annexes.
-    pub(crate) older: u64,
 }
 
 impl Repeats {
@@ -37,12 +35,7 @@ impl Repeats {
             notes,
             breaks: 300,
             by_clients,
-            older: rng.pick(&[0, 0, 0, u64::MAX]) & rng.next() & rng.next(),
         }
-    }
-
-    pub(crate) fn is_older(&self, node: Index) -> bool {
-        self.older >> node & 1 == 1
     }
 }
 

@@ -8,8 +8,8 @@
 //! 3. A scan at QUORUM shows each account at least as new as any reply has before the scan began.
 //! 4. In the end, collection leaves no intent and no decision, see [`rest`](crate::rest).
 //!
-//! Some transactions count as internal, like those of groups. Their single changes have no intents, as with the leaders
-//! of 0.4.0 and before, so they are exempt from the second rule.
+//! Some transactions count as internal, like those of groups. Their single changes have no intents,
+//! so they are exempt from the second rule.
 //!
 //! A forced removal may lose some keys of a transaction and keep others. So the first three rules end with it.
 

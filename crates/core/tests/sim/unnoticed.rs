@@ -51,7 +51,7 @@ impl Cluster {
             sync_delay: MS,
             detect: 2 * SECOND,
             patience: Default::default(),
-            repeats: Repeats { notes: 1000, breaks: 0, by_clients: 0, older: 0 },
+            repeats: Repeats { notes: 1000, breaks: 0, by_clients: 0 },
             ..plan
         });
         cluster.without_clients = Some(FAULTY);

@@ -44,7 +44,7 @@ fn calm(seed: u64, ttl: Micros, hold: Micros) -> Result<(Contest, Rng), String> 
         delay: MS,
         sync_delay: 2 * MS,
         tick: 50 * MS,
-        repeats: Repeats { notes: 1000, breaks: 0, by_clients: 0, older: 0 },
+        repeats: Repeats { notes: 1000, breaks: 0, by_clients: 0 },
         ..plan
     };
     let ring = Cluster::with_plan(&schedule, setting("THRIFTY_SIM_TAIL", 0) > 0, quick);

@@ -405,7 +405,7 @@ const typedTtl = () => encodeURIComponent($("ttl").value.trim());
 function expiryQuery(replaced) {
   if (typedTtl()) return typedTtl() === "never" ? "" : `&ttl=${typedTtl()}`;
   const expiry = replaced?.expires_at_ms;
-  // Only nodes of 0.1.0 use `ttl`.
+  // A node accepts a date only together with `ttl`.
   const ttl = Math.min(Math.max(expiry - Date.now(), 1), LONGEST_TTL_MS);
   return expiry ? `&expires_at_ms=${expiry}&ttl=${ttl}ms` : "";
 }

@@ -1,4 +1,3 @@
-use super::super::older::Features;
 use super::super::{Asking, Link};
 use super::*;
 use crate::core::coordinator::TraceId;
@@ -125,27 +124,6 @@ fn what_the_format_would_cut_short_and_what_is_large_has_no_flat_form() {
         assert!(result_to(9, &mut result).is_none());
         assert_eq!(*result.unwrap(), reply);
     }
-}
-
-#[test]
-fn only_a_node_that_has_said_so_gets_flat_requests() {
-    let frame = |flat| {
-        let asking = Asking::forward(put("v", None, None).into(), None, None, Duration::from_secs(1));
-        let frame = Link::frame(vec![(9, asking)], Vec::new(), &Features { flat, ..Features::default() });
-        (frame.questions.len(), items(frame.flat).count())
-    };
-    assert_eq!([frame(false), frame(true)], [(1, 0), (0, 1)]);
-}
-
-#[test]
-fn only_a_node_that_has_said_so_gets_windows() {
-    let is_sent = |window, windows| {
-        Link::is_understood(
-            &Asking::forward(put("v", None, None).into(), window, None, Duration::ZERO),
-            &Features { windows, ..Features::default() },
-        )
-    };
-    assert!(is_sent(None, false) && !is_sent(Some(WINDOW), false) && is_sent(Some(WINDOW), true));
 }
 
 #[test]

@@ -36,7 +36,6 @@ impl Requests {
             for (node, answer) in join_all(nodes.into_iter().map(ask)).await {
                 match answer {
                     Ok(Ok(empty)) => survey.answered(node, empty),
-                    // Nodes of version 0.4.0 and before don't know the question.
                     Ok(Err(error)) => {
                         tracing::debug!(%node, %error, "an owner did not name its empty segments")
                     }

@@ -28,8 +28,8 @@ pub struct MemoryLimits {
     pub total: usize,
     /// How many values of unknown size one class of requests, or one pool of transactions, may read at once.
     pub reads: usize,
-    /// The smallest allowance that it chooses. `None` while a member ignores allowances: then `reads` limits gets, too.
-    pub least_allowance: Option<u32>,
+    /// The smallest allowance that it chooses.
+    pub least_allowance: u32,
 }
 
 impl MemoryLimits {
@@ -45,7 +45,7 @@ impl Default for MemoryLimits {
             budget: 64 << 20,
             total: 1 << 30,
             reads: usize::MAX,
-            least_allowance: Some(LEAST_ALLOWANCE),
+            least_allowance: LEAST_ALLOWANCE,
         }
     }
 }

@@ -9,7 +9,7 @@ use crate::ring::node::{Moment, NodeId};
 use crate::transaction::HAS_WAITED;
 use std::time::Duration;
 
-/// The wait if the abort fails, or a node up to version 0.6.0 answers it at once. Each attempt reads large values.
+/// The wait if the abort fails, or if the node has forgotten the attempt. Each attempt reads large values.
 const PAUSE: Duration = Duration::from_secs(2);
 
 /// See the module's documentation.

@@ -247,8 +247,8 @@ impl<W: Waiter> Router<W> {
             Operation::Get | Operation::GetLocal | Operation::GetRecord { .. } | Operation::GetWithWaiters
         );
         if is_get && pending.allowance.is_none() && !planted(Mutant::NoAllowance) {
-            let chosen = pending.router.permit.as_ref().zip(local.cx.memory.least_allowance);
-            pending.allowance = chosen.map(|(permit, least)| self.admission.allowance(permit, least));
+            let least = local.cx.memory.least_allowance;
+            pending.allowance = pending.router.permit.as_ref().map(|permit| self.admission.allowance(permit, least));
         }
         let id = local.cx.requests.insert(pending);
         if sequence.is_none_or(|sequence| self.sequences.join(id, sequence, local.cx)) {

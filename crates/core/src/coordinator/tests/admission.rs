@@ -177,12 +177,9 @@ fn writes_that_carry_their_large_values_count_for_the_estimate() {
 
 #[test]
 fn with_little_memory_few_requests_without_an_allowance_read_at_once_but_another_client_gets_a_share() {
-    let usual = Some(LEAST_ALLOWANCE);
-    let cases =
-        [(get("k"), None, 4, 5), (get("k"), usual, 10, 20), (add(1), usual, 4, 5), (put("x"), usual, 10, 20)];
-    for (request, least_allowance, first, both) in cases {
+    for (request, first, both) in [(get("k"), 10, 20), (add(1), 4, 5), (put("x"), 10, 20)] {
         let mut rig = Rig::hanging();
-        rig.coordinator.limit_memory(MemoryLimits { reads: 8, least_allowance, ..MemoryLimits::default() });
+        rig.coordinator.limit_memory(MemoryLimits { reads: 8, ..MemoryLimits::default() });
         let mut requests = many(20, request);
         rig.submit_as(requests.by_ref().take(10), from(1, 0));
         assert_eq!(rig.rounds.len(), first);

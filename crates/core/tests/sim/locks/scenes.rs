@@ -31,7 +31,7 @@ fn ring(seed: u64, nodes: usize, replicas: u16) -> Result<Cluster, String> {
         sync_delay: MS,
         detect: 2 * SECOND,
         patience: Default::default(),
-        repeats: Repeats { notes: 1000, breaks: 0, by_clients: 0, older: 0 },
+        repeats: Repeats { notes: 1000, breaks: 0, by_clients: 0 },
         ..plan
     });
     ring.env.replies_have_time = true;

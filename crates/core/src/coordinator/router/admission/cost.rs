@@ -59,9 +59,6 @@ impl<T> IndexMut<Class> for [T; CLASSES] {
 pub(super) fn most_running(memory: &MemoryLimits) -> [usize; CLASSES] {
     let mut most = [MOST_RUNNING; CLASSES];
     most[Class::ConditionalWrite] = memory.reads.div_ceil(2).min(MOST_RUNNING);
-    if memory.least_allowance.is_none() {
-        most[Class::Read] = most[Class::ConditionalWrite];
-    }
     most
 }
 
