@@ -63,7 +63,7 @@ pub enum StoreError {
         /// Whether that value has no time to live.
         never_expires: bool,
     },
-    /// The ring can't do this before its upgrade is finished. Nothing was done.
+    /// The ring can't do this. Nothing was done.
     #[error("{0}")]
     Unsupported(String),
     /// The key isn't locked any more for a step of a transaction. Nothing was done, and its leader begins again.

@@ -99,12 +99,13 @@ impl Requests {
                 "the transaction of {keys} keys did not end in time: use fewer keys, or a longer timeout for the \
                  client's requests"
             )),
-            Failure::NoTransactions => StoreError::Unsupported(NO_TRANSACTIONS.into()),
+            Failure::NoTransactions => nothing_done(
+"the data of this ring is from a version without transactions. They are turned on as soon as a majority of \
+                 its members is up: try again"),
             Failure::Overloaded | Failure::CoordinatorOverloaded => StoreError::Overloaded,
             Failure::Crowded => nothing_done("too many requests for this key are waiting"),
             Failure::KeyBusy => nothing_done("timed out while waiting for other requests for this key"),
             Failure::Late => nothing_done("the deadline passed before this node could begin the request"),
-            Failure::TooOld => StoreError::Unavailable(status::too_old(layout)),
             Failure::NoOwnerUp => {
                 nothing_done(&format!("no owner of segment {segment} is up at epoch {epoch}"))
             }

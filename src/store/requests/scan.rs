@@ -23,7 +23,6 @@ use crate::core::request::ordered::{Merge, Order};
 use crate::core::request::question::{Ask, Direction, ScanPage, Stretch};
 use crate::core::request::quorum::Consistency;
 use crate::core::ring::node::NodeId;
-use crate::core::ring::protocol::TRANSACTIONS;
 use crate::core::ring::token::{Epoch, Segment};
 use crate::location::access::Access;
 use crate::location::tasks;
@@ -85,9 +84,6 @@ const STRETCH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long the caller may take to receive a message.
 const TAKE_TIMEOUT: Duration = Duration::from_secs(60);
-
-const NOT_BACKWARDS: &str = "a scan can't go backwards until the ring's upgrade is finished: upgrade all nodes, and run \
-                             `storectl finish-upgrade`";
 
 /// What a client wants to scan.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -382,9 +378,6 @@ impl Requests {
         let permit = self.turn_to_scan(access, Instant::now() + half_left.min(TURN_TIMEOUT)).await?;
         let (layout, page_token) = (self.ring.layout()?, request.page_token);
         let from = match request.order {
-            Some(order) if order.backwards && !layout.speaks(TRANSACTIONS) => {
-                return Err(StoreError::Unsupported(NOT_BACKWARDS.into()));
-            }
             Some(order) => {
                 for text in [&order.first, &order.last, &order.delimiter, &page_token] {
                     convert::prefix(text.clone())?;

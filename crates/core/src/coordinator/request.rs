@@ -422,7 +422,7 @@ pub enum Failure {
     TooLarge(Excess),
     /// A transaction was still in progress at its deadline. Has the number of its keys.
     TooSlow(usize),
-    /// Some members are too old for transactions, or the upgrade of the ring is not finished.
+    /// The ring's data is from a version without transactions, and its members have not yet voted to turn them on.
     NoTransactions,
     /// The node has too many requests.
     Overloaded,
@@ -434,8 +434,6 @@ pub enum Failure {
     KeyBusy,
     /// The deadline passed, or the client went away, before the request could begin.
     Late,
-    /// Some members are too old for conditional writes.
-    TooOld,
     /// No owner of the key is up.
     NoOwnerUp,
     /// No owner of the key could be reached before the deadline.

@@ -37,7 +37,6 @@ use crate::request::quorum::{Owners, everyone};
 use crate::ring::layout::Layout;
 use crate::ring::node::{Liveness, Moment, NodeId};
 use crate::ring::probes::is_far_longer;
-use crate::ring::protocol::CONDITIONAL_WRITES;
 use crate::ring::token::{Segment, Token};
 use failure_detector::FailureDetector;
 use grace::GracePeriod;
@@ -66,8 +65,6 @@ const MOST_WIDENINGS: u8 = 5;
 pub(crate) struct Context<W> {
     pub(crate) me: NodeId,
     pub(crate) layout: Arc<Layout>,
-    /// Whether all members know locks.
-    pub(crate) can_lock: bool,
     /// The requests in progress. Each tick looks at all slots, and these never become fewer. Boxes keep that cheap after
     /// an overload.
     pub(crate) requests: SlotMap<RequestId, Box<Pending<W>>>,
@@ -95,7 +92,6 @@ impl<W> Context<W> {
     pub(crate) fn new(me: NodeId, layout: Arc<Layout>, secret: u64) -> Self {
         Context {
             me,
-            can_lock: layout.speaks(CONDITIONAL_WRITES),
             layout,
             requests: SlotMap::with_key(),
             waits: 0,
@@ -117,7 +113,6 @@ impl<W> Context<W> {
     }
 
     pub(crate) fn install(&mut self, layout: Arc<Layout>) {
-        self.can_lock = layout.speaks(CONDITIONAL_WRITES);
         self.detector.retain(|id| layout.is_member(id));
         self.stall.installed(layout.epoch);
         self.rankings.clear();
@@ -271,7 +266,7 @@ impl<W> Context<W> {
         let pending = &mut self.requests[id];
         if pending.request.window.is_some()
             || pending.is_repeat()
-            || !(self.can_lock && pending.is_repeatable())
+            || !pending.is_repeatable()
         {
             return;
         }

@@ -30,7 +30,7 @@ impl<W> Pending<W> {
             return false;
         }
         // A lock needs a quorum, and gives no more than that.
-        if !cx.can_lock || !self.is_repeatable() {
+        if !self.is_repeatable() {
             return false;
         }
         // Full owners refuse a lock, and only deletes can give them space.

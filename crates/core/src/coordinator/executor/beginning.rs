@@ -164,7 +164,7 @@ impl Executor {
             }
             if let Some(first) = writes.first().map(|first| &cx.requests[*first]) {
                 let shares = first.may_share_a_round() && next.may_share_a_round();
-                if !(cx.can_lock && shares && first.request.key == next.request.key) {
+                if !(shares && first.request.key == next.request.key) {
                     break;
                 }
             }

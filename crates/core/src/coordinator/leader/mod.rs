@@ -34,7 +34,6 @@ use crate::record::intent::AttemptId;
 use crate::request::question::TraceId;
 use crate::request::quorum::{Consistency, all_meet};
 use crate::ring::node::{Liveness, Moment, NodeId};
-use crate::ring::protocol::TRANSACTIONS;
 use crate::ring::token::Token;
 use crate::transaction::{MAX_KEYS, Ran, STEP_TIMEOUT};
 use attempt::Attempt;
@@ -253,8 +252,8 @@ impl Leader {
     ) {
         let pending = &cx.requests[id];
         let Operation::Scan(scan) = &pending.request.operation else { return cx.end(id, Ok(reply)) };
-        // A sweep wants only the keys. And nodes without transactions can't read a record for a lead.
-        if matches!(pending.reply_to, ReplyTo::Lead { .. }) || !cx.layout.speaks(TRANSACTIONS) {
+        // A sweep wants only the keys.
+        if matches!(pending.reply_to, ReplyTo::Lead { .. }) {
             unconfirmed.clear();
         }
         let doubts = page::hide(&mut reply, scan, &unconfirmed);

@@ -278,7 +278,7 @@ impl<W: Waiter> Router<W> {
         if pending.is_admitted_transaction() && self.waits_for_key(id, pending, now.moment) {
             return;
         }
-        if !self.clock_allowance.accepts_window(pending, local.cx.can_lock, now) {
+        if !self.clock_allowance.accepts_window(pending, now) {
             self.end(id, Err(Failure::Declined(Declined::Window)), local, now);
         } else if !self.delay_after_pause(pending, now.moment) {
             self.route(id, local, now);

@@ -40,7 +40,6 @@ impl ClockAllowance {
     pub(super) fn accepts_window<W>(
         &mut self,
         pending: &mut Pending<W>,
-        can_lock: bool,
         now: &Now<'_>,
     ) -> bool {
         let is_of_client = matches!(pending.reply_to, ReplyTo::Waiter(_)) && !pending.is_routed;
@@ -54,7 +53,7 @@ impl ClockAllowance {
         if !window.is_repeat {
             window.ceiling = window.ceiling.min(most);
         }
-        window.floor.max(window.ceiling) <= most && can_lock && pending.is_repeatable()
+        window.floor.max(window.ceiling) <= most && pending.is_repeatable()
     }
 }
 

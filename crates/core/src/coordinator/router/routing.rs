@@ -73,6 +73,7 @@ impl<W: Waiter> Router<W> {
         cx.requests[id].routed_at = cx.layout.epoch;
         let Pending { ref request, is_routed, ref pinned_to, place, .. } = *cx.requests[id];
         match request.operation {
+            // No directory may have intents while its layout still admits a node that would misread them.
             Operation::Transact(_) if !cx.layout.speaks(TRANSACTIONS) => {
                 return self.end(id, Err(Failure::NoTransactions), local, now);
             }
@@ -87,9 +88,6 @@ impl<W: Waiter> Router<W> {
         }
         if let Some(&node) = pinned_to.as_deref() {
             return self.send(id, node, local, now);
-        }
-        if request.is_conditional() && !cx.can_lock {
-            return self.end(id, Err(Failure::TooOld), local, now);
         }
         if is_routed || matches!(request.operation, Operation::GetLocal | Operation::Scan(_)) {
             return local.executor.execute(id, cx, now);

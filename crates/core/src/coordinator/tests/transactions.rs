@@ -589,6 +589,6 @@ fn a_former_owner_writes_nothing_under_a_lock_from_before_a_collection() {
 }
 
 #[test]
-fn an_older_ring_refuses_transactions() {
+fn transaction_is_refused_before_the_vote_that_turns_transactions_on() {
     assert_eq!(Rig::at(A).run(transfer()), Err(Failure::NoTransactions));
 }
