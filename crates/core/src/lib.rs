@@ -49,15 +49,3 @@ pub mod testing;
 pub mod transaction;
 pub mod upkeep;
 pub mod watch;
-
-// The paths of version 0.1.0, for programs that were written for it. Types with a new name have their old one, too.
-#[deprecated(note = "the modules are in `record`, `ring`, `request` and `replica` now")]
-#[doc(hidden)]
-pub use {
-    record::{clock, ttl, wall},
-    replica::{collection, digest, engine, handoff, repair},
-    request::{change, latency, machine, question as replica_request, quorum, read, scan, update, write},
-    ring::{
-        ballot, layout, membership, node, obstacle, placement, protocol, readiness, token, transition, users,
-    },
-};

@@ -202,18 +202,6 @@ impl Record {
         Record { promised: version.filter(|version| *version > self.version), ..self }
     }
 
-    #[deprecated(note = "it is called `lock`")]
-    #[doc(hidden)]
-    pub fn promise(version: Version) -> Self {
-        Record::lock(version)
-    }
-
-    #[deprecated(note = "it is called `with_lock`")]
-    #[doc(hidden)]
-    pub fn promising(self, version: Option<Version>) -> Record {
-        self.with_lock(version)
-    }
-
     /// The value at the time `now_ms`; `None` if it is deleted or expired.
     pub fn visible(&self, now_ms: u64) -> Option<&Bytes> {
         let expired = self.expires_at_ms.is_some_and(|at| at <= now_ms);

@@ -77,10 +77,6 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 
-#[deprecated(note = "they are called `Question` and `SnapshotPage`")]
-#[doc(hidden)]
-pub use {crate::request::question::Question as Request, SnapshotPage as Page};
-
 /// The result of a question.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Handled {

@@ -11,10 +11,6 @@ use std::num::NonZeroU128;
 use std::ops::Bound;
 use std::sync::Arc;
 
-#[deprecated(note = "it is called `ScanPage`")]
-#[doc(hidden)]
-pub use ScanPage as Page;
-
 /// The id of a request that is followed through the logs of all nodes.
 pub type TraceId = NonZeroU128;
 

@@ -46,10 +46,6 @@ impl Consistency {
 /// such lists.
 pub type Owners = SmallVec<[NodeId; 4]>;
 
-#[deprecated(note = "they are called `OwnerSet` and `OwnerSets`")]
-#[doc(hidden)]
-pub use {OwnerSet as LiveSet, OwnerSets as LiveSets};
-
 /// The sets of owners that a request needs. There are two during a transition.
 pub type OwnerSets = SmallVec<[OwnerSet; 1]>;
 
