@@ -71,14 +71,6 @@ impl Version {
         wall_ms(self.hlc)
     }
 
-    /// The highest version that is lower than this one.
-    pub fn just_before(self) -> Version {
-        match self.node.checked_sub(1) {
-            Some(node) => Version { node, ..self },
-            None => Version { hlc: self.hlc.saturating_sub(1), node: u64::MAX },
-        }
-    }
-
     /// The lowest version that is higher than this one.
     pub fn just_after(self) -> Version {
         match self.node.checked_add(1) {

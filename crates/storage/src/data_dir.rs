@@ -190,14 +190,6 @@ impl DataDir {
         }
     }
 
-    /// The free space on its disk.
-    pub fn available_bytes(&self) -> Result<u64, StorageError> {
-        let available = fs4::available_space(&self.path);
-        available.map_err(|error| {
-            StorageError::io(format!("reading the free space of {} failed", self.path.display()), error)
-        })
-    }
-
     /// The data folders directly under `root`. Those whose names are numbers come first, in their order. Folders that
     /// were set aside are left out. If `root` can't be read, there are none.
     pub fn candidates(root: impl AsRef<Path>) -> Vec<PathBuf> {
@@ -349,7 +341,6 @@ mod tests {
         let path = root.path().join("a/b/1");
         let dir = DataDir::open(&path).unwrap();
         dir.vault().save("id", b"42").unwrap();
-        assert!(dir.available_bytes().unwrap() > 0);
         assert_eq!((dir.path(), dir.engine_path()), (&*path, path.join("engine")));
         drop(dir);
         assert_eq!(fs::read_to_string(path.join(MARKER)).unwrap(), "thrifty data 2\n");

@@ -130,7 +130,9 @@ pub enum Unanswered {
     #[error("the request was not sent, because its stream was full")]
     PipeFull,
     /// The same, because the other end is not [supported](Protocol::is_supported).
-    #[error("the request was not sent, because the node is older than 0.7.0: upgrade the ring to 0.7.0 first")]
+    #[error(
+        "the request was not sent, because the node is older than 0.7.0: upgrade the ring to 0.7.0 first"
+    )]
     TooOld,
     /// The connection failed after the question was sent, or the answer makes no sense. The question may have been
     /// carried out.

@@ -88,6 +88,16 @@ pub fn unknown(code: Code, message: impl Into<String>) -> Status {
     Status::with_error_details(code, message, details)
 }
 
+/// The text for members whose program doesn't know conditional writes. It would ignore the condition.
+pub fn too_old(layout: &Layout) -> String {
+    let old = layout.members.iter().filter(|member| member.protocols.newest < CONDITIONAL_WRITES);
+    let old: Vec<String> = old.map(|member| member.address.to_string()).collect();
+    format!(
+        "conditional writes need a newer version of thrifty on all nodes: upgrade {}; nothing was done",
+        old.join(", ")
+    )
+}
+
 /// The condition of a write did not hold, so nothing was done. `current` is the version of the key's value; `None` if
 /// it has none.
 pub fn condition_not_met(current: Option<Version>) -> Status {

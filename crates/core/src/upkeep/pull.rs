@@ -169,7 +169,7 @@ impl<'a, D: Driver> Transfer<'a, D> {
             let mut batches = held.into_batches(most);
             self.bytes += batches.iter().map(|(_, held)| size_of_val(&held[..]) as u64).sum::<u64>();
             let wanted = |(parts, held): (PartSet, Vec<u64>)| {
-                // Earlier versions send a whole segment faster if it is asked for without parts.
+                // Without parts, the source need not hash each key.
                 let is_whole = parts == PartSet::ALL && held.is_empty();
                 Wanted { segment, digest, missing: (!is_whole).then(|| (parts, held.into_iter().collect())) }
             };

@@ -78,8 +78,7 @@ pub struct PutRequest {
     #[prost(message, optional, tag = "6")]
     pub condition: ::core::option::Option<Condition>,
     /// When the value expires, in milliseconds since 1970. For a value that already has such a time, for example because it
-    /// is copied from another ring. It needs `ttl_ms`, the time that is left, which is all that nodes of version 0.1.0
-    /// know.
+    /// is copied from another ring. It needs `ttl_ms`, the time that is left.
     #[prost(uint64, optional, tag = "7")]
     pub expires_at_ms: ::core::option::Option<u64>,
     /// For how many milliseconds the put may wait until the key has no value. It needs that condition and `ttl_ms`, and is
@@ -87,7 +86,7 @@ pub struct PutRequest {
     ///
     /// One call waits for `ttl_ms` and for an hour at most. If that would leave less than a second of its timeout, it waits
     /// for half of that. It also ends if its node stops. It then fails with "condition not met" and a ticket: send it again
-    /// at once with that. A failure without a ticket means that nothing has waited, as on nodes up to version 0.6.0.
+    /// at once with that. A failure without a ticket means that nothing has waited.
     #[prost(uint64, tag = "8")]
     pub wait_ms: u64,
     /// The ticket of an earlier call, which keeps the put's place; 0 for the first call.
@@ -152,7 +151,7 @@ pub struct GetResponse {
     /// When the value expires, in milliseconds since 1970; absent = never.
     #[prost(uint64, optional, tag = "6")]
     pub expires_at_ms: ::core::option::Option<u64>,
-    /// With `count_waiters`: that number. Nodes up to version 0.6.0 leave it out.
+    /// With `count_waiters`: that number.
     #[prost(uint32, optional, tag = "7")]
     pub waiters: ::core::option::Option<u32>,
 }
@@ -340,8 +339,7 @@ pub mod key_condition {
         #[prost(bytes, tag = "4")]
         Value(::prost::bytes::Bytes),
         /// The key is the claim of a shard and has this token, and no transaction with a higher number has taken effect
-        /// there. It is the only condition, and all operations are puts and deletes without conditions. Nodes up to version
-        /// 0.4.0 refuse it with INVALID_ARGUMENT.
+        /// there. It is the only condition, and all operations are puts and deletes without conditions.
         #[prost(message, tag = "5")]
         Number(super::ShardNumber),
     }
@@ -483,7 +481,7 @@ pub mod pipelined_request {
         /// A touch.
         #[prost(message, tag = "7")]
         Touch(super::TouchRequest),
-        /// A transaction. Nodes up to version 0.2.0 refuse it as an empty request.
+        /// A transaction.
         #[prost(message, tag = "9")]
         Transact(super::TransactRequest),
     }
@@ -595,7 +593,7 @@ pub struct ScanRequest {
     #[prost(bool, tag = "8")]
     pub all_databases: bool,
     /// Returns the keys in order. Without it they come by segment, which is faster. The page token is then the last key or
-    /// folder, so any key works as one. Nodes of 0.1.0 and 0.2.0 ignore this: check `ordered` in each response.
+    /// folder, so any key works as one.
     #[prost(message, optional, tag = "9")]
     pub order: ::core::option::Option<ScanOrder>,
 }
@@ -756,7 +754,7 @@ pub struct Failure {
     /// With `condition_not_met`, for a transaction: what has failed. Its conditions count from 0, and then its operations.
     #[prost(uint32, optional, tag = "7")]
     pub position: ::core::option::Option<u32>,
-    /// Tells apart errors that have the same code. Nodes before version 0.4.0 leave it out.
+    /// Tells apart errors that have the same code.
     #[prost(enumeration = "Reason", tag = "8")]
     pub reason: i32,
     /// With `condition_not_met`, for a put that may wait: its ticket. `current` is then absent.
@@ -794,7 +792,7 @@ pub struct TrafficResponse {
     /// The same for single connections.
     #[prost(message, repeated, tag = "6")]
     pub connections: ::prost::alloc::vec::Vec<Load>,
-    /// The addresses of the nodes that did not answer, or run version 0.3.0 or older.
+    /// The addresses of the nodes that did not answer.
     #[prost(string, repeated, tag = "7")]
     pub silent: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
@@ -1125,8 +1123,7 @@ pub struct Record {
     /// lock, the record is a tombstone whose version is all 0.
     #[prost(message, optional, tag = "6")]
     pub promised: ::core::option::Option<Version>,
-    /// Set if the value was damaged on a disk: the record's version. `version` is then all 0 and `value` is empty, which
-    /// nodes of version 0.2.0 and before refuse as invalid.
+    /// Set if the value was damaged on a disk: the record's version. `version` is then all 0 and `value` is empty.
     #[prost(message, optional, tag = "7")]
     pub lost: ::core::option::Option<Version>,
 }
@@ -1201,8 +1198,7 @@ pub struct LinkRequest {
     /// The questions, in any order.
     #[prost(message, repeated, tag = "2")]
     pub questions: ::prost::alloc::vec::Vec<Question>,
-    /// Further forwarded requests, in the format that src/store/links/flat.rs describes. Only if the node has sent the
-    /// header `thrifty-flat` when it accepted the link.
+    /// Further forwarded requests, in the format that src/store/links/flat.rs describes.
     #[prost(bytes = "bytes", tag = "3")]
     pub flat: ::prost::bytes::Bytes,
 }
@@ -1218,10 +1214,10 @@ pub struct LinkHello {
     /// The ring's id: 16 bytes.
     #[prost(bytes = "bytes", tag = "3")]
     pub ring_id: ::prost::bytes::Bytes,
-    /// Whether the node that asks understands LinkResponse.flat. Those up to version 0.3.0 don't.
+    /// Always set: the node that asks understands LinkResponse.flat.
     #[prost(bool, tag = "4")]
     pub takes_flat: bool,
-    /// Whether the requests that it forwards have passed its own queue. Those of nodes up to version 0.4.0 haven't.
+    /// Always set: the requests that it forwards have passed its own queue. A link without it is refused.
     #[prost(bool, tag = "5")]
     pub admits: bool,
 }
@@ -1237,37 +1233,25 @@ pub struct Question {
     /// See Options.trace_low.
     #[prost(fixed64, tag = "8")]
     pub trace_low: u64,
-    /// The question. `write`, `read`, `page` and `prepare` are for nodes up to version 0.2.0, which know no `batch`.
-    #[prost(oneof = "question::Ask", tags = "2, 3, 4, 5, 6, 9, 10, 11")]
+    /// The question.
+    #[prost(oneof = "question::Ask", tags = "4, 9, 10, 11")]
     pub ask: ::core::option::Option<question::Ask>,
 }
 /// Nested message and enum types in `Question`.
 pub mod question {
-    /// The question. `write`, `read`, `page` and `prepare` are for nodes up to version 0.2.0, which know no `batch`.
+    /// The question.
     #[derive(Clone, PartialEq, ::prost::Oneof)]
     pub enum Ask {
-        /// Store this record.
-        #[prost(message, tag = "2")]
-        Write(super::WriteQuestion),
-        /// Return the record of a key.
-        #[prost(message, tag = "3")]
-        Read(super::ReadQuestion),
         /// Coordinate this request of a client.
         #[prost(message, tag = "4")]
         Forward(::prost::alloc::boxed::Box<super::ForwardedRequest>),
-        /// Return records of a segment.
-        #[prost(message, tag = "5")]
-        Page(super::PageQuestion),
-        /// Promise a version to a conditional write.
-        #[prost(message, tag = "6")]
-        Prepare(super::PrepareQuestion),
-        /// Return hints for a watch. Nodes of version 0.1.0 close the link at this, so polls have a link of their own.
+        /// Return hints for a watch.
         #[prost(message, tag = "9")]
         Poll(super::Poll),
-        /// Many questions for the replica. Only if the node has sent the header `thrifty-batches` when it accepted the link.
+        /// Many questions for the replica.
         #[prost(message, tag = "10")]
         Batch(super::BatchQuestion),
-        /// Only if the node has sent the header `thrifty-redis` when it accepted the link.
+        /// A question of pub/sub, Sentinel or scripts.
         #[prost(message, tag = "11")]
         Redis(::prost::alloc::boxed::Box<super::RedisQuestion>),
     }
@@ -1285,50 +1269,6 @@ pub struct BatchQuestion {
     /// The value of the only question, if it is large.
     #[prost(bytes = "bytes", optional, tag = "3")]
     pub large_value: ::core::option::Option<::prost::bytes::Bytes>,
-}
-/// Asks a replica to lock the key for a conditional write, and to return its record. From then on the replica refuses
-/// everything older than this version.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PrepareQuestion {
-    /// The caller's epoch.
-    #[prost(uint64, tag = "1")]
-    pub epoch: u64,
-    /// The key.
-    #[prost(bytes = "bytes", tag = "2")]
-    pub key: ::prost::bytes::Bytes,
-    /// The version.
-    #[prost(message, optional, tag = "3")]
-    pub version: ::core::option::Option<Version>,
-}
-/// Asks a replica to store a record, unless it holds a newer one.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct WriteQuestion {
-    /// The caller's epoch.
-    #[prost(uint64, tag = "1")]
-    pub epoch: u64,
-    /// The key.
-    #[prost(bytes = "bytes", tag = "2")]
-    pub key: ::prost::bytes::Bytes,
-    /// The record. Always present.
-    #[prost(message, optional, tag = "3")]
-    pub record: ::core::option::Option<Record>,
-    /// Set if a read found this record at another owner. The replica then stores it even if it has no space for new
-    /// values.
-    #[prost(bool, tag = "4")]
-    pub write_back: bool,
-}
-/// Asks a replica for the record of a key.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ReadQuestion {
-    /// The caller's epoch.
-    #[prost(uint64, tag = "1")]
-    pub epoch: u64,
-    /// The key.
-    #[prost(bytes = "bytes", tag = "2")]
-    pub key: ::prost::bytes::Bytes,
-    /// Whether the version is enough.
-    #[prost(bool, tag = "3")]
-    pub version_only: bool,
 }
 /// See StorePeerService.ReadPages.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1403,8 +1343,8 @@ pub struct ForwardedRequest {
     /// `not_owner_epoch`.
     #[prost(uint64, tag = "8")]
     pub deadline_us: u64,
-    /// Run these Redis commands on the key of `get`. Nodes up to version 0.2.0 answer the get instead. If their replies
-    /// don't fit into a message, nothing is changed, and the answer is `put`.
+    /// Run these Redis commands on the key of `get`. If their replies don't fit into a message,
+    /// nothing is changed, and the answer is `put`.
     #[prost(bytes = "bytes", optional, tag = "9")]
     pub program: ::core::option::Option<::prost::bytes::Bytes>,
     /// Carry out this step of a transaction on the key of `get`.
@@ -1419,11 +1359,10 @@ pub struct ForwardedRequest {
     /// The client of the write with this window has gone, so it need not begin any more. `get` has its key.
     #[prost(bool, tag = "13")]
     pub withdraw: bool,
-    /// The largest value that a get may return, in bytes; absent = any. Nodes up to version 0.5.0 ignore it.
+    /// The largest value that a get may return, in bytes; absent = any.
     #[prost(uint32, optional, tag = "14")]
     pub allowance: ::core::option::Option<u32>,
     /// Wait for a turn in the queue of the key of `get`, or leave it with `withdraw`. NOT_FOUND says that the turn has come.
-    /// Nodes up to version 0.6.0 answer the get instead.
     #[prost(message, optional, tag = "15")]
     pub turn: ::core::option::Option<Turn>,
     /// The request.
@@ -1548,11 +1487,10 @@ pub struct LinkResponse {
     /// How many microseconds ago the node accepted the link, by its steady clock.
     #[prost(uint64, tag = "2")]
     pub age_us: u64,
-    /// Further answers, in the format that src/store/links/flat.rs describes. See LinkHello.takes_flat.
+    /// Further answers, in the format that src/store/links/flat.rs describes.
     #[prost(bytes = "bytes", tag = "3")]
     pub flat: ::prost::bytes::Bytes,
-    /// The ring's time is at least this, in milliseconds since 1970. 0 if the node knows only its own clock, or runs version
-    /// 0.6.0 or older.
+    /// The ring's time is at least this, in milliseconds since 1970. 0 if the node knows only its own clock.
     #[prost(uint64, tag = "4")]
     pub time_bound_ms: u64,
 }

@@ -1,10 +1,7 @@
-use super::super::{Asking, Link};
 use super::*;
 use crate::core::coordinator::TraceId;
 use crate::core::record::ttl::Ttl;
 use crate::core::request::change::Condition;
-use crate::wire::pipe::Protocol;
-use std::time::Duration;
 
 const AT: Version = Version { hlc: 2, node: 3 };
 
