@@ -15,10 +15,16 @@ pub(crate) async fn keep(layout: &Layout, to: NodeId, key: &str, version: Versio
     let address = &layout.member(to).unwrap().address;
     let mut peer = StorePeerServiceClient::connect(format!("http://{address}")).await.unwrap();
     let from = id_bytes(layout.ids().find(|id| *id != to).unwrap().0);
-    let hello =
-        LinkHello { from, to: id_bytes(to.0), ring_id: id_bytes(layout.ring.0), takes_flat: true, admits: true };
+    let hello = LinkHello {
+        from,
+        to: id_bytes(to.0),
+        ring_id: id_bytes(layout.ring.0),
+        takes_flat: true,
+        admits: true,
+    };
     let write = Ask::Write(Record::value(convert::version(Some(version)), value.to_owned()).into());
-    let (epoch, items, large_value) = Batch::from(&Question::new(layout.epoch, key.to_owned(), write)).into_parts();
+    let (epoch, items, large_value) =
+        Batch::from(&Question::new(layout.epoch, key.to_owned(), write)).into_parts();
     let ask = question::Ask::Batch(BatchQuestion { epoch, items, large_value });
     let question = thrifty::wire::store::Question { number: 1, ask: Some(ask), ..Default::default() };
     // The stream must stay open until the reply arrives.

@@ -1,7 +1,9 @@
 //! Forwarded requests, and the answers of other nodes, as protobuf messages.
 
 use super::{Forward, Said, steps};
-use crate::core::coordinator::{Declined, Excess, Failure, Operation, Reply, Request, RequestKind, Wait};
+use crate::core::coordinator::{
+    Declined, Excess, Failure, Operation, Reply, Request, RequestKind, Wait, WaitResult,
+};
 use crate::core::record::clock::Stamp;
 use crate::core::record::{Record, Version};
 use crate::core::request::change::Unmet;
@@ -77,9 +79,9 @@ pub(super) fn answer_or_none(outcome: Result<Said, Unanswered>, latest: Stamp) -
         Ok(Said::Flat(item)) => item.answer(latest).unwrap_or(Answer::Silence),
         Ok(Said::Message(wire)) => answer(*wire, latest),
         Err(Unanswered::Lost) => Answer::Silence,
-        Err(
-            Unanswered::NeverSent | Unanswered::QueueFull | Unanswered::PipeFull | Unanswered::TooOld,
-        ) => Answer::Unsent,
+        Err(Unanswered::NeverSent | Unanswered::QueueFull | Unanswered::PipeFull | Unanswered::TooOld) => {
+            Answer::Unsent
+        }
     }
 }
 
@@ -184,10 +186,34 @@ pub(super) fn result(
         Ok(Said::Flat(item)) => item.result().transpose()?,
         Ok(Said::Message(wire)) => reply(*wire)?.map(Box::new),
     };
-    reply.filter(|reply| reply.kind == kind).ok_or_else(|| {
-        tracing::warn!(request = kind.name(), "a coordinator sent the wrong kind of answer");
-        reported(StoreError::Aborted("the coordinator sent the wrong kind of answer".into()).into())
-    })
+    reply.filter(|reply| reply.kind == kind).ok_or_else(|| wrong_answer(kind))
+}
+
+/// What came of an [`Operation::Wait`] that was forwarded to a node. The reverse of [`wait_result_to`].
+pub(super) fn wait_result(outcome: Result<Said, Unanswered>, node: NodeId) -> Result<Box<Reply>, Failure> {
+    let wait_result = match result(outcome, node, RequestKind::Get) {
+        Err(Failure::NotFound) => WaitResult::Granted,
+        Err(Failure::NotYet { ticket, never_expires }) => WaitResult::Queued { ticket, never_expires },
+        Err(Failure::Unmet(Unmet::Condition, _)) => WaitResult::Superseded,
+        Err(failure) => return Err(failure),
+        Ok(_) => return Err(wrong_answer(RequestKind::Get)),
+    };
+    Ok(Reply::of_wait(wait_result))
+}
+
+/// The code by which a link carries the result of a wait. Nodes of 0.7.0 read it, too.
+pub(in crate::store) fn wait_result_to(result: WaitResult) -> StoreError {
+    match result {
+        WaitResult::Granted => StoreError::NotFound,
+        WaitResult::Queued { ticket, never_expires } => StoreError::NotYet { ticket, never_expires },
+        WaitResult::Superseded => StoreError::ConditionNotMet(None),
+        WaitResult::Interrupted => StoreError::Declined(Declined::Stalled),
+    }
+}
+
+fn wrong_answer(kind: RequestKind) -> Failure {
+    tracing::warn!(request = kind.name(), "a coordinator sent the wrong kind of answer");
+    reported(StoreError::Aborted("the coordinator sent the wrong kind of answer".into()).into())
 }
 
 /// The reply in a message; `None` if that is neither a reply nor a failure.
@@ -256,5 +282,19 @@ pub(in crate::store) fn result_to(result: Result<Reply, StoreError>) -> Wire {
         Err(StoreError::OverAllowance(size)) => Wire::OverAllowance(size),
         Err(StoreError::PutOff) => Wire::PutOff(pb::Nothing {}),
         Err(error) => Wire::Failure(error.into()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn result_of_a_wait_crosses_a_link() {
+        let queued = |never_expires| WaitResult::Queued { ticket: 7, never_expires };
+        for sent in [WaitResult::Granted, queued(false), queued(true), WaitResult::Superseded] {
+            let said = Said::Message(Box::new(result_to(Err(wait_result_to(sent)))));
+            assert_eq!(wait_result(Ok(said), NodeId(1)), Ok(Reply::of_wait(sent)));
+        }
     }
 }

@@ -68,6 +68,8 @@ enum Sent {
     Question(Ticket),
     /// A forwarded request.
     Request(RequestId, RequestKind),
+    /// A forwarded [`Operation::Wait`].
+    Wait(RequestId),
     /// A forwarded program, whether it is a repeat if it has a window, and its deadline. This node may have to
     /// [run it](programs) after all.
     Program(RequestId, Arc<Request>, Option<bool>, Instant),
@@ -234,14 +236,7 @@ struct Peer {
 impl Links {
     pub(super) fn new(ring: Arc<Ring>, inbox: Inbox, interpreter: Arc<dyn Interpreter>) -> Self {
         let turns = std::array::from_fn(|_| tokio::sync::Mutex::default());
-        Links {
-            ring,
-            inbox,
-            interpreter,
-            peers: Mutex::default(),
-            prober: Mutex::default(),
-            turns,
-        }
+        Links { ring, inbox, interpreter, peers: Mutex::default(), prober: Mutex::default(), turns }
     }
 
     /// Keeps up the links for as long as the node runs.
@@ -294,6 +289,7 @@ impl Links {
                         window.map(|it| it.is_repeat),
                         Instant::now() + left,
                     ),
+                    Operation::Wait => Sent::Wait(id),
                     _ => Sent::Request(id, request.kind()),
                 };
                 Some(([sent], Asking::forward(request, window, allowance, left)))
@@ -319,6 +315,7 @@ impl Links {
             match sent {
                 Sent::Question(ticket) => answers.push((ticket, messages::answer_or_none(outcome, latest))),
                 Sent::Request(id, kind) => results.push((id, messages::result(outcome, from, kind))),
+                Sent::Wait(id) => results.push((id, messages::wait_result(outcome, from))),
                 Sent::Program(id, program, is_repeat, deadline) => {
                     match (messages::ran(outcome, from), is_repeat) {
                         (Some(result), _) => results.push((id, result)),

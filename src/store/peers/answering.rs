@@ -45,6 +45,9 @@ impl AnswerSender {
 
     /// Sends what came of a forwarded request.
     fn result(&self, number: u64, mut result: Result<Box<Reply>, StoreError>) {
+        if let Some(wait_result) = result.as_ref().ok().and_then(|reply| reply.wait_result) {
+            result = Err(messages::wait_result_to(wait_result));
+        }
         if let Some(write) = flat::result_to(number, &mut result) {
             return self.queue.send_flat(write);
         }
@@ -180,10 +183,9 @@ impl Peers {
             return;
         }
         match self.requests.budget.hold(calls.iter().map(|call| call.request.expected_bytes()).sum()) {
-            Ok(_held) => self.requests.begin_forwarded(
-                calls,
-                &(Arc::new(Forwarder { answers: answers.clone(), _held }) as _),
-            ),
+            Ok(_held) => self
+                .requests
+                .begin_forwarded(calls, &(Arc::new(Forwarder { answers: answers.clone(), _held }) as _)),
             Err(full) => calls.iter().for_each(|call| answers.result(call.number, Err(full.clone().into()))),
         }
     }
@@ -279,15 +281,7 @@ mod tests {
         let ask = question::Ask::Batch(pb::BatchQuestion { epoch, items, large_value });
         let question = pb::Question { number: 1, ask: Some(ask), ..Default::default() };
         let frame = pb::LinkRequest { questions: vec![question], ..Default::default() };
-        store
-            .peers
-            .answer_all(
-                NodeId(2),
-                frame,
-                &AnswerSender { queue },
-            )
-            .await
-            .unwrap();
+        store.peers.answer_all(NodeId(2), frame, &AnswerSender { queue }).await.unwrap();
         let answer = answers.next().await.unwrap().unwrap().answers.remove(0).answer;
         assert!(matches!(answer, Some(answer::Answer::Silence(_))), "{answer:?}");
         let version = record.version.unwrap();

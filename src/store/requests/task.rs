@@ -179,10 +179,8 @@ impl Running {
         let Task { requests, held, .. } = &self.task;
         held.resize(self.coordinator.bytes());
         let (limits, of_others) = (shares().coordinator, requests.budget.held() - held.bytes());
-        self.coordinator.limit_memory(MemoryLimits {
-            total: limits.total.saturating_sub(of_others),
-            ..limits
-        });
+        self.coordinator
+            .limit_memory(MemoryLimits { total: limits.total.saturating_sub(of_others), ..limits });
     }
 
     fn step(mut self: Box<Self>) -> Box<Self> {

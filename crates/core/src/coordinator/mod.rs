@@ -49,6 +49,7 @@ pub use messages::{
 };
 pub use request::{
     Declined, Excess, Failure, LONGEST_WAIT, Operation, Reply, Request, RequestKind, Scanning, Wait,
+    WaitResult,
 };
 pub use waits::{Cause, SLOW, Waits};
 

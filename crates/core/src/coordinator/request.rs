@@ -50,7 +50,7 @@ pub enum Operation {
     Step(AttemptId, Box<Step>),
     /// Finish the transaction of which it is the decision.
     Sweep,
-    /// Wait for the turn of a [ticket](Request::wait). It ends with [`Failure::NotFound`] then.
+    /// Wait for the turn of a [ticket](Request::wait). Its reply has a [`WaitResult`].
     Wait,
     /// Don't begin the write with the same [window](Request::window), or drop this [ticket](Request::wait), because its
     /// client has gone.
@@ -73,6 +73,25 @@ pub struct Wait {
     pub ticket: u64,
     /// Whether the call ends with its ticket instead of waiting.
     pub wants_ticket: bool,
+}
+
+/// How an [`Operation::Wait`] has ended.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum WaitResult {
+    /// The key is free and no earlier put waits for it, so this one may try now.
+    Granted,
+    /// Its time is over. The queue keeps its position for a moment, so that it can wait again.
+    Queued {
+        /// That position.
+        ticket: u64,
+        /// Whether the key's value has no time to live.
+        never_expires: bool,
+    },
+    /// A later wait has come with the same ticket, and has taken its position.
+    Superseded,
+    /// The node that has its client has ended it early: the client has gone, the key has another coordinator, or the
+    /// node stops.
+    Interrupted,
 }
 
 /// One step of a scan.
@@ -332,6 +351,8 @@ pub struct Reply {
     pub value_bytes: usize,
     /// How long a put has waited before it began, in milliseconds. Its time to live has started later.
     pub waited_ms: u32,
+    /// How an [`Operation::Wait`] has ended.
+    pub wait_result: Option<WaitResult>,
     /// What [`Operation::GetWithWaiters`] has counted.
     pub waiters: Option<u16>,
     /// What [`Operation::GetRecord`] has found.
@@ -358,6 +379,7 @@ impl Reply {
             sum: 0,
             value_bytes: 0,
             waited_ms: 0,
+            wait_result: None,
             waiters: None,
             record: None,
             page: None,
@@ -376,6 +398,12 @@ impl Reply {
     pub fn of_record(record: Record) -> Self {
         let reply = Reply::new(RequestKind::Get, record.shown_version(), Consistency::Quorum, 0);
         Reply { record: Some(Box::new(record)), ..reply }
+    }
+
+    /// The reply to [`Operation::Wait`].
+    pub fn of_wait(result: WaitResult) -> Box<Self> {
+        let reply = Reply::new(RequestKind::Get, Version::ABSENT, Consistency::Quorum, 0);
+        Box::new(Reply { wait_result: Some(result), ..reply })
     }
 
     /// What a read has found.

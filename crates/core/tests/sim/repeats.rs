@@ -31,11 +31,7 @@ pub(crate) struct Repeats {
 impl Repeats {
     pub(crate) fn random(rng: &mut Rng) -> Self {
         let (notes, by_clients) = (rng.pick(&[3, 20, 1000, 1000]), rng.pick(&[0, 0, 100]));
-        Repeats {
-            notes,
-            breaks: 300,
-            by_clients,
-        }
+        Repeats { notes, breaks: 300, by_clients }
     }
 }
 

@@ -41,11 +41,6 @@ impl MemoryLimits {
 
 impl Default for MemoryLimits {
     fn default() -> Self {
-        MemoryLimits {
-            budget: 64 << 20,
-            total: 1 << 30,
-            reads: usize::MAX,
-            least_allowance: LEAST_ALLOWANCE,
-        }
+        MemoryLimits { budget: 64 << 20, total: 1 << 30, reads: usize::MAX, least_allowance: LEAST_ALLOWANCE }
     }
 }

@@ -264,10 +264,7 @@ impl<W> Context<W> {
     /// earlier windows too narrow `widenings` times. The write keeps their floor, which is its age.
     pub(crate) fn open_window(&mut self, id: RequestId, widenings: u8, now: &Now<'_>) {
         let pending = &mut self.requests[id];
-        if pending.request.window.is_some()
-            || pending.is_repeat()
-            || !pending.is_repeatable()
-        {
+        if pending.request.window.is_some() || pending.is_repeat() || !pending.is_repeatable() {
             return;
         }
         let stamp = (now.clock)().last().max(at_ms(now.node_ms).saturating_sub(1));

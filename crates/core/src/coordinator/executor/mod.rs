@@ -29,7 +29,7 @@ mod rounds;
 mod witness;
 
 use super::context::{Context, Due, Event, Pending, Place};
-use super::{Cause, Failure, Now, RequestId, RoundId, Waiter};
+use super::{Cause, Failure, Now, Reply, RequestId, RoundId, Waiter};
 use crate::mutants::{Mutant, planted};
 use crate::repeat::fate::History;
 use crate::request::machine::{Action, Outcome};
@@ -202,7 +202,10 @@ impl Executor {
                 cx.requests[id].executor.has_given_way = true;
                 return cx.emit(Event::Route(id));
             }
-            ExecutorPlace::Queue => self.end_wait(id, cx, now),
+            ExecutorPlace::Queue => {
+                let result = self.end_wait(id, cx, now);
+                return cx.end(id, Ok(Reply::of_wait(result)));
+            }
             ExecutorPlace::Memory(_) => return holds::end_wait_for_memory(id, cx),
             ExecutorPlace::Time | ExecutorPlace::Deferred => Failure::Late,
             ExecutorPlace::Latch => self.waited_in_vain(id, cx),

@@ -11,10 +11,10 @@
 
 use super::{Executor, ExecutorPlace};
 use crate::coordinator::context::{Context, Event, Place, ReplyTo};
-use crate::coordinator::{Failure, Now, Operation, Request, RequestId};
+use crate::coordinator::{Failure, Now, Operation, Reply, Request, RequestId, WaitResult};
 use crate::mutants::{Mutant, planted};
 use crate::record::Record;
-use crate::request::change::{Change, Condition, Edit, Unmet};
+use crate::request::change::{Change, Condition, Edit};
 use crate::request::quorum::Consistency;
 use crate::ring::node::Moment;
 use bytes::Bytes;
@@ -49,8 +49,8 @@ struct Queue {
     highest_ticket: u64,
     /// The puts without a ticket that are held back until the turn has ended.
     newcomers: Vec<RequestId>,
-    /// When the key's value expires, as far as this node knows. It is 0 for a key without a value.
-    expires_at_ms: u64,
+    /// What the key has, as far as this node knows.
+    occupancy: Occupancy,
     /// Since when the key is free and no turn has begun.
     free_since: Option<Moment>,
     /// No turn begins before this moment.
@@ -70,8 +70,28 @@ fn expected(now: &Now<'_>) -> State {
     State::Expected(now.moment + RETURN_WITHIN + now.round_trip())
 }
 
-fn expiry_of(record: Option<&Record>) -> u64 {
-    record.filter(|record| record.value.is_some()).map_or(0, |it| it.expires_at_ms.unwrap_or(u64::MAX))
+/// For how long a key has a value. The shorter one is the smaller one.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+enum Occupancy {
+    #[default]
+    Free,
+    /// Its value expires at this time, in milliseconds since 1970.
+    Until(u64),
+    Forever,
+}
+
+impl Occupancy {
+    fn of(record: Option<&Record>) -> Self {
+        match record {
+            Some(Record { value: Some(_), expires_at_ms: Some(at_ms), .. }) => Occupancy::Until(*at_ms),
+            Some(Record { value: Some(_), .. }) => Occupancy::Forever,
+            _ => Occupancy::Free,
+        }
+    }
+
+    fn is_free(self, now: &Now<'_>) -> bool {
+        self <= Occupancy::Until(now.time.now_ms)
+    }
 }
 
 impl Queue {
@@ -96,12 +116,23 @@ impl Queue {
         self.turn.is_some() || (self.free_since.is_some() && !self.waiters.is_empty())
     }
 
-    /// Keeps the place of a waiter that has no request here, and returns its answer.
-    fn expect(&mut self, ticket: u64, now: &Now<'_>) -> Failure {
+    /// Keeps the position of a waiter that has no request here.
+    fn expect(&mut self, ticket: u64, now: &Now<'_>) {
         if !planted(Mutant::PlaceNotKept) {
             self.waiters.entry(ticket).or_insert(expected(now));
         }
-        Failure::NotYet { ticket, never_expires: self.expires_at_ms == u64::MAX }
+    }
+
+    /// Keeps the position of a put that can't take the key yet, and returns its failure.
+    fn defer_put(&mut self, ticket: u64, now: &Now<'_>) -> Failure {
+        self.expect(ticket, now);
+        Failure::NotYet { ticket, never_expires: self.occupancy == Occupancy::Forever }
+    }
+
+    /// Notes what a round has found or left at the key.
+    fn note(&mut self, record: Option<&Record>, now: &Now<'_>) {
+        self.occupancy = Occupancy::of(record);
+        self.read_at = now.moment + READ_EVERY;
     }
 
     /// Takes out a waiter. Returns its wait, if that is here.
@@ -127,7 +158,7 @@ impl Queue {
                 State::Present(id) => {
                     self.waiters.pop_first();
                     (self.turn, self.free_since) = (Some((ticket, expected(now))), None);
-                    cx.end(id, Err(Failure::NotFound));
+                    cx.end(id, Ok(Reply::of_wait(WaitResult::Granted)));
                     return true;
                 }
             }
@@ -143,7 +174,7 @@ impl Queue {
             }
             State::Expected(until) => now.moment >= until && !planted(Mutant::TurnNeverEnds),
         });
-        if self.turn.is_none() && self.expires_at_ms <= now.time.now_ms {
+        if self.turn.is_none() && self.occupancy.is_free(now) {
             self.free_since.get_or_insert(now.moment);
             self.call_next(cx, now);
         } else if self.turn.is_none() && !self.waiters.is_empty() && now.moment >= self.read_at {
@@ -184,8 +215,10 @@ impl Queues {
     /// Notes the record that a round of writes has left, before its requests end.
     pub(super) fn learn(&mut self, key: &[u8], record: Option<&Record>, now: &Now<'_>) {
         if let Some(queue) = self.by_key.get_mut(key) {
-            (queue.expires_at_ms, queue.read_at) = (expiry_of(record), now.moment + READ_EVERY);
-            queue.free_since.take_if(|_| queue.expires_at_ms > now.time.now_ms);
+            queue.note(record, now);
+            if !queue.occupancy.is_free(now) {
+                queue.free_since = None;
+            }
         }
     }
 
@@ -207,9 +240,9 @@ impl Queues {
         now: &Now<'_>,
     ) -> Failure {
         let queue = self.by_key.entry(key.clone()).or_default();
-        (queue.expires_at_ms, queue.read_at) = (expiry_of(found), now.moment + READ_EVERY);
+        queue.note(found, now);
         let ticket = queue.ticket(given, now);
-        queue.expect(ticket, now)
+        queue.defer_put(ticket, now)
     }
 }
 
@@ -244,24 +277,26 @@ impl Executor {
         let ticket = pending.executor.ticket;
         // Its client has asked again. If two clients use one ticket, the first has to begin without it.
         if let Some(earlier) = queue.remove(ticket) {
-            cx.end(earlier, Err(Failure::Unmet(Unmet::Condition, None)));
+            cx.end(earlier, Ok(Reply::of_wait(WaitResult::Superseded)));
         }
         queue.waiters.insert(ticket, State::Present(id));
         self.queues.advance(&key, cx, now);
     }
 
     /// Takes a wait out of its queue, which keeps its place for a moment. Returns its answer.
-    pub(super) fn end_wait<W>(&mut self, id: RequestId, cx: &Context<W>, now: &Now<'_>) -> Failure {
-        let (pending, ticket) = (&cx.requests[id], cx.requests[id].executor.ticket);
+    pub(super) fn end_wait<W>(&mut self, id: RequestId, cx: &Context<W>, now: &Now<'_>) -> WaitResult {
+        let pending = &cx.requests[id];
+        let ticket = pending.executor.ticket;
         let queue = self.queues.by_key.entry(pending.request.key.clone()).or_default();
         queue.remove(ticket);
-        queue.expect(ticket, now)
+        queue.expect(ticket, now);
+        WaitResult::Queued { ticket, never_expires: queue.occupancy == Occupancy::Forever }
     }
 
     /// Gives up the place of a waiter, and its turn.
     pub(crate) fn leave_queue<W>(&mut self, key: &Bytes, ticket: u64, cx: &mut Context<W>, now: &Now<'_>) {
         if let Some(wait) = self.queues.by_key.get_mut(key).and_then(|queue| queue.remove(ticket)) {
-            cx.end(wait, Err(Failure::NotYet { ticket, never_expires: false }));
+            cx.end(wait, Ok(Reply::of_wait(WaitResult::Queued { ticket, never_expires: false })));
         }
         self.queues.advance(key, cx, now);
     }
@@ -278,7 +313,8 @@ impl Executor {
         let Some(queue) = self.queues.by_key.get_mut(&request.key) else { return Passage::Free };
         if *edit == Edit::Delete && queue.turn.is_none() {
             // Its round shows whether this is so.
-            (queue.expires_at_ms, queue.free_since) = (0, queue.free_since.or(Some(now.moment)));
+            queue.occupancy = Occupancy::Free;
+            queue.free_since.get_or_insert(now.moment);
             return if queue.call_next(cx, now) { Passage::Shared } else { Passage::Free };
         }
         if self.holds_back(id, cx) { Passage::Stopped } else { Passage::Free }
@@ -309,8 +345,7 @@ impl Executor {
         let ticket = queue.ticket(given, now);
         pending.executor.ticket = ticket;
         if given == 0 && !queue.is_unused() {
-            let answer = queue.expect(ticket, now);
-            cx.end(id, Err(answer));
+            cx.end(id, Err(queue.defer_put(ticket, now)));
             return Passage::Stopped;
         }
         if queue.turn.is_none_or(|(of, _)| of == ticket) {
@@ -328,7 +363,7 @@ impl Executor {
         now: &Now<'_>,
     ) {
         if let Some(queue) = self.queues.by_key.get_mut(key) {
-            queue.expires_at_ms = queue.expires_at_ms.min(expiry_of(record));
+            queue.occupancy = queue.occupancy.min(Occupancy::of(record));
         }
         self.queues.advance(key, cx, now);
     }

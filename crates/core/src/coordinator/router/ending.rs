@@ -114,8 +114,8 @@ impl<W: Waiter> Router<W> {
                 now.time.now_ms.min(reply.expires_at_ms.map_or(u64::MAX, |at| at.saturating_sub(1)));
         }
         if pending.router.waiting.is_some() {
-            let Some(last) = self.continue_waiting(pending, &mut result, local, now) else { return };
-            pending = last;
+            let Some(ended) = self.continue_waiting(pending, result, local, now) else { return };
+            (pending, result) = ended;
         }
         let Pending { request, reply_to, limit, since, waits, router, .. } = *pending;
         match reply_to {

@@ -248,7 +248,8 @@ impl<W: Waiter> Router<W> {
         );
         if is_get && pending.allowance.is_none() && !planted(Mutant::NoAllowance) {
             let least = local.cx.memory.least_allowance;
-            pending.allowance = pending.router.permit.as_ref().map(|permit| self.admission.allowance(permit, least));
+            pending.allowance =
+                pending.router.permit.as_ref().map(|permit| self.admission.allowance(permit, least));
         }
         let id = local.cx.requests.insert(pending);
         if sequence.is_none_or(|sequence| self.sequences.join(id, sequence, local.cx)) {

@@ -37,11 +37,7 @@ pub(super) struct ClockAllowance {
 impl ClockAllowance {
     /// Whether a client's request has no window, or one that this node can heed. Its ceiling may get lower: this
     /// node's own repeat would raise the clock to it.
-    pub(super) fn accepts_window<W>(
-        &mut self,
-        pending: &mut Pending<W>,
-        now: &Now<'_>,
-    ) -> bool {
+    pub(super) fn accepts_window<W>(&mut self, pending: &mut Pending<W>, now: &Now<'_>) -> bool {
         let is_of_client = matches!(pending.reply_to, ReplyTo::Waiter(_)) && !pending.is_routed;
         let Some(window) = pending.window.as_mut().filter(|_| is_of_client) else { return true };
         let last = (now.clock)().last();

@@ -8,9 +8,12 @@
 //!
 //! So a put never waits while it is a write, and one that ends with [`Failure::NotYet`] can't take effect any more.
 
+use super::ending::Decided;
 use super::{Local, Router};
 use crate::coordinator::context::{Context, Pending, Place, ReplyTo};
-use crate::coordinator::{Declined, Failure, Limit, Now, Operation, Reply, Request, RequestId, Wait, Waiter};
+use crate::coordinator::{
+    Declined, Failure, Limit, Now, Operation, Reply, Request, RequestId, Wait, WaitResult, Waiter,
+};
 use crate::mutants::{Mutant, planted};
 use crate::prefetch::boxed;
 use crate::request::change::Unmet;
@@ -50,6 +53,19 @@ pub(super) struct WaitingPut {
     never_expires: bool,
     /// The first candidate for its key when its present wait began.
     coordinator: Option<NodeId>,
+}
+
+/// The request of a client, and its result.
+type EndedPut<W> = (Box<Pending<W>>, Result<Box<Reply>, Failure>);
+
+/// Where a waiting put stands after one of its requests.
+enum Progress {
+    /// It may try to take the key now.
+    Granted,
+    /// It has a position in the queue.
+    Queued,
+    /// It has this result.
+    Ended(Result<Box<Reply>, Failure>),
 }
 
 impl WaitingPut {
@@ -110,6 +126,81 @@ impl WaitingPut {
         Failure::NotYet { ticket: self.ticket, never_expires: self.never_expires }
     }
 
+    /// Takes the result of an [`Operation::Wait`].
+    fn after_wait(&mut self, result: Result<Box<Reply>, Failure>, waiter: &impl Waiter) -> Progress {
+        let wait_result = match result {
+            Ok(reply) => reply.wait_result.expect("a wait replies with its result"),
+            // A wait changes nothing, so it can be sent again.
+            Err(why) if why.is_unknown() || matches!(why, Failure::Declined(_)) => return Progress::Queued,
+            Err(why) => return Progress::Ended(Err(why)),
+        };
+        match wait_result {
+            // The client may have lost its permission while it waited.
+            WaitResult::Granted => match waiter.check(&self.put) {
+                Ok(()) => Progress::Granted,
+                Err(denied) => Progress::Ended(Err(denied)),
+            },
+            WaitResult::Queued { ticket, never_expires } => self.queue(ticket, never_expires),
+            WaitResult::Superseded => Progress::Ended(Err(Failure::Unmet(Unmet::Condition, None))),
+            WaitResult::Interrupted => Progress::Queued,
+        }
+    }
+
+    /// Takes the result of the put, which has begun at `began`.
+    fn after_put(&mut self, result: Result<Box<Reply>, Failure>, began: Moment) -> Progress {
+        match result {
+            Err(Failure::NotYet { ticket, never_expires }) => self.queue(ticket, never_expires),
+            // Without a ticket, a client's repeat may have found a put that began before this request arrived.
+            Ok(mut reply) if self.ticket > 0 => {
+                // The client's clock may be slower by a thousandth.
+                reply.waited_ms = (began.saturating_sub(self.arrived).as_micros() / 1001) as u32;
+                Progress::Ended(Ok(reply))
+            }
+            result => Progress::Ended(result),
+        }
+    }
+
+    fn queue(&mut self, ticket: u64, never_expires: bool) -> Progress {
+        self.ticket = ticket;
+        self.never_expires = never_expires;
+        Progress::Queued
+    }
+
+    /// The result for its client. It leaves the queue at `coordinator`, unless the client may return with the ticket.
+    fn end<W>(
+        &self,
+        progress: Progress,
+        may_return: bool,
+        coordinator: Option<NodeId>,
+        local: &mut Local<'_, W>,
+        now: &Now<'_>,
+    ) -> Result<Box<Reply>, Failure> {
+        let failure = match progress {
+            // The queue has dropped these already.
+            Progress::Ended(result @ (Ok(_) | Err(Failure::Unmet(..)))) => return result,
+            Progress::Queued if may_return => return Err(self.not_yet()),
+            Progress::Queued => self.not_yet(),
+            Progress::Granted => Failure::Late,
+            Progress::Ended(Err(why)) => why,
+        };
+        if planted(Mutant::GoneWaiterStays) {
+            return Err(failure);
+        }
+        if self.ticket > 0 {
+            self.leave_queue(coordinator, local, now);
+        }
+        Err(failure)
+    }
+
+    /// Gives up its position. A `coordinator` of `None` is this node.
+    fn leave_queue<W>(&self, coordinator: Option<NodeId>, local: &mut Local<'_, W>, now: &Now<'_>) {
+        if coordinator.is_none() {
+            return local.executor.leave_queue(&self.put.key, self.ticket, local.cx, now);
+        }
+        let cancel = self.request(Operation::Cancel, Duration::ZERO);
+        local.cx.ask(cancel, ReplyTo::Nobody, coordinator, now.moment + LONGEST_STEP);
+    }
+
     /// Its first request.
     pub(super) fn first<W>(&mut self, cx: &Context<W>, now: &Now<'_>) -> (Arc<Request>, Limit) {
         if self.ticket == 0 { self.put(now.moment) } else { self.wait(cx, now) }
@@ -117,70 +208,45 @@ impl WaitingPut {
 }
 
 impl<W: Waiter> Router<W> {
-    /// Goes on with a waiting put, one of whose requests has ended with this result. Returns that request if the result
-    /// is now that of the put.
+    /// Goes on with a waiting put, one of whose requests has ended. Returns the put and its result if that has ended, too.
     pub(super) fn continue_waiting(
         &mut self,
         mut ended: Box<Pending<W>>,
-        result: &mut Result<Box<Reply>, Failure>,
+        result: Result<Box<Reply>, Failure>,
         local: &mut Local<'_, W>,
         now: &Now<'_>,
-    ) -> Option<Box<Pending<W>>> {
-        let (Some(mut it), ReplyTo::Waiter(waiter)) = (ended.router.waiting.take(), &ended.reply_to) else {
-            return Some(ended);
+    ) -> Option<EndedPut<W>> {
+        let (Some(mut waiting), ReplyTo::Waiter(waiter)) = (ended.router.waiting.take(), &ended.reply_to)
+        else {
+            return Some((ended, result));
         };
-        let was_wait = ended.is_wait;
-        let mut is_turn = false;
-        match result {
-            // A client's repeat may find a put that has begun before this request arrived.
-            Ok(_) if it.ticket == 0 => {}
-            Ok(reply) if !was_wait => {
-                // The client's clock may be slower by a thousandth.
-                let began = if planted(Mutant::WaitOverstated) { now.moment } else { ended.since };
-                reply.waited_ms = (began.saturating_sub(it.arrived).as_micros() / 1001) as u32;
-            }
-            // A coordinator up to version 0.6.0 takes a wait for a get.
-            Ok(found) => *result = Err(Failure::Unmet(Unmet::Condition, Some(found.version))),
-            Err(Failure::NotYet { ticket, never_expires }) => {
-                (it.ticket, it.never_expires) = (*ticket, *never_expires)
-            }
-            Err(Failure::NotFound) => match waiter.check(&it.put) {
-                Ok(()) => is_turn = true,
-                Err(denied) => *result = Err(denied),
-            },
-            Err(why) if was_wait && (why.is_unknown() || matches!(why, Failure::Declined(_))) => {
-                *why = it.not_yet();
-            }
-            Err(_) => {}
+        let mut began = ended.since;
+        if planted(Mutant::WaitOverstated) {
+            began = now.moment;
         }
-        let (is_not_yet, is_gone) = (matches!(result, Err(Failure::NotYet { .. })), waiter.is_gone());
-        let waits = is_not_yet && now.moment < it.until && !self.is_stopping;
-        if (is_turn || waits) && !is_gone {
-            let (request, limit) = if is_turn { it.put(now.moment) } else { it.wait(local.cx, now) };
-            let mut next = boxed(Pending::new(request, ended.reply_to, limit, now.moment));
-            next.router.waiting = Some(it);
-            self.enter(next, None, local, now);
-            return None;
-        }
-        let keeps_place = is_not_yet && !is_gone && (it.returns || self.is_stopping);
-        let has_place = it.ticket > 0 && !matches!(result, Ok(_) | Err(Failure::Unmet(..)));
-        if has_place && !keeps_place && !planted(Mutant::GoneWaiterStays) {
-            match ended.away_at() {
-                None => local.executor.leave_queue(&it.put.key, it.ticket, local.cx, now),
-                to => {
-                    let cancel = it.request(Operation::Cancel, Duration::ZERO);
-                    local.cx.ask(cancel, ReplyTo::Nobody, to, now.moment + LONGEST_STEP);
+        let progress = match ended.is_wait {
+            true => waiting.after_wait(result, waiter),
+            false => waiting.after_put(result, began),
+        };
+        let is_gone = waiter.is_gone();
+        let may_wait = now.moment < waiting.until && !self.is_stopping;
+        let (request, limit) = match progress {
+            Progress::Granted if !is_gone => waiting.put(now.moment),
+            Progress::Queued if !is_gone && may_wait => waiting.wait(local.cx, now),
+            _ => {
+                let may_return = !is_gone && (waiting.returns || self.is_stopping);
+                let result = waiting.end(progress, may_return, ended.away_at(), local, now);
+                if ended.is_wait {
+                    ended.since = now.moment;
                 }
+                ended.request = waiting.put;
+                return Some((ended, result));
             }
-        }
-        if is_turn {
-            *result = Err(Failure::Late);
-        }
-        if was_wait {
-            ended.since = now.moment;
-        }
-        ended.request = it.put;
-        Some(ended)
+        };
+        let mut next = boxed(Pending::new(request, ended.reply_to, limit, now.moment));
+        next.router.waiting = Some(waiting);
+        self.enter(next, None, local, now);
+        None
     }
 
     /// The waits that should end now: their client has gone, their key has another coordinator, or this node stops.
@@ -208,8 +274,14 @@ impl<W: Waiter> Router<W> {
 
     /// Ends such a wait, unless it has ended since. Its origin sends it again if it should go on.
     pub(crate) fn interrupt_wait(&mut self, id: RequestId, local: &mut Local<'_, W>, now: &Now<'_>) {
-        if local.cx.requests.get(id).is_some_and(|it| it.place != Place::Event) {
-            self.end(id, Err(Failure::Declined(Declined::Stalled)), local, now);
-        }
+        let Some(pending) = local.cx.requests.get(id).filter(|pending| pending.place != Place::Event) else {
+            return;
+        };
+        let result = match pending.is_routed {
+            // So its origin tries the next owner.
+            true => Err(Failure::Declined(Declined::Stalled)),
+            false => Ok(Reply::of_wait(WaitResult::Interrupted)),
+        };
+        self.end_as(id, result, Decided::Elsewhere, local, now);
     }
 }
