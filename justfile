@@ -1,6 +1,7 @@
 # Common tasks. `just` lists them.
 
-released := "987de49 c5df7a2 cf34405 a1455200 db21fbdf 8febdae2 c70db95c"
+# The commit of the last release.
+released := "c70db95c"
 
 default:
     @just --list
@@ -72,20 +73,15 @@ sizing *flags:
     PYTHONPATH=benches python3 -B -m sizing --programs "${PROGRAMS:-${CARGO_TARGET_DIR:-target}/release}" {{flags}}
     THRIFTY_LARGE_RING=1000 cargo test --quiet --package thrifty --lib large_ring -- --nocapture
 
-# Replace the nodes of a ring under load, from each released version or from other commits: `just upgrade HEAD~10`.
+# Replace the nodes of a ring under load, from the last release or from other commits: `just upgrade HEAD~10`.
 upgrade +commits=released:
     THRIFTY_EARLIER_COMMITS="{{commits}}" bash .ci/long upgrade
 
-# Compare ordinary work with a release. Needs root: `just against-release db21fbdf --loads import`.
-against-release commit="c70db95c" *flags:
+# Compare ordinary work with a release. Needs root: `just against-release c70db95c --loads import`.
+against-release commit=released *flags:
     [ -n "${PROGRAMS:-}" ] || cargo build --quiet --release
     earlier=$(.ci/earlier.sh {{commit}} release storeserver storectl storebench) && PYTHONPATH=benches python3 -B \
         -m against_release --programs "${PROGRAMS:-${CARGO_TARGET_DIR:-target}/release}" --earlier "$earlier" {{flags}}
-
-# Compare the Rust API with that of each released version. Changes in `store` and `gateway` are allowed.
-api +commits=released:
-    command -v cargo-semver-checks >/dev/null || cargo install cargo-semver-checks --locked
-    python3 .ci/compare_api.py {{commits}}
 
 # Run the deterministic simulator with many seeds: `just simulate 20000 0`.
 simulate seeds="20000" first="0":

@@ -2,7 +2,7 @@
 """Records what the programs of a released version accept, answer and store: `record.py PROGRAMS 0.7.0`.
 
 PROGRAMS is a folder with the programs of that version. `tests/it/released.rs` runs the same with the present ones, and
-`tests/it/earlier.rs` opens the data.
+`tests/it/earlier.rs` opens the data. The data of every release stays, but `options` and `session` only of the last one.
 """
 
 import http.client
