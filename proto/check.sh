@@ -4,7 +4,7 @@
 #   check.sh             checks
 #   check.sh release     makes the current files the ones to compare with
 #
-# released.binpb holds the files of the last release, 0.7.0. They passed this check, so they cover the releases before.
+# released.binpb holds the files of the last release, 0.7.0.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")"
 venv=../target/buf
@@ -18,4 +18,27 @@ if [ "${1:-}" = release ]; then
     exec "$venv/bin/buf" build . --output released.binpb
 fi
 "$venv/bin/buf" lint .
-"$venv/bin/buf" breaking . --against released.binpb
+
+# Whatever is removed has its number and its name reserved.
+"$venv/bin/buf" breaking . --against released.binpb --config '{"version":"v1","breaking":{"use":["WIRE_JSON"]}}'
+
+# Generated code keeps all its names, except these. Only nodes exchanged them, and those of 0.7.0 send them to no newer
+# node. buf can exempt only whole files. Empty this list with each release.
+removed=(
+    'field "2" with name "write" on message "Question" was deleted'
+    'field "3" with name "read" on message "Question" was deleted'
+    'field "5" with name "page" on message "Question" was deleted'
+    'field "6" with name "prepare" on message "Question" was deleted'
+    'message "WriteQuestion" was deleted'
+    'message "ReadQuestion" was deleted'
+    'message "PrepareQuestion" was deleted'
+)
+# With the exit code 100, buf has run and lists what it has found.
+breaks=$("$venv/bin/buf" breaking . --against released.binpb) || [ $? = 100 ]
+for allowed in "${removed[@]}"; do
+    breaks=$(sed "/:Previously present $allowed/d" <<<"$breaks")
+done
+if [ -n "$breaks" ]; then
+    echo "$breaks" >&2
+    exit 1
+fi
