@@ -34,7 +34,7 @@ for processor in "${!architectures[@]}"; do
 done
 
 packaging/pack.sh "$unfinished" "${built[@]}"
-[ "$(stat -c %s "$unfinished"/*-image.tar)" -lt 25000000 ] || fail "the container image has grown beyond 25 MB"
+python3 packaging/image_size.py "$unfinished/thrifty-$version-image.tar" 16
 packaging/tests/run.sh "$unfinished"
 
 mv "$unfinished" "$files"
