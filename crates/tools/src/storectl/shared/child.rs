@@ -5,6 +5,8 @@ use super::guard::Guard;
 use super::terminal::Terminal;
 use crate::cli::{Exit, Failure, notice};
 use crate::storectl::TOOL;
+use procfs_core::FromRead;
+use procfs_core::process::Stat;
 use rustix::fs::{Access, access};
 use rustix::process::{
     Pid, Signal, WaitId, WaitIdOptions, WaitOptions, getpid, kill_process, waitid, waitpgid,
@@ -267,9 +269,7 @@ pub(crate) struct Signals(Vec<(tokio::signal::unix::Signal, Signal)>);
 impl Signals {
     /// Catches them from now on, except those that this program was started to ignore, as with `nohup`.
     pub(crate) fn caught() -> Result<Self, Failure> {
-        let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-        let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-        let ignored = ignored.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or_default();
+        let ignored = Stat::from_file("/proc/self/stat").map_or(0, |stat| stat.sigignore);
         let all =
             [Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT, Signal::TSTP, Signal::USR1, Signal::USR2]
                 .into_iter();

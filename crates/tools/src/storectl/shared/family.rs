@@ -7,6 +7,8 @@
 //! of that session belongs to the family. Only the child's parent shows this, so the family remembers these sessions.
 //! It remembers process groups, too, because `sudo` and `env -i` remove the variable.
 
+use procfs_core::FromRead;
+use procfs_core::process::Stat;
 use rustix::io::Errno;
 use rustix::process::{
     Pid, Signal, getpid, kill_process, kill_process_group, test_kill_process, test_kill_process_group,
@@ -208,25 +210,23 @@ impl Process {
 
     /// `None` for a zombie, too. The first process of a container may never collect their exit codes.
     fn read(name: impl Display) -> Option<Self> {
-        let stat = fs::read(format!("/proc/{name}/stat")).ok()?;
-        let stat = String::from_utf8_lossy(&stat);
-        let ((id, program), fields) =
-            stat.rsplit_once(") ").and_then(|(it, rest)| Some((it.split_once(" (")?, rest)))?;
-        let fields = Vec::from_iter(fields.split_whitespace());
-        // The numbers are those of `man 5 proc_pid_stat`.
-        let field = |number: usize| fields.get(number - 3).copied().unwrap_or_default();
-        let pid = |text: &str| Pid::from_raw(text.parse().ok().filter(|id| *id > 0)?);
-        let id = pid(id).filter(|_| field(3) != "Z")?;
+        let stat = Stat::from_file(format!("/proc/{name}/stat")).ok()?;
+        if stat.state == 'Z' {
+            return None;
+        }
+        // A process that is ending has -1 as its group and session.
+        let pid = |id: i32| Pid::from_raw(id.max(0));
+        let id = pid(stat.pid)?;
         // The signal that has stopped it is not always shown.
-        let stopped_by = field(52).parse().ok().and_then(Signal::from_named_raw);
+        let stopped_by = stat.exit_code.and_then(Signal::from_named_raw);
         Some(Process {
             id,
-            parent: pid(field(4)),
-            group: pid(field(5)).unwrap_or(id),
-            session: pid(field(6)),
-            started: field(22).parse().ok()?,
-            wrapper: WRAPPERS.iter().find(|(name, _)| *name == program).map(|(_, signal)| *signal),
-            may_want_terminal: field(3) == "T"
+            parent: pid(stat.ppid),
+            group: pid(stat.pgrp).unwrap_or(id),
+            session: pid(stat.session),
+            started: stat.starttime,
+            wrapper: WRAPPERS.iter().find(|(name, _)| *name == stat.comm).map(|(_, signal)| *signal),
+            may_want_terminal: stat.state == 'T'
                 && matches!(stopped_by, None | Some(Signal::TTIN | Signal::TTOU)),
         })
     }
