@@ -93,10 +93,8 @@ pub fn renewal(home: Option<&Path>) -> String {
 /// A path as one word of a command that a message advises.
 pub fn shell_word(path: &Path) -> String {
     let path = path.to_string_lossy();
-    match path.chars().all(|it| it.is_alphanumeric() || "/._-".contains(it)) {
-        true => path.into_owned(),
-        false => format!("'{}'", path.replace('\'', r"'\''")),
-    }
+    // Only a zero byte can't be quoted, and no file has one in its path.
+    shlex::try_quote(&path).map_or_else(|_zero| path.to_string(), String::from)
 }
 
 #[cfg(test)]
@@ -154,9 +152,8 @@ mod tests {
 
     #[test]
     fn advised_paths_are_quoted_for_the_shell() {
-        assert_eq!(
-            ["/a/b.c", "ann's certs"].map(|it| shell_word(Path::new(it))),
-            ["/a/b.c", r"'ann'\''s certs'"]
-        );
+        assert_eq!(shell_word(Path::new("/a/b.c")), "/a/b.c");
+        assert_eq!(shell_word(Path::new("my certs")), "'my certs'");
+        assert_eq!(shell_word(Path::new("ann's certs")), r#""ann's certs""#);
     }
 }
