@@ -2,6 +2,7 @@
 
 #[cfg(feature = "store")]
 pub mod bytes;
+pub mod decode;
 
 use std::fmt::Display;
 use std::time::{SystemTime, UNIX_EPOCH};

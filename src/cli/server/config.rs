@@ -8,7 +8,7 @@
 
 use super::place::is_new;
 use crate::cli::setting::stray;
-use crate::text::excerpt;
+use crate::text::{decode, excerpt};
 use clap::builder::OsStr;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Command};
@@ -107,10 +107,8 @@ impl Config {
         let (Some(path), Ok(given)) = (path, given) else { return Ok((command, Config::default())) };
         let wrong = |why: String| format!("{}: {}", path.display(), excerpt(why));
         let text = read(&path).map_err(|error| wrong(error.to_string()))?;
-        // Some editors begin a file with a byte order mark.
-        let text = text.trim_start_matches('\u{feff}');
         let table: Table =
-            text.parse().map_err(|error: toml::de::Error| wrong(explained(&error, text, &command)))?;
+            text.parse().map_err(|error: toml::de::Error| wrong(explained(&error, &text, &command)))?;
         let mut settings = BTreeMap::new();
         for (name, value) in &table {
             let Some(option) = command.get_arguments().find(|option| option.get_long() == Some(name)) else {
@@ -233,7 +231,7 @@ fn data_dir_beside(file: &Path, value: &str) -> Result<String, String> {
 }
 
 fn read(path: &Path) -> io::Result<String> {
-    let text = io::read_to_string(File::open(path)?.take(MAX_BYTES + 1))?;
+    let text = io::read_to_string(decode::reader(File::open(path)?).take(MAX_BYTES + 1))?;
     match text.len() as u64 > MAX_BYTES {
         true => {
             Err(io::Error::other(format!("it has more than {MAX_BYTES} bytes, so it is no configuration")))

@@ -1,6 +1,7 @@
 //! The files by which a program proves who it is.
 
 use super::Holder;
+use crate::text::decode;
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
@@ -55,11 +56,9 @@ pub(super) fn read(folder: &Path, name: &str) -> Result<Vec<u8>, BadTls> {
         if [KEY, TOKEN].contains(&name) {
             check_mode(&file)?;
         }
-        file.take(MAX_FILE_BYTES).read_to_end(&mut bytes)
+        decode::reader(file).take(MAX_FILE_BYTES).read_to_end(&mut bytes)
     });
-    // Some editors begin a file with a byte order mark.
-    let text = |_| bytes.strip_prefix(b"\xef\xbb\xbf").map(<[u8]>::to_vec).unwrap_or(bytes);
-    read.map(text).map_err(|error| {
+    read.map(|_length| bytes).map_err(|error| {
         let client = folder.join(Holder::Client.name());
         match error.kind() {
             io::ErrorKind::NotFound if client.join(name).exists() => bad(

@@ -19,7 +19,7 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
-use thrifty_wire::text::utc;
+use thrifty_wire::text::{decode, utc};
 use thrifty_wire::tls::expiry::{EXPIRES_SOON, not_after};
 use thrifty_wire::tls::{self, AUTHORITY, AUTHORITY_KEY, CERTIFICATE, Holder, KEY, TOKEN};
 use tokio_rustls::rustls::pki_types::CertificateDer;
@@ -127,11 +127,15 @@ impl Init {
         if !ignore.exists() {
             write(&ignore, b"*\n", false)?;
         }
-        let noted = fs::read_to_string(self.folder.join(HOSTS)).unwrap_or_default();
-        let mut hosts = listed(&noted).with_context(|| self.folder.join(HOSTS).display().to_string())?;
+        let hosts_path = self.folder.join(HOSTS);
+        let noted = match decode::file(&hosts_path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
+            read => read.with_context(|| format!("{} can't be read", hosts_path.display()))?,
+        };
+        let mut hosts = listed(&noted).with_context(|| hosts_path.display().to_string())?;
         hosts.extend(self.host.iter().map(String::as_str));
         let listed: String = hosts.iter().map(|host| format!("{host}\n")).collect();
-        write(&self.folder.join(HOSTS), listed.as_bytes(), false)?;
+        write(&hosts_path, listed.as_bytes(), false)?;
         for holder in Holder::ALL {
             let mut names = vec![holder.host(ring)];
             if holder == Holder::Node {
@@ -181,7 +185,7 @@ impl Init {
 /// The names in the file `hosts`, which people may have edited.
 fn listed(text: &str) -> anyhow::Result<BTreeSet<&str>> {
     let mut names = BTreeSet::new();
-    for (at, line) in text.trim_start_matches('\u{feff}').lines().enumerate() {
+    for (at, line) in text.lines().enumerate() {
         let line = line.split('#').next().unwrap_or_default();
         for name in line.split([',', ' ', '\t']).filter(|name| !name.is_empty()) {
             if !tls::is_host(name) {
@@ -201,7 +205,7 @@ fn authority(
     needed: Duration,
 ) -> anyhow::Result<Issuer<'static, KeyPair>> {
     let (certificate, path) = (folder.join(AUTHORITY), folder.join(AUTHORITY_KEY));
-    let key = match fs::read_to_string(&path) {
+    let key = match decode::file(&path) {
         Ok(pem) => KeyPair::from_pem(&pem).with_context(|| format!("{} is damaged", path.display()))?,
         Err(error) if error.kind() != ErrorKind::NotFound => {
             return Err(error).with_context(|| format!("{} can't be read", path.display()));
@@ -225,7 +229,7 @@ fn authority(
     wanted.serial_number = Some(rand::random::<u64>().into());
     valid(&mut wanted, now, AUTHORITY_DAYS);
     let new = wanted.self_signed(&key)?;
-    let pem = match fs::read_to_string(&certificate) {
+    let pem = match decode::file(&certificate) {
         Ok(pem) => pem,
         // An earlier run was interrupted, or the file was lost. With the same key and name, a new one is as good.
         Err(error) if error.kind() == ErrorKind::NotFound => {
@@ -269,7 +273,7 @@ fn is_replaced_by(pem: &[u8], new: &CertificateDer<'_>) -> bool {
 fn copies_of_users(folder: &Path, new: &CertificateDer<'_>) -> impl Iterator<Item = PathBuf> {
     let all = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
     let copies = all.filter(|it| it.join(TOKEN).exists()).map(|it| it.join(AUTHORITY));
-    copies.filter(|copy| fs::read(copy).is_ok_and(|pem| is_replaced_by(&pem, new)))
+    copies.filter(|copy| decode::file(copy).is_ok_and(|pem| is_replaced_by(pem.as_bytes(), new)))
 }
 
 fn valid(wanted: &mut CertificateParams, now: SystemTime, days: u32) {
@@ -283,7 +287,7 @@ mod tests {
 
     #[test]
     fn hosts_are_read_as_people_list_them() {
-        let text = "\u{feff}db.example, db2.example\r\n# spare\n10.0.0.7 ::1\n\n";
+        let text = "db.example, db2.example\r\n# spare\n10.0.0.7 ::1\n\n";
         assert_eq!(listed(text).unwrap(), BTreeSet::from(["db.example", "db2.example", "10.0.0.7", "::1"]));
         assert!(listed("a\nb:80\n").unwrap_err().to_string().contains("line 2: \"b:80\""));
     }

@@ -269,7 +269,7 @@ impl Save {
 }
 
 fn saved_token(folder: &Path) -> io::Result<String> {
-    Ok(fs::read_to_string(folder.join(TOKEN))?.trim_start_matches('\u{feff}').trim().to_owned())
+    Ok(text::decode::file(&folder.join(TOKEN))?.trim().to_owned())
 }
 
 fn must_have_tokens(name: &str) -> Result<(), Failure> {

@@ -9,11 +9,11 @@
 //!
 //! A key is stored as it is, or [left out](left_out). An import from Redis then looks for the ring's [`surplus`].
 
-mod advice;
 mod chunks;
 mod from;
 mod left_out;
 mod lines;
+mod offsets;
 mod sending;
 mod surplus;
 
@@ -234,10 +234,8 @@ impl Import {
                 }
                 source = Some(Source { file, note_path, ring: client.layout().ring.to_string() });
                 // The file is opened again, because a cloned handle would share its position with `source`.
-                let mut input = self.open()?;
-                let there = input.seek(SeekFrom::Start(state.place.bytes));
-                there.map_err(|error| self.unreadable(&error))?;
-                Box::new(input)
+                let rest = offsets::rest(self.open()?, state.place.bytes);
+                Box::new(rest.map_err(|error| self.unreadable(&error))?)
             }
         };
         let length = source.as_ref().and_then(|source| source.file.metadata().ok()).map(|file| file.len());

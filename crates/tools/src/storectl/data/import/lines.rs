@@ -1,46 +1,61 @@
 //! Reads lines of JSON, as `storectl export` writes them.
 
-use super::advice;
 use super::chunks::{CHUNK_BYTES, Chunks};
+use super::offsets::{self, FileEncoding};
 use crate::cli::{Exit, Failure};
 use crate::storectl::data::line::{self, Line};
 use std::io::{self, BufRead, BufReader, Read};
 use thrifty_core::record::MAX_VALUE_BYTES;
+use thrifty_wire::text::decode;
 
 /// The longest line, in bytes: enough for a value of 1 MiB in which every byte is escaped, and a key.
 pub(super) const MAX_LINE_BYTES: u64 = 8 << 20;
 
-/// Some editors begin a file with this.
-pub(super) const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
+/// Follows the error of the first line, because then the whole input may have another format.
+const FORMAT_HINT: &str = "The input has to be uncompressed UTF-8 with a JSON object on each line: for CSV, etcd, \
+                           Consul or Redis, use --from";
 
 /// Adds all lines of an input. `versions` says whether each needs a version.
-pub(super) fn read(input: impl Read, versions: bool, chunks: &mut Chunks) -> Result<(), Failure> {
-    let (mut input, mut text) = (BufReader::with_capacity(CHUNK_BYTES as usize, input), Vec::new());
+pub(super) fn read(mut input: impl Read, versions: bool, chunks: &mut Chunks) -> Result<(), Failure> {
+    let unreadable = |number, error| Failure::new(Exit::Usage, format!("can't read line {number}: {error}"));
+    let head = offsets::head(&mut input).map_err(|error| unreadable(chunks.end().lines + 1, error))?;
+    let encoding = FileEncoding::of(&head);
+    let decoded = decode::reader(head.as_slice().chain(input));
+    let mut input = BufReader::with_capacity(CHUNK_BYTES as usize, decoded);
+    let mut text = Vec::new();
     loop {
         // The input may be a slow pipe: when its buffer is empty, send the lines that are there before reading on.
         if input.buffer().is_empty() {
             chunks.send()?;
         }
         let number = chunks.end().lines + 1;
-        let unreadable = |error| Failure::new(Exit::Usage, format!("can't read line {number}: {error}"));
-        let bytes = next(&mut input, &mut text, chunks.keeps_going()).map_err(unreadable)?;
-        if bytes == 0 {
+        next_piece(&mut input, &mut text).map_err(|error| unreadable(number, error))?;
+        if text.is_empty() {
             return Ok(());
         }
-        let text = text.strip_prefix(BYTE_ORDER_MARK).filter(|_| number == 1).unwrap_or(&text);
-        chunks.add(parsed(text, bytes, versions), bytes)?;
+        let line = parsed(&text, number, versions);
+        let mut bytes = encoding.stored_bytes(&text);
+        if number == 1 {
+            bytes += encoding.start();
+        }
+        // The rest of a line that is too long is read only if the import goes on, because it may never end.
+        while chunks.keeps_going() && is_too_long(&text) && !text.ends_with(b"\n") {
+            next_piece(&mut input, &mut text).map_err(|error| unreadable(number, error))?;
+            bytes += encoding.stored_bytes(&text);
+        }
+        chunks.add(line, bytes)?;
     }
 }
 
-/// Reads the next line and returns its length. Of a line that is too long, `text` gets only the beginning. Its rest
-/// is read only if the import `keeps_going`, because it may never end.
-fn next(input: &mut impl BufRead, text: &mut Vec<u8>, keeps_going: bool) -> io::Result<u64> {
+/// Reads up to the end of the line, or until the `text` [is too long](is_too_long).
+fn next_piece(input: &mut impl BufRead, text: &mut Vec<u8>) -> io::Result<()> {
     text.clear();
-    let read = input.take(MAX_LINE_BYTES + 1).read_until(b'\n', text)? as u64;
-    match keeps_going && read > MAX_LINE_BYTES && !text.ends_with(b"\n") {
-        true => Ok(read + input.skip_until(b'\n')? as u64),
-        false => Ok(read),
-    }
+    input.take(MAX_LINE_BYTES + 1).read_until(b'\n', text)?;
+    Ok(())
+}
+
+fn is_too_long(text: &[u8]) -> bool {
+    text.len() as u64 > MAX_LINE_BYTES
 }
 
 /// The length of JSON if all text beyond ASCII were escaped. That is how the parser quotes it in an error, which it
@@ -50,25 +65,25 @@ pub(super) fn escaped_length(json: &[u8]) -> u64 {
     json.iter().map(|byte| if *byte < 0x7f { 1 } else { ESCAPE_BYTES }).sum()
 }
 
-/// Parses a line with this length; `None` if it is empty.
-fn parsed(text: &[u8], bytes: u64, versions: bool) -> Result<Option<Line>, String> {
-    if bytes > MAX_LINE_BYTES {
-        return Err(format!("it has more than the limit of {MAX_LINE_BYTES} bytes"));
+/// Parses the line with this number; `None` if it is empty.
+fn parsed(text: &[u8], number: u64, versions: bool) -> Result<Option<Line>, String> {
+    let with_hint = |why: String| if number == 1 { format!("{why}. {FORMAT_HINT}") } else { why };
+    if is_too_long(text) {
+        return Err(with_hint(format!("it has more than the limit of {MAX_LINE_BYTES} bytes")));
     }
     let text = text.trim_ascii();
     if text.is_empty() {
         return Ok(None);
     }
     // Short lines can't pass the limit, so they are not counted.
-    let is_too_long = text.len() > MAX_VALUE_BYTES && escaped_length(text) > MAX_LINE_BYTES;
-    let line = match is_too_long {
-        true => Err(format!("it has too much text: a value has at most {MAX_VALUE_BYTES} bytes")),
-        false => line::read(text),
-    };
-    match line.map_err(|why| advice::for_line(text).map_or(why, String::from))? {
-        Line { version: None, .. } if versions => Err("it has no `version`, which --only-newer needs".into()),
-        line => Ok(Some(line)),
+    if text.len() > MAX_VALUE_BYTES && escaped_length(text) > MAX_LINE_BYTES {
+        return Err(with_hint(format!("it has too much text: a value has at most {MAX_VALUE_BYTES} bytes")));
     }
+    let line = line::read(text).map_err(with_hint)?;
+    if versions && line.version.is_none() {
+        return Err("it has no `version`, which --only-newer needs".into());
+    }
+    Ok(Some(line))
 }
 
 #[cfg(test)]
@@ -107,6 +122,39 @@ mod tests {
     }
 
     #[test]
+    fn an_import_resumes_at_its_offset_in_every_encoding() {
+        let encodings: [fn(&str) -> Vec<u8>; 4] = [
+            |text| text.into(),
+            |text| format!("\u{feff}{text}").into(),
+            |text| format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect(),
+            |text| format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_be_bytes).collect(),
+        ];
+        let stored = text(&["ä", "日本🍏"]);
+        for encode in encodings {
+            let stopped = chunks(&encode(&format!("{stored}broken\n")), LinePosition::default(), false);
+            let end = stopped.last().unwrap().end;
+            assert_eq!(end, LinePosition { lines: 2, bytes: encode(&stored).len() as u64 });
+
+            let repaired = encode(&format!("{stored}{}", text(&["ö"])));
+            let rest = offsets::rest(io::Cursor::new(&repaired), end.bytes).unwrap();
+            let resumed = collect((end, Some("line"), false), |chunks| read(rest, false, chunks));
+            let lines: Vec<_> = resumed.iter().flat_map(|chunk| &chunk.lines).collect();
+            assert!(matches!(lines[..], [(3, line)] if line.key == "ö"));
+            assert_eq!(resumed.last().unwrap().end, LinePosition { lines: 3, bytes: repaired.len() as u64 });
+        }
+    }
+
+    #[test]
+    fn only_a_broken_first_line_points_to_other_formats() {
+        let error = |text: &str| {
+            let last = chunks(text.as_bytes(), LinePosition::default(), false).pop().unwrap();
+            last.stop.unwrap().message
+        };
+        assert!(error("key,value\n").ends_with("use --from"));
+        assert!(!error(&(text(&["a"]) + "key,value\n")).contains("--from"));
+    }
+
+    #[test]
     fn a_broken_line_ends_the_import_or_is_counted() {
         let text = text(&["a", "b"]) + "\n{\"key\":\n" + &text(&["c"]);
         let read = chunks(text.as_bytes(), LinePosition::default(), false);
@@ -139,7 +187,7 @@ mod tests {
     fn text_that_an_error_would_escape_is_refused_only_past_the_largest_value() {
         let read = |bytes| {
             let line = format!(r#"{{"key":"a","value":"{}"}}"#, "\u{7f}".repeat(bytes));
-            parsed(line.as_bytes(), line.len() as u64, false).map(drop)
+            parsed(line.as_bytes(), 1, false).map(drop)
         };
         assert_eq!(read(MAX_VALUE_BYTES), Ok(()));
         assert!(read(2 * MAX_VALUE_BYTES).unwrap_err().contains("too much text"));

@@ -25,9 +25,6 @@ pub(super) struct Script {
 impl Script {
     /// Reads all lines. An error names its line.
     pub(super) fn parse(input: &[u8]) -> Result<Self, String> {
-        if input.starts_with(b"\xff\xfe") || input.starts_with(b"\xfe\xff") {
-            return Err("the input is UTF-16: save it as UTF-8".into());
-        }
         let mut script = Script::default();
         for (line, number) in input.split(|byte| *byte == b'\n').zip(1..) {
             // Files that were joined have a byte order mark in the middle.
@@ -175,7 +172,6 @@ mod tests {
         check(b"get \"\"", "line 1: ");
         check(b"frob a", "line 1: \"frob\" is unknown");
         check(b"get \xe4", "line 1: it is not UTF-8");
-        check(b"\xff\xfeg\0", "the input is UTF-16");
         check(b"# nothing\n", "the input has no condition");
     }
 }

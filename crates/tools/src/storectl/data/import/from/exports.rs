@@ -4,7 +4,7 @@ use super::wrong;
 use crate::cli::{Exit, Failure};
 use crate::storectl::data::import::chunks::Chunks;
 use crate::storectl::data::import::left_out::LeftOut;
-use crate::storectl::data::import::lines::{BYTE_ORDER_MARK, MAX_LINE_BYTES, escaped_length};
+use crate::storectl::data::import::lines::{MAX_LINE_BYTES, escaped_length};
 use crate::storectl::data::line::Line;
 use bytes::Bytes;
 use serde::Deserialize;
@@ -12,7 +12,7 @@ use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, Seq
 use serde_json::de::IoRead;
 use std::cell::Cell;
 use std::fmt;
-use std::io::{self, BufRead, BufReader, Read};
+use std::io::{self, BufReader, Read};
 use thrifty_wire::text::bytes::from_base64;
 
 /// The most memory for the keys at the start of an export of etcd, while none of them has a value.
@@ -97,11 +97,7 @@ fn document<R: Read, T>(
     input: R,
     read: impl FnOnce(&mut serde_json::Deserializer<IoRead<BufReader<R>>>) -> serde_json::Result<T>,
 ) -> serde_json::Result<T> {
-    let mut input = BufReader::new(input);
-    if input.fill_buf().is_ok_and(|first| first.starts_with(BYTE_ORDER_MARK)) {
-        input.consume(BYTE_ORDER_MARK.len());
-    }
-    let mut json = serde_json::Deserializer::from_reader(input);
+    let mut json = serde_json::Deserializer::from_reader(BufReader::new(input));
     read(&mut json).and_then(|result| json.end().map(|()| result))
 }
 

@@ -10,6 +10,7 @@ use super::chunks::{Chunks, Unit};
 use super::surplus::SourceKeys;
 use crate::cli::{Exit, Failure};
 use std::io::Read;
+use thrifty_wire::text::decode;
 
 /// Where the keys come from, if not from lines of JSON.
 #[derive(Clone, Debug)]
@@ -52,6 +53,7 @@ impl Origin {
         exactly: bool,
         chunks: &mut Chunks,
     ) -> Result<(), Failure> {
+        let input = decode::reader(input);
         match self {
             Origin::Redis(url) => redis::read(url, certificates, exactly, chunks),
             Origin::Etcd => exports::etcd(input, chunks),

@@ -7,7 +7,6 @@ use super::wrong;
 use crate::cli::{Failure, notice};
 use crate::storectl::TOOL;
 use crate::storectl::data::import::chunks::Chunks;
-use crate::storectl::data::import::lines::BYTE_ORDER_MARK;
 use crate::storectl::data::line::{self, Line};
 use rows::{Row, Rows};
 use serde_json::{Map, Value};
@@ -26,6 +25,8 @@ const MAX_CELL_BYTES: usize = 2 * MAX_VALUE_BYTES;
 
 const NOT_UTF_8: &str = "it is no text in UTF-8: save the table as \"CSV UTF-8\", or convert it with `iconv`";
 
+const ENCODINGS: &str = "A table has to be in UTF-8, or in UTF-16 with a byte order mark";
+
 /// What the first row says.
 struct Columns {
     /// How many columns at the start label the rows, as the index of pandas does. They are not stored.
@@ -38,13 +39,9 @@ pub(super) fn read(mut input: impl Read, chunks: &mut Chunks) -> Result<(), Fail
     let mut head = Vec::new();
     let read = input.by_ref().take(HEAD_BYTES).read_to_end(&mut head);
     read.map_err(|error| wrong(format!("can't read the table: {error}")))?;
-    // In UTF-16 every quote has a zero beside it, and would be called stray.
-    if head.iter().take(4).any(|byte| *byte == 0) {
-        return Err(wrong(format!("the first row: {NOT_UTF_8}")));
-    }
-    let (delimiter, head) = delimiter(head.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&head));
+    let (delimiter, head) = delimiter(&head);
     let mut rows = Rows::new(head.chain(input), delimiter);
-    let first = rows.next().map_err(wrong)?;
+    let first = rows.next().map_err(|why| wrong(format!("{why}. {ENCODINGS}")))?;
     let first = first.ok_or_else(|| wrong("the table is empty: it lacks even its first row"))?;
     let columns = Columns::new(&first).map_err(|why| wrong(format!("the first row: {why}")))?;
     chunks.add(Ok(None), bytes(&first))?;
@@ -169,6 +166,13 @@ mod tests {
     }
 
     #[test]
+    fn unicode_text_of_excel_is_read() {
+        let table = "\u{feff}key\tvalue\r\nÄpfel\t\"🍏\"\r\n";
+        let saved: Vec<u8> = table.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        assert_eq!(read(Origin::Csv, &saved), Ok("Äpfel=🍏".into()));
+    }
+
+    #[test]
     fn a_quote_inside_a_plain_cell_is_text() {
         let table = b"key\tvalue\na\t5\" disk\nb\t{\"n\":\"x\"}\n";
         assert_eq!(read(Origin::Csv, table), Ok("a=5\" disk b={\"n\":\"x\"}".into()));
@@ -223,8 +227,8 @@ mod tests {
             (b"key,value\na,1\nb,\"2\nc,3\n", "line 3 has a quote"),
             (long.as_bytes(), "row 2: its value has 3145728 bytes"),
             (b"key,value\na,Gr\xf6\xdfe\n", "row 2: it is no text in UTF-8"),
-            (b"\xff\xfek\0e\0y\0", "no text in UTF-8"),
-            (b"\"\0k\0e\0y\0\"\0", "no text in UTF-8"),
+            (b"k\0e\0y\0", "no text in UTF-8"),
+            (b"\"\0k\0e\0y\0\"\0", "UTF-16 with a byte order mark"),
             (b"key,value,expires_at_ms\na,b,\"4,1E+12\"\n", "a whole number"),
             (b"key,value,database\na,b,1.5\n", "a whole number"),
         ] {

@@ -3,7 +3,6 @@
 use super::{unreadable, wrong};
 use crate::cli::setting::path;
 use crate::cli::{Exit, Failure};
-use crate::storectl::data::import::lines::BYTE_ORDER_MARK;
 use clap::Args;
 use std::fmt::Display;
 use std::fs::File;
@@ -11,6 +10,7 @@ use std::io::{self, Read};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use thrifty_wire::text::decode;
 use tokio_rustls::rustls::client::WebPkiServerVerifier;
 use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use tokio_rustls::rustls::crypto::{self, CryptoProvider, WebPkiSupportedAlgorithms};
@@ -142,14 +142,15 @@ fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, Failure> {
 
 fn read(file: &Path) -> Result<Vec<u8>, Failure> {
     let mut bytes = Vec::new();
-    let read = File::open(file).and_then(|open| open.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes));
+    let read = File::open(file)
+        .and_then(|open| decode::reader(open).take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes));
     if read.map_err(|error| unusable(file, error))? as u64 > MAX_FILE_BYTES {
         return Err(unusable(
             file,
             format!("it has more than {MAX_FILE_BYTES} bytes, too many for certificates"),
         ));
     }
-    Ok(bytes.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&bytes).to_vec())
+    Ok(bytes)
 }
 
 fn unusable(file: &Path, why: impl Display) -> Failure {
