@@ -179,8 +179,11 @@ async fn join(
                 continue;
             }
         };
-        if entry.is_none() && !was_told {
-            accident::check(location, &layout, &address).await?;
+        if entry.is_none() {
+            if !was_told {
+                accident::check(location, &layout, &address).await?;
+            }
+            location.check_releases_before_join(&layout).await?;
         }
         for member in layout.members.iter().filter(|member| member.id != me) {
             if !addresses.contains(&member.address) && member.address != *location.address() {

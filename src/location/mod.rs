@@ -23,6 +23,7 @@
 //! - `fetches`: fetches a newer layout that another node has mentioned
 //! - `entry`: joins a ring or makes a new one
 //! - `joiners`: calls the nodes that ask to join
+//! - `outdated`: refuses a ring whose members run a release that is too old
 //! - `resume`: returns to the ring after a restart
 //! - [`gossip`]: the failure detector (SWIM, by the `foca` crate)
 //! - [`peers`]: calls to other nodes
@@ -58,6 +59,7 @@ pub(crate) mod interruptions;
 mod joiners;
 pub mod lan;
 mod names;
+mod outdated;
 mod ownership;
 pub mod peers;
 pub mod pulse;

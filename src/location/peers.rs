@@ -25,6 +25,7 @@ use crate::wire::tls::Tls;
 use arc_swap::ArcSwapOption;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeSet, HashMap};
+use std::error::Error;
 use std::time::Duration;
 use tonic::{Code, Request, Response, Status};
 
@@ -256,6 +257,21 @@ impl Peers {
             }
             Err(status) if status.code() == Code::Unimplemented => Call::Unsupported,
             _ => Call::Unknown,
+        }
+    }
+
+    /// Whether the program at this address lacks the call `CallJoiner`, as nodes of 0.6.0 and older do. Newer ones refuse
+    /// the empty request, and do nothing. Fails if the request has reached no service.
+    pub(super) async fn is_outdated(&self, address: &Address) -> Result<bool, Status> {
+        let mut client = client(self.channel(address));
+        let call = client.call_joiner(request(CallJoinerRequest::default(), CALL_TIMEOUT));
+        let Err(status) = within(CALL_TIMEOUT, call).await else { return Ok(false) };
+        match status.code() {
+            Code::Unimplemented => Ok(true),
+            Code::DeadlineExceeded | Code::Cancelled | Code::ResourceExhausted => Err(status),
+            // Only a failure of the connection has a source.
+            _ if status.source().is_some() => Err(status),
+            _ => Ok(false),
         }
     }
 

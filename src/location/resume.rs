@@ -62,7 +62,8 @@ pub(super) async fn resume(
     // A slow resolver must not use up the time, because only the others know whether this disk is an old copy.
     let _kept_for_the_probes = join_all(saved(state).iter().map(channel::resolve)).await;
     let (mut end, mut said) = (None, None::<Instant>);
-    loop {
+    let mut answered;
+    let resumed = loop {
         let Heard { answers, unclear, hangs, silent, since } =
             look(location, &layout, &mut surroundings, saved(state)).await?;
         let end = *end.get_or_insert(since + ASK_FOR);
@@ -72,7 +73,8 @@ pub(super) async fn resume(
         let node = Restarted { me, life: location.shared.life, generation, written };
         node.check(&answers).map_err(|copied| refused(me, copied))?;
         let mut addresses = state.addresses.clone();
-        addresses.extend(whereabouts(&layout, me, &answers));
+        answered = whereabouts(&layout, me, &answers);
+        addresses.extend(answered.clone());
         remember(location, state, &addresses).await;
         let hangs = hangs.map(|at| {
             format!(
@@ -89,23 +91,25 @@ pub(super) async fn resume(
             continue;
         }
         match resumes(&layout, me, &answers, unclear) {
-            Resumption::Serves => return Ok(layout),
+            Resumption::Serves => break layout.clone(),
             Resumption::Changed(at) => match location.shared.peers.pull_layout(&at, layout.ring).await {
                 Ok(newer) if follows(me, &layout, &newer, &answers) => {
                     // The vote was about the layout after the saved one.
                     state.vote = Vote::default();
-                    return Ok(Arc::new(newer));
+                    break Arc::new(newer);
                 }
-                Ok(_) => return Ok(layout),
+                Ok(_) => break layout.clone(),
                 Err(_asked_again) => {}
             },
             Resumption::Unclear => {}
         }
         if Instant::now() >= end {
-            return Ok(layout);
+            break layout.clone();
         }
         tokio::time::sleep(ASK_AGAIN).await;
-    }
+    };
+    location.check_releases_before_resume(&resumed, answered).await?;
+    Ok(resumed)
 }
 
 /// Logs the options for a new ring that don't fit the ring to which a member returns. They don't stop the member,

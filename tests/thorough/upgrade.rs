@@ -1,14 +1,13 @@
-//! A rolling upgrade from an earlier version, and the way back.
+//! A rolling upgrade from the last release, the way back, and the refusal of older releases.
 
+use crate::rig::http::ask;
 use crate::rig::redis::connect_to;
-use crate::rig::{Rig, Signal, until};
+use crate::rig::{Node, Rig, Signal, until};
 use crate::torture::history::History;
 use crate::torture::work::Work;
 use std::sync::Arc;
-use thrifty::core::ring::protocol::TRANSACTIONS;
 
-/// Replaces the nodes of a ring under load, one by one: from an earlier version to this one, and back if that version
-/// knows the format of the data directories. The upgrade can't be finished while a node without transactions runs.
+/// Replaces the nodes of a ring under load, one by one: from the last release to this version, and back.
 ///
 /// The load includes increments. The verdict is wrong unless each counter has counted all that were acknowledged, and
 /// besides them only some whose outcome is unknown.
@@ -30,21 +29,14 @@ fn nodes_are_upgraded_and_downgraded_under_load() {
     rig.settled(&nodes);
     let work = Work::start(&rig, &ports, Arc::new(History::new("upgrade", "upgrade.jsonl")));
     work.wants(u64::MAX);
-    let there_and_back = ["storeserver", &earlier];
-    let has_transactions = rig.layout(&ports[0]).unwrap().speaks(TRANSACTIONS);
-    let ways = if has_transactions || knows_the_format(&rig, &earlier) { 2 } else { 1 };
-    for program in &there_and_back[..ways] {
+    for program in ["storeserver", &earlier] {
         for (at, node) in nodes.iter_mut().enumerate() {
             work.reaches(work.acknowledged() + 200);
-            if *program != earlier && !has_transactions {
-                let refused = rig.tool("storectl", &["--peer", &peers, "finish-upgrade"]);
-                refused.fails(4, &["nothing was done", "upgrade", &ports[at]]);
-            }
             node.signal(Signal::TERM);
             node.ends_well();
             *node = start(program, at, &[]);
             rig.settled_at(&ports);
-            if *program != earlier {
+            if program != earlier {
                 publish_by_scripts(&ports[0], &ports[at]);
             }
         }
@@ -67,17 +59,82 @@ fn publish_by_scripts(at: &str, to: &str) {
     }
 }
 
-/// Whether a program without transactions knows the format of this one's data directories. It refuses the directory of
-/// a new ring in any case: if not for the format, then for the version of the protocol.
-fn knows_the_format(rig: &Rig, earlier: &str) -> bool {
-    let mut new = rig.node("new", &rig.any_port(), &["--bootstrap"]);
-    new.says("started ring");
-    drop(new);
-    let place = ["--listen", &rig.any_port(), "--ring", rig.ring(), "--data-dir", "new"];
-    let node = rig.spawn(earlier, &place);
-    until("it refuses the directory", || {
-        let said = node.stderr();
-        let knows = said.contains("too old or too new");
-        (knows || said.contains("has data format")).then_some(knows)
-    })
+/// A ring of a release before 0.7.0 gets no node of this version, until all its nodes are stopped for the upgrade.
+#[test]
+#[ignore = "it needs the build of an outdated version: `.ci/long upgrade`"]
+fn outdated_ring_is_refused_until_all_its_nodes_are_stopped() {
+    let outdated = outdated_program();
+    let rig = Rig::new();
+    let ports = [7001, 7002, 7003, 7004].map(|port| rig.at(port));
+    let members = &ports[..3];
+    let peers = members.join(",");
+    let start = |program: &str, at: usize, more: &[&str]| {
+        let data = at.to_string();
+        let place = ["--listen", &ports[at], "--ring", rig.ring(), "--data-dir", &data, "--on-term", "stop"];
+        rig.spawn(program, &[&place[..], more].concat())
+    };
+    let stop = |node: &mut Node<'_>| {
+        node.signal(Signal::TERM);
+        node.ends_well();
+    };
+    let storectl = |arguments: &[&str]| rig.tool("storectl", &[&["--peer", &peers], arguments].concat());
+    let mut nodes = vec![start(&outdated, 0, &["--bootstrap"])];
+    nodes[0].says("started ring");
+    nodes.extend((1..3).map(|at| start(&outdated, at, &["--peer", &peers])));
+    rig.settled(&nodes);
+    assert_eq!(ask(&ports[0], "PUT /v1/kv/a", &[], b"apple").unwrap().status, 204);
+
+    let mut joiner = start("storeserver", 3, &["--peer", &peers]);
+    is_refused(&mut joiner, "Upgrade all members to 0.7.0 first");
+    assert_eq!(rig.layout(&ports[0]).unwrap().members.len(), 3);
+
+    stop(&mut nodes[0]);
+    nodes[0] = start("storeserver", 0, &[]);
+    is_refused(&mut nodes[0], "Upgrade all nodes to 0.7.0 first, or stop all");
+
+    // One outdated member of three stops no other one.
+    stop(&mut nodes[1]);
+    nodes[0] = start("storeserver", 0, &[]);
+    nodes[0].says(&format!("before 0.7.0: {}. This version doesn't work with them", ports[2]));
+    nodes[1] = start("storeserver", 1, &[]);
+    until("the outdated member has ended, or the doctor names it", || {
+        // A node of 0.2.0 ends when the ring gets transactions.
+        if nodes[2].stderr().contains("too old or too new") {
+            return Some(());
+        }
+        let doctor = rig.tool("storectl", &["--peer", &ports[0], "doctor"]);
+        String::from_utf8_lossy(&doctor.stdout)
+            .contains(&format!("{} runs thrifty 0.", ports[2]))
+            .then_some(())
+    });
+
+    nodes[2].kill();
+    nodes[2] = start("storeserver", 2, &[]);
+    rig.settled(&nodes);
+    storectl(&["finish-upgrade"]).ok();
+    assert_eq!(storectl(&["get", "a"]).ok(), "apple");
+}
+
+#[test]
+#[ignore = "it needs the build of an outdated version: `.ci/long upgrade`"]
+fn outdated_node_cannot_join() {
+    let rig = Rig::new();
+    let nodes = rig.ring_of(1);
+    let member = nodes[0].address();
+    let place = ["--listen", &rig.any_port(), "--ring", rig.ring(), "--data-dir", "old", "--peer", &member];
+    is_refused(
+        &mut rig.spawn(&outdated_program(), &place),
+        "this ring needs thrifty 0.7.0 or newer: upgrade",
+    );
+    assert_eq!(rig.layout(&member).unwrap().members.len(), 1);
+}
+
+fn outdated_program() -> String {
+    std::env::var("THRIFTY_OUTDATED").expect("THRIFTY_OUTDATED names a `storeserver` of 0.2.0 to 0.6.0")
+}
+
+#[track_caller]
+fn is_refused(node: &mut Node<'_>, advice: &str) {
+    node.says(advice);
+    assert_eq!(node.end(), Some(4));
 }

@@ -18,6 +18,7 @@ use thrifty_core::record::MAX_VALUE_BYTES;
 use thrifty_core::record::database::Database;
 use thrifty_core::ring::census::Census;
 use thrifty_core::ring::layout::{Kind, Layout};
+use thrifty_core::ring::protocol::{OLDEST_RELEASE, is_outdated_release};
 use thrifty_storage::memory_limit;
 use thrifty_wire::location::{Disk, Health, NodeStatus, StatusResponse, UnsupportedCommand};
 use thrifty_wire::text::{counted, mebibytes, one_line, utc};
@@ -115,6 +116,7 @@ pub fn examine(status: &StatusResponse, layout: &Layout, now_ms: u64) -> Vec<Fin
         away.chain(cuts).chain(links::broken(status)).collect(),
         &format!("all nodes answer: {}", nodes.len()),
     );
+    all.found.extend(nodes.iter().filter_map(outdated).map(|text| Finding { ok: false, text }));
     all.found.extend(namesakes(nodes).map(|text| Finding { ok: false, text }));
     let mut weak = Vec::from_iter(shortage(status, layout));
     if status.may_lose == 0 && redundancy(status, layout).without_quorum == 0 {
@@ -200,6 +202,17 @@ pub fn examine(status: &StatusResponse, layout: &Layout, now_ms: u64) -> Vec<Fin
         Ok(when.map(|when| format!("its certificate or its {AUTHORITY} {when}: {}", expiry::renewal(None))))
     });
     all.found
+}
+
+/// The problem of a member whose release is too old. It counts as up, although it gets no writes.
+fn outdated(node: &NodeStatus) -> Option<String> {
+    let version = &node.health.as_ref()?.version;
+    is_outdated_release(version).then(|| {
+        format!(
+            "{} runs thrifty {version}, and this version works only with {OLDEST_RELEASE} or newer: upgrade that node",
+            name(node)
+        )
+    })
 }
 
 /// A problem for each name that several members have.
@@ -486,6 +499,7 @@ mod tests {
             "run `storectl scrub`",
             &disk(Disk { scrubbed_at_ms: Some(NOW_MS - 2 * LATE_SCRUB_MS), ..Disk::default() }),
         );
+        check("10.0.0.2:9900 runs thrifty 0.6.0", &health(|health| health.version = "0.6.0".into()));
         check("different versions", &health(|health| health.version = "2".into()));
         check("one machine: if it fails, 8 of 8", &health(|health| health.machine = 1));
         check(

@@ -43,7 +43,7 @@ impl Agent {
         tasks::spawn(async move {
             let call = match location.address_of(voter) {
                 _ if voter == location.me() => {
-                    location.call_joiner(&joiner).await.answered_by.map_or(Call::Failed, Call::AnsweredBy)
+                    location.who_answers_for(&joiner).await.map_or(Call::Failed, Call::AnsweredBy)
                 }
                 Some(address) => location.peers().call_joiner(voter, &address, ring, &joiner).await,
                 None => Call::Unknown,

@@ -3,13 +3,14 @@
 use super::Service;
 use crate::core::record::wall::Sent;
 use crate::core::ring::joins::Join;
-use crate::core::ring::layout::Layout;
+use crate::core::ring::layout::{Layout, Member};
 use crate::core::ring::membership::Message;
 use crate::core::ring::node::{Address, Liveness, NodeId};
 use crate::core::ring::obstacle::Obstacle;
-use crate::core::ring::protocol::Protocols;
+use crate::core::ring::protocol::TRANSACTIONS;
 use crate::location::agent::{Event, Input, Stranger};
 use crate::location::gossip::sender_of;
+use crate::location::joiners::advise_upgrade;
 use crate::location::peers::Reply;
 use crate::location::{LocationError, Stage};
 use crate::wire::convert::{self, Malformed, id_bytes};
@@ -81,16 +82,14 @@ impl LocationPeerService for Service {
     async fn join(&self, request: Request<pb::JoinRequest>) -> Result<Response<pb::JoinResponse>, Status> {
         let mut request = request.into_inner();
         let member = convert::member(request.member.take().ok_or(Malformed::Missing("the member"))?)?;
-        let layout = self.check_join(&request, member.protocols)?;
+        let layout = self.check_join(&request, &member)?;
         let is_new = !layout.is_member(member.id);
         let limit = request.limit.filter(|_| is_new).map(convert::limit);
         let delay =
             limit.and_then(|it| self.location.delays_join(&layout, &member, it, &request.former_data));
         if is_new && delay.is_none() {
-            // The claimant has it called, too. But it may run an older version, and can't tell the new node why it waits.
-            if let Some(problem) = self.location.call_joiner(&member).await.problem {
-                return Err(Status::aborted(problem));
-            }
+            // The claimant has it called, too, but can't tell the new node what is wrong.
+            self.location.call_joiner(&member).await?;
             let predecessor = convert::node_id(&request.predecessor).ok();
             self.tell(Input::Join(member.id, Join { member, predecessor })).await?;
         }
@@ -108,7 +107,7 @@ impl LocationPeerService for Service {
         let request = request.into_inner();
         self.same_ring(&request.ring_id)?;
         let joiner = convert::member(request.joiner.ok_or(Malformed::Missing("the joiner"))?)?;
-        let answered_by = self.location.call_joiner(&joiner).await.answered_by.map(|id| id_bytes(id.0));
+        let answered_by = self.location.who_answers_for(&joiner).await.map(|id| id_bytes(id.0));
         Ok(Response::new(pb::CallJoinerResponse {
             from: self.me_bytes(),
             answered_by: answered_by.unwrap_or_default(),
@@ -263,7 +262,7 @@ impl Service {
         answer.await.map_err(|_error| status::unavailable("this node is stopping"))
     }
 
-    fn check_join(&self, request: &pb::JoinRequest, speaks: Protocols) -> Result<Arc<Layout>, Status> {
+    fn check_join(&self, request: &pb::JoinRequest, joiner: &Member) -> Result<Arc<Layout>, Status> {
         let layout = self.layout()?;
         let refuse = |why: String| Err(Status::failed_precondition(why));
         if request.ring_name != layout.name {
@@ -280,7 +279,10 @@ impl Service {
             ));
         }
         self.same_or_former_ring(&request.ring_id)?;
-        if !layout.understands(speaks) {
+        if joiner.protocols.newest < TRANSACTIONS {
+            return refuse(advise_upgrade(joiner));
+        }
+        if !layout.understands(joiner.protocols) {
             return refuse(LocationError::OtherVersion(layout.name.clone()).to_string());
         }
         let settings = request.settings.unwrap_or_default();

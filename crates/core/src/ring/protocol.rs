@@ -12,6 +12,18 @@
 use crate::ring::layout::{Kind, Layout};
 use crate::ring::node::NodeId;
 
+/// The oldest release of thrifty whose nodes can be in one ring with this program.
+pub const OLDEST_RELEASE: &str = "0.7.0";
+
+/// Whether a version of thrifty, such as `0.6.0`, is before [`OLDEST_RELEASE`]. A text that is no version is not.
+pub fn is_outdated_release(version: &str) -> bool {
+    let numbers = |text: &str| text.split('.').map(str::parse).collect::<Result<Vec<u32>, _>>();
+    match (numbers(version), numbers(OLDEST_RELEASE)) {
+        (Ok(version), Ok(oldest)) => version < oldest,
+        _ => false,
+    }
+}
+
 /// The versions that a node speaks: all from the oldest to the newest.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Protocols {
@@ -181,6 +193,16 @@ mod tests {
             stable.speaking(USERS),
         ] {
             assert!(later.speaks(TRANSACTIONS) && !later.understands(RELEASED), "{later:?}");
+        }
+    }
+
+    #[test]
+    fn releases_are_compared_by_their_numbers() {
+        for outdated in ["0.1.0", "0.6.0", "0.6.12"] {
+            assert!(is_outdated_release(outdated), "{outdated}");
+        }
+        for other in [OLDEST_RELEASE, "0.10.0", "1.0.0", "0.9.0-rc1", ""] {
+            assert!(!is_outdated_release(other), "{other}");
         }
     }
 

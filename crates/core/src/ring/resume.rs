@@ -96,6 +96,13 @@ pub fn has_heard_most_others(layout: &Layout, me: NodeId, answers: &[Probed]) ->
     whereabouts(layout, me, answers).len() >= majority(layout.ids().filter(|id| *id != me).count())
 }
 
+/// Whether a restarted member has to stop, because so many members run a release before
+/// [`OLDEST_RELEASE`](super::protocol::OLDEST_RELEASE). Fewer than half don't stop it, so that one forgotten node can't
+/// keep the others down.
+pub fn are_too_many_outdated(layout: &Layout, outdated: usize) -> bool {
+    2 * outdated >= layout.members.len()
+}
+
 /// The addresses of the other members that answered.
 pub fn whereabouts(layout: &Layout, me: NodeId, answers: &[Probed]) -> BTreeMap<NodeId, Address> {
     let others = answers.iter().filter(|answer| answer.node != me && layout.is_member(answer.node));
@@ -183,6 +190,13 @@ mod tests {
         assert_eq!(knows(4, 10), Ok(()));
         assert_eq!(knows(5, 10), Err(Copied::Outdated));
         assert_eq!(knows(4, 11), Err(Copied::Outdated));
+    }
+
+    #[test]
+    fn a_member_stops_if_half_of_its_ring_is_outdated() {
+        let stops = |members, outdated| are_too_many_outdated(&ring_of(members, 3, 4), outdated);
+        assert!(stops(2, 1) && stops(3, 2) && stops(4, 2));
+        assert!(!stops(1, 0) && !stops(3, 1) && !stops(5, 2));
     }
 
     #[test]
