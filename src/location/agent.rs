@@ -102,10 +102,8 @@ pub enum Event {
 #[derive(Debug)]
 pub(super) enum Input {
     Event(Event),
-    /// An operator asks for this version of the protocol, which all members of this epoch speak, and waits up to this
-    /// long until the ring uses it.
-    Version(u32, Epoch, Duration),
-    /// The same for another number of replicas.
+    /// An operator asks for another number of replicas, for the members of this epoch, and waits up to this long until
+    /// the ring has agreed.
     Replicas(Replicas, Epoch, Duration),
     /// This node has sent a request to join, for itself or for another one.
     Join(NodeId, Join),
@@ -395,10 +393,6 @@ impl Agent {
             let departure = tokio::select! {
                 input = inbox.recv() => match input {
                     Some(Input::Event(event)) => self.on(event).await?,
-                    Some(Input::Version(version, checked, timeout)) => {
-                        self.membership.ask_version(version, checked, self.now() + timeout);
-                        None
-                    }
                     Some(Input::Replicas(replicas, checked, timeout)) => {
                         self.membership.ask_replicas(replicas, checked, self.now() + timeout);
                         None

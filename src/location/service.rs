@@ -7,7 +7,6 @@ mod clients;
 mod health;
 mod peers;
 mod replicas;
-mod upgrade;
 mod users;
 
 use super::Location;
@@ -23,9 +22,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tonic::{Code, Status};
-
-/// How long another node may take to say whether its program speaks a version of the protocol.
-const SPEAKS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long the members may take to agree on what an operator asks for. Usually it takes a few disk writes.
 const AGREE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -108,8 +104,7 @@ impl Service {
             .map_err(|_error| status::unavailable("this node is stopping"))
     }
 
-    /// Gives an operator's wish to the agent, and returns the first layout that `decides` it. If none comes within
-    /// `timeout`, the outcome is unknown, and the error ends with `advice`.
+    /// Gives an operator's wish to the agent, and [waits](Service::wait_for_layout) for the layout that `decides` it.
     async fn agree(
         &self,
         wish: impl Into<Input>,
@@ -117,8 +112,19 @@ impl Service {
         decides: impl Fn(&Layout) -> bool,
         advice: &str,
     ) -> Result<Arc<Layout>, Status> {
-        let mut layouts = self.location.watch();
         self.tell(wish).await?;
+        self.wait_for_layout(timeout, decides, advice).await
+    }
+
+    /// Returns the first layout that `decides` a change. If none comes within `timeout`, the outcome is unknown, and
+    /// the error ends with `advice`.
+    async fn wait_for_layout(
+        &self,
+        timeout: Duration,
+        decides: impl Fn(&Layout) -> bool,
+        advice: &str,
+    ) -> Result<Arc<Layout>, Status> {
+        let mut layouts = self.location.watch();
         let decided = layouts.wait_for(|layout| layout.as_deref().is_some_and(&decides));
         let decided = tokio::time::timeout(timeout, decided).await.map_err(|_elapsed| {
             let message = format!("no majority of the nodes has agreed to this in time: {advice}");

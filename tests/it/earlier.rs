@@ -6,7 +6,7 @@ use crate::rig::{Node, Rig, until};
 use std::collections::BTreeSet;
 use std::process::Command;
 use thrifty::core::ring::layout::Layout;
-use thrifty::core::ring::protocol::{CONDITIONAL_WRITES, Protocols, TRANSACTIONS, USERS};
+use thrifty::core::ring::protocol::{Protocols, TRANSACTIONS, USERS};
 
 /// The versions of the protocol that 0.1.0 and 0.2.0 speak.
 const UP_TO_0_2_0: Protocols = Protocols { oldest: 0, newest: USERS };
@@ -96,15 +96,13 @@ fn node_uses_the_data_of_an_earlier_version() {
 #[test]
 #[ignore = "gate"]
 fn ring_of_an_earlier_version_comes_back() {
-    let layout = comes_back("earlier-ring.tgz");
-    // Programs of that version can still take over from this one.
-    assert!(layout.understands(Protocols { oldest: 0, newest: CONDITIONAL_WRITES }));
+    comes_back("earlier-ring.tgz");
 }
 
 #[test]
 #[ignore = "gate"]
 fn ring_of_version_0_2_0_comes_back() {
-    assert!(comes_back("../released/0.2.0/ring.tgz").understands(UP_TO_0_2_0));
+    comes_back("../released/0.2.0/ring.tgz");
 }
 
 #[test]
@@ -172,55 +170,51 @@ fn has_recorded_structures(node: &Node<'_>) {
 
 #[test]
 #[ignore = "gate"]
-fn ring_of_version_0_2_0_gets_transactions_when_the_operator_finishes_the_upgrade() {
-    let rig = Rig::new();
-    let (ports, mut nodes) = recorded_ring(&rig, "../released/0.2.0/ring.tgz");
-    let tool = |arguments: &[&str]| rig.tool("storectl", &[&["--peer", &ports[0]], arguments].concat());
-    let advice = "run `storectl finish-upgrade`";
-    let doctor = || {
-        let ran = tool(&["doctor"]);
-        let said = String::from_utf8_lossy(&ran.stdout).into_owned();
-        said.lines().find(|line| line.contains(advice)).map(str::to_owned)
-    };
-    let status = tool(&["status", "--json"]);
-    assert!(status.stderr.contains("MSET") && status.stderr.contains(advice), "{}", status.stderr);
-    assert!(status.ok().contains(r#""transactions":false"#));
-    assert!(doctor().unwrap().starts_with("hint "));
+fn ring_of_version_0_2_0_gets_transactions_while_a_member_is_down() {
+    gets_transactions_while_a_member_is_down("../released/0.2.0/ring.tgz");
+}
 
+#[test]
+#[ignore = "gate"]
+fn ring_of_an_earlier_version_gets_transactions_while_a_member_is_down() {
+    gets_transactions_while_a_member_is_down("earlier-ring.tgz");
+}
+
+fn gets_transactions_while_a_member_is_down(archive: &str) {
+    let rig = Rig::new();
+    unpack(&rig, archive);
+    let ports = [7001, 7002, 7003, 7004].map(|port| rig.at(port));
+    let tool = |arguments: &[&str]| rig.tool("storectl", &[&["--peer", &ports[0]], arguments].concat());
     let transact = |at: usize| {
         let items = br#"{"items":[{"put":{"key":"x","value":"1"}},{"get":{"key":"k7"}}]}"#;
         ask(&ports[at], "POST /v1/transaction", &[], items).unwrap()
     };
-    let refused = transact(0);
-    assert!(refused.status == 501 && refused.text().contains("finish-upgrade"), "{}", refused.text());
+    let mut nodes = vec![member(&rig, &ports, 0)];
+    let alone = until("the first node serves", || rig.layout(&ports[0]));
+    assert!(alone.understands(UP_TO_0_2_0), "one of three members is no majority");
 
-    // A member that is down may come back with an older program.
-    nodes[2].stop();
-    tool(&["finish-upgrade"]).fails(4, &["nothing was done", &format!("{} does not answer", ports[2])]);
-    nodes[2] = member(&rig, &ports, 2);
+    nodes.push(member(&rig, &ports, 1));
+    wait_for_transactions(&rig, &ports[..2]);
+    assert!(tool(&["finish-upgrade", "--yes"]).silent().contains("has transactions"));
+
+    // The third member learns of the vote, and a new one joins.
+    nodes.push(member(&rig, &ports, 2));
     nodes.push(member(&rig, &ports, 3));
     rig.settled(&nodes);
-    assert!(rig.layout(&ports[0]).unwrap().understands(UP_TO_0_2_0));
-
-    assert!(tool(&["finish-upgrade"]).silent().contains("has transactions now; this ends the way back"));
-    let all_have_transactions = |nodes: &[Node<'_>]| {
-        for node in nodes {
-            let layout = rig.layout(&node.address()).unwrap();
-            assert!(layout.speaks(TRANSACTIONS) && !layout.understands(UP_TO_0_2_0));
-        }
-    };
-    all_have_transactions(&nodes);
-    assert_eq!(transact(3).status, 200);
-    assert!(tool(&["finish-upgrade"]).silent().contains("already"));
+    wait_for_transactions(&rig, &ports);
+    assert_eq!(transact(2).status, 200);
     assert!(tool(&["status", "--json"]).silent().contains(r#""transactions":true"#));
-    assert_eq!(doctor(), None);
-
-    nodes[1].stop();
-    nodes[1] = member(&rig, &ports, 1);
-    nodes.push(member(&rig, &ports, 4));
-    rig.settled(&nodes);
-    all_have_transactions(&nodes);
     assert_eq!(tool(&["get", "k7"]).ok(), "7");
+}
+
+/// Waits until these nodes have a layout with transactions, which shuts out 0.2.0.
+fn wait_for_transactions(rig: &Rig, addresses: &[String]) {
+    for address in addresses {
+        let layout = until(format!("{address} has transactions"), || {
+            rig.layout(address).filter(|layout| layout.speaks(TRANSACTIONS))
+        });
+        assert!(!layout.understands(UP_TO_0_2_0));
+    }
 }
 
 #[test]
@@ -233,11 +227,12 @@ fn new_store_has_transactions_and_refuses_older_programs() {
     rig.tool("storectl", &["--peer", &nodes[1].address(), "status"]).silent();
 }
 
-/// Starts a ring from the directories of three nodes that were killed. Returns five addresses, and the three nodes.
-fn recorded_ring<'a>(rig: &'a Rig, archive: &str) -> ([String; 5], Vec<Node<'a>>) {
+/// Starts a ring from the directories of three nodes that were killed. Returns their addresses, and the three nodes.
+fn recorded_ring<'a>(rig: &'a Rig, archive: &str) -> ([String; 3], Vec<Node<'a>>) {
     unpack(rig, archive);
-    let ports = [7001, 7002, 7003, 7004, 7005].map(|port| rig.at(port));
+    let ports = [7001, 7002, 7003].map(|port| rig.at(port));
     let nodes: Vec<Node<'_>> = (0..3).map(|at| member(rig, &ports, at)).collect();
+    wait_for_transactions(rig, &ports);
     rig.settled(&nodes);
     (ports, nodes)
 }
@@ -249,11 +244,11 @@ fn member<'a>(rig: &'a Rig, ports: &[String], at: usize) -> Node<'a> {
     rig.spawn("storeserver", &place)
 }
 
-/// Starts a recorded ring, checks its keys, and returns its layout.
-fn comes_back(archive: &str) -> Layout {
+/// Starts a recorded ring, and checks its keys.
+fn comes_back(archive: &str) {
     let rig = Rig::new();
     let (ports, _nodes) = recorded_ring(&rig, archive);
-    has_recorded_keys(&rig, &ports)
+    has_recorded_keys(&rig, &ports);
 }
 
 /// Checks the keys that all recorded rings have. Returns the layout.

@@ -39,10 +39,6 @@ const LITTLE_SPACE: u64 = 2 << 30;
 /// A scrub is overdue after twice its interval, but not before this.
 const LATE_SCRUB_MS: u64 = 3_600_000;
 
-/// What `status` and `doctor` say until the upgrade is finished.
-pub const UNFINISHED: &str = "transactions are off, so a MULTI for several keys is refused, and MSET and DEL are not \
-    atomic, because this ring is still open to older versions: upgrade all nodes, then run `storectl finish-upgrade`";
-
 /// The result of one check.
 #[derive(PartialEq, Eq, Debug)]
 pub struct Finding {
@@ -250,8 +246,7 @@ fn full_keys(nodes: &[NodeStatus]) -> impl Iterator<Item = String> {
     })
 }
 
-/// What may be on purpose, and so is no problem: an operator may keep the way back to an older version open, and
-/// libraries try commands that they can do without.
+/// What may be on purpose, and so is no problem. For example, libraries try commands that they can do without.
 pub fn hints(status: &StatusResponse, layout: &Layout) -> Vec<String> {
     let refused = |node: &NodeStatus| {
         let command = |it: &UnsupportedCommand| {
@@ -267,10 +262,8 @@ pub fn hints(status: &StatusResponse, layout: &Layout) -> Vec<String> {
             )
         })
     };
-    let unfinished = layout.lacks_transactions().then(|| UNFINISHED.into());
-    unfinished
+    encryption::ignored_users(status)
         .into_iter()
-        .chain(encryption::ignored_users(status))
         .chain(links::slow(status, layout))
         .chain(status.nodes.iter().filter_map(refused))
         .collect()

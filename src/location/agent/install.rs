@@ -140,7 +140,7 @@ impl Agent {
         }
         if old.lacks_transactions() && !new.lacks_transactions() {
             news!(
-                "the upgrade of ring {} is finished: it has transactions, and refuses older programs",
+                "ring {} has transactions now: version 0.2.0 and older can never run in it again",
                 new.name
             );
         }

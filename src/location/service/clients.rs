@@ -1,6 +1,6 @@
 //! The service for clients: the layout, the status, and changes of the membership.
 
-use super::{Service, health};
+use super::{AGREE_TIMEOUT, Service, health};
 use crate::core::ring::layout::{Layout, Member, Phase, Standing};
 use crate::core::ring::node::{Liveness, NodeId, RingId};
 use crate::core::ring::token::{Epoch, Token};
@@ -219,7 +219,13 @@ impl LocationService for Service {
         &self,
         _: Request<pb::FinishUpgradeRequest>,
     ) -> Result<Response<pb::FinishUpgradeResponse>, Status> {
-        Ok(Response::new(pb::FinishUpgradeResponse { changed: self.turn_transactions_on().await? }))
+        let changed = self.layout()?.lacks_transactions();
+        let advice = "see `storectl status`, then try again";
+        let layout =
+            self.wait_for_layout(AGREE_TIMEOUT, |layout| !layout.lacks_transactions(), advice).await?;
+        // The operator's next request may be a transaction, at any node.
+        self.let_members_learn(&layout).await;
+        Ok(Response::new(pb::FinishUpgradeResponse { changed }))
     }
 }
 

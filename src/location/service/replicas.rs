@@ -1,13 +1,17 @@
 //! An operator changes the number of replicas.
 
-use super::{AGREE_TIMEOUT, SPEAKS_TIMEOUT, Service};
+use super::{AGREE_TIMEOUT, Service};
 use crate::core::ring::layout::{Layout, Replicas, Standing};
 use crate::core::ring::token::Epoch;
 use crate::location::agent::Input;
 use crate::text::counted;
 use futures_util::future::join_all;
+use std::time::Duration;
 use tokio::time::Instant;
 use tonic::Status;
+
+/// How long a member may take to answer before the change.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Service {
     /// Waits until a layout has this target, and returns its epoch.
@@ -20,7 +24,7 @@ impl Service {
                 break;
             }
             if !undoes(&layout, replicas) {
-                self.must_know_replicas(&layout).await?;
+                self.must_all_answer(&layout).await?;
             }
             let (checked, left) = (layout.epoch, end.saturating_duration_since(Instant::now()));
             let (wish, advice) =
@@ -31,16 +35,15 @@ impl Service {
         Ok(layout.epoch)
     }
 
-    /// Fails unless all members answer with vitals. Older programs send none, and never take surplus owners away.
-    async fn must_know_replicas(&self, layout: &Layout) -> Result<(), Status> {
+    /// Fails unless all members answer.
+    async fn must_all_answer(&self, layout: &Layout) -> Result<(), Status> {
         let others = layout.members.iter().filter(|member| member.id != self.location.me());
         let asked = others.map(|member| async move {
-            let why = match self.ask_status(member, SPEAKS_TIMEOUT).await {
-                None => "does not answer: start it, or use `storectl remove`",
-                Some(node) if node.vitals.is_none() => "runs an older version: upgrade it",
-                Some(_) => return None,
-            };
-            Some(format!("{} {why}", self.location.name_of(member.id)))
+            if self.ask_status(member, ANSWER_TIMEOUT).await.is_some() {
+                return None;
+            }
+            let name = self.location.name_of(member.id);
+            Some(format!("{name} does not answer: start it, or use `storectl remove`"))
         });
         let reasons: Vec<String> = join_all(asked).await.into_iter().flatten().collect();
         if reasons.is_empty() {

@@ -43,9 +43,6 @@ const MAX_HISTORIES: usize = 10 * MAX_LISTED;
 /// A client that watches a group gets a message at least this often.
 const HEARTBEAT: Duration = Duration::from_secs(5);
 
-const NO_GROUPS: &str = "this ring has no groups yet, so nothing was done: upgrade all nodes, and then run \
-                         `storectl finish-upgrade`";
-
 /// What the groups of a node share.
 pub(crate) struct Groups {
     ring: Arc<Ring>,
@@ -276,9 +273,8 @@ impl Groups {
             }
             error => error,
         })?;
-        if self.ring.layout()?.lacks_transactions() {
-            return Err(StoreError::Unsupported(NO_GROUPS.into()));
-        }
+        // A node without a ring has no groups.
+        self.ring.layout()?;
         Ok(())
     }
 

@@ -257,7 +257,6 @@ impl Layout {
         member: Member,
     ) -> Self {
         let row = vec![Cell { member: 0, acquired: 1 }];
-        let protocols = member.protocols.of_founder(kind);
         Layout {
             ring,
             former: Vec::new(),
@@ -266,7 +265,7 @@ impl Layout {
             epoch: 1,
             replicas,
             segments,
-            members: vec![Member { standing: Standing::Staying, protocols, ..member }],
+            members: vec![Member { standing: Standing::Staying, ..member }],
             phase: Phase::Stable,
             current: Table::new(vec![row; segments.get()]),
             next: None,

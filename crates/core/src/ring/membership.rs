@@ -21,6 +21,7 @@ use crate::ring::joins::{Call, Join};
 use crate::ring::layout::{Layout, Member, Phase, Replicas};
 use crate::ring::leave;
 use crate::ring::node::{Liveness, Moment, NodeId};
+use crate::ring::protocol::TRANSACTIONS;
 use crate::ring::readiness::Lag;
 use crate::ring::token::Epoch;
 use crate::ring::transition::{ChangePlanner, KEEPS_NO_DATA, MAX_REMOVALS, Patience, Report, RingChange};
@@ -43,6 +44,10 @@ const MOST_DOUBLINGS: u32 = 5;
 
 /// After this many attempts at one change, which take a few seconds, the node logs that no majority answers.
 const WARN_AFTER: u32 = 5;
+
+/// After a promise to another node, a voter doesn't propose transactions for this long. Otherwise the members of a large
+/// ring that start together would keep outbidding each other.
+const YIELD_TO_PROPOSER: Duration = Duration::from_secs(3);
 
 /// The messages between nodes about layouts.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -120,18 +125,10 @@ pub enum Output {
     NoMajority,
 }
 
-/// What a node proposes. [`RingChange`] is released, so programs may match all its variants, and new ones go here.
-#[derive(Debug, Clone)]
-enum Change {
-    Ring(RingChange),
-    /// Another number of replicas. The node that an operator has asked proposes it itself.
-    Replicas(Replicas),
-}
-
 #[derive(Debug, Clone)]
 struct Attempt {
     proposal: Proposal<Arc<Layout>>,
-    change: Change,
+    change: RingChange,
     since: Moment,
     /// How many earlier attempts at this change timed out.
     timed_out: u32,
@@ -150,6 +147,8 @@ pub struct Membership {
     doublings: u32,
     /// Whether an answer to a timed-out attempt has arrived since the current attempt began.
     late_answer: bool,
+    /// When this node last promised the ballot of another node, at this epoch.
+    promised_other_at: Option<Moment>,
     report: Report,
     /// The last report, when it was sent, and to which claimant.
     reported: Option<(Moment, Option<NodeId>, Report)>,
@@ -160,7 +159,7 @@ pub struct Membership {
     /// The users for which an operator asked this node, and when that operator no longer waits.
     users: Option<(Arc<Users>, Moment)>,
     /// The change for which an operator asked this node at this epoch, and when that operator no longer waits.
-    asked: Option<(Change, Moment)>,
+    asked: Option<(RingChange, Moment)>,
     /// See [`Membership::needs_layout`].
     needed: Option<(Epoch, RingChange)>,
     lag: Lag,
@@ -188,6 +187,7 @@ impl Membership {
             highest_round,
             doublings: 0,
             late_answer: false,
+            promised_other_at: None,
             report,
             reported: None,
             claims: false,
@@ -234,21 +234,11 @@ impl Membership {
         self.reported = None;
     }
 
-    /// This node proposes that all members speak this version, not longer than `until`. The caller has found that the
-    /// members of the epoch `checked` [may](Layout::may_speak). Any other layout ends the wish, because a node with an
-    /// older program may have joined in it.
-    pub fn ask_version(&mut self, version: u32, checked: Epoch, until: Moment) {
-        self.ask(Change::Ring(RingChange::Speak(version)), checked, until);
-    }
-
-    /// The same for another number of replicas.
+    /// This node proposes another number of replicas, not longer than `until`. The caller has checked the members of the
+    /// epoch `checked`. Any other layout ends the wish, because it may have other members.
     pub fn ask_replicas(&mut self, replicas: Replicas, checked: Epoch, until: Moment) {
-        self.ask(Change::Replicas(replicas), checked, until);
-    }
-
-    fn ask(&mut self, change: Change, checked: Epoch, until: Moment) {
         if checked == self.layout.epoch {
-            self.asked = Some((change, until));
+            self.asked = Some((RingChange::Replicas(replicas), until));
         }
     }
 
@@ -257,8 +247,7 @@ impl Membership {
         self.report.progress = KEEPS_NO_DATA;
     }
 
-    /// From now on this node hands no segment over whose last copy on disk it has. The leaving node checks that itself,
-    /// because the claimant may be of an earlier version.
+    /// From now on this node hands no segment over whose last copy on disk it has.
     pub fn keep_on_disk(&mut self) {
         self.keeps_on_disk = true;
     }
@@ -329,7 +318,7 @@ impl Membership {
     }
 
     /// Sets the change that this node needs until it has a layout after some epoch. It proposes that change even if it
-    /// is not the claimant, which may be of an earlier version.
+    /// is not the claimant.
     pub fn needs_layout(&mut self, needed: Option<(Epoch, RingChange)>) {
         self.needed = needed;
     }
@@ -361,6 +350,7 @@ impl Membership {
         self.vote = Vote::default();
         self.attempt = None;
         self.highest_round = 0;
+        self.promised_other_at = None;
         self.doublings = self.doublings.saturating_sub(1);
         self.reported = None;
         self.check_disks();
@@ -420,13 +410,11 @@ impl Membership {
                 // The wishes may have changed. For example, a member that wanted to leave may have been restarted.
                 let change = match attempt.change.clone() {
                     _ if needed.is_some() => needed,
-                    Change::Ring(
-                        RingChange::Dual(_)
-                        | RingChange::Users(_)
-                        | RingChange::Speak(_)
-                        | RingChange::KeepsData(_),
-                    )
-                    | Change::Replicas(_) => self.planned(now, view),
+                    RingChange::Dual(_)
+                    | RingChange::Users(_)
+                    | RingChange::Speak(_)
+                    | RingChange::KeepsData(_)
+                    | RingChange::Replicas(_) => self.planner.next(&self.layout, now, view),
                     change => Some(change),
                 };
                 match change {
@@ -435,8 +423,8 @@ impl Membership {
                 }
             }
             None => {
-                if let Some(change) = needed.or_else(|| self.planned(now, view)) {
-                    if let Change::Ring(RingChange::Abort { blame, why }) = change {
+                if let Some(change) = needed.or_else(|| self.planner.next(&self.layout, now, view)) {
+                    if let RingChange::Abort { blame, why } = change {
                         out.push(Output::GaveUp(blame, why));
                     }
                     self.attempt(change, 0, now, view, &mut out);
@@ -446,15 +434,27 @@ impl Membership {
         out
     }
 
-    fn planned(&mut self, now: Moment, view: View) -> Option<Change> {
-        self.planner.next(&self.layout, now, view).map(Change::Ring)
-    }
-
     /// The change that this node proposes even if it is not the claimant.
-    fn own_change(&self, now: Moment) -> Option<Change> {
-        let needed = self.needed.clone().filter(|(epoch, _)| self.layout.epoch <= *epoch);
-        let asked = self.asked.clone().filter(|(_, until)| now < *until).map(|(change, _)| change);
-        needed.map(|(_, change)| Change::Ring(change)).or(asked).filter(|_| self.is_member())
+    fn own_change(&self, now: Moment) -> Option<RingChange> {
+        if !self.is_member() {
+            return None;
+        }
+        if let Some((epoch, change)) = &self.needed
+            && self.layout.epoch <= *epoch
+        {
+            return Some(change.clone());
+        }
+        if let Some((change, until)) = &self.asked
+            && now < *until
+        {
+            return Some(change.clone());
+        }
+        // A claimant of 0.7.0 doesn't propose this, so each voter does.
+        let yields = self.promised_other_at.is_some_and(|promised| now < promised + YIELD_TO_PROPOSER);
+        if self.layout.lacks_transactions() && self.votes() && !yields {
+            return Some(RingChange::Speak(TRANSACTIONS));
+        }
+        None
     }
 
     fn send_report(&mut self, now: Moment, view: View, out: &mut Vec<Output>) {
@@ -499,7 +499,14 @@ impl Membership {
         }
     }
 
-    fn attempt(&mut self, change: Change, timed_out: u32, now: Moment, view: View, out: &mut Vec<Output>) {
+    fn attempt(
+        &mut self,
+        change: RingChange,
+        timed_out: u32,
+        now: Moment,
+        view: View,
+        out: &mut Vec<Output>,
+    ) {
         // The highest round came from another node, so adding to it must not overflow.
         self.highest_round = self.highest_round.saturating_add(1);
         let ballot = Ballot::new(self.highest_round, self.me);
@@ -541,7 +548,7 @@ impl Membership {
             self.late_answer = true;
         }
         match message {
-            Message::Prepare { target, ballot } => self.on_prepare(from, target, ballot, view, &mut out),
+            Message::Prepare { target, ballot } => self.on_prepare(from, target, ballot, now, view, &mut out),
             Message::Accept { ballot, layout } => self.on_accept(from, ballot, layout, &mut out),
             Message::Promise { target, ballot, accepted, down } => {
                 if target == self.target()
@@ -601,13 +608,24 @@ impl Membership {
     }
 
     /// A proposer asks for this node's promise.
-    fn on_prepare(&mut self, from: NodeId, target: Epoch, ballot: Ballot, view: View, out: &mut Vec<Output>) {
+    fn on_prepare(
+        &mut self,
+        from: NodeId,
+        target: Epoch,
+        ballot: Ballot,
+        now: Moment,
+        view: View,
+        out: &mut Vec<Output>,
+    ) {
         if !self.may_vote(from, target, out) {
             return;
         }
         let answer = match self.vote.prepare(ballot) {
             Ok(accepted) => {
                 out.push(Output::Persist);
+                if from != self.me {
+                    self.promised_other_at = Some(now);
+                }
                 let down = self.layout.ids().filter(|id| *id != self.me && view(*id) == Liveness::Down);
                 Message::Promise { target, ballot, accepted, down: down.collect() }
             }
@@ -645,15 +663,14 @@ impl Membership {
         Some(match attempt.proposal.promised(from, accepted, down)? {
             Mandate::Bound(layout) => Some(layout),
             Mandate::Free(down) => match &attempt.change {
-                Change::Ring(RingChange::Dual(wishes)) => {
+                RingChange::Dual(wishes) => {
                     let stays = |id| !down.contains(&id) || !wishes.removals.contains(&id);
                     let waits = |id| self.planner.joins.predecessor_of(id, &self.layout).is_some_and(stays);
                     let mut wishes = wishes.clone();
                     wishes.joins.retain(|member| !waits(member.id));
                     RingChange::Dual(wishes).apply(&self.layout, &down).map(Arc::new)
                 }
-                Change::Ring(change) => change.apply(&self.layout, &down).map(Arc::new),
-                Change::Replicas(replicas) => Some(Arc::new(self.layout.with_replicas(*replicas))),
+                change => change.apply(&self.layout, &down).map(Arc::new),
             },
         })
     }

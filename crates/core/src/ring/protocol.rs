@@ -5,12 +5,12 @@
 //! if [all members](Layout::speaks) speak that version. A restarted member that speaks other versions than before asks
 //! for a new layout, as it does for a new zone or weight.
 //!
-//! Older programs refuse a ring that uses a version which they don't speak. So a running ring gets [`USERS`] and
-//! [`TRANSACTIONS`] only when an operator asks for them, by [one layout](Layout::speaking) that lists the version for
-//! all members. No later layout lists less, because a node has to [speak it](Layout::understands) to be listed.
+//! Older programs refuse a ring that uses a version which they don't speak. A new ring uses the newest version. A store
+//! that 0.1.0 or 0.2.0 has founded gets [`TRANSACTIONS`] by a vote that its members start by themselves:
+//! [one layout](Layout::speaking) lists the version for all members. No later layout lists less, because a node has to
+//! [speak it](Layout::understands) to be listed.
 
 use crate::ring::layout::{Kind, Layout};
-use crate::ring::node::NodeId;
 
 /// The oldest release of thrifty whose nodes can be in one ring with this program.
 pub const OLDEST_RELEASE: &str = "0.7.0";
@@ -34,39 +34,18 @@ pub struct Protocols {
 }
 
 impl Protocols {
-    /// What this program speaks.
+    /// What this program speaks. It reads the stored layouts of all versions.
     pub const OWN: Protocols = Protocols { oldest: 0, newest: TRANSACTIONS };
-
-    /// The versions in the entry of the member that founds a ring. A ring of the location service has no use for
-    /// transactions, so it stays open to older programs.
-    pub(super) fn of_founder(self, kind: Kind) -> Protocols {
-        let used = match kind {
-            Kind::Location => CONDITIONAL_WRITES,
-            Kind::Store => TRANSACTIONS,
-        };
-        Protocols { newest: self.newest.min(used), ..self }
-    }
 }
 
 /// From this version on, nodes lock keys for conditional writes.
 pub const CONDITIONAL_WRITES: u32 = 1;
 
-/// From this version on, layouts have [users](crate::ring::users). A ring uses it only when an operator adds the first
-/// user, because older programs can't take part any more from then on.
+/// From this version on, layouts have [users](crate::ring::users).
 pub const USERS: u32 = 2;
 
-/// From this version on, keys may have intents of transactions. A new store uses it from its first layout. One that an
-/// earlier version has founded uses it only when an operator finishes the upgrade.
+/// From this version on, keys may have intents of transactions.
 pub const TRANSACTIONS: u32 = 3;
-
-/// The members that keep a ring from using a version.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct NotReady {
-    /// Their programs don't speak it.
-    pub older: Vec<NodeId>,
-    /// They did not say what they speak. They may come back with an older program.
-    pub silent: Vec<NodeId>,
-}
 
 impl Layout {
     /// Whether all members speak this version.
@@ -76,23 +55,9 @@ impl Layout {
             .all(|member| (member.protocols.oldest..=member.protocols.newest).contains(&version))
     }
 
-    /// Whether this is a store whose operator still has to finish the upgrade.
+    /// Whether this is a store whose members still have to vote for transactions.
     pub fn lacks_transactions(&self) -> bool {
         self.kind == Kind::Store && !self.speaks(TRANSACTIONS)
-    }
-
-    /// Fails unless the programs of all members speak this version, also of those that join or leave. `newest` is the
-    /// newest version of a member's program, if the member has said it.
-    pub fn may_speak(&self, version: u32, newest: impl Fn(NodeId) -> Option<u32>) -> Result<(), NotReady> {
-        let mut not_ready = NotReady::default();
-        for id in self.ids() {
-            match newest(id) {
-                None => not_ready.silent.push(id),
-                Some(newest) if newest < version => not_ready.older.push(id),
-                Some(_) => {}
-            }
-        }
-        if not_ready == NotReady::default() { Ok(()) } else { Err(not_ready) }
     }
 
     /// The next layout, in which all members speak this version. Nothing else changes, so this works in every phase.
@@ -128,13 +93,13 @@ impl Layout {
 mod tests {
     use super::*;
     use crate::ring::layout::{Member, Replicas};
-    use crate::ring::node::RingId;
+    use crate::ring::node::{NodeId, RingId};
     use crate::ring::token::SegmentCount;
     use crate::testing::{member, ring_of};
     use std::collections::BTreeSet;
 
-    /// What the released versions speak.
-    const RELEASED: Protocols = Protocols { oldest: 0, newest: USERS };
+    /// What 0.1.0 and 0.2.0 speak.
+    const BEFORE_TRANSACTIONS: Protocols = Protocols { oldest: 0, newest: USERS };
 
     fn ids<const N: usize>(ids: [u128; N]) -> BTreeSet<NodeId> {
         ids.map(NodeId).into()
@@ -146,35 +111,13 @@ mod tests {
     }
 
     #[test]
-    fn a_new_store_has_transactions_and_a_new_location_ring_stays_open_to_older_programs() {
-        let first = |kind| {
+    fn a_new_ring_uses_the_newest_version() {
+        for kind in [Kind::Store, Kind::Location] {
             let founder = Member { protocols: Protocols::OWN, ..member(1) };
-            Layout::first(RingId(1), "new".into(), kind, Replicas::All, SegmentCount::DEFAULT, founder)
-        };
-        let (store, location) = (first(Kind::Store), first(Kind::Location));
-        assert!(store.speaks(TRANSACTIONS) && !store.understands(RELEASED));
-        assert!(!location.speaks(USERS) && location.understands(RELEASED));
-        assert!(!store.lacks_transactions() && !location.lacks_transactions());
-    }
-
-    #[test]
-    fn a_ring_does_not_get_transactions_when_all_its_members_are_replaced() {
-        for ring in [ring_of(2, 3, 8), ring_of(2, 3, 8).speaking(USERS)] {
-            let replaced = ring.dual(&[listed(&ring, 3), listed(&ring, 4)], &ids([1, 2])).unwrap();
-            let replaced = replaced.read_new().settled();
-            assert!(replaced.lacks_transactions() && replaced.understands(RELEASED));
+            let ring =
+                Layout::first(RingId(1), "new".into(), kind, Replicas::All, SegmentCount::DEFAULT, founder);
+            assert!(ring.speaks(TRANSACTIONS) && !ring.understands(BEFORE_TRANSACTIONS));
         }
-    }
-
-    #[test]
-    fn a_version_needs_the_word_of_each_member_that_stays_joins_or_leaves() {
-        let dual = ring_of(3, 3, 8).dual(&[member(4)], &ids([3])).unwrap();
-        let check = |said: [Option<u32>; 4]| dual.may_speak(TRANSACTIONS, |id| said[id.0 as usize - 1]);
-        assert_eq!(check([Some(3), Some(4), Some(3), Some(3)]), Ok(()));
-        assert_eq!(
-            check([Some(3), None, Some(0), Some(2)]),
-            Err(NotReady { older: vec![NodeId(3), NodeId(4)], silent: vec![NodeId(2)] })
-        );
     }
 
     #[test]
@@ -192,7 +135,7 @@ mod tests {
             stable.forced(RingId(2), &ids([1, 2])).unwrap(),
             stable.speaking(USERS),
         ] {
-            assert!(later.speaks(TRANSACTIONS) && !later.understands(RELEASED), "{later:?}");
+            assert!(later.speaks(TRANSACTIONS) && !later.understands(BEFORE_TRANSACTIONS), "{later:?}");
         }
     }
 

@@ -54,7 +54,7 @@ use crate::mutants::{Mutant, planted};
 use crate::replica::collection::Found;
 use crate::ring::census::{Census, Vitals};
 use crate::ring::joins::Joins;
-use crate::ring::layout::{Kind, Layout, Member, Phase, Standing};
+use crate::ring::layout::{Kind, Layout, Member, Phase, Replicas, Standing};
 use crate::ring::node::{Liveness, Moment, NodeId};
 use crate::ring::token::Epoch;
 use crate::ring::users::Users;
@@ -289,9 +289,10 @@ pub enum RingChange {
     Resume(NodeId, Epoch),
     /// Other users. Everything else stays as it is.
     Users(Arc<Users>),
-    /// All members [speak](Layout::speaking) this version of the protocol from now on. The node that an operator has
-    /// asked proposes it itself.
+    /// All members [speak](Layout::speaking) this version of the protocol from now on. Any voter may propose it.
     Speak(u32),
+    /// Another number of replicas. The node that an operator has asked proposes it itself.
+    Replicas(Replicas),
     /// Whether the ring [keeps data](Layout::keeps_data) from now on. Everything else stays as it is.
     KeepsData(bool),
     /// Back to the current table.
@@ -311,6 +312,7 @@ impl RingChange {
             (RingChange::Dual(wishes), Phase::Stable) => wishes.dual(layout, down),
             (RingChange::Users(users), _) => Some(layout.with_users(users)),
             (RingChange::Speak(version), _) => Some(layout.speaking(*version)),
+            (RingChange::Replicas(replicas), _) => Some(layout.with_replicas(*replicas)),
             (RingChange::Renew, _) => Some(Layout { epoch: layout.epoch + 1, ..layout.clone() }),
             (RingChange::KeepsData(keeps), _) => {
                 Some(Layout { epoch: layout.epoch + 1, ..layout.clone() }.keeping_data(*keeps))

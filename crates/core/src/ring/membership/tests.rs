@@ -1,11 +1,17 @@
 use super::*;
+use crate::ring::layout::Kind;
 use crate::ring::protocol::{CONDITIONAL_WRITES, Protocols, TRANSACTIONS, USERS};
-use crate::testing::{member, ring_of};
+use crate::testing;
 use std::collections::BTreeMap;
 
-fn of_ring(change: &Change) -> RingChange {
-    let Change::Ring(change) = change else { panic!("{change:?}") };
-    change.clone()
+/// A node of this program.
+fn member(id: u128) -> Member {
+    Member { protocols: Protocols::OWN, ..testing::member(id) }
+}
+
+/// A ring that has transactions, so that its members propose nothing by themselves.
+fn ring_of(count: u128, replicas: u16, segments: u64) -> Layout {
+    testing::ring_of(count, replicas, segments).speaking(TRANSACTIONS)
 }
 
 fn answer_calls(node: &mut Membership, now: Moment) {
@@ -99,7 +105,7 @@ impl StandIn {
                 self.node.handle(NodeId(id), Message::Report(report), now, view);
             }
             self.node.tick(now, view);
-            changes.extend(self.node.attempt.take().map(|attempt| of_ring(&attempt.change)));
+            changes.extend(self.node.attempt.take().map(|attempt| attempt.change));
         }
         changes
     }
@@ -171,6 +177,8 @@ fn a_member_that_is_restarted_with_another_program_is_listed_anew_unless_that_is
     let check = |used: u32, newest: u32, expected: (bool, bool)| {
         let (mut ring, up) = (ring_of(3, 3, 8), &|_| Liveness::Up);
         ring.members.iter_mut().for_each(|member| member.protocols.newest = used);
+        // A store would propose transactions.
+        ring.kind = Kind::Location;
         let mut node = Membership::new(NodeId(1), Arc::new(ring), Vote::default(), Patience::default());
         for id in [2, 3] {
             node.handle(NodeId(id), Message::Report(Report::default()), Duration::ZERO, up);
@@ -196,8 +204,6 @@ fn other_users_are_agreed_on_in_every_phase() {
     let stable = ring_of(3, 3, 8);
     let dual = stable.dual(&[member(9)], &BTreeSet::new()).unwrap();
     for layout in [stable, dual.read_new(), dual] {
-        let mut layout = layout;
-        layout.members.iter_mut().for_each(|member| member.protocols.newest = USERS);
         let (layout, up): (_, View) = (Arc::new(layout), &|_| Liveness::Up);
         let users = Arc::new(Users { revision: 1, ..Users::default() });
         let node = |id| Membership::new(NodeId(id), layout.clone(), Vote::default(), Patience::default());
@@ -208,7 +214,7 @@ fn other_users_are_agreed_on_in_every_phase() {
         claimant.handle(NodeId(3), wish, Duration::ZERO, up);
         claimant.tick(Duration::ZERO, up);
         let attempt = claimant.attempt.as_ref().expect("it proposes them at once");
-        let next = of_ring(&attempt.change).apply(&layout, &BTreeSet::new()).unwrap();
+        let next = attempt.change.apply(&layout, &BTreeSet::new()).unwrap();
         assert_eq!((next.phase, &next.users), (layout.phase, &users));
         asked.installed(Arc::new(next), Duration::ZERO);
         assert_eq!(asked.users, None, "the wish is fulfilled");
@@ -220,34 +226,50 @@ fn other_users_are_agreed_on_in_every_phase() {
 }
 
 #[test]
-fn the_node_that_an_operator_asks_proposes_a_version_in_every_phase() {
-    let stable = ring_of(3, 3, 8);
-    let dual = stable.dual(&[member(9)], &BTreeSet::new()).unwrap();
+fn any_voter_of_a_store_proposes_transactions_in_every_phase() {
+    let stable = testing::ring_of(3, 3, 8);
+    let dual = stable.dual(&[testing::member(9)], &BTreeSet::new()).unwrap();
     for layout in [stable, dual.read_new(), dual] {
         let mut second = StandIn::new(layout.clone());
-        second.node.ask_version(TRANSACTIONS, layout.epoch, Duration::from_secs(1));
         let changes = second.run(0, 1, &|_| Vec::new());
         let next = changes[0].apply(&layout, &BTreeSet::new()).unwrap();
         assert!(next.speaks(TRANSACTIONS) && next.phase == layout.phase && next.next == layout.next);
-        assert_eq!(second.run(1, 5, &|_| Vec::new()), [], "the operator no longer waits");
+        second.node.installed(Arc::new(next), Duration::from_secs(1));
+        assert_eq!(second.run(1, 5, &|_| Vec::new()), []);
     }
 }
 
 #[test]
-fn a_version_is_not_proposed_for_members_that_were_not_checked() {
+fn a_ring_of_the_location_service_gets_no_transactions() {
+    let ring = Layout { kind: Kind::Location, ..testing::ring_of(3, 3, 8) };
+    assert_eq!(StandIn::new(ring).run(0, 5, &|_| Vec::new()), []);
+}
+
+#[test]
+fn a_voter_proposes_no_transactions_while_another_node_proposes() {
+    let ring = testing::ring_of(3, 3, 8);
+    let prepare = Message::Prepare { target: ring.epoch + 1, ballot: Ballot::new(1, NodeId(3)) };
+    let mut second = StandIn::new(ring);
+    second.node.handle(NodeId(3), prepare, Moment::ZERO, &|_| Liveness::Up);
+    assert_eq!(second.run(0, 3, &|_| Vec::new()), []);
+    assert_eq!(second.run(3, 4, &|_| Vec::new())[0], RingChange::Speak(TRANSACTIONS));
+}
+
+#[test]
+fn replicas_are_not_proposed_for_members_that_were_not_checked() {
     let checked = ring_of(3, 3, 8);
     let joined = checked.dual(&[member(9)], &BTreeSet::new()).unwrap();
     let mut second = StandIn::new(checked.clone());
-    second.node.ask_version(TRANSACTIONS, checked.epoch, Duration::MAX);
+    second.node.ask_replicas(Replicas::Count(2), checked.epoch, Duration::MAX);
     second.node.installed(Arc::new(joined), Duration::ZERO);
     assert_eq!(second.run(0, 1, &|_| Vec::new()), [], "the node joined after the wish");
-    second.node.ask_version(TRANSACTIONS, checked.epoch, Duration::MAX);
+    second.node.ask_replicas(Replicas::Count(2), checked.epoch, Duration::MAX);
     assert_eq!(second.run(1, 2, &|_| Vec::new()), [], "the node joined between the check and the wish");
 }
 
 #[test]
 fn an_older_node_that_asked_to_join_before_the_ring_got_a_version_stays_out() {
-    let ring = ring_of(3, 3, 8);
+    let ring = testing::ring_of(3, 3, 8);
     let (raised, up): (_, View) = (Arc::new(ring.speaking(TRANSACTIONS)), &|_| Liveness::Up);
     let mut claimant = Membership::new(NodeId(1), Arc::new(ring), Vote::default(), Patience::default());
     let asks = |claimant: &mut Membership, from: u128, protocols: Protocols| {

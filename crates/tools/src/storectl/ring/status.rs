@@ -11,7 +11,7 @@ use std::io::IsTerminal;
 use std::net::SocketAddr;
 use thrifty_client::client::{ScanOptions, Scanned};
 use thrifty_core::ring::layout::{Layout, Phase};
-use thrifty_report::doctor::{SURVIVES_ZONE, UNFINISHED, optional_tls, shortage, zone_problems};
+use thrifty_report::doctor::{SURVIVES_ZONE, optional_tls, shortage, zone_problems};
 use thrifty_report::json::{self as told, from_median, id, phase, redundancy, state};
 use thrifty_wire::convert;
 use thrifty_wire::location::{NodeStatus, StatusResponse};
@@ -64,9 +64,6 @@ impl Status {
                 TOOL,
                 "this ring is NOT ENCRYPTED: anyone who can reach a node can read and change everything",
             );
-        }
-        if layout.lacks_transactions() {
-            notice(TOOL, UNFINISHED);
         }
         match self.json {
             true => cli::print(told::status(&status, &layout))?,
