@@ -74,8 +74,7 @@ impl Location {
         while same < enough
             && let Some(answer) = answers.next().await
         {
-            // Older programs report no digest.
-            same += usize::from(answer.is_some_and(|theirs| theirs == digest || theirs.is_empty()));
+            same += usize::from(answer.is_some_and(|theirs| theirs == digest));
         }
         same
     }

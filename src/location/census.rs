@@ -2,6 +2,7 @@
 
 use super::{Address, Layout, Location, NodeId};
 use crate::core::ring::census::{Census, Reroutes, Topology, Vitals};
+use crate::core::ring::layout::Kind;
 #[cfg(feature = "store")]
 use crate::core::ring::probes::LinkReport;
 use crate::wire::channel::Channel;
@@ -92,13 +93,13 @@ impl Location {
         if is_broken { self.connect(address) } else { self.peers().channel(address) }
     }
 
-    /// Decides which members get layouts apart from gossip. None does while some member publishes no links: a claimant
-    /// with a wrong MTU is then not [passed over](Census::isolated), so it has to seem down.
+    /// Decides which members get layouts apart from gossip. None does in a ring of the location service, which probes
+    /// no links: a claimant with a wrong MTU is not [passed over](Census::isolated), so it has to seem down.
     pub(super) fn separate_layouts(&self, layout: &Layout) {
         let (known, mut apart) = (self.topology(), self.peers().apart());
         apart.extend(known.iter().flat_map(|known| &known.broken).filter_map(|id| self.address_of(*id)));
         if !apart.is_empty() {
-            let is_allowed = self.census(layout).knows_all_links();
+            let is_allowed = layout.kind == Kind::Store;
             let members = BTreeSet::from_iter(layout.ids().filter_map(|id| self.address_of(id)));
             apart.retain(|address| is_allowed && members.contains(address));
         }

@@ -255,7 +255,6 @@ impl Peers {
             Ok(answer) if expect_from(voter, &answer.from).is_ok() => {
                 convert::node_id(&answer.answered_by).map_or(Call::Failed, Call::AnsweredBy)
             }
-            Err(status) if status.code() == Code::Unimplemented => Call::Unsupported,
             _ => Call::Unknown,
         }
     }
@@ -358,8 +357,7 @@ impl Peers {
         Ok(within(CALL_TIMEOUT, client.probe(request(probe, CALL_TIMEOUT))).await?.into_inner())
     }
 
-    /// Asks a member what it announces, for its name, and which members have the name `own`. Older programs send none
-    /// of this.
+    /// Asks a member what it announces, for its name, and which members have the name `own`.
     pub(super) async fn announcement(
         &self,
         of: NodeId,

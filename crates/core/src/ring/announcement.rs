@@ -1,6 +1,6 @@
 //! Announcements: the address of a member's own service, and its labels.
 //!
-//! An announcement is no part of the layout. Programs of version 0.2.0 and older would drop it from the layouts that
+//! An announcement is no part of the layout. Nodes of 0.7.0 would drop it from the layouts that
 //! they propose. It also needs no vote, because only its member decides on it.
 //!
 //! A member's announcement is fixed while its process runs. Each node asks each member for it, and asks again when

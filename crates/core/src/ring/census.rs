@@ -55,10 +55,8 @@ pub struct Vitals {
     pub limit: Option<Limit>,
     /// The members that it can't [reach](super::reachability), although they are not down.
     pub unreachable: Arc<BTreeSet<NodeId>>,
-    /// Its slow and broken links; `None` if it probes none, as versions up to 0.5.0.
+    /// Its slow and broken links; `None` if it probes none, as a node of the location service.
     pub links: Option<Arc<LinkReport>>,
-    /// Whether its program is of version 0.3.0 or older, and so says only whether it is full.
-    pub is_older: bool,
 }
 
 impl Vitals {
@@ -271,15 +269,10 @@ impl Census {
     }
 
     /// The members that are at fault for several [broken links](Census::broken_links). Neither layouts nor segments may
-    /// reach them. Older programs wouldn't agree on the claimant, so no member is isolated beside one of them.
+    /// reach them.
     pub fn isolated(&self) -> BTreeSet<NodeId> {
         let several = self.broken_links().into_iter().filter(|(_, others)| others.len() > 1);
-        several.map(|(id, _)| id).filter(|_| self.knows_all_links()).collect()
-    }
-
-    /// Whether all members that answer publish their links. Those of 0.5.0 and older don't.
-    pub fn knows_all_links(&self) -> bool {
-        self.vitals.iter().all(|(id, vitals)| vitals.links.is_some() || !self.answers(*id))
+        several.map(|(id, _)| id).collect()
     }
 
     /// Sums up all segments. During a transition, both owner sets need a quorum. But a new owner counts as a copy only

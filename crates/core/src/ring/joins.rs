@@ -51,8 +51,6 @@ pub enum Call {
     AnsweredBy(NodeId),
     /// No node has answered there.
     Failed,
-    /// The voter runs version 0.6.0 or older, which makes no such calls. It counts as having called.
-    Unsupported,
     /// The voter itself did not answer.
     Unknown,
 }
@@ -163,7 +161,6 @@ impl Joins {
             Call::AnsweredBy(id) if id == joiner.id || planted(Mutant::JoinersIdNotChecked) => {
                 Progress::Called
             }
-            Call::Unsupported => Progress::Called,
             Call::AnsweredBy(_) | Call::Failed => Progress::Failed,
             Call::Unknown => Progress::Unknown,
         };
@@ -231,9 +228,7 @@ mod tests {
 
     #[test]
     fn a_majority_has_to_reach_the_new_node_itself() {
-        assert!(
-            is_admitted(3, &[CALLED, CALLED]) && is_admitted(3, &[Call::Failed, CALLED, Call::Unsupported])
-        );
+        assert!(is_admitted(3, &[CALLED, CALLED]) && is_admitted(3, &[Call::Failed, CALLED, CALLED]));
         for other in [Call::Failed, Call::Unknown, Call::AnsweredBy(NodeId(2))] {
             assert!(!is_admitted(3, &[CALLED, other, other]), "{other:?}");
         }

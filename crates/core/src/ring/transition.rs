@@ -707,10 +707,8 @@ impl ChangePlanner {
         };
         let unheard = layout.members.iter().filter(unheard).map(|m| m.id);
         let checkers = copies::checkers(layout, &Census::new(layout, liveness, self.vitals.clone()));
-        // Older programs offer nothing unless they leave.
         let surplus = layout.members.iter().filter(|m| m.standing == Standing::Staying).map(|m| m.id);
-        let is_recent = |id: &NodeId| self.vitals.get(id).is_some_and(|it| !it.is_older);
-        let surplus = surplus.filter(|id| is_recent(id) && layout.offers_any(*id));
+        let surplus = surplus.filter(|id| self.vitals.contains_key(id) && layout.offers_any(*id));
         let missing: BTreeSet<NodeId> = pullers
             .union(&checkers)
             .copied()

@@ -188,9 +188,7 @@ impl Checker {
     pub(crate) fn installed(&mut self, layout: &Arc<Layout>, gossip: &Gossip, counts: &mut Counts) -> bool {
         let known = self.layouts.get(&(layout.ring, layout.epoch));
         if let Some(known) = known {
-            // Older programs don't keep that a ring has no data.
-            let is_same = || known == layout || Layout::clone(known).keeping_data(true) == **layout;
-            if !Arc::ptr_eq(known, layout) && !is_same() {
+            if !Arc::ptr_eq(known, layout) && known != layout {
                 self.fail(format!("two layouts of epoch {}: {known:?} and {layout:?}", layout.epoch));
             }
             return false;

@@ -374,13 +374,12 @@ impl Plan {
 
     /// A ring that only divides work. It has the usual faults, and many of its members die for good.
     pub(crate) fn without_data(rng: &mut Rng) -> Self {
-        use Host::{KeepsData, KeepsNoData, Older};
+        use Host::{KeepsData, KeepsNoData};
         let mut plans = std::iter::repeat_with(|| Plan::random(rng));
         let mut plan = plans.find(|plan| plan.theme == Theme::Mixed).expect("there is no last plan");
         plan.theme = Theme::NoData;
         plan.hosts = match rng.below(4) {
-            0 => &[KeepsNoData, KeepsNoData, KeepsNoData, KeepsNoData, KeepsData],
-            1 => &[KeepsNoData, KeepsNoData, KeepsNoData, KeepsNoData, Older],
+            0 | 1 => &[KeepsNoData, KeepsNoData, KeepsNoData, KeepsNoData, KeepsData],
             _ => &[KeepsNoData],
         };
         plan.nodes = rng.range(3, 7) as usize;

@@ -1,6 +1,6 @@
 //! What a new node goes through before it is ready: the voters call it, and it looks for the member that it replaces.
 //!
-//! These calls take no time here. Without an [operator](crate::operator), all voters answer as older versions do.
+//! These calls take no time here. Without an [operator](crate::operator), each call reaches the new node.
 
 use crate::env::{Env, Index, Packet, index_of};
 use crate::gossip::View;
@@ -76,7 +76,7 @@ impl Env {
     }
 
     fn call(&self, voter: Index, joiner: NodeId) -> Call {
-        let Some(setup) = &self.setup else { return Call::Unsupported };
+        let Some(setup) = &self.setup else { return Call::AnsweredBy(joiner) };
         match () {
             () if !self.gossip.is_alive(voter) => Call::Unknown,
             () if !self.gossip.is_alive(index_of(joiner)) => Call::Failed,

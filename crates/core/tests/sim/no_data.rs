@@ -1,7 +1,7 @@
 //! Rings that only divide work among their members, and keep no data.
 //!
 //! Members die for good at any moment, also the only owner of a segment, and no operator helps. In some runs, members
-//! that keep data or run an older program come and go. These rules hold, the first two in every run of the simulator:
+//! that keep data come and go. These rules hold, the first two in every run of the simulator:
 //!
 //! 1. A layout says that the ring keeps no data only if that is true of all members, except those that are joining in a
 //!    Dual.
@@ -25,8 +25,6 @@ use thrifty_core::ring::node::NodeId;
 pub(crate) enum Host {
     KeepsData,
     KeepsNoData,
-    /// It runs a program that says nothing, and that drops from layouts what the others have said.
-    Older,
 }
 
 impl Plan {
@@ -42,14 +40,6 @@ impl Plan {
     /// Whether any node of this run may count as keeping data.
     fn may_have_data(&self) -> bool {
         self.hosts != [Host::KeepsNoData]
-    }
-
-    /// What a node keeps of a layout that it receives.
-    pub(crate) fn as_read_by(&self, id: NodeId, layout: Arc<Layout>) -> Arc<Layout> {
-        match self.host(id) {
-            Host::Older => Arc::new(Layout::clone(&layout).keeping_data(true)),
-            Host::KeepsData | Host::KeepsNoData => layout,
-        }
     }
 }
 
@@ -108,7 +98,6 @@ impl Cluster {
         }
         let layouts = self.seats.iter().filter_map(|seat| seat.process.as_ref().map(Process::layout));
         let Some(layout) = layouts.max_by_key(|layout| layout.epoch) else { return false };
-        // A member may have got its copy of this layout from an older program.
         let mut members = layout.ids().filter_map(|id| self.seats[index_of(id)].process.as_ref());
         let says_so = |copy: Arc<Layout>| copy.epoch == layout.epoch && copy.keeps_data();
         let has_data = self.env.plan.may_have_data() && members.any(|member| says_so(member.layout()));

@@ -114,7 +114,7 @@ impl Process {
         disk: Disk,
         env: &mut Env,
     ) -> Self {
-        let layout = env.plan.as_read_by(member.id, disk.layout.clone().expect("a process needs a layout"));
+        let layout = disk.layout.clone().expect("a process needs a layout");
         env.reached.insert(member.id, layout.epoch);
         let vote = disk.vote.clone().map(|(epoch, vote)| layout.recalls(epoch + 1, vote)).unwrap_or_default();
         let clock = Clock::resume(disk.mark);
@@ -448,7 +448,7 @@ impl Process {
     }
 
     fn install(&mut self, layout: Arc<Layout>, env: &mut Env) {
-        let (old, layout) = (self.layout(), env.plan.as_read_by(self.id, layout));
+        let old = self.layout();
         if layout.ring == old.ring && layout.epoch <= old.epoch {
             return;
         }

@@ -11,10 +11,10 @@ use thrifty_core::ring::reachability::MOST_UNREACHABLE;
 use thrifty_core::ring::room::Limit;
 use thrifty_core::ring::token::Segment;
 
-/// What a node says about its copies. Whether it is full has a field beside these, which older programs send, too.
+/// What a node says about its copies. Whether it is full has a field beside these.
 /// Bits beyond the last possible segment are ignored.
 pub fn vitals(vitals: Option<&pb::Vitals>, is_full: bool) -> Vitals {
-    let Some(vitals) = vitals else { return Vitals { is_full, is_older: true, ..Vitals::default() } };
+    let Some(vitals) = vitals else { return Vitals { is_full, ..Vitals::default() } };
     let pb::Vitals {
         ref lost,
         stuck,
@@ -41,7 +41,6 @@ pub fn vitals(vitals: Option<&pb::Vitals>, is_full: bool) -> Vitals {
         limit: limit.map(self::limit),
         unreachable: Arc::new(unreachable.collect()),
         links: vitals.links.as_ref().map(|it| Arc::new(links(it))),
-        is_older: false,
     }
 }
 
@@ -106,12 +105,8 @@ pub fn sent_to(sent: Sent) -> pb::Sent {
 pub fn census(nodes: &[pb::NodeStatus]) -> Census {
     let mut census = Census::default();
     for (id, node) in nodes.iter().filter_map(|node| Some((node_id(&node.id).ok()?, node))) {
-        let is_unknown = match node.clock_ms {
-            // An older program doesn't say which segments it has lost.
-            Some(_) => node.vitals.is_none() && node.disk().is_some_and(|disk| disk.lost_segments > 0),
-            // A joining node can't answer before it has the layout.
-            None => node.state() != pb::NodeState::Joining,
-        };
+        // A joining node can't answer before it has the layout.
+        let is_unknown = node.clock_ms.is_none() && node.state() != pb::NodeState::Joining;
         if node.state() == pb::NodeState::Down {
             census.down.insert(id);
         } else if is_unknown {
@@ -138,12 +133,15 @@ mod tests {
     }
 
     #[test]
-    fn a_full_node_of_any_version_is_no_good_copy() {
+    fn a_full_node_is_no_good_copy() {
         let ring = thrifty_core::testing::ring_of(1, 1, 8);
-        for vitals in [None, Some(pb::Vitals::default())] {
-            let (id, clock_ms) = (id_bytes(1), Some(1));
-            let node = pb::NodeStatus { id, clock_ms, vitals, full: true, ..pb::NodeStatus::default() };
-            assert_eq!(census(&[node]).redundancy(&ring).without_room, 8);
-        }
+        let node = pb::NodeStatus {
+            id: id_bytes(1),
+            clock_ms: Some(1),
+            vitals: Some(pb::Vitals::default()),
+            full: true,
+            ..pb::NodeStatus::default()
+        };
+        assert_eq!(census(&[node]).redundancy(&ring).without_room, 8);
     }
 }

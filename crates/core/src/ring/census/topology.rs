@@ -27,8 +27,6 @@ const LONGEST_ALLOWED: Duration = Duration::from_millis(300);
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Topology {
     census: Arc<Census>,
-    /// See [`Census::knows_all_links`]. Older programs follow the table.
-    is_complete: bool,
     round_trip: Duration,
 }
 
@@ -68,7 +66,6 @@ impl Topology {
     pub fn of(mut census: Census) -> Option<Self> {
         // These change all the time, and say nothing about routes.
         census.vitals.values_mut().for_each(|it| (it.steps, it.room, it.segment_size) = (0, None, None));
-        let is_complete = census.knows_all_links();
         let reports = census.vitals.iter().filter(|(id, _)| census.answers(**id));
         let slow = reports.filter_map(|(_, vitals)| vitals.links.as_deref()).flat_map(|links| &links.slow);
         let longest = slow.filter(|(to, _)| !census.down.contains(to)).map(|(_, took)| *took).max();
@@ -77,7 +74,7 @@ impl Topology {
             round_trip = Duration::ZERO;
         }
         let matters = longest.is_some() || census.has_partial_partition();
-        matters.then_some(Topology { census: Arc::new(census), is_complete, round_trip })
+        matters.then_some(Topology { census: Arc::new(census), round_trip })
     }
 
     /// Only its clones have the same one, as long as one of them exists.
@@ -135,10 +132,7 @@ impl Topology {
             best = None;
         }
         for Rank { is_slow, time_to_quorum: time, .. } in &mut ranks {
-            // Older programs would choose another coordinator. Two are better than one only if its requests fail.
-            let may_choose = self.is_complete || *time > Some(LONGEST_ALLOWED);
-            *is_slow =
-                may_choose && best.is_some_and(|best| time.is_none_or(|time| time > 2 * best + MARGIN));
+            *is_slow = best.is_some_and(|best| time.is_none_or(|time| time > 2 * best + MARGIN));
         }
         Ranking(ranks)
     }
@@ -192,27 +186,10 @@ mod tests {
     }
 
     #[test]
-    fn speed_comes_after_liveness_and_needs_the_times_of_all() {
+    fn speed_comes_after_liveness() {
         let far = || census(&[(2, 1, 100), (3, 1, 100)]);
         assert_eq!(ranked(far(), 2), [3, 1, 2]);
         assert_eq!(ranked(far().without([NodeId(2)]), 2), [1, 3, 2], "no quorum is quick without node 2");
-        let mut mixed = far();
-        mixed.vitals.insert(NodeId(1), Vitals::default());
-        assert_eq!(ranked(mixed, 0), [1, 2, 3]);
-    }
-
-    #[test]
-    fn an_owner_that_is_too_far_for_requests_comes_last_beside_an_older_program_too() {
-        let mut mixed = census(&[(2, 1, 700), (3, 1, 700)]);
-        mixed.vitals.insert(NodeId(1), Vitals::default());
-        assert_eq!(ranked(mixed, 0), [2, 3, 1]);
-    }
-
-    #[test]
-    fn a_member_that_is_down_need_not_publish_times() {
-        let mut far = census(&[(2, 1, 100), (3, 1, 100)]);
-        far.vitals.insert(NodeId(4), Vitals::default());
-        assert_eq!(ranked(far.without([NodeId(4)]), 0), [2, 3, 1]);
     }
 
     #[test]
@@ -231,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_with_several_broken_links_is_isolated_unless_an_older_program_answers() {
+    fn a_member_with_several_broken_links_is_isolated() {
         let mut ring = census(&[]);
         let mut breaks = |from, to| {
             let links = Some(LinkReport { broken: [NodeId(to)].into(), ..LinkReport::default() }.into());
@@ -240,8 +217,6 @@ mod tests {
         };
         assert_eq!(breaks(1, 3).isolated(), [].into());
         assert_eq!(breaks(3, 2).isolated(), [NodeId(3)].into());
-        ring.vitals.insert(NodeId(4), Vitals::default());
-        assert_eq!(ring.isolated(), [].into());
         assert_eq!(Topology::of(ring).unwrap().broken_at(NodeId(3)), [NodeId(1), NodeId(2)].into());
     }
 

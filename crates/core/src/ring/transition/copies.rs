@@ -97,15 +97,14 @@ impl ChangePlanner {
     }
 }
 
-/// The members whose [checks](Layout::checks) a Dual waits for. Older programs make none. Members that are down, hang
-/// or are isolated are left out if the others have a quorum without them.
+/// The members whose [checks](Layout::checks) a Dual waits for. Members whose vitals are unknown are left out. So
+/// are those that are down, hang or are isolated, if the others have a quorum without them.
 pub(super) fn checkers(dual: &Layout, census: &Census) -> BTreeSet<NodeId> {
     let keepers = dual
         .shrinking()
         .filter(|at| dual.loses_live_copy(*at, census))
         .flat_map(|segment| dual.keepers(segment));
-    let all: BTreeSet<NodeId> =
-        keepers.filter(|id| census.vitals.get(id).is_some_and(|it| !it.is_older)).collect();
+    let all: BTreeSet<NodeId> = keepers.filter(|id| census.vitals.contains_key(id)).collect();
     let isolated = census.isolated();
     let is_out =
         |id: &NodeId| census.down.contains(id) || census.vitals[id].disk_hangs || isolated.contains(id);
@@ -241,8 +240,6 @@ mod tests {
         let next = |planner: &mut ChangePlanner| planner.next(&dual, now, &|_| Liveness::Up);
         let synced = Report { synced: dual.epoch, ..Report::default() };
         planner.hear_report(NodeId(2), synced.clone(), now);
-        planner.hear_vitals(NodeId(1), Some(Vitals { is_older: true, ..Vitals::default() }));
-        assert_eq!(next(&mut planner), Some(RingChange::ReadNew), "an older program would never report");
         planner.hear_vitals(NodeId(1), Some(Vitals::default()));
         assert_eq!(next(&mut planner), None);
         let stopped = planner.next(&dual, now, &|id| if id.0 == 1 { Liveness::Down } else { Liveness::Up });
