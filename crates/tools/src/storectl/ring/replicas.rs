@@ -19,7 +19,6 @@ use thrifty_wire::convert;
 use thrifty_wire::location::{NodeStatus, SetReplicasRequest, StatusResponse};
 use thrifty_wire::text::counted;
 use tokio::time::Instant;
-use tonic::Code;
 
 /// How often the tool looks how far the ring is.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
@@ -119,10 +118,6 @@ impl SetReplicas {
         let request = SetReplicasRequest { replicas: Some(convert::replicas_to(self.replicas)) };
         match ask_any(client, async |mut node| node.set_replicas(timed(request)).await).await {
             Ok(response) => Ok(response.into_inner().epoch),
-            Err(status) if status.code() == Code::Unimplemented => Err(Failure::new(
-                Exit::Conflict,
-                "nothing was done, because a node runs an older version: upgrade all nodes",
-            )),
             Err(status) => Err(ClientError::from(status).into()),
         }
     }
@@ -144,9 +139,8 @@ fn must_have_room(status: &StatusResponse, layout: &Layout, replicas: Replicas) 
     let size = |node: &NodeStatus| size_of(node.keys(), node.bytes()) as f64;
     let one_copy = status.nodes.iter().map(size).sum::<f64>() / before as f64;
     let lacks = |node: &NodeStatus| {
-        // Programs up to version 0.4.0 don't say how large their reserve is.
-        let room = node.vitals.as_ref().and_then(|vitals| vitals.room_bytes);
-        let (held, free) = (size(node), room.or(node.health.as_ref()?.free_bytes)?);
+        let free = node.vitals.as_ref()?.room_bytes?;
+        let held = size(node);
         let needs = (one_copy.min(held * after as f64 / before as f64) - held) as u64;
         (needs > free).then(|| {
             let (id, address, needs, free) = (id(node), &node.address, bytes(needs), bytes(free));

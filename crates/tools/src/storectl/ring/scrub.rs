@@ -43,7 +43,7 @@ impl Scrub {
             bar.set_prefix(format!("node {} of {}", at + 1, members.len()));
             let scrubbed = scrub_node(&client, address, &bar).await;
             bar.finish_and_clear();
-            let said = match scrubbed.map_err(|status| not_scrubbed(address, &status)) {
+            let said = match scrubbed.map_err(|status| not_done("scrubbed", address, &status)) {
                 Ok(said) => said,
                 Err(refused) if refused.exit == Exit::Conflict => return Err(refused),
                 Err(unavailable) => {
@@ -78,14 +78,6 @@ fn describe(said: &ScrubResponse) -> String {
             format!("read {read}, mended {mended}, found no good copy of {damaged} more")
         }
     }
-}
-
-fn not_scrubbed(address: &Address, status: &Status) -> Failure {
-    if status.code() != Code::Unimplemented {
-        return not_done("scrubbed", address, status);
-    }
-    let why = "its version of thrifty can't do that: upgrade it";
-    Failure::new(Exit::Unavailable, format!("{address} could not be scrubbed: {why}"))
 }
 
 async fn scrub_node(client: &Client, address: &Address, bar: &ProgressBar) -> Result<ScrubResponse, Status> {

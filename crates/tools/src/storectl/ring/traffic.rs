@@ -86,19 +86,14 @@ pub(super) async fn ask(client: &Client, most_slow: u32) -> Result<TrafficRespon
     let ask = |address| async move {
         within(TIMEOUT, client.store_at(&address).traffic(TrafficRequest { local: false, most_slow })).await
     };
-    client.ask_any(ask).await.map(Response::into_inner).map_err(|status| match status.code() {
-        Code::Unimplemented => Failure::new(
-            Exit::Conflict,
-            "the nodes run an older version, which can't tell this: upgrade them",
-        ),
-        _ => ClientError::of_read(status).into(),
-    })
+    let answer = client.ask_any(ask).await.map_err(ClientError::of_read)?;
+    Ok(answer.into_inner())
 }
 
 /// Which nodes are missing from a report, if any.
 pub(super) fn silent(traffic: &TrafficResponse) -> Option<String> {
     let nodes = one_line(&traffic.silent.join(", "));
-    (!nodes.is_empty()).then(|| format!("this leaves out {nodes}: no answer, or an older version"))
+    (!nodes.is_empty()).then(|| format!("this leaves out {nodes}: no answer"))
 }
 
 fn loads(what: &str, loads: &[Load], all: &Load, name: impl Fn(&Load) -> String) -> Table {
