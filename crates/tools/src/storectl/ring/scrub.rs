@@ -14,7 +14,7 @@ use thrifty_client::client::Client;
 use thrifty_core::ring::node::Address;
 use thrifty_wire::store::{ScrubRequest, ScrubResponse};
 use thrifty_wire::text::counted;
-use tonic::{Code, Status};
+use tonic::Status;
 
 #[derive(Args)]
 #[command(after_help = "\

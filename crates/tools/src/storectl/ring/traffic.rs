@@ -2,7 +2,7 @@
 
 use super::status::{bytes, fresh_table, right};
 use crate::cli::options::must_store;
-use crate::cli::{self, Exit, Failure};
+use crate::cli::{self, Failure};
 use crate::storectl::TOOL;
 use crate::storectl::shared::target::Target;
 use clap::Args;
@@ -16,7 +16,6 @@ use thrifty_wire::MOST_SLOW;
 use thrifty_wire::channel::within;
 use thrifty_wire::store::{Load, SlowRequest, TrafficRequest, TrafficResponse, Wait};
 use thrifty_wire::text::{self, one_line};
-use tonic::{Code, Response};
 
 /// Longer than a node waits for the others.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -34,7 +33,7 @@ A request is slow if it has taken 50 ms inside the ring. Each node keeps its las
 memory, and takes at most 20 of each in a second. A request that was forwarded shows twice: one node knows its client
 and its command of Redis, and its coordinator knows where the time has gone. Scans don't show.
 
-Exit codes: 0 ok, 2 wrong usage, 3 no node answers, 4 the nodes are too old.")]
+Exit codes: 0 ok, 2 wrong usage, 3 no node answers.")]
 pub(crate) struct Slow {
     /// Show so many, the newest last
     #[arg(long, value_name = "COUNT", default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=MOST_SLOW as i64))]
