@@ -147,7 +147,7 @@ Examples:
     Remove(Remove),
     /// Change the number of copies of each key, while the ring serves
     Replicas(SetReplicas),
-    /// Turn transactions on after all nodes are upgraded; there is no way back to older versions then
+    /// Wait until a ring of version 0.2.0 or older has transactions; it gets them by itself
     FinishUpgrade(FinishUpgrade),
     /// Make and renew certificates, and turn TLS on or off in a running ring
     #[command(subcommand)]
