@@ -15,7 +15,7 @@ fn ring_of<'r>(rig: &'r Rig, count: usize, replicas: &str) -> Vec<Node<'r>> {
     nodes.extend((1..count).map(|_| location(rig, &rig.any_port(), &["--peer", &peer])));
     rig.settled(&nodes);
     for address in addresses(&nodes) {
-        until("the ring keeps no data", || rig.layout(&address).filter(|layout| !layout.keeps_data()));
+        until("the ring keeps no data", || rig.layout(&address).filter(|layout| !layout.keeps_data));
     }
     nodes
 }

@@ -162,7 +162,7 @@ impl LocationService for Service {
             return self.force(&layout, id).await.map(Response::new);
         }
         if !layout.has_majority(alive) || !layout.can_be_gathered(alive) {
-            let loss = if layout.keeps_data() { ", and what only they hold is lost" } else { "" };
+            let loss = if layout.keeps_data { ", and what only they hold is lost" } else { "" };
             return Err(Status::failed_precondition(format!(
                 "too few nodes are up to take over without risk: bring some back, or use --force, which drops all \
                  nodes that are down{loss}"

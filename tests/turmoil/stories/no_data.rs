@@ -17,7 +17,7 @@ fn joiner(peer: usize, replicas: u16) -> Setup {
 /// A settled ring whose members all know that it keeps no data.
 async fn ring_of(rig: &Rig, count: usize, replicas: u16) -> Vec<usize> {
     let hosts = rig.ring_with(count, |setup| without_keys(setup, replicas)).await;
-    let knows = |host: &usize| !rig.node(*host).layout().unwrap().keeps_data();
+    let knows = |host: &usize| !rig.node(*host).layout().unwrap().keeps_data;
     until_true("the ring keeps no data", || hosts.iter().all(knows)).await;
     hosts
 }

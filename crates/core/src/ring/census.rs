@@ -279,7 +279,7 @@ impl Census {
     /// when it answers reads.
     pub fn redundancy(&self, layout: &Layout) -> Redundancy {
         let replicas = match layout.replicas {
-            Replicas::Count(count) if layout.keeps_data() => usize::from(count),
+            Replicas::Count(count) if layout.keeps_data => usize::from(count),
             replicas => replicas.of(layout.voters().len()),
         };
         // A minority can't tell whether the others are down, or serve on the other side of a partition.
@@ -346,7 +346,7 @@ impl Census {
     pub fn can_copy(&self, layout: &Layout, segment: Segment) -> bool {
         let copies = self.copies(segment, layout.current_owners(segment));
         let silent = layout.current_owners(segment).filter(|id| self.silent.contains(id)).count();
-        !layout.keeps_data() || Copies { readable: copies.readable + silent, ..copies }.can_be_copied()
+        !layout.keeps_data || Copies { readable: copies.readable + silent, ..copies }.can_be_copied()
     }
 
     /// Whether the owners that answer have every write that a quorum has acknowledged.

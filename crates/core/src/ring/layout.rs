@@ -166,8 +166,6 @@ pub struct Table {
     cells: Vec<Cell>,
     /// Where each row begins, and where the last one ends.
     bounds: Vec<u32>,
-    /// See [`Layout::keeps_data`]. It counts only in the current table.
-    keeps_data: bool,
 }
 
 impl Table {
@@ -178,7 +176,7 @@ impl Table {
             cells.extend(row);
             bounds.push(cells.len() as u32);
         }
-        Table { cells, bounds, keeps_data: true }
+        Table { cells, bounds }
     }
 
     /// The owners' entries of a segment; empty past the end.
@@ -226,6 +224,9 @@ pub struct Layout {
     /// The newest epoch at which tombstones were collected; 0 = never. A coordinator must not retry a write at or after
     /// this epoch if the write began before it.
     pub collected: Epoch,
+    /// Whether the owners of a segment may have data for it. It is `false` only if all members have said that they keep
+    /// none. A node that joins has to say so before the Dual ends.
+    pub keeps_data: bool,
     /// The users and their rights.
     pub users: Arc<Users>,
 }
@@ -270,28 +271,14 @@ impl Layout {
             current: Table::new(vec![row; segments.get()]),
             next: None,
             collected: 0,
+            keeps_data: true,
             users: Arc::default(),
         }
     }
 
-    /// Whether the owners of a segment may have data for it. It is `false` only if all members have said that they keep
-    /// none. A node that joins has to say so before the Dual ends.
-    ///
-    /// Programs of version 0.2.0 and older say nothing, and drop this from their copy of a layout. So they count as
-    /// keeping data, and take all others to keep data too.
-    pub fn keeps_data(&self) -> bool {
-        self.current.keeps_data
-    }
-
-    /// This layout with another answer to [`Layout::keeps_data`].
-    pub fn keeping_data(mut self, keeps_data: bool) -> Layout {
-        self.current.keeps_data = keeps_data;
-        self
-    }
-
     /// Whether a segment can change its owners only while enough of the old ones are up.
     fn needs_old_owners(&self) -> bool {
-        (self.keeps_data() || planted(Mutant::OldOwnersAwaited)) && !planted(Mutant::OldOwnersSkipped)
+        (self.keeps_data || planted(Mutant::OldOwnersAwaited)) && !planted(Mutant::OldOwnersSkipped)
     }
 
     /// A hash of the members and of the owners of all segments, by which nodes compare their layouts. It covers only
@@ -373,12 +360,6 @@ impl Layout {
             sets.push(OwnerSet::new(self.next_owners(segment).collect()));
         }
         sets
-    }
-
-    #[deprecated(note = "it is called `owner_sets`")]
-    #[doc(hidden)]
-    pub fn live_sets(&self, segment: Segment) -> OwnerSets {
-        self.owner_sets(segment)
     }
 
     /// Whether a node may coordinate requests for a segment. Only the owners that answer reads may.
@@ -469,7 +450,7 @@ impl Layout {
         // The worst case: a write is on a bare majority of the old owners, and all the owners without it stay.
         let surely_there = (majority(old.len()) + kept + newcomers.len()).saturating_sub(old.len());
         let enough = surely_there >= majority(new.len()) || planted(Mutant::NewcomersAlwaysSuffice);
-        if enough || !self.keeps_data() { newcomers } else { new }
+        if enough || !self.keeps_data { newcomers } else { new }
     }
 
     /// The owners that will delete their copy of a segment after this Dual, although they stay members.
@@ -546,7 +527,7 @@ impl Layout {
     /// The same for one segment.
     fn can_end_for(&self, segment: Segment, down: &BTreeSet<NodeId>, frozen: &BTreeSet<NodeId>) -> bool {
         let next: Owners = self.next_owners(segment).collect();
-        let serves = if self.keeps_data() { has_quorum(next, down) } else { !next.is_empty() };
+        let serves = if self.keeps_data { has_quorum(next, down) } else { !next.is_empty() };
         serves && !self.pullers(segment).iter().any(|id| frozen.contains(id))
     }
 

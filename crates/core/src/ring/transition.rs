@@ -143,7 +143,7 @@ impl Patience {
     /// How long a member of this ring may be down.
     pub fn remove_after_in(&self, layout: &Layout) -> Duration {
         match self.remove_after {
-            REMOVE_BY_DEFAULT if layout.keeps_data() => REMOVE_WITH_DATA,
+            REMOVE_BY_DEFAULT if layout.keeps_data => REMOVE_WITH_DATA,
             REMOVE_BY_DEFAULT => REMOVE_WITHOUT_DATA,
             set => set,
         }
@@ -315,7 +315,7 @@ impl RingChange {
             (RingChange::Replicas(replicas), _) => Some(layout.with_replicas(*replicas)),
             (RingChange::Renew, _) => Some(Layout { epoch: layout.epoch + 1, ..layout.clone() }),
             (RingChange::KeepsData(keeps), _) => {
-                Some(Layout { epoch: layout.epoch + 1, ..layout.clone() }.keeping_data(*keeps))
+                Some(Layout { epoch: layout.epoch + 1, keeps_data: *keeps, ..layout.clone() })
             }
             (RingChange::Resume(joiner, acquired), Phase::Dual) => {
                 Some(layout.with_slots(*joiner, *acquired))
@@ -524,7 +524,7 @@ impl ChangePlanner {
         if self.listens(layout, now, liveness) {
             return None;
         }
-        if layout.keeps_data() {
+        if layout.keeps_data {
             if self.all_keep_no_data(layout, now) {
                 return Some(RingChange::KeepsData(false));
             }
@@ -568,7 +568,7 @@ impl ChangePlanner {
         now: Moment,
         liveness: &dyn Fn(NodeId) -> Liveness,
     ) -> Option<RingChange> {
-        let with_data = layout.clone().keeping_data(true);
+        let with_data = Layout { keeps_data: true, ..layout.clone() };
         let down: BTreeSet<_> = layout.ids().filter(|id| liveness(*id) == Liveness::Down).collect();
         let is_silent = |id: &NodeId| self.report(*id, now).is_none_or(|said| said.installed != layout.epoch);
         let doubtful = &layout.ids().filter(is_silent).collect::<BTreeSet<_>>() | &down;
@@ -595,8 +595,7 @@ impl ChangePlanner {
         // former self can be removed in the same change.
         let too_early = |join: &Member| {
             let former = |m: &Member| !m.durable && m.id != join.id && m.address == join.address;
-            !layout.keeps_data()
-                && layout.members.iter().any(|m| former(m) && liveness(m.id) != Liveness::Down)
+            !layout.keeps_data && layout.members.iter().any(|m| former(m) && liveness(m.id) != Liveness::Down)
         };
         let is_new = |m: &Member| layout.member(m.id).is_none_or(|listed| listed.seat() != m.seat());
         let (joins, predecessors): (Vec<Member>, Vec<_>) = self
@@ -701,7 +700,7 @@ impl ChangePlanner {
         // A joining node has to say that it keeps no data either, even if it gets no segment.
         let unheard = |m: &&Member| {
             m.standing == Standing::Joining
-                && !layout.keeps_data()
+                && !layout.keeps_data
                 && !self.reports.contains_key(&m.id)
                 && !planted(Mutant::JoinerNotHeard)
         };

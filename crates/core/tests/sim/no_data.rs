@@ -48,14 +48,14 @@ pub(crate) fn check_layout(layout: &Layout, env: &mut Env) {
     let epoch = layout.epoch;
     let counts = |member: &&Member| layout.phase != Phase::Dual || member.standing != Standing::Joining;
     let mut members = layout.members.iter().filter(counts).map(|member| member.id);
-    if !layout.keeps_data()
+    if !layout.keeps_data
         && let Some(id) = members.find(|id| env.plan.host(*id) != Host::KeepsNoData)
     {
         env.checker
             .fail(format!("epoch {epoch} says that the ring keeps no data, but {id:?} has not said so"));
     }
     let Some(before) = env.checker.before(layout).cloned() else { return };
-    let gets_data = !before.keeps_data() && layout.keeps_data() && layout.phase == Phase::Dual;
+    let gets_data = !before.keeps_data && layout.keeps_data && layout.phase == Phase::Dual;
     if gets_data {
         env.count(Kind::DataAgain);
     } else if (before.phase, layout.phase) != (Phase::ReadNew, Phase::Stable) {
@@ -86,7 +86,7 @@ impl Cluster {
         // The first ring begins as if it had just been upgraded. A survivor must have learned that it keeps no data.
         let others = self.seats.iter().filter_map(|seat| seat.process.as_ref()).filter(|p| p.index != victim);
         let mut members = others.filter(|process| process.disk.settled);
-        let knows = members.any(|process| !process.layout().keeps_data()) || self.env.plan.may_have_data();
+        let knows = members.any(|process| !process.layout().keeps_data) || self.env.plan.may_have_data();
         knows && layout.has_majority(|id| index_of(id) != victim && !self.is_lost(id))
     }
 
@@ -99,7 +99,7 @@ impl Cluster {
         let layouts = self.seats.iter().filter_map(|seat| seat.process.as_ref().map(Process::layout));
         let Some(layout) = layouts.max_by_key(|layout| layout.epoch) else { return false };
         let mut members = layout.ids().filter_map(|id| self.seats[index_of(id)].process.as_ref());
-        let says_so = |copy: Arc<Layout>| copy.epoch == layout.epoch && copy.keeps_data();
+        let says_so = |copy: Arc<Layout>| copy.epoch == layout.epoch && copy.keeps_data;
         let has_data = self.env.plan.may_have_data() && members.any(|member| says_so(member.layout()));
         !layout.has_majority(|id| !self.is_lost(id)) || has_data && layout.ids().any(|id| self.is_lost(id))
     }

@@ -159,7 +159,7 @@ impl Cluster {
         layout.phase == Phase::Stable
             && layout.short() == 0
             && layout.replicas_so_far().is_none()
-            && layout.keeps_data() == self.env.plan.has_data(layout)
+            && layout.keeps_data == self.env.plan.has_data(layout)
             && layout.members.len() == here.len()
             && here.iter().all(|seat| {
                 let awake = seat.paused_until <= self.env.now;

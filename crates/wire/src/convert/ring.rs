@@ -218,7 +218,6 @@ pub fn layout(layout: pb::Layout) -> Result<Layout, Malformed> {
             Some(Table::new(next))
         }
     };
-    let keeps_data = !layout.keeps_no_data;
     let layout = Layout {
         ring: ring_id(&layout.ring_id)?,
         former: layout.former_ring_ids.iter().map(|id| ring_id(id)).collect::<Result<_, _>>()?,
@@ -233,10 +232,11 @@ pub fn layout(layout: pb::Layout) -> Result<Layout, Malformed> {
         current: Table::new(current),
         next,
         collected: layout.collected,
+        keeps_data: !layout.keeps_no_data,
         users: Arc::new(users(layout.users.unwrap_or_default())?),
     };
     layout.validate()?;
-    Ok(layout.keeping_data(keeps_data))
+    Ok(layout)
 }
 
 /// The protobuf form. The next table is sent as its difference from the current one.
@@ -266,7 +266,7 @@ pub fn layout_to(layout: &Layout) -> pb::Layout {
         collected: layout.collected,
         // There are none yet in most rings.
         users: (*layout.users != Users::default()).then(|| users_to(&layout.users)),
-        keeps_no_data: !layout.keeps_data(),
+        keeps_no_data: !layout.keeps_data,
     }
 }
 
@@ -414,7 +414,7 @@ mod tests {
         let all =
             [("a".into(), User { rights, tokens: vec![[7; 32]] }), ("b".into(), User::default())].into();
         let users = Layout { users: Arc::new(Users { revision: 3, all }), ..ring.clone() };
-        let no_data = dual.clone().keeping_data(false);
+        let no_data = Layout { keeps_data: false, ..dual.clone() };
         vec![dual.read_new(), dual.aborted(), dual.read_new().settled(), dual, ring, forced, users, no_data]
     }
 

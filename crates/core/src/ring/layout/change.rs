@@ -41,7 +41,7 @@ impl Layout {
             epoch,
             phase: Phase::Dual,
             next: Some(Table::new(next.rows)),
-            current: Table { keeps_data: self.keeps_data(), ..Table::new(current) },
+            current: Table::new(current),
             members,
             name: self.name.clone(),
             former: self.former.clone(),
@@ -130,7 +130,7 @@ impl Layout {
         Layout {
             epoch: self.epoch + 1,
             phase: Phase::Stable,
-            current: Table { keeps_data: self.keeps_data(), ..Table::new(self.reindexed(table, &members)) },
+            current: Table::new(self.reindexed(table, &members)),
             next: None,
             members,
             name: self.name.clone(),

@@ -56,6 +56,7 @@ impl Layout {
         };
         layout.current = Table::new(self.segments.all().map(row).collect());
         layout.next = None;
+        layout.keeps_data = true;
         layout.former.push(self.ring);
         let surplus = layout.former.len().saturating_sub(MAX_FORMER);
         layout.former.drain(..surplus);

@@ -467,10 +467,10 @@ fn a_ring_keeps_no_data_only_if_all_its_members_say_so() {
     check(&ring, says_nothing(), None);
     check(&ring, None, None);
     check(&store, Some(no_data(&store)), None);
-    let without = ring.clone().keeping_data(false);
+    let without = Layout { keeps_data: false, ..ring.clone() };
     check(&without, None, None);
     check(&without, says_nothing(), Some(true));
-    assert_eq!(without.digest(), ring.digest(), "older programs have the same hash");
+    assert_eq!(without.digest(), ring.digest(), "the digest covers only members and owners");
 }
 
 #[test]
@@ -485,7 +485,7 @@ fn a_ring_without_data_removes_a_dead_member_after_seconds_unless_a_time_is_set(
     };
     let set = |seconds| Patience { remove_after: Duration::from_secs(seconds), ..Patience::default() };
     for replicas in [1, 3] {
-        let ring = locations(3, replicas).keeping_data(false);
+        let ring = Layout { keeps_data: false, ..locations(3, replicas) };
         check(&ring, Patience::default(), Some(6));
         check(&ring, set(20), Some(21));
         check(&ring, set(300), Some(301));
@@ -496,7 +496,8 @@ fn a_ring_without_data_removes_a_dead_member_after_seconds_unless_a_time_is_set(
 
 #[test]
 fn a_joiner_with_data_waits_until_a_ring_without_data_has_removed_its_dead_owner() {
-    let dual = locations(3, 1).keeping_data(false).dual(&[member(4)], &BTreeSet::from([NodeId(3)])).unwrap();
+    let ring = Layout { keeps_data: false, ..locations(3, 1) };
+    let dual = ring.dual(&[member(4)], &BTreeSet::from([NodeId(3)])).unwrap();
     let next = |said: Report, reporting: u128, liveness: &dyn Fn(NodeId) -> Liveness| {
         let mut planner = ChangePlanner::new(Patience::default());
         (1..=reporting).for_each(|id| planner.hear_report(NodeId(id), no_data(&dual), secs(1.0)));
@@ -508,12 +509,12 @@ fn a_joiner_with_data_waits_until_a_ring_without_data_has_removed_its_dead_owner
     assert_eq!(next(with_data(), 3, UP), Some(RingChange::KeepsData(true)));
     assert_eq!(next(with_data(), 2, UP), None, "gossip may not have noticed a crash yet");
     assert!(matches!(next(with_data(), 2, &down(&[3])), Some(RingChange::Abort { blame: NodeId(4), .. })));
-    assert!(!dual.aborted().keeps_data());
+    assert!(!dual.aborted().keeps_data);
 }
 
 #[test]
 fn a_restarted_process_joins_a_ring_without_data_only_in_place_of_its_former_self() {
-    let mut ring = locations(3, 1).keeping_data(false);
+    let mut ring = Layout { keeps_data: false, ..locations(3, 1) };
     ring.members[2].durable = false;
     let members_after = |liveness: &dyn Fn(NodeId) -> Liveness| {
         let mut planner = ChangePlanner::new(Patience::default());

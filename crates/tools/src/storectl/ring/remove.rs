@@ -99,7 +99,7 @@ fn warning(status: &StatusResponse, layout: &Layout, id: NodeId) -> String {
     let all = layout.segments.get();
     let mut text =
         format!("warning: this permanently removes every node that is down ({}).", names.join(", "));
-    if !layout.keeps_data() {
+    if !layout.keeps_data {
         return text + " If they still run somewhere, they may form a second ring, and do the same work";
     }
     text += " Data is lost that only they hold:";

@@ -161,7 +161,7 @@ fn warning(layout: &Layout, replicas: Replicas) -> Option<String> {
         2 => "A node that fails makes its keys unavailable".to_owned(),
         _ => format!("Then {} may fail", counted((after - 1) / 2, "node")),
     };
-    (layout.keeps_data() && after < before).then(|| {
+    (layout.keeps_data && after < before).then(|| {
         format!("warning: this deletes {} of the {before} copies of each key. {risk}", before - after)
     })
 }

@@ -86,7 +86,7 @@ impl Status {
         }
         match redundancy(&status, &layout).without_quorum {
             0 => Ok(()),
-            _ if !layout.keeps_data() => Err(Failure::new(
+            _ if !layout.keeps_data => Err(Failure::new(
                 Exit::Unavailable,
                 "owners of some segments are down: others take over if a majority of the members is up",
             )),
