@@ -5,7 +5,7 @@ use super::agent::Event;
 use super::{Location, Shared, Stage};
 use crate::core::ring::layout::Standing;
 use crate::core::ring::node::Liveness;
-use crate::core::ring::readiness::{NotReady, Unfinished, readiness};
+use crate::core::ring::readiness::{NotReady, readiness, unfinished_work};
 use crate::location::tasks;
 use crate::storage::StorageError;
 use std::convert::Infallible;
@@ -67,25 +67,16 @@ impl Location {
         // `Members::liveness` would count new members as up before gossip has reached them.
         let in_contact = |id| members.seen.get(&id).is_some_and(|seen| seen.liveness != Liveness::Down);
         readiness(self.layout().as_deref(), self.me(), in_contact, |layout| self.census(layout).vitals)?;
-        self.unfinished().map_or(Ok(()), |_| Err(NotReady::NoRing))
+        self.unfinished().map_or(Ok(()), Err)
     }
 
     /// What this member has to finish before another one may stop.
-    pub(crate) fn unfinished(&self) -> Option<Unfinished> {
+    pub(crate) fn unfinished(&self) -> Option<NotReady> {
         let standing = self.layout()?.member(self.me())?.standing;
         let replaces = self.shared.replaces.load(Ordering::Relaxed);
-        let lag = self.shared.misses_layout.load(Ordering::Relaxed).then_some(Unfinished::MissesLayout);
+        let lag = self.shared.misses_layout.load(Ordering::Relaxed).then_some(NotReady::MissesLayout);
         lag.or_else(|| {
-            Unfinished::of(standing, &self.vitals(), self.default_predecessor(false).is_some(), replaces)
-        })
-    }
-
-    /// Why this node is not ready, in words.
-    #[cfg(feature = "store")]
-    pub(crate) fn why_not_ready(&self) -> Option<String> {
-        Some(match (self.readiness().err()?, self.unfinished()) {
-            (NotReady::NoRing, Some(work)) => work.to_string(),
-            (why, _) => why.to_string(),
+            unfinished_work(standing, &self.vitals(), self.default_predecessor(false).is_some(), replaces)
         })
     }
 

@@ -87,8 +87,8 @@ pub(super) async fn metrics(
 }
 
 pub(super) async fn ready(State(location): State<Location>) -> Response {
-    match location.why_not_ready() {
-        None => "ok\n".into_response(),
-        Some(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")).into_response(),
+    match location.readiness() {
+        Ok(()) => "ok\n".into_response(),
+        Err(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")).into_response(),
     }
 }

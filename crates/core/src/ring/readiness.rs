@@ -5,7 +5,7 @@
 //! at a node on the other side of a partition. But a node of a store is also ready if it reaches a quorum of every
 //! segment, as the survivors of a large zone do.
 //!
-//! A node is also not ready while it has [work](Unfinished) to do for the ring's copies, so that rolling restarts and
+//! A node is also not ready while it has [work](unfinished_work) to do for the ring's copies, so that rolling restarts and
 //! evictions wait for it. It is never unready for a copy that another member lacks: all nodes would be, and load
 //! balancers would use none. Nor is a node ready while it misses a layout, because the owners refuse its requests.
 
@@ -23,7 +23,7 @@ const LONGEST_LAG: Duration = Duration::from_secs(5);
 /// Why a node is not ready.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum NotReady {
-    /// It has no layout, or is no member in it. Or it has [work](Unfinished) to do before it has its part in all quorums.
+    /// It has no layout, or is no member in it.
     #[error("this node is not yet part of a ring")]
     NoRing,
     /// It is leaving the ring.
@@ -41,11 +41,6 @@ pub enum NotReady {
         /// Their majority.
         needed: usize,
     },
-}
-
-/// What a member has to finish before another one may stop. [`NotReady`] is released, and can't get variants for this.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum Unfinished {
     /// It [heals](Vitals::heals) so many segments.
     #[error("this node heals: it still has to copy {0} of its segments")]
     Heals(usize),
@@ -93,16 +88,24 @@ impl Lag {
     }
 }
 
-impl Unfinished {
-    /// What a member with this standing and these vitals has to finish.
-    pub fn of(standing: Standing, vitals: &Vitals, may_replace: bool, replaces: bool) -> Option<Self> {
-        let heals = vitals.heals().then(|| Unfinished::Heals(vitals.lost.len()));
-        let joins = (may_replace && standing == Standing::Joining).then_some(Unfinished::Joins);
-        heals.or(joins).or(replaces.then_some(Unfinished::Replaces))
+/// What a member with this standing and these vitals has to finish before another one may stop.
+pub fn unfinished_work(
+    standing: Standing,
+    vitals: &Vitals,
+    may_replace: bool,
+    replaces: bool,
+) -> Option<NotReady> {
+    if vitals.heals() {
+        return Some(NotReady::Heals(vitals.lost.len()));
     }
+    if may_replace && standing == Standing::Joining {
+        return Some(NotReady::Joins);
+    }
+    replaces.then_some(NotReady::Replaces)
 }
 
-/// Whether the node `me` is ready, unless it has [work](Unfinished) to do. `in_contact` says whether gossip knows another member and does not consider it down.
+/// Whether the node `me` is ready, unless it has [work](unfinished_work) to do. `in_contact` says whether gossip knows
+/// another member and does not consider it down.
 pub fn readiness(
     layout: Option<&Layout>,
     me: NodeId,
@@ -166,11 +169,11 @@ mod tests {
     #[test]
     fn a_new_node_has_to_join_if_it_has_a_name_and_to_end_its_replacement() {
         let of = |standing, may_replace, replaces| {
-            Unfinished::of(standing, &Vitals::default(), may_replace, replaces)
+            unfinished_work(standing, &Vitals::default(), may_replace, replaces)
         };
         assert_eq!([of(Standing::Joining, false, false), of(Standing::Staying, true, false)], [None; 2]);
-        assert_eq!(of(Standing::Joining, true, false), Some(Unfinished::Joins));
-        assert_eq!(of(Standing::Staying, false, true), Some(Unfinished::Replaces));
+        assert_eq!(of(Standing::Joining, true, false), Some(NotReady::Joins));
+        assert_eq!(of(Standing::Staying, false, true), Some(NotReady::Replaces));
     }
 
     #[test]

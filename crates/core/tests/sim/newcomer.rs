@@ -11,7 +11,7 @@ use thrifty_core::ring::layout::Member;
 use thrifty_core::ring::membership::Message;
 use thrifty_core::ring::names::{Answer, Name, Names};
 use thrifty_core::ring::node::{Liveness, NodeId};
-use thrifty_core::ring::readiness::{Unfinished, readiness};
+use thrifty_core::ring::readiness::{readiness, unfinished_work};
 use thrifty_core::ring::replacement::{Contact, Entry, Predecessor, Step, Successor};
 
 /// How an operator has set the nodes up.
@@ -140,6 +140,6 @@ impl Process {
         let Some((me, vitals)) = layout.member(self.id).zip(env.vitals.get(&self.id)) else { return false };
         let Newcomer { predecessor, may_replace, .. } = self.newcomer;
         readiness(Some(&layout), self.id, |id| view.of(id) != Liveness::Down, |_| env.vitals.clone()).is_ok()
-            && Unfinished::of(me.standing, vitals, may_replace, predecessor.is_some()).is_none()
+            && unfinished_work(me.standing, vitals, may_replace, predecessor.is_some()).is_none()
     }
 }

@@ -97,7 +97,10 @@ fn part(
     access: &Access,
 ) -> String {
     let Some(sample) = sample else {
-        let why = location.why_not_ready().unwrap_or_else(|| "the ring does not answer yet".into());
+        let why = match location.readiness() {
+            Ok(()) => "the ring does not answer yet".to_owned(),
+            Err(why) => why.to_string(),
+        };
         let waits = html! { p class="headline fair" { strong { "Not ready" } span { (why) } } };
         return if name == "headline" { waits.into_string() } else { String::new() };
     };
