@@ -171,7 +171,7 @@ pub fn start_with(
     let config = LocationConfig { kind: role.kind(), ..config };
     let extension = role.open(&state);
     let host = host.unwrap_or_else(|| extension.segments());
-    let (location, agent) = agent::start_with(address, config, state, durable, host, sources);
+    let (location, agent) = agent::start(address, config, state, durable, host, sources);
     location.announce(announcement);
     extension.attach(&location);
     let serving = serve(

@@ -238,7 +238,7 @@ pub(crate) mod tests {
     use crate::core::ring::users::{Right, Users};
     use crate::core::testing::ring_of;
     use crate::location::state::NodeState;
-    use crate::location::{LocationConfig, NoSegments, agent};
+    use crate::location::{LocationConfig, NoSegments, Sources, agent};
     use crate::storage::vault::MemoryVault;
 
     /// A member of a ring with one user of this name, who may write the keys that begin with `jobs/`. Also returns the
@@ -250,8 +250,14 @@ pub(crate) mod tests {
         let layout = Layout { users: Arc::new(Users { revision: 1, all }), ..ring_of(3, 3, 4) };
         let state = NodeState::open(Arc::new(MemoryVault::new())).unwrap();
         let address = "127.0.0.1:1".parse().unwrap();
-        let (location, _agent) =
-            agent::start(address, LocationConfig::default(), state, false, Arc::new(NoSegments));
+        let (location, _agent) = agent::start(
+            address,
+            LocationConfig::default(),
+            state,
+            false,
+            Arc::new(NoSegments),
+            Sources::default(),
+        );
         location.shared.layout.store(Some(Arc::new(layout)));
         location.shared.layouts.send_replace(location.layout());
         (location, bearer)

@@ -23,6 +23,7 @@ use super::{
     Clocks, Departure, HoldingsSource, Location, LocationConfig, LocationError, SegmentHost, Shared, Stage,
     announcements, entry, resume,
 };
+use crate::core::ring::census::Vitals;
 use crate::core::ring::joins::{Call, Join};
 use crate::core::ring::layout::{Layout, Member, Replicas, Standing};
 use crate::core::ring::membership::{Membership, Message, Output};
@@ -63,12 +64,12 @@ const EVENTS: usize = 4096;
 
 /// What the event loop reacts to.
 #[derive(Debug)]
-pub enum Event {
+pub(super) enum Event {
     /// A message of another node, with the call that waits for the answer, if one does.
     Message(NodeId, Message, Option<oneshot::Sender<Reply>>),
     /// Packets of the sender's failure detector. The number is set if the sender suspects this node: it is the
-    /// suspected incarnation. The flag says whether the sender has no space left, which the census knows already.
-    Packets(NodeId, Vec<Bytes>, Option<u16>, bool),
+    /// suspected incarnation.
+    Packets(NodeId, Vec<Bytes>, Option<u16>),
     /// A node sent its epoch.
     Met(NodeId, Epoch),
     /// A search found a member at this address.
@@ -96,12 +97,6 @@ pub enum Event {
     Stop,
     /// Does nothing. The sender sees it dropped, which proves that the loop still runs.
     Alive(oneshot::Sender<Infallible>),
-}
-
-/// What is in the event queue. [`Event`] is released, so programs may match all its variants, and new ones go here.
-#[derive(Debug)]
-pub(super) enum Input {
-    Event(Event),
     /// An operator asks for another number of replicas, for the members of this epoch, and waits up to this long until
     /// the ring has agreed.
     Replicas(Replicas, Epoch, Duration),
@@ -117,26 +112,9 @@ pub(super) enum Input {
     Surveyed(Stranger, Option<Box<OtherRing>>),
 }
 
-impl From<Event> for Input {
-    fn from(event: Event) -> Self {
-        Input::Event(event)
-    }
-}
-
 /// Returns the handle to this node's membership, and the future that drives it. The future finds a ring or resumes
 /// the earlier membership. It then runs until this node leaves, stops or is removed.
-pub fn start(
-    address: Address,
-    config: LocationConfig,
-    state: NodeState,
-    durable: bool,
-    host: Arc<dyn SegmentHost>,
-) -> (Location, impl Future<Output = Result<Departure, LocationError>> + Send) {
-    start_with(address, config, state, durable, host, Sources::default())
-}
-
-/// Like [`start`], with other sources of time and randomness.
-pub(crate) fn start_with(
+pub(crate) fn start(
     address: Address,
     config: LocationConfig,
     state: NodeState,
@@ -150,7 +128,7 @@ pub(crate) fn start_with(
         life: sources.random(),
         address,
         clocks: Clocks::new(&state, config.accept_ahead, sources.clone()),
-        peers: Peers::with_sources(config.tls.clone(), sources),
+        peers: Peers::new(config.tls.clone(), sources),
         config,
         durable,
         started: Instant::now(),
@@ -204,7 +182,7 @@ async fn run(
     running: Running,
     state: NodeState,
     host: Arc<dyn SegmentHost>,
-    inbox: mpsc::Receiver<Input>,
+    inbox: mpsc::Receiver<Event>,
 ) -> Result<Departure, LocationError> {
     let location = &running.0;
     let discover = location.shared.config.discover;
@@ -227,7 +205,7 @@ async fn take_part(
     lan: Option<&Lan>,
     mut state: NodeState,
     host: Arc<dyn SegmentHost>,
-    mut inbox: mpsc::Receiver<Input>,
+    mut inbox: mpsc::Receiver<Event>,
 ) -> Result<Departure, LocationError> {
     second_ring::may_resume(location, &state).await?;
     loop {
@@ -295,6 +273,8 @@ struct Agent {
     unanswered: BTreeSet<NodeId>,
     /// What this node has last told the others about its links.
     links: Arc<LinkReport>,
+    /// What gossip says of this node's copies.
+    vitals: Arc<Vitals>,
     started: Instant,
     greeted: Instant,
     pulling: Option<AbortHandle>,
@@ -348,6 +328,7 @@ impl Agent {
             reachability: Reachability::default(),
             unanswered: BTreeSet::new(),
             links: Arc::default(),
+            vitals: Arc::default(),
             host,
             state,
             started: Instant::now(),
@@ -387,37 +368,12 @@ impl Agent {
         step(&mut self.membership, now, &|id| if id == me { Liveness::Up } else { members.liveness(id) })
     }
 
-    async fn run(mut self, inbox: &mut mpsc::Receiver<Input>) -> Result<End, LocationError> {
+    async fn run(mut self, inbox: &mut mpsc::Receiver<Event>) -> Result<End, LocationError> {
         let mut tick = self.location.every(TICK);
         loop {
             let departure = tokio::select! {
-                input = inbox.recv() => match input {
-                    Some(Input::Event(event)) => self.on(event).await?,
-                    Some(Input::Replicas(replicas, checked, timeout)) => {
-                        self.membership.ask_replicas(replicas, checked, self.now() + timeout);
-                        None
-                    }
-                    Some(Input::Join(from, join)) => {
-                        self.heard(from);
-                        let outputs = self.decide(|m, now, view| m.hear_join(from, join, now, view));
-                        self.carry_out(outputs, None).await?
-                    }
-                    Some(Input::Called(voter, joiner, call)) => {
-                        self.membership.called(voter, &joiner, call, self.now());
-                        None
-                    }
-                    Some(Input::Unanswered(id)) => {
-                        self.unanswered(id);
-                        None
-                    }
-                    Some(Input::Stranger(stranger)) => {
-                        self.survey(stranger);
-                        None
-                    }
-                    Some(Input::Surveyed(stranger, other)) => {
-                        self.surveyed(stranger, other).await?;
-                        None
-                    }
+                event = inbox.recv() => match event {
+                    Some(event) => self.on(event).await?,
                     None => Some(Departure::Stopped),
                 },
                 _ = tick.tick() => self.tick().await?,
@@ -459,7 +415,7 @@ impl Agent {
                 let outputs = self.decide(|m, now, view| m.handle(from, message, now, view));
                 return self.carry_out(outputs, reply.map(|reply| (from, reply))).await;
             }
-            Event::Packets(from, packets, suspected, _) => {
+            Event::Packets(from, packets, suspected) => {
                 self.heard(from);
                 self.hear_gossip(from, &packets, suspected);
             }
@@ -524,7 +480,20 @@ impl Agent {
                 }
             }
             Event::Stop => return Ok(Some(Departure::Stopped)),
-            Event::Alive(_) => {}
+            Event::Alive(witness) => drop(witness),
+            Event::Replicas(replicas, checked, timeout) => {
+                self.membership.ask_replicas(replicas, checked, self.now() + timeout);
+            }
+            Event::Join(from, join) => {
+                self.heard(from);
+                let outputs =
+                    self.decide(|membership, now, view| membership.hear_join(from, join, now, view));
+                return self.carry_out(outputs, None).await;
+            }
+            Event::Called(voter, joiner, call) => self.membership.called(voter, &joiner, call, self.now()),
+            Event::Unanswered(id) => self.unanswered(id),
+            Event::Stranger(stranger) => self.survey(stranger),
+            Event::Surveyed(stranger, other) => self.surveyed(stranger, other).await?,
         }
         Ok(None)
     }
@@ -582,7 +551,7 @@ impl Agent {
         self.location
             .each_vitals(&layout, &own, |id, vitals| self.membership.hear_vitals(id, vitals.cloned()));
         let links = own.links.clone().unwrap_or_default();
-        self.location.peers().set_vitals(own);
+        self.vitals = Arc::new(own);
         self.publish_links(&layout, links);
         if let Some(why) = self.gives_up_leaving() {
             tracing::warn!(target: "thrifty::news", "stopping: {why}");

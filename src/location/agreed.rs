@@ -97,7 +97,7 @@ mod tests {
     use crate::core::testing::{member, ring_of};
     use crate::location::service::location_service;
     use crate::location::state::NodeState;
-    use crate::location::{LocationConfig, NoSegments, agent};
+    use crate::location::{LocationConfig, NoSegments, Sources, agent};
     use crate::storage::vault::MemoryVault;
     use std::collections::BTreeSet;
     use std::sync::Arc;
@@ -114,8 +114,14 @@ mod tests {
         let mut state = NodeState::open(Arc::new(MemoryVault::new())).unwrap();
         state.id = NodeId(1);
         let address = "127.0.0.1:1".parse().unwrap();
-        let (location, _agent) =
-            agent::start(address, LocationConfig::default(), state, false, Arc::new(NoSegments));
+        let (location, _agent) = agent::start(
+            address,
+            LocationConfig::default(),
+            state,
+            false,
+            Arc::new(NoSegments),
+            Sources::default(),
+        );
         location.shared.layout.store(Some(Arc::new(layout.clone())));
         // This very node answers where it looks for the others.
         let server = Server::builder().add_service(location_service(location.clone()));

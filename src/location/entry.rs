@@ -6,7 +6,7 @@
 mod accident;
 mod old_ring;
 
-use super::agent::{Event, Input};
+use super::agent::Event;
 use super::discovery::Known;
 use super::lan::Lan;
 use super::state::NodeState;
@@ -45,7 +45,7 @@ pub(super) async fn enter_ring(
     lan: Option<&Lan>,
     state: &NodeState,
     replaces: Option<ShortId>,
-    inbox: &mut mpsc::Receiver<Input>,
+    inbox: &mut mpsc::Receiver<Event>,
 ) -> Result<Option<(Arc<Layout>, bool)>, LocationError> {
     if let Some(left) = &state.left {
         news!("this node was part of ring {} before: looking for that ring, to join it", left.name);
@@ -78,10 +78,10 @@ pub(super) async fn enter_ring(
 }
 
 /// Waits until the node is asked to stop or to leave, while it isn't a member yet.
-pub(super) async fn stop_requested(inbox: &mut mpsc::Receiver<Input>) {
+pub(super) async fn stop_requested(inbox: &mut mpsc::Receiver<Event>) {
     loop {
         match inbox.recv().await {
-            Some(Input::Event(Event::Stop | Event::Leave)) | None => return,
+            Some(Event::Stop | Event::Leave) | None => return,
             // All other events concern members only.
             Some(_) => {}
         }

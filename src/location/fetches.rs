@@ -65,7 +65,7 @@ impl Location {
             let member =
                 is_behind.then(|| self.shared.fetches.lock().next(from, epoch, Instant::now(), others));
             if let Some(member) = member.flatten() {
-                let ask = self.shared.events.send(agent::Event::Pull(member).into());
+                let ask = self.shared.events.send(agent::Event::Pull(member));
                 tokio::time::timeout_at(deadline, ask).await.ok()?.ok()?;
             }
             let there = layouts.wait_for(|layout| layout.as_ref().is_some_and(|l| l.epoch >= epoch));

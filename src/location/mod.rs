@@ -468,7 +468,7 @@ struct Shared {
     holdings: HoldingsSource,
     peers: Peers,
     fetches: Mutex<Fetches>,
-    events: mpsc::Sender<agent::Input>,
+    events: mpsc::Sender<agent::Event>,
     /// How many durable batches each member has written, as it last reported.
     written: Mutex<HashMap<NodeId, u64>>,
     /// What the other members have last said about their copies.
@@ -618,7 +618,7 @@ impl Location {
     }
 
     /// Calls to other nodes.
-    pub fn peers(&self) -> &Peers {
+    fn peers(&self) -> &Peers {
         &self.shared.peers
     }
 

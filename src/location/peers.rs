@@ -22,10 +22,10 @@ use crate::wire::location::{
 };
 use crate::wire::status;
 use crate::wire::tls::Tls;
-use arc_swap::ArcSwapOption;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeSet, HashMap};
 use std::error::Error;
+use std::sync::Arc;
 use std::time::Duration;
 use tonic::{Code, Request, Response, Status};
 
@@ -44,40 +44,56 @@ const MAX_CONNECTIONS: usize = 8192;
 
 /// See the module's documentation.
 #[derive(Debug)]
-pub struct Peers {
+pub(super) struct Peers {
     tls: Option<Tls>,
     sources: Sources,
     /// Each with whether it has small packets.
     channels: Mutex<HashMap<Address, (Channel, bool)>>,
     apart: Mutex<BTreeSet<Address>>,
-    /// What gossip says of this node's copies. [`Sender`] is released, and can't get a field for it.
-    vitals: ArcSwapOption<Vitals>,
 }
 
 /// The result of a call.
 #[derive(Debug)]
-pub struct Reply {
+pub(super) struct Reply {
     /// The answer for the membership, if there is one.
-    pub message: Option<Message>,
+    pub(super) message: Option<Message>,
     /// The epoch of the node that answered.
-    pub epoch: Epoch,
+    pub(super) epoch: Epoch,
 }
 
 /// What each call says of its sender.
-#[derive(Clone, Copy, Debug)]
-pub struct Sender {
+#[derive(Clone, Debug)]
+pub(super) struct Sender {
     /// Its id.
-    pub me: NodeId,
+    pub(super) me: NodeId,
     /// Its ring.
-    pub ring: RingId,
+    pub(super) ring: RingId,
     /// Its epoch.
-    pub epoch: Epoch,
+    pub(super) epoch: Epoch,
     /// Its generation.
-    pub generation: Generation,
+    pub(super) generation: Generation,
     /// How many batches it has written durably.
-    pub written: u64,
+    pub(super) written: u64,
     /// Whether it has no space left for more segments.
-    pub full: bool,
+    pub(super) full: bool,
+    /// The state of its copies.
+    pub(super) vitals: Arc<Vitals>,
+}
+
+impl Sender {
+    /// What all gossip says of its sender.
+    fn gossip(&self) -> GossipRequest {
+        GossipRequest {
+            from: id_bytes(self.me.0),
+            ring_id: id_bytes(self.ring.0),
+            epoch: self.epoch,
+            generation: self.generation,
+            written: self.written,
+            full: self.full,
+            vitals: Some(convert::vitals_to(&self.vitals)),
+            ..Default::default()
+        }
+    }
 }
 
 fn request<T>(message: T, timeout: Duration) -> Request<T> {
@@ -98,27 +114,12 @@ fn malformed(error: impl std::fmt::Display) -> Status {
 
 impl Peers {
     /// Starts without connections.
-    pub fn new(tls: Option<Tls>) -> Self {
-        Peers::with_sources(tls, Sources::default())
-    }
-
-    pub(super) fn with_sources(tls: Option<Tls>, sources: Sources) -> Self {
-        Peers {
-            tls,
-            sources,
-            channels: Mutex::default(),
-            apart: Mutex::default(),
-            vitals: ArcSwapOption::empty(),
-        }
-    }
-
-    /// Sets what gossip says of this node's copies from now on.
-    pub(super) fn set_vitals(&self, vitals: Vitals) {
-        self.vitals.store(Some(vitals.into()));
+    pub(super) fn new(tls: Option<Tls>, sources: Sources) -> Self {
+        Peers { tls, sources, channels: Mutex::default(), apart: Mutex::default() }
     }
 
     /// The connection to an address.
-    pub fn channel(&self, address: &Address) -> Channel {
+    pub(super) fn channel(&self, address: &Address) -> Channel {
         // After a delay, TCP sends many small messages in one packet. With a wrong MTU, that blocks the connection.
         let is_small = self.apart().contains(address);
         let mut channels = self.channels.lock();
@@ -163,7 +164,7 @@ impl Peers {
 
     /// Sends a message of the membership to a node, and returns its answer. It fails if another node answers at the
     /// address, because the vote of one node must never count for another.
-    pub async fn send(
+    pub(super) async fn send(
         &self,
         to: NodeId,
         address: &Address,
@@ -178,7 +179,7 @@ impl Peers {
             _ => self.channel(address),
         });
         let (from, ring_id) = (id_bytes(sender.me.0), id_bytes(sender.ring.0));
-        let gossip = self.gossip_of(sender);
+        let gossip = sender.gossip();
         let gossip = match message {
             Message::Prepare { target, ballot } => {
                 let ballot_sent = Some(convert::ballot_to(ballot));
@@ -235,7 +236,7 @@ impl Peers {
         let gossip = GossipRequest {
             join: Some(convert::member_to(&join.member)),
             predecessor: join.predecessor.map(|id| id_bytes(id.0)).unwrap_or_default(),
-            ..self.gossip_of(sender)
+            ..sender.gossip()
         };
         Ok(Reply { message: None, epoch: self.send_gossip(to, address, gossip).await? })
     }
@@ -274,20 +275,6 @@ impl Peers {
         }
     }
 
-    /// What all gossip says of its sender.
-    fn gossip_of(&self, sender: Sender) -> GossipRequest {
-        GossipRequest {
-            from: id_bytes(sender.me.0),
-            ring_id: id_bytes(sender.ring.0),
-            epoch: sender.epoch,
-            generation: sender.generation,
-            written: sender.written,
-            full: sender.full,
-            vitals: self.vitals.load().as_deref().map(convert::vitals_to),
-            ..Default::default()
-        }
-    }
-
     /// Returns the other node's epoch.
     async fn send_gossip(
         &self,
@@ -303,7 +290,7 @@ impl Peers {
 
     /// Sends a node a layout to install. The layout was chosen by vote, or it comes from a forced removal in the ring
     /// `succeeds`.
-    pub async fn install(
+    pub(super) async fn install(
         &self,
         to: NodeId,
         address: &Address,
@@ -323,15 +310,9 @@ impl Peers {
         Ok(answer.epoch)
     }
 
-    /// Sends a packet of the failure detector. Returns the other node's epoch.
-    #[deprecated(note = "use `send_packet`")]
-    pub async fn gossip(&self, sender: Sender, packet: Packet) -> Result<Epoch, Status> {
-        self.send_packet(sender, packet, None).await
-    }
-
     /// Sends a packet of the failure detector, with this node's wall clock and its lower bound of the ring's time.
     /// Returns the other node's epoch.
-    pub async fn send_packet(
+    pub(super) async fn send_packet(
         &self,
         sender: Sender,
         packet: Packet,
@@ -342,7 +323,7 @@ impl Peers {
             suspected: packet.suspected.map(u32::from),
             clock_ms: Some(self.sources.wall_ms()),
             time_bound_ms,
-            ..self.gossip_of(sender)
+            ..sender.gossip()
         };
         self.send_gossip(packet.to, &packet.address, gossip).await
     }
@@ -374,7 +355,7 @@ impl Peers {
     }
 
     /// Fetches the layout that a node has installed.
-    pub async fn pull_layout(&self, address: &Address, ring: RingId) -> Result<Layout, Status> {
+    pub(super) async fn pull_layout(&self, address: &Address, ring: RingId) -> Result<Layout, Status> {
         let pull = PullLayoutRequest { ring_id: id_bytes(ring.0) };
         let mut client = client(self.channel_for_layout(address));
         let answer = within(LAYOUT_TIMEOUT, client.pull_layout(request(pull, LAYOUT_TIMEOUT))).await;
@@ -394,7 +375,7 @@ impl Peers {
 
     /// Waits until a node has installed a layout with this member. Returns no layout, because `Watch` replaces the
     /// addresses in it with the current ones. [`Peers::join`] returns the ring's own layout.
-    pub async fn counts_as_member(&self, address: &Address, id: NodeId) -> Result<(), Status> {
+    pub(super) async fn counts_as_member(&self, address: &Address, id: NodeId) -> Result<(), Status> {
         let mut client =
             LocationServiceClient::new(self.channel(address)).max_decoding_message_size(MAX_MESSAGE_BYTES);
         let mut layouts = client.watch(WatchRequest {}).await?.into_inner();
@@ -408,7 +389,11 @@ impl Peers {
     }
 
     /// Asks to join the ring. Returns its current layout, and what prevents the change, if anything is known.
-    pub async fn join(&self, address: &Address, join: JoinRequest) -> Result<(Layout, String), Status> {
+    pub(super) async fn join(
+        &self,
+        address: &Address,
+        join: JoinRequest,
+    ) -> Result<(Layout, String), Status> {
         let mut client = client(self.channel(address));
         let answer = within(LAYOUT_TIMEOUT, client.join(request(join, LAYOUT_TIMEOUT))).await?;
         let JoinResponse { layout, obstacle } = answer.into_inner();

@@ -86,7 +86,7 @@ impl Location {
         let since = *self.shared.going.get_or_init(Instant::now);
         let drain_for = self.shared.config.drain_for.saturating_sub(since.elapsed());
         let events = self.shared.events.clone();
-        let tell = async move { _ = events.send(how.into()).await };
+        let tell = async move { _ = events.send(how).await };
         if drain_for.is_zero() || self.layout().is_none() {
             return tell.await;
         }
@@ -104,7 +104,7 @@ impl Location {
     pub async fn alive(&self) {
         let answer = async {
             let (ask, answered) = oneshot::channel::<Infallible>();
-            drop(self.shared.events.send(Event::Alive(ask).into()).await);
+            drop(self.shared.events.send(Event::Alive(ask)).await);
             let _dropped = answered.await;
         };
         let mut answer = std::pin::pin!(answer);
@@ -134,14 +134,15 @@ impl Location {
 mod tests {
     use super::*;
     use crate::location::state::NodeState;
-    use crate::location::{LocationConfig, NoSegments, agent};
+    use crate::location::{LocationConfig, NoSegments, Sources, agent};
     use crate::storage::vault::MemoryVault;
     use std::sync::{Arc, mpsc};
 
     fn node(config: LocationConfig) -> (Location, impl Future<Output = ()>) {
         let state = NodeState::open(Arc::new(MemoryVault::new())).unwrap();
         let address = "127.0.0.1:1".parse().unwrap();
-        let (location, agent) = agent::start(address, config, state, false, Arc::new(NoSegments));
+        let (location, agent) =
+            agent::start(address, config, state, false, Arc::new(NoSegments), Sources::default());
         (location, async { _ = agent.await.unwrap() })
     }
 

@@ -320,7 +320,7 @@ pub(super) async fn find_members(location: &Location, lan: Option<&Lan>) -> Infa
         for (id, address) in whereabouts(&layout, me, &probed(&answers)) {
             if location.address_of(id).as_ref() != Some(&address) {
                 news!("found node {id:.8} at {address}");
-                let _agent_gone = shared.events.send(Event::Found(id, address).into()).await;
+                let _agent_gone = shared.events.send(Event::Found(id, address)).await;
             }
         }
     }

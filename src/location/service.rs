@@ -10,7 +10,7 @@ mod replicas;
 mod users;
 
 use super::Location;
-use super::agent::{Event, Input};
+use super::agent::Event;
 use crate::core::ring::layout::Layout;
 use crate::core::ring::node::{NodeId, RingId};
 use crate::wire::convert;
@@ -95,11 +95,11 @@ impl Service {
     }
 
     /// Sends an event to the agent.
-    async fn tell(&self, input: impl Into<Input>) -> Result<(), Status> {
+    async fn tell(&self, event: Event) -> Result<(), Status> {
         self.location
             .shared
             .events
-            .send(input.into())
+            .send(event)
             .await
             .map_err(|_error| status::unavailable("this node is stopping"))
     }
@@ -107,7 +107,7 @@ impl Service {
     /// Gives an operator's wish to the agent, and [waits](Service::wait_for_layout) for the layout that `decides` it.
     async fn agree(
         &self,
-        wish: impl Into<Input>,
+        wish: Event,
         timeout: Duration,
         decides: impl Fn(&Layout) -> bool,
         advice: &str,

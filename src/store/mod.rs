@@ -353,7 +353,14 @@ pub(crate) mod tests {
         let store = new_store(&state, engine, space);
         let config = LocationConfig { kind: Kind::Store, ..LocationConfig::default() };
         let address = "127.0.0.1:1".parse().unwrap();
-        let (location, agent) = agent::start(address, config, state, false, Arc::new(store.clone()));
+        let (location, agent) = agent::start(
+            address,
+            config,
+            state,
+            false,
+            Arc::new(store.clone()),
+            crate::location::Sources::default(),
+        );
         store.attach(location.clone());
         tokio::spawn(agent);
         tokio::spawn(store.requests.clone().run());

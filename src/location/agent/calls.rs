@@ -1,6 +1,6 @@
 //! Calls to other nodes. Each runs in its own task and sends the answer to the event loop.
 
-use super::{Agent, Event, Input, Stranger};
+use super::{Agent, Event, Stranger};
 use crate::core::ring::joins::{Call, Join};
 use crate::core::ring::layout::Member;
 use crate::core::ring::membership::Message;
@@ -24,6 +24,7 @@ impl Agent {
             generation: self.state.generation,
             written: self.host.batches().durable,
             full: self.host.is_full(),
+            vitals: self.vitals.clone(),
         }
     }
 
@@ -48,7 +49,7 @@ impl Agent {
                 Some(address) => location.peers().call_joiner(voter, &address, ring, &joiner).await,
                 None => Call::Unknown,
             };
-            let _agent_gone = location.shared.events.send(Input::Called(voter, joiner, call)).await;
+            let _agent_gone = location.shared.events.send(Event::Called(voter, joiner, call)).await;
         });
     }
 
@@ -62,17 +63,16 @@ impl Agent {
         let Some(address) = self.location.address_of(to) else { return };
         let (location, sender) = (self.location.clone(), self.sender());
         tasks::spawn(async move {
+            let generation = sender.generation;
             let event = match call(location.peers(), &address, sender).await {
                 Ok(Reply { message: Some(message), .. }) => Event::Message(to, message, None),
                 Ok(Reply { message: None, epoch }) => Event::Met(to, epoch),
-                Err(status) if status.code() == tonic::Code::AlreadyExists => {
-                    Event::Outlived(sender.generation)
-                }
+                Err(status) if status.code() == tonic::Code::AlreadyExists => Event::Outlived(generation),
                 Err(status) if status.code() == tonic::Code::OutOfRange => Event::Pull(to),
                 // The membership sends everything again on later ticks.
                 Err(status) => return tracing::debug!(%address, %status, "a call about membership failed"),
             };
-            let _agent_gone = location.shared.events.send(event.into()).await;
+            let _agent_gone = location.shared.events.send(event).await;
         });
     }
 
@@ -86,7 +86,7 @@ impl Agent {
         let (location, ring) = (self.location.clone(), self.membership.layout().ring);
         let pull = tasks::spawn(async move {
             match location.shared.peers.pull_layout(&address, ring).await {
-                Ok(layout) => _ = location.shared.events.send(Event::Layout(Arc::new(layout)).into()).await,
+                Ok(layout) => _ = location.shared.events.send(Event::Layout(Arc::new(layout))).await,
                 Err(status) => tracing::debug!(%address, %status, "a layout could not be fetched"),
             }
         });
@@ -105,7 +105,7 @@ impl Agent {
             let (events, pause) = (self.location.shared.events.clone(), self.location.pause(after));
             tasks::spawn(async move {
                 pause.await;
-                let _agent_gone = events.send(Event::Timer(timer).into()).await;
+                let _agent_gone = events.send(Event::Timer(timer)).await;
             });
         }
         self.send_packets(errands.packets);
@@ -114,19 +114,21 @@ impl Agent {
 
     pub(super) fn send_packets(&self, packets: impl IntoIterator<Item = Packet>) {
         let sender = self.sender();
+        let generation = sender.generation;
         for packet in packets {
+            let sender = sender.clone();
             let (location, to, address) = (self.location.clone(), packet.to, packet.address.clone());
             tasks::spawn(async move {
                 let answer =
                     location.shared.peers.send_packet(sender, packet, location.time_bound_ms()).await;
-                let input = match answer.map_err(|status| status.code()) {
-                    Ok(epoch) => Event::Met(to, epoch).into(),
-                    Err(tonic::Code::AlreadyExists) => Event::Outlived(sender.generation).into(),
-                    Err(tonic::Code::OutOfRange) => Event::Pull(to).into(),
-                    Err(tonic::Code::FailedPrecondition) => Input::Stranger(Stranger::Answers(address)),
-                    Err(_) => Input::Unanswered(to),
+                let event = match answer.map_err(|status| status.code()) {
+                    Ok(epoch) => Event::Met(to, epoch),
+                    Err(tonic::Code::AlreadyExists) => Event::Outlived(generation),
+                    Err(tonic::Code::OutOfRange) => Event::Pull(to),
+                    Err(tonic::Code::FailedPrecondition) => Event::Stranger(Stranger::Answers(address)),
+                    Err(_) => Event::Unanswered(to),
                 };
-                let _agent_gone = location.shared.events.send(input).await;
+                let _agent_gone = location.shared.events.send(event).await;
             });
         }
     }

@@ -72,7 +72,7 @@ impl Agent {
         let (host, installed) = (self.host.clone(), layout.clone());
         self.location.at_disk(move || host.install(installed)).await?;
         self.location.observe_room(&layout);
-        self.location.peers().set_vitals(self.location.vitals());
+        self.vitals = Arc::new(self.location.vitals());
         let now = Instant::now();
         for id in layout.ids() {
             self.members.expected.entry(id).or_insert(now);
@@ -90,7 +90,7 @@ impl Agent {
             let (events, epoch) = (self.location.shared.events.clone(), layout.epoch);
             let task = tasks::spawn(async move {
                 let complete = gathering.await;
-                let _agent_gone = events.send(Event::Gathered(epoch, complete).into()).await;
+                let _agent_gone = events.send(Event::Gathered(epoch, complete)).await;
             });
             self.gathering = Some((epoch, task.abort_handle()));
         }

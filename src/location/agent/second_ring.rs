@@ -1,7 +1,7 @@
 //! Finds out about other rings that gossip has met. The core's [`second_ring`](crate::core::ring::second_ring) decides
 //! what this node does about them.
 
-use super::{Agent, Input};
+use super::{Agent, Event};
 use crate::core::ring::layout::Layout;
 use crate::core::ring::node::{Address, NodeId};
 use crate::core::ring::second_ring::{Founder, OtherRing, Reaction, Witness};
@@ -65,7 +65,7 @@ impl Agent {
         let survey = tasks::spawn(async move {
             let (Stranger::Calls(address) | Stranger::Answers(address)) = &stranger;
             let other = ring_at(&location, address, probes).await.map(Box::new);
-            let _agent_gone = location.shared.events.send(Input::Surveyed(stranger, other)).await;
+            let _agent_gone = location.shared.events.send(Event::Surveyed(stranger, other)).await;
             tokio::time::sleep(SURVEY_AGAIN).await;
         });
         self.surveys.running = Some(survey.abort_handle());
@@ -129,7 +129,7 @@ pub(in crate::location) async fn ring_at(
     // A node that accepts both may have been called by a ring that accepts only the other kind.
     if fetched.is_err() && location.tls_mode().accepts_both() {
         tls = location.certificate().xor(tls);
-        fetched = Peers::new(tls.cloned()).current_layout(address).await;
+        fetched = Peers::new(tls.cloned(), location.sources().clone()).current_layout(address).await;
     }
     let failed =
         |status: &_| tracing::debug!(%address, %status, "the layout of another ring could not be fetched");

@@ -3,7 +3,7 @@
 
 use crate::core::ring::node::Address;
 use crate::location::agent::second_ring::{ring_at, some_members};
-use crate::location::agent::{Event, Input, Stranger};
+use crate::location::agent::{Event, Stranger};
 use crate::location::state::NodeState;
 use crate::location::state::founder::GaveWay;
 use crate::location::{Location, LocationError, Stage};
@@ -30,7 +30,7 @@ impl Location {
 pub(super) async fn listen(
     location: &Location,
     state: &NodeState,
-    inbox: &mut mpsc::Receiver<Input>,
+    inbox: &mut mpsc::Receiver<Event>,
 ) -> Result<ControlFlow<()>, LocationError> {
     if !has_to_listen(location) {
         return Ok(ControlFlow::Continue(()));
@@ -49,8 +49,8 @@ pub(super) async fn listen(
     loop {
         let caller = match tokio::time::timeout_at(end, inbox.recv()).await {
             Err(_elapsed) => return Ok(ControlFlow::Continue(())),
-            Ok(Some(Input::Event(Event::Stop | Event::Leave)) | None) => return Ok(ControlFlow::Break(())),
-            Ok(Some(Input::Stranger(Stranger::Calls(caller)))) => caller,
+            Ok(Some(Event::Stop | Event::Leave) | None) => return Ok(ControlFlow::Break(())),
+            Ok(Some(Event::Stranger(Stranger::Calls(caller)))) => caller,
             Ok(Some(_)) => continue,
         };
         let Some(ring) = ring_at(location, &caller, true).await else {

@@ -8,7 +8,7 @@ use crate::core::ring::membership::Message;
 use crate::core::ring::node::{Address, Liveness, NodeId};
 use crate::core::ring::obstacle::Obstacle;
 use crate::core::ring::protocol::TRANSACTIONS;
-use crate::location::agent::{Event, Input, Stranger};
+use crate::location::agent::{Event, Stranger};
 use crate::location::gossip::sender_of;
 use crate::location::joiners::advise_upgrade;
 use crate::location::peers::Reply;
@@ -91,7 +91,7 @@ impl LocationPeerService for Service {
             // The claimant has it called, too, but can't tell the new node what is wrong.
             self.location.call_joiner(&member).await?;
             let predecessor = convert::node_id(&request.predecessor).ok();
-            self.tell(Input::Join(member.id, Join { member, predecessor })).await?;
+            self.tell(Event::Join(member.id, Join { member, predecessor })).await?;
         }
         let obstacle = Obstacle::to(&layout, |id| self.location.liveness(id) != Liveness::Down);
         Ok(Response::new(pb::JoinResponse {
@@ -129,7 +129,7 @@ impl LocationPeerService for Service {
         if layout.as_ref().is_err_and(is_stranger)
             && let Some(address) = request.packets.first().and_then(|packet| sender_of(packet))
         {
-            self.tell(Input::Stranger(Stranger::Calls(address))).await?;
+            self.tell(Event::Stranger(Stranger::Calls(address))).await?;
         }
         let layout = layout?;
         let from = convert::node_id(&request.from)?;
@@ -155,7 +155,7 @@ impl LocationPeerService for Service {
         }
         if !request.packets.is_empty() {
             let suspected = request.suspected.and_then(|incarnation| u16::try_from(incarnation).ok());
-            self.tell(Event::Packets(from, request.packets, suspected, request.full)).await?;
+            self.tell(Event::Packets(from, request.packets, suspected)).await?;
         }
         if let Some(report) = request.report {
             self.tell(Event::Message(from, Message::Report(convert::report(report)?), None)).await?;
@@ -164,7 +164,7 @@ impl LocationPeerService for Service {
         }
         if let Some(member) = request.join {
             let predecessor = convert::node_id(&request.predecessor).ok();
-            self.tell(Input::Join(from, Join { member: convert::member(member)?, predecessor })).await?;
+            self.tell(Event::Join(from, Join { member: convert::member(member)?, predecessor })).await?;
         }
         if let Some(users) = request.users {
             let users = Arc::new(convert::users(users)?);

@@ -3,7 +3,7 @@
 use super::{AGREE_TIMEOUT, Service};
 use crate::core::ring::layout::{Layout, Replicas, Standing};
 use crate::core::ring::token::Epoch;
-use crate::location::agent::Input;
+use crate::location::agent::Event;
 use crate::text::counted;
 use futures_util::future::join_all;
 use std::time::Duration;
@@ -28,7 +28,7 @@ impl Service {
             }
             let (checked, left) = (layout.epoch, end.saturating_duration_since(Instant::now()));
             let (wish, advice) =
-                (Input::Replicas(replicas, checked, left), "see `storectl status`, then try again");
+                (Event::Replicas(replicas, checked, left), "see `storectl status`, then try again");
             layout = self.agree(wish, left, |next| next.epoch > checked, advice).await?;
         }
         self.let_members_learn(&layout).await;
