@@ -144,7 +144,6 @@ pub(crate) fn start(
         misses_layout: Default::default(),
         ended: Default::default(),
         search: Search::new(state.layout.clone()).into(),
-        options: Default::default(),
         progress: Default::default(),
         holdings: HoldingsSource(Arc::downgrade(&host)),
         fetches: Default::default(),
@@ -162,7 +161,7 @@ pub(crate) fn start(
         clients: Default::default(),
     };
     let location = Location { shared: Arc::new(shared) };
-    if let Some(tls) = location.tls() {
+    for tls in [location.tls(), location.shared.config.optional_tls.as_ref()].into_iter().flatten() {
         location.check_by_own_clock(tls);
     }
     let agent = run(Running(location.clone()), state, host, inbox);

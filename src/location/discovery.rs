@@ -24,7 +24,6 @@ use crate::wire::location::{self as pb, ProbeRequest, ProbeResponse};
 use crate::wire::probe::{Silent, ask};
 use bytes::Bytes;
 use std::collections::BTreeSet;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 use thrifty_client::lan::Listener;
 use tokio::time::Instant;
@@ -187,14 +186,6 @@ impl<'a> Surroundings<'a> {
     }
 }
 
-impl Location {
-    /// Lets the node make a ring alone, although it looks on the LAN. Call this before it runs.
-    #[cfg(feature = "bin")]
-    pub(crate) fn expect_to_be_alone(&self) {
-        self.shared.options.expects_to_be_alone.store(true, Ordering::Relaxed);
-    }
-}
-
 /// Looks for a ring until there is one to join. `None` means that this node has to make it. A node that
 /// `replaces` a member knows that there is a ring, so it waits for one.
 pub(super) async fn seek(
@@ -219,7 +210,7 @@ pub(super) async fn seek(
     let mut said = Instant::now();
     shared.search.lock().asked = config.peers.clone();
     let is_first = known.is_none() && replaces.is_none();
-    let has_size = config.expect > 1 || shared.options.expects_to_be_alone.load(Ordering::Relaxed);
+    let has_size = config.expect > 1 || config.expect_to_be_alone;
     let no_size = (is_first && config.discover && !has_size).then(|| NO_SIZE.to_owned());
     let elects = is_first && no_size.is_none();
     shared.search.lock().elects = elects;

@@ -85,13 +85,7 @@ impl Location {
 
     /// The certificate with which it accepts connections.
     pub(crate) fn certificate(&self) -> Option<&Tls> {
-        self.shared.options.optional_tls.get().or(self.tls())
-    }
-
-    /// Makes the node accept connections with this certificate, and also without TLS. Call this before it runs.
-    #[cfg(feature = "bin")]
-    pub(crate) fn accept_both(&self, certificate: Tls) {
-        self.check_by_own_clock(self.shared.options.optional_tls.get_or_init(|| certificate));
+        self.shared.config.optional_tls.as_ref().or(self.tls())
     }
 
     /// Makes a certificate's checks use this node's time, which may ignore a wrong wall clock.
@@ -101,7 +95,7 @@ impl Location {
     }
 
     pub(crate) fn tls_mode(&self) -> TlsMode {
-        match (self.shared.options.optional_tls.get(), self.tls()) {
+        match (self.shared.config.optional_tls.as_ref(), self.tls()) {
             (None, None) => TlsMode::Off,
             (Some(_), None) => TlsMode::Accept,
             (Some(_), Some(_)) => TlsMode::Prefer,

@@ -107,7 +107,7 @@ pub(crate) use sources::Sources;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
@@ -162,6 +162,23 @@ pub struct LocationConfig {
     pub drain_for: Duration,
     /// The node's certificate, if the ring uses TLS. All nodes of a ring have to agree on this.
     pub tls: Option<Tls>,
+    /// The certificate of a node that also accepts connections without TLS, while its ring turns TLS on or off.
+    pub optional_tls: Option<Tls>,
+    /// The name that its operator has given this node. A new node replaces the dead member of the same name.
+    pub name: Option<Name>,
+    /// Never use a single owner for a request that needs more, even if the client allows it.
+    pub strict: bool,
+    /// Keep serving a second ring that this node has made at the address of another ring's member. Otherwise the node
+    /// ends with [`LocationError::Refused`].
+    pub allow_second_ring: bool,
+    /// How often a store reads all its data to find damage.
+    pub scrub_every: Duration,
+    /// Listen for an old ring also with `bootstrap`, which may have stayed in a command line.
+    #[doc(hidden)]
+    pub listen_despite_bootstrap: bool,
+    /// Make a ring alone, although the node has `discover`.
+    #[doc(hidden)]
+    pub expect_to_be_alone: bool,
 }
 
 impl Default for LocationConfig {
@@ -184,12 +201,22 @@ impl Default for LocationConfig {
             accept_ahead: ACCEPT_AHEAD,
             drain_for: Duration::ZERO,
             tls: None,
+            optional_tls: None,
+            name: None,
+            strict: false,
+            allow_second_ring: false,
+            scrub_every: DEFAULT_SCRUB_EVERY,
+            listen_despite_bootstrap: false,
+            expect_to_be_alone: false,
         }
     }
 }
 
 /// Default number of owners per segment: the smallest number that keeps a majority after one failure.
 pub const DEFAULT_REPLICAS: Replicas = Replicas::Count(3);
+
+/// Default time between two scrubs: a week.
+const DEFAULT_SCRUB_EVERY: Duration = Duration::from_secs(7 * 86_400);
 
 /// A fatal error: the node has to stop.
 #[derive(Debug, thiserror::Error)]
@@ -414,25 +441,6 @@ impl SegmentHost for NoSegments {
     }
 }
 
-/// Settings that came after [`LocationConfig`] was released.
-#[derive(Debug, Default)]
-struct Options {
-    /// The name that its operator has given this node.
-    name: OnceLock<Name>,
-    /// Whether requests never use fewer owners than they ask for.
-    strict: AtomicBool,
-    /// Whether this node keeps serving at the address of another ring's member.
-    allows_second_ring: AtomicBool,
-    /// Whether this node listens for its old ring also with [`LocationConfig::bootstrap`].
-    listens_despite_bootstrap: AtomicBool,
-    /// Whether its operator expects a ring of one, although the node has [`LocationConfig::discover`].
-    expects_to_be_alone: AtomicBool,
-    /// The time between two scrubs, unless it is the default.
-    scrub_every: OnceLock<Duration>,
-    /// The certificate of a node that also accepts connections without TLS.
-    optional_tls: OnceLock<Tls>,
-}
-
 #[derive(Debug)]
 struct Shared {
     me: NodeId,
@@ -442,7 +450,6 @@ struct Shared {
     started: Instant,
     address: Address,
     config: LocationConfig,
-    options: Options,
     durable: bool,
     clocks: Clocks,
     layout: ArcSwapOption<Layout>,
@@ -581,20 +588,10 @@ impl Location {
         }
     }
 
-    /// Makes the node refuse to use a single owner for a request that needs more, even if the client allows it.
-    pub fn always_strict(&self) {
-        self.shared.options.strict.store(true, Ordering::Relaxed);
-    }
-
-    /// Whether requests never use fewer owners than they ask for.
-    pub fn is_strict(&self) -> bool {
-        self.shared.options.strict.load(Ordering::Relaxed)
-    }
-
-    /// Lets the node keep serving a [second ring](crate::core::ring::second_ring) that it has made at the address of
-    /// another ring's member. Otherwise it ends with [`LocationError::Refused`]. Call this before the node runs.
-    pub fn allow_second_ring(&self) {
-        self.shared.options.allows_second_ring.store(true, Ordering::Relaxed);
+    /// See [`LocationConfig::strict`].
+    #[cfg(feature = "store")]
+    pub(crate) fn is_strict(&self) -> bool {
+        self.shared.config.strict
     }
 
     /// The shortest time between two collections of deleted and expired records.
@@ -602,14 +599,9 @@ impl Location {
         self.shared.config.patience.collect_every
     }
 
-    /// Sets how often a store reads all its data to find damage. Only the first call counts.
-    pub fn set_scrub_every(&self, every: Duration) {
-        self.shared.options.scrub_every.get_or_init(|| every);
-    }
-
-    /// How often a store reads all its data to find damage. The default is a week.
-    pub fn scrub_every(&self) -> Duration {
-        self.shared.options.scrub_every.get().copied().unwrap_or(Duration::from_secs(7 * 86_400))
+    /// See [`LocationConfig::scrub_every`].
+    pub(crate) fn scrub_every(&self) -> Duration {
+        self.shared.config.scrub_every
     }
 
     /// The progress of the handoff to this node, if one is under way.

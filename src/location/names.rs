@@ -9,13 +9,7 @@ use parking_lot::MutexGuard;
 impl Location {
     /// This node's name.
     pub(super) fn name(&self) -> Option<&Name> {
-        self.shared.options.name.get()
-    }
-
-    /// Gives this node a name, before it runs.
-    #[cfg(feature = "bin")]
-    pub(crate) fn set_name(&self, name: Name) {
-        self.shared.options.name.get_or_init(|| name);
+        self.shared.config.name.as_ref()
     }
 
     /// The name of a member as the protocol has it: empty if none is known.

@@ -289,26 +289,11 @@ async fn run_node(
     let extras = Extras::default().announce(options.announcement.clone()).redis_gates(redis_gates);
     let extras = extras.master_names(options.sentinel_name.clone());
     let (location, running) = node::start_with(listener, node, extras, own);
-    location.set_scrub_every(options.scrub_every);
-    if let Some(certificate) = options.optional_tls() {
+    if options.optional_tls().is_some() {
         news!(
             "NOT SECURE: clients without TLS may still do everything; `storectl tls status` names the next step"
         );
-        location.accept_both(certificate);
     }
-    if let Some(name) = options.name.clone() {
-        location.set_name(name);
-    }
-    if options.strict {
-        location.always_strict();
-    }
-    if options.allow_second_ring {
-        location.allow_second_ring();
-    }
-    if options.expect == Some(1) {
-        location.expect_to_be_alone();
-    }
-    location.listen_despite_bootstrap();
     let gates = gates.open(bound, &location, options, hosts).context("a gate could not be opened")?;
     let mut running = std::pin::pin!(running);
     let mut following = std::pin::pin!(manager.follow(&location));

@@ -692,6 +692,13 @@ impl Parsed {
             accept_ahead: self.accept_ahead.unwrap_or(ACCEPT_AHEAD),
             drain_for: self.drain_for,
             tls: self.tls_for_calls(),
+            optional_tls: self.optional_tls(),
+            name: self.name.clone(),
+            strict: self.strict,
+            allow_second_ring: self.allow_second_ring,
+            scrub_every: self.scrub_every,
+            listen_despite_bootstrap: true,
+            expect_to_be_alone: self.expect == Some(1),
             ..LocationConfig::default()
         }
     }

@@ -14,7 +14,6 @@ use crate::wire::location::ProbeRequest;
 use crate::wire::{channel, convert};
 use futures_util::{StreamExt, stream};
 use std::future::ready;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -47,7 +46,7 @@ pub(super) struct Surveys {
 }
 
 fn witness<'a>(location: &'a Location, layout: &'a Layout, founder: Option<&'a Founder>) -> Witness<'a> {
-    let stays = location.shared.options.allows_second_ring.load(Ordering::Relaxed);
+    let stays = location.shared.config.allow_second_ring;
     Witness { me: location.me(), address: location.address(), layout, founder, stays }
 }
 

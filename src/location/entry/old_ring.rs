@@ -9,7 +9,6 @@ use crate::location::state::founder::GaveWay;
 use crate::location::{Location, LocationError, Stage};
 use std::net::SocketAddr;
 use std::ops::ControlFlow;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -17,14 +16,6 @@ use tokio::time::Instant;
 /// How long the node listens. Each member calls one that is down every second, and the first call may find a dead
 /// connection.
 const LISTEN_FOR: Duration = Duration::from_secs(3);
-
-impl Location {
-    /// Makes the node listen also with `bootstrap`, which may have stayed in a command line. Call this before it runs.
-    #[cfg(feature = "bin")]
-    pub(crate) fn listen_despite_bootstrap(&self) {
-        self.shared.options.listens_despite_bootstrap.store(true, Ordering::Relaxed);
-    }
-}
 
 /// Returns when the node may make a ring, or breaks if it is asked to stop. Fails if a ring has a member at its address.
 pub(super) async fn listen(
@@ -81,12 +72,11 @@ pub(super) async fn listen(
 
 fn has_to_listen(location: &Location) -> bool {
     let config = &location.shared.config;
-    let options = &location.shared.options;
-    if options.allows_second_ring.load(Ordering::Relaxed) || is_loopback(location.address()) {
+    if config.allow_second_ring || is_loopback(location.address()) {
         return false;
     }
     match config.bootstrap {
-        true => options.listens_despite_bootstrap.load(Ordering::Relaxed),
+        true => config.listen_despite_bootstrap,
         // Otherwise the whole ring is new.
         false => config.expect < 2,
     }

@@ -287,9 +287,10 @@ fn client_avoids_another_ring_at_the_address_of_a_member() {
             [rig.client(&nodes).await, rig.client(&nodes).await, rig.client(&nodes).await];
         let (ring, keys) = (client.layout().ring, Vec::from_iter(rig.keys_of(0).take(20)));
         client.put(keys[0].clone(), "old").await.unwrap();
-        rig.replace(0, setup(&[])).await;
+        let mut second_ring = setup(&[]);
+        second_ring.config.allow_second_ring = true;
+        rig.replace(0, second_ring).await;
         rig.settled(&[0]).await;
-        rig.node(0).allow_second_ring();
         for key in &keys {
             client.put(key.clone(), "new").await.unwrap();
         }
