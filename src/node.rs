@@ -30,6 +30,7 @@ mod catching_up;
 mod connection_limits;
 mod delivery;
 #[cfg(feature = "store")]
+#[doc(hidden)]
 pub mod gate;
 mod guard;
 mod health;
@@ -66,7 +67,7 @@ use secured::Encryption;
 use std::sync::Arc;
 use std::time::Duration;
 #[cfg(feature = "store")]
-pub use store::{StoreSettings, open_engine};
+pub use store::StoreSettings;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;

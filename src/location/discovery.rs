@@ -47,7 +47,7 @@ const NO_SIZE: &str = "a ring on the LAN. To make a new one, give all its nodes 
 
 /// The result of one round of probes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Found {
+pub(super) enum Found {
     /// There is a ring: join it.
     Ring(Known),
     /// There is none, and this node has to make one.
@@ -58,11 +58,11 @@ pub enum Found {
 
 /// A ring that a node has met or was in before. The node joins no other ring and makes none.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Known {
+pub(super) struct Known {
     /// The ring's id.
-    pub id: Bytes,
+    pub(super) id: Bytes,
     /// The last known addresses of its members.
-    pub members: Vec<Address>,
+    pub(super) members: Vec<Address>,
 }
 
 impl From<&Layout> for Known {
@@ -74,25 +74,25 @@ impl From<&Layout> for Known {
 
 /// A node that looks for a ring.
 #[derive(Debug)]
-pub struct Seeker<'a> {
+pub(super) struct Seeker<'a> {
     /// The node's address.
-    pub me: &'a Address,
+    pub(super) me: &'a Address,
     /// The name of the ring that it looks for.
-    pub ring_name: &'a str,
+    pub(super) ring_name: &'a str,
     /// The kind of ring that it looks for.
-    pub kind: Kind,
+    pub(super) kind: Kind,
     /// The ring, if the node knows it already. Then it joins no other ring and makes none.
-    pub known: Option<&'a Known>,
+    pub(super) known: Option<&'a Known>,
     /// Other seekers that have probed it in the last seconds.
-    pub probed_by: Vec<Address>,
+    pub(super) probed_by: Vec<Address>,
     /// What it still has to hear from before it may conclude that there is no ring.
-    pub unheard: Option<String>,
+    pub(super) unheard: Option<String>,
     /// How many seekers have to know of each other, this one included, before one makes a ring.
-    pub expect: usize,
+    pub(super) expect: usize,
 }
 
 /// Decides what to do after one round of probes. Answers of other rings don't count.
-pub fn decide(seeker: &Seeker, answers: &[ProbeResponse]) -> Result<Found, LocationError> {
+pub(super) fn decide(seeker: &Seeker, answers: &[ProbeResponse]) -> Result<Found, LocationError> {
     let ours =
         |a: &&ProbeResponse| a.ring_name == seeker.ring_name && a.kind == convert::kind_to(seeker.kind);
     let (mut understood, mut unheard) = (Vec::new(), seeker.unheard.clone());

@@ -56,6 +56,7 @@ impl Fetches {
 impl Location {
     /// Waits until a layout of at least this epoch is installed here. It is fetched from the node that mentioned the
     /// epoch, and from other members if that one fails. `None` after the deadline.
+    #[doc(hidden)]
     pub async fn catch_up(&self, from: NodeId, epoch: Epoch, deadline: Instant) -> Option<Arc<Layout>> {
         let is_other = |id: &NodeId| ![self.me(), from].contains(id) && self.liveness(*id) != Liveness::Down;
         let others = || self.layout().map_or(Vec::new(), |layout| layout.ids().filter(is_other).collect());

@@ -9,65 +9,66 @@
 //! seconds. A program that keeps data for segments also implements [`SegmentHost`], which moves the data when segments
 //! change owner.
 //!
-//! One task, the [`agent`], owns all state on which decisions depend. [`Location`] is a cheap handle to it. Requests
+//! One task, the `agent`, owns all state on which decisions depend. [`Location`] is a cheap handle to it. Requests
 //! need the layout and the liveness of members, so the agent publishes both behind atomic pointers, which are read
 //! without a lock.
 //!
 //! - `ownership`: the owner of a key, and the segments that this node gains and loses
 //! - `announcements`: asks the members for the addresses of their own services, and their labels
 //! - `names`: the names of the members, by which a new node finds the one that it replaces
-//! - [`agent`]: the event loop
-//! - [`discovery`]: finds a ring, or finds that there is none
-//! - [`lan`]: finds nodes by announcements on the local network (optional)
+//! - `agent`: the event loop
+//! - `discovery`: finds a ring, or finds that there is none
+//! - `lan`: finds nodes by announcements on the local network (optional)
 //! - `search`: how far the node is on its way into a ring
 //! - `fetches`: fetches a newer layout that another node has mentioned
 //! - `entry`: joins a ring or makes a new one
 //! - `joiners`: calls the nodes that ask to join
 //! - `outdated`: refuses a ring whose members run a release that is too old
 //! - `resume`: returns to the ring after a restart
-//! - [`gossip`]: the failure detector (SWIM, by the `foca` crate)
-//! - [`peers`]: calls to other nodes
-//! - [`service`]: the gRPC services
+//! - `gossip`: the failure detector (SWIM, by the `foca` crate)
+//! - `peers`: calls to other nodes
+//! - `service`: the gRPC services
 //! - [`state`]: what a node has to remember across restarts
-//! - [`access`]: what the sender of a request may do
+//! - `access`: what the sender of a request may do
 //! - `encryption`: the node's TLS mode, and its clients while TLS is turned on or off
 //! - `sources`: the machine's clocks and random numbers, or those of a test
 //! - `clocks`: the node's time, and the limit for stamps of other nodes
 //! - `interruptions`: when the node was paused or cut off
 //! - `census`: what the members say about their copies
 //! - `room`: what a node knows and says about a lack of space
-//! - [`pulse`]: status, liveness and readiness
-//!
-//! `agent`, `gossip` and `peers` are deprecated for use outside this crate. They stay public because version 0.1.0 has
-//! released them, and get nothing new. Use [`Location`] instead.
+//! - `pulse`: status, liveness and readiness
 
+#[doc(hidden)]
 pub mod access;
-pub mod agent;
+pub(crate) mod agent;
 mod agreed;
 mod announcements;
 mod beat;
 mod census;
 #[cfg_attr(not(feature = "store"), allow(dead_code, reason = "only a store gives stamps"))]
 pub(crate) mod clocks;
-pub mod discovery;
+mod discovery;
 mod encryption;
 mod entry;
 mod fetches;
+#[doc(hidden)]
 pub mod gossip;
 #[cfg_attr(not(feature = "store"), allow(dead_code, reason = "only a store has such clients"))]
 pub(crate) mod interruptions;
 mod joiners;
+#[doc(hidden)]
 pub mod lan;
 mod names;
 mod outdated;
 mod ownership;
-pub mod peers;
+mod peers;
+#[doc(hidden)]
 pub mod pulse;
 mod refusals;
 mod resume;
 mod room;
 mod search;
-pub mod service;
+pub(crate) mod service;
 mod sources;
 pub mod state;
 pub(crate) mod tasks;
@@ -213,7 +214,7 @@ impl Default for LocationConfig {
 }
 
 /// Default number of owners per segment: the smallest number that keeps a majority after one failure.
-pub const DEFAULT_REPLICAS: Replicas = Replicas::Count(3);
+pub(crate) const DEFAULT_REPLICAS: Replicas = Replicas::Count(3);
 
 /// Default time between two scrubs: a week.
 const DEFAULT_SCRUB_EVERY: Duration = Duration::from_secs(7 * 86_400);
@@ -527,6 +528,7 @@ impl Location {
     }
 
     /// The name of the ring that this node is in, or looks for.
+    #[doc(hidden)]
     pub fn ring_name(&self) -> String {
         self.layout().map_or_else(|| self.shared.config.ring_name.clone(), |layout| layout.name.clone())
     }
@@ -548,7 +550,8 @@ impl Location {
 
     /// If this node has asked to join a ring, waits until it is a member, but not longer than `patience`. The others
     /// have the new layout first, and may already ask this node.
-    pub async fn taken_in(&self, patience: Duration) {
+    #[cfg(feature = "store")]
+    pub(crate) async fn taken_in(&self, patience: Duration) {
         let joins = matches!(self.shared.search.lock().stage, Stage::Waiting);
         if joins {
             let mut layouts = self.watch();
@@ -595,7 +598,8 @@ impl Location {
     }
 
     /// The shortest time between two collections of deleted and expired records.
-    pub fn collect_every(&self) -> Duration {
+    #[cfg(feature = "store")]
+    pub(crate) fn collect_every(&self) -> Duration {
         self.shared.config.patience.collect_every
     }
 

@@ -35,6 +35,7 @@ pub enum Doing {
 
 impl Location {
     /// What this node is doing.
+    #[doc(hidden)]
     pub fn doing(&self) -> Doing {
         let Shared { me, search, .. } = &*self.shared;
         if let Stage::Seeking(_) = search.lock().stage {
@@ -101,6 +102,7 @@ impl Location {
     ///
     /// A loop that waits for the disk counts as alive, because a restart of the process would not help. So does a loop
     /// that has ended.
+    #[doc(hidden)]
     pub async fn alive(&self) {
         let answer = async {
             let (ask, answered) = oneshot::channel::<Infallible>();

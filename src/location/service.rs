@@ -30,14 +30,14 @@ const AGREE_TIMEOUT: Duration = Duration::from_secs(10);
 const LEARN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The service for clients.
-pub fn location_service(location: Location) -> LocationServiceServer<Service> {
+pub(crate) fn location_service(location: Location) -> LocationServiceServer<Service> {
     LocationServiceServer::new(Service { location })
         .max_decoding_message_size(MAX_MESSAGE_BYTES)
         .max_encoding_message_size(MAX_MESSAGE_BYTES)
 }
 
 /// The service for the ring's own nodes.
-pub fn peer_service(location: Location) -> LocationPeerServiceServer<Service> {
+pub(crate) fn peer_service(location: Location) -> LocationPeerServiceServer<Service> {
     LocationPeerServiceServer::new(Service { location })
         .max_decoding_message_size(MAX_MESSAGE_BYTES)
         .max_encoding_message_size(MAX_MESSAGE_BYTES)
@@ -45,7 +45,7 @@ pub fn peer_service(location: Location) -> LocationPeerServiceServer<Service> {
 
 /// See the module's documentation.
 #[derive(Debug, Clone)]
-pub struct Service {
+pub(crate) struct Service {
     location: Location,
 }
 

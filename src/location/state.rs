@@ -113,6 +113,7 @@ pub(super) fn check_version(layout: &Layout) -> Result<(), LocationError> {
 }
 
 /// Reads what a data directory belongs to, and the name of the ring. Changes nothing.
+#[doc(hidden)]
 pub fn peek(vault: &dyn Vault) -> Result<(Memory, Option<String>), LocationError> {
     let named =
         |memory: fn(Kind) -> Memory, layout: &Layout| (memory(layout.kind), Some(layout.name.clone()));
@@ -129,11 +130,13 @@ pub fn peek(vault: &dyn Vault) -> Result<(Memory, Option<String>), LocationError
 
 /// The last layout of the ring that the vault's node was removed from; `None` if it was not removed. For a new node in
 /// its place, save this layout with [`save_departure`], so that it finds the ring.
+#[doc(hidden)]
 pub fn removed_from(vault: &dyn Vault) -> Result<Option<Arc<Layout>>, LocationError> {
     load_layout(vault, REMOVED)
 }
 
 /// The id of the node that a data directory belongs to, if it can be read.
+#[doc(hidden)]
 pub fn whose(vault: &dyn Vault) -> Option<NodeId> {
     parse_identity(&vault.load(IDENTITY).ok()??).map(|(id, _)| id)
 }
@@ -141,6 +144,7 @@ pub fn whose(vault: &dyn Vault) -> Option<NodeId> {
 /// The installed layout of the node that a data directory belongs to.
 ///
 /// Fails if the ring uses a version of the protocol that this program doesn't speak, because it could misread the data.
+#[doc(hidden)]
 pub fn installed(vault: &dyn Vault) -> Result<Option<Arc<Layout>>, LocationError> {
     let layout = load_layout(vault, LAYOUT)?;
     layout.as_deref().map_or(Ok(()), check_version)?;
@@ -258,6 +262,7 @@ fn save_list(
 }
 
 /// Saves the addresses of the members.
+#[doc(hidden)]
 pub fn save_addresses(vault: &dyn Vault, all: &BTreeMap<NodeId, Address>) -> Result<(), StorageError> {
     save_list(vault, ADDRESSES, all)
 }
@@ -293,6 +298,7 @@ pub(crate) fn save_was_removed(vault: &dyn Vault, was_removed: bool) -> Result<(
 }
 
 /// Saves the installed layout.
+#[doc(hidden)]
 pub fn save_layout(vault: &dyn Vault, layout: &Layout) -> Result<(), StorageError> {
     founder::update(vault, layout)?;
     vault.save(LAYOUT, &convert::layout_bytes(layout))?;
@@ -300,26 +306,31 @@ pub fn save_layout(vault: &dyn Vault, layout: &Layout) -> Result<(), StorageErro
 }
 
 /// Saves the vote about the epoch `target`.
+#[doc(hidden)]
 pub fn save_vote(vault: &dyn Vault, target: u64, vote: &Vote<Arc<Layout>>) -> Result<(), StorageError> {
     vault.save(VOTE, &convert::vote_bytes(target, vote))
 }
 
 /// Saves an upper limit for the stamps that this node gives.
+#[doc(hidden)]
 pub fn save_clock(vault: &dyn Vault, mark: Stamp) -> Result<(), StorageError> {
     vault.save(CLOCK, &mark.to_be_bytes())
 }
 
 /// Saves the time by which values have expired.
+#[doc(hidden)]
 pub fn save_expired(vault: &dyn Vault, now_ms: u64) -> Result<(), StorageError> {
     vault.save(EXPIRED, &now_ms.to_be_bytes())
 }
 
 /// Saves that this node left its ring, with the ring's last layout.
+#[doc(hidden)]
 pub fn save_departure(vault: &dyn Vault, last: &Layout) -> Result<(), StorageError> {
     save_end(vault, LEFT, last)
 }
 
 /// Saves that this node was removed from its ring, with the ring's last layout.
+#[doc(hidden)]
 pub fn save_removal(vault: &dyn Vault, last: &Layout) -> Result<(), StorageError> {
     save_end(vault, REMOVED, last)
 }
