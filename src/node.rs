@@ -68,6 +68,8 @@ use std::sync::Arc;
 use std::time::Duration;
 #[cfg(feature = "store")]
 pub use store::StoreSettings;
+#[cfg(feature = "bin")]
+pub(crate) use store::open_engine;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;

@@ -1,4 +1,4 @@
-//! Announces this node on the local network, so that tools and other nodes can [`find`] it.
+//! Announces this node on the local network, so that tools and other nodes can find it.
 //!
 //! A node announces itself from the start of its server until it ends, and then withdraws the announcement. It listens
 //! to others only while it looks for a ring.
@@ -10,8 +10,6 @@
 //! - It has listened for less than `LISTEN`, in which it asks three times.
 //! - It could not announce itself.
 //! - There are more announced nodes than it can probe in one round.
-
-pub use thrifty_client::lan::find;
 
 use super::Location;
 use mdns_sd::{DaemonEvent, IfKind, Receiver, ServiceInfo};
@@ -36,7 +34,7 @@ const GOODBYE: Duration = Duration::from_millis(500);
 
 /// The address of this machine that others should use, for a node that listens on all interfaces. Fails with the reason
 /// if there isn't exactly one.
-pub fn own_address() -> Result<Ipv4Addr, String> {
+pub(crate) fn own_address() -> Result<Ipv4Addr, String> {
     let interfaces = if_addrs::get_if_addrs().map_err(|error| format!("can't be read: {error}"))?;
     let up = interfaces.iter().filter(|interface| interface.is_oper_up() && !interface.is_loopback());
     let found = up.filter_map(|interface| match interface.ip() {

@@ -56,8 +56,7 @@ pub mod gossip;
 #[cfg_attr(not(feature = "store"), allow(dead_code, reason = "only a store has such clients"))]
 pub(crate) mod interruptions;
 mod joiners;
-#[doc(hidden)]
-pub mod lan;
+pub(crate) mod lan;
 mod names;
 mod outdated;
 mod ownership;
@@ -214,7 +213,7 @@ impl Default for LocationConfig {
 }
 
 /// Default number of owners per segment: the smallest number that keeps a majority after one failure.
-pub(crate) const DEFAULT_REPLICAS: Replicas = Replicas::Count(3);
+const DEFAULT_REPLICAS: Replicas = Replicas::Count(3);
 
 /// Default time between two scrubs: a week.
 const DEFAULT_SCRUB_EVERY: Duration = Duration::from_secs(7 * 86_400);

@@ -106,7 +106,7 @@ fn give_up(directory: &DataDir, what: String) -> Result<DiskEngine, LocationErro
 ///
 /// Damage must not look like an empty store. So this fails if a member's data is missing. It also fails if there is
 /// data but no node state, since a new node must not serve the keys of an unknown one.
-fn open_engine(directory: &DataDir, memory: Memory) -> Result<DiskEngine, StorageError> {
+pub(crate) fn open_engine(directory: &DataDir, memory: Memory) -> Result<DiskEngine, StorageError> {
     directory.use_this_format()?;
     let path = directory.engine_path();
     match memory {
