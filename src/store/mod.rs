@@ -317,6 +317,7 @@ pub(crate) mod tests {
     use crate::core::request::judge::{Judged, Judging};
     use crate::core::ring::layout::Kind;
     use crate::core::ring::node::NodeId;
+    use crate::core::ring::protocol::TRANSACTIONS;
     use crate::core::ring::token::{Segment, Slot, Token};
     use crate::core::transaction::{Program, Ran};
     use crate::location::{LocationConfig, agent};
@@ -349,7 +350,9 @@ pub(crate) mod tests {
     /// Like [`member_of`], with this engine.
     pub(super) async fn member_with(layout: Layout, engine: AnyEngine, space: Option<FreeSpace>) -> Store {
         let mut state = NodeState::open(Arc::new(MemoryVault::new())).unwrap();
-        (state.id, state.layout) = (NodeId(1), Some(Arc::new(layout)));
+        state.id = NodeId(1);
+        // Without transactions, the node would vote for them, and so leave this epoch.
+        state.layout = Some(Arc::new(Layout { epoch: layout.epoch, ..layout.speaking(TRANSACTIONS) }));
         let store = new_store(&state, engine, space);
         let config = LocationConfig { kind: Kind::Store, ..LocationConfig::default() };
         let address = "127.0.0.1:1".parse().unwrap();

@@ -1,9 +1,8 @@
 //! Replacement: a new node takes the place of a member whose data is lost.
 //!
 //! The new node names its *predecessor* in its [request to join](super::joins), and one transition swaps the two. This
-//! is an ordinary removal, never a forced one: it waits until other nodes have copied the predecessor's segments. A
-//! claimant of version 0.6.0 or older only adds the new node, which then asks for the removal. While the ring has the
-//! dead member, the new node is not [ready](super::readiness).
+//! is an ordinary removal, never a forced one: it waits until other nodes have copied the predecessor's segments.
+//! While the ring has the dead member, the new node is not [ready](super::readiness).
 //!
 //! An operator gives the predecessor's id, or a damaged directory does. Otherwise a new node looks for a member with
 //! its own [name](super::names). Without a name, it goes by the size that it expects: if the ring has that size and one

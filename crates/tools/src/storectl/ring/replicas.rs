@@ -202,15 +202,14 @@ fn progress(status: &StatusResponse, layout: &Layout) -> Option<String> {
 mod tests {
     use super::*;
     use thrifty_core::testing::ring_of;
-    use thrifty_wire::location::{Health, Vitals};
+    use thrifty_wire::location::Vitals;
 
     #[test]
     fn more_replicas_need_room_beyond_the_reserve_of_each_node() {
         let ring = ring_of(5, 3, 8);
         let has_room = |room, layout: &Layout, replicas| {
-            let health = Some(Health { free_bytes: Some(room + 1_000_000), ..Health::default() });
             let vitals = Some(Vitals { room_bytes: Some(room), ..Vitals::default() });
-            let node = NodeStatus { bytes: Some(3_000), health, vitals, ..NodeStatus::default() };
+            let node = NodeStatus { bytes: Some(3_000), vitals, ..NodeStatus::default() };
             let status = StatusResponse { nodes: vec![node; 5], ..StatusResponse::default() };
             must_have_room(&status, layout, Replicas::Count(replicas)).is_ok()
         };
