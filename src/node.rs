@@ -30,6 +30,7 @@ mod catching_up;
 mod connection_limits;
 mod delivery;
 #[cfg(feature = "store")]
+#[doc(hidden)]
 pub mod gate;
 mod guard;
 mod health;
@@ -66,7 +67,9 @@ use secured::Encryption;
 use std::sync::Arc;
 use std::time::Duration;
 #[cfg(feature = "store")]
-pub use store::{StoreSettings, open_engine};
+pub use store::StoreSettings;
+#[cfg(feature = "bin")]
+pub(crate) use store::open_engine;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
@@ -171,7 +174,7 @@ pub fn start_with(
     let config = LocationConfig { kind: role.kind(), ..config };
     let extension = role.open(&state);
     let host = host.unwrap_or_else(|| extension.segments());
-    let (location, agent) = agent::start_with(address, config, state, durable, host, sources);
+    let (location, agent) = agent::start(address, config, state, durable, host, sources);
     location.announce(announcement);
     extension.attach(&location);
     let serving = serve(

@@ -24,7 +24,6 @@ use crate::wire::location::{self as pb, ProbeRequest, ProbeResponse};
 use crate::wire::probe::{Silent, ask};
 use bytes::Bytes;
 use std::collections::BTreeSet;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 use thrifty_client::lan::Listener;
 use tokio::time::Instant;
@@ -48,7 +47,7 @@ const NO_SIZE: &str = "a ring on the LAN. To make a new one, give all its nodes 
 
 /// The result of one round of probes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Found {
+pub(super) enum Found {
     /// There is a ring: join it.
     Ring(Known),
     /// There is none, and this node has to make one.
@@ -59,11 +58,11 @@ pub enum Found {
 
 /// A ring that a node has met or was in before. The node joins no other ring and makes none.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Known {
+pub(super) struct Known {
     /// The ring's id.
-    pub id: Bytes,
+    pub(super) id: Bytes,
     /// The last known addresses of its members.
-    pub members: Vec<Address>,
+    pub(super) members: Vec<Address>,
 }
 
 impl From<&Layout> for Known {
@@ -75,25 +74,25 @@ impl From<&Layout> for Known {
 
 /// A node that looks for a ring.
 #[derive(Debug)]
-pub struct Seeker<'a> {
+pub(super) struct Seeker<'a> {
     /// The node's address.
-    pub me: &'a Address,
+    pub(super) me: &'a Address,
     /// The name of the ring that it looks for.
-    pub ring_name: &'a str,
+    pub(super) ring_name: &'a str,
     /// The kind of ring that it looks for.
-    pub kind: Kind,
+    pub(super) kind: Kind,
     /// The ring, if the node knows it already. Then it joins no other ring and makes none.
-    pub known: Option<&'a Known>,
+    pub(super) known: Option<&'a Known>,
     /// Other seekers that have probed it in the last seconds.
-    pub probed_by: Vec<Address>,
+    pub(super) probed_by: Vec<Address>,
     /// What it still has to hear from before it may conclude that there is no ring.
-    pub unheard: Option<String>,
+    pub(super) unheard: Option<String>,
     /// How many seekers have to know of each other, this one included, before one makes a ring.
-    pub expect: usize,
+    pub(super) expect: usize,
 }
 
 /// Decides what to do after one round of probes. Answers of other rings don't count.
-pub fn decide(seeker: &Seeker, answers: &[ProbeResponse]) -> Result<Found, LocationError> {
+pub(super) fn decide(seeker: &Seeker, answers: &[ProbeResponse]) -> Result<Found, LocationError> {
     let ours =
         |a: &&ProbeResponse| a.ring_name == seeker.ring_name && a.kind == convert::kind_to(seeker.kind);
     let (mut understood, mut unheard) = (Vec::new(), seeker.unheard.clone());
@@ -187,14 +186,6 @@ impl<'a> Surroundings<'a> {
     }
 }
 
-impl Location {
-    /// Lets the node make a ring alone, although it looks on the LAN. Call this before it runs.
-    #[cfg(feature = "bin")]
-    pub(crate) fn expect_to_be_alone(&self) {
-        self.shared.options.expects_to_be_alone.store(true, Ordering::Relaxed);
-    }
-}
-
 /// Looks for a ring until there is one to join. `None` means that this node has to make it. A node that
 /// `replaces` a member knows that there is a ring, so it waits for one.
 pub(super) async fn seek(
@@ -219,7 +210,7 @@ pub(super) async fn seek(
     let mut said = Instant::now();
     shared.search.lock().asked = config.peers.clone();
     let is_first = known.is_none() && replaces.is_none();
-    let has_size = config.expect > 1 || shared.options.expects_to_be_alone.load(Ordering::Relaxed);
+    let has_size = config.expect > 1 || config.expect_to_be_alone;
     let no_size = (is_first && config.discover && !has_size).then(|| NO_SIZE.to_owned());
     let elects = is_first && no_size.is_none();
     shared.search.lock().elects = elects;

@@ -56,6 +56,7 @@ impl Fetches {
 impl Location {
     /// Waits until a layout of at least this epoch is installed here. It is fetched from the node that mentioned the
     /// epoch, and from other members if that one fails. `None` after the deadline.
+    #[doc(hidden)]
     pub async fn catch_up(&self, from: NodeId, epoch: Epoch, deadline: Instant) -> Option<Arc<Layout>> {
         let is_other = |id: &NodeId| ![self.me(), from].contains(id) && self.liveness(*id) != Liveness::Down;
         let others = || self.layout().map_or(Vec::new(), |layout| layout.ids().filter(is_other).collect());
@@ -65,7 +66,7 @@ impl Location {
             let member =
                 is_behind.then(|| self.shared.fetches.lock().next(from, epoch, Instant::now(), others));
             if let Some(member) = member.flatten() {
-                let ask = self.shared.events.send(agent::Event::Pull(member).into());
+                let ask = self.shared.events.send(agent::Event::Pull(member));
                 tokio::time::timeout_at(deadline, ask).await.ok()?.ok()?;
             }
             let there = layouts.wait_for(|layout| layout.as_ref().is_some_and(|l| l.epoch >= epoch));

@@ -9,63 +9,65 @@
 //! seconds. A program that keeps data for segments also implements [`SegmentHost`], which moves the data when segments
 //! change owner.
 //!
-//! One task, the [`agent`], owns all state on which decisions depend. [`Location`] is a cheap handle to it. Requests
+//! One task, the `agent`, owns all state on which decisions depend. [`Location`] is a cheap handle to it. Requests
 //! need the layout and the liveness of members, so the agent publishes both behind atomic pointers, which are read
 //! without a lock.
 //!
 //! - `ownership`: the owner of a key, and the segments that this node gains and loses
 //! - `announcements`: asks the members for the addresses of their own services, and their labels
 //! - `names`: the names of the members, by which a new node finds the one that it replaces
-//! - [`agent`]: the event loop
-//! - [`discovery`]: finds a ring, or finds that there is none
-//! - [`lan`]: finds nodes by announcements on the local network (optional)
+//! - `agent`: the event loop
+//! - `discovery`: finds a ring, or finds that there is none
+//! - `lan`: finds nodes by announcements on the local network (optional)
 //! - `search`: how far the node is on its way into a ring
 //! - `fetches`: fetches a newer layout that another node has mentioned
 //! - `entry`: joins a ring or makes a new one
 //! - `joiners`: calls the nodes that ask to join
+//! - `outdated`: refuses a ring whose members run a release that is too old
 //! - `resume`: returns to the ring after a restart
-//! - [`gossip`]: the failure detector (SWIM, by the `foca` crate)
-//! - [`peers`]: calls to other nodes
-//! - [`service`]: the gRPC services
+//! - `gossip`: the failure detector (SWIM, by the `foca` crate)
+//! - `peers`: calls to other nodes
+//! - `service`: the gRPC services
 //! - [`state`]: what a node has to remember across restarts
-//! - [`access`]: what the sender of a request may do
+//! - `access`: what the sender of a request may do
 //! - `encryption`: the node's TLS mode, and its clients while TLS is turned on or off
 //! - `sources`: the machine's clocks and random numbers, or those of a test
 //! - `clocks`: the node's time, and the limit for stamps of other nodes
 //! - `interruptions`: when the node was paused or cut off
 //! - `census`: what the members say about their copies
 //! - `room`: what a node knows and says about a lack of space
-//! - [`pulse`]: status, liveness and readiness
-//!
-//! `agent`, `gossip` and `peers` are deprecated for use outside this crate. They stay public because version 0.1.0 has
-//! released them, and get nothing new. Use [`Location`] instead.
+//! - `pulse`: status, liveness and readiness
 
+#[doc(hidden)]
 pub mod access;
-pub mod agent;
+pub(crate) mod agent;
 mod agreed;
 mod announcements;
 mod beat;
 mod census;
 #[cfg_attr(not(feature = "store"), allow(dead_code, reason = "only a store gives stamps"))]
 pub(crate) mod clocks;
-pub mod discovery;
+mod discovery;
 mod encryption;
 mod entry;
 mod fetches;
+#[doc(hidden)]
 pub mod gossip;
 #[cfg_attr(not(feature = "store"), allow(dead_code, reason = "only a store has such clients"))]
 pub(crate) mod interruptions;
 mod joiners;
-pub mod lan;
+pub(crate) mod lan;
 mod names;
+mod outdated;
 mod ownership;
-pub mod peers;
+mod peers;
+#[doc(hidden)]
 pub mod pulse;
 mod refusals;
 mod resume;
 mod room;
 mod search;
-pub mod service;
+pub(crate) mod service;
 mod sources;
 pub mod state;
 pub(crate) mod tasks;
@@ -105,7 +107,7 @@ pub(crate) use sources::Sources;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
@@ -160,6 +162,23 @@ pub struct LocationConfig {
     pub drain_for: Duration,
     /// The node's certificate, if the ring uses TLS. All nodes of a ring have to agree on this.
     pub tls: Option<Tls>,
+    /// The certificate of a node that also accepts connections without TLS, while its ring turns TLS on or off.
+    pub optional_tls: Option<Tls>,
+    /// The name that its operator has given this node. A new node replaces the dead member of the same name.
+    pub name: Option<Name>,
+    /// Never use a single owner for a request that needs more, even if the client allows it.
+    pub strict: bool,
+    /// Keep serving a second ring that this node has made at the address of another ring's member. Otherwise the node
+    /// ends with [`LocationError::Refused`].
+    pub allow_second_ring: bool,
+    /// How often a store reads all its data to find damage.
+    pub scrub_every: Duration,
+    /// Listen for an old ring also with `bootstrap`, which may have stayed in a command line.
+    #[doc(hidden)]
+    pub listen_despite_bootstrap: bool,
+    /// Make a ring alone, although the node has `discover`.
+    #[doc(hidden)]
+    pub expect_to_be_alone: bool,
 }
 
 impl Default for LocationConfig {
@@ -182,12 +201,22 @@ impl Default for LocationConfig {
             accept_ahead: ACCEPT_AHEAD,
             drain_for: Duration::ZERO,
             tls: None,
+            optional_tls: None,
+            name: None,
+            strict: false,
+            allow_second_ring: false,
+            scrub_every: DEFAULT_SCRUB_EVERY,
+            listen_despite_bootstrap: false,
+            expect_to_be_alone: false,
         }
     }
 }
 
 /// Default number of owners per segment: the smallest number that keeps a majority after one failure.
-pub const DEFAULT_REPLICAS: Replicas = Replicas::Count(3);
+const DEFAULT_REPLICAS: Replicas = Replicas::Count(3);
+
+/// Default time between two scrubs: a week.
+const DEFAULT_SCRUB_EVERY: Duration = Duration::from_secs(7 * 86_400);
 
 /// A fatal error: the node has to stop.
 #[derive(Debug, thiserror::Error)]
@@ -412,25 +441,6 @@ impl SegmentHost for NoSegments {
     }
 }
 
-/// Settings that came after [`LocationConfig`] was released.
-#[derive(Debug, Default)]
-struct Options {
-    /// The name that its operator has given this node.
-    name: OnceLock<Name>,
-    /// Whether requests never use fewer owners than they ask for.
-    strict: AtomicBool,
-    /// Whether this node keeps serving at the address of another ring's member.
-    allows_second_ring: AtomicBool,
-    /// Whether this node listens for its old ring also with [`LocationConfig::bootstrap`].
-    listens_despite_bootstrap: AtomicBool,
-    /// Whether its operator expects a ring of one, although the node has [`LocationConfig::discover`].
-    expects_to_be_alone: AtomicBool,
-    /// The time between two scrubs, unless it is the default.
-    scrub_every: OnceLock<Duration>,
-    /// The certificate of a node that also accepts connections without TLS.
-    optional_tls: OnceLock<Tls>,
-}
-
 #[derive(Debug)]
 struct Shared {
     me: NodeId,
@@ -440,7 +450,6 @@ struct Shared {
     started: Instant,
     address: Address,
     config: LocationConfig,
-    options: Options,
     durable: bool,
     clocks: Clocks,
     layout: ArcSwapOption<Layout>,
@@ -466,7 +475,7 @@ struct Shared {
     holdings: HoldingsSource,
     peers: Peers,
     fetches: Mutex<Fetches>,
-    events: mpsc::Sender<agent::Input>,
+    events: mpsc::Sender<agent::Event>,
     /// How many durable batches each member has written, as it last reported.
     written: Mutex<HashMap<NodeId, u64>>,
     /// What the other members have last said about their copies.
@@ -518,6 +527,7 @@ impl Location {
     }
 
     /// The name of the ring that this node is in, or looks for.
+    #[doc(hidden)]
     pub fn ring_name(&self) -> String {
         self.layout().map_or_else(|| self.shared.config.ring_name.clone(), |layout| layout.name.clone())
     }
@@ -539,7 +549,8 @@ impl Location {
 
     /// If this node has asked to join a ring, waits until it is a member, but not longer than `patience`. The others
     /// have the new layout first, and may already ask this node.
-    pub async fn taken_in(&self, patience: Duration) {
+    #[cfg(feature = "store")]
+    pub(crate) async fn taken_in(&self, patience: Duration) {
         let joins = matches!(self.shared.search.lock().stage, Stage::Waiting);
         if joins {
             let mut layouts = self.watch();
@@ -579,35 +590,21 @@ impl Location {
         }
     }
 
-    /// Makes the node refuse to use a single owner for a request that needs more, even if the client allows it.
-    pub fn always_strict(&self) {
-        self.shared.options.strict.store(true, Ordering::Relaxed);
-    }
-
-    /// Whether requests never use fewer owners than they ask for.
-    pub fn is_strict(&self) -> bool {
-        self.shared.options.strict.load(Ordering::Relaxed)
-    }
-
-    /// Lets the node keep serving a [second ring](crate::core::ring::second_ring) that it has made at the address of
-    /// another ring's member. Otherwise it ends with [`LocationError::Refused`]. Call this before the node runs.
-    pub fn allow_second_ring(&self) {
-        self.shared.options.allows_second_ring.store(true, Ordering::Relaxed);
+    /// See [`LocationConfig::strict`].
+    #[cfg(feature = "store")]
+    pub(crate) fn is_strict(&self) -> bool {
+        self.shared.config.strict
     }
 
     /// The shortest time between two collections of deleted and expired records.
-    pub fn collect_every(&self) -> Duration {
+    #[cfg(feature = "store")]
+    pub(crate) fn collect_every(&self) -> Duration {
         self.shared.config.patience.collect_every
     }
 
-    /// Sets how often a store reads all its data to find damage. Only the first call counts.
-    pub fn set_scrub_every(&self, every: Duration) {
-        self.shared.options.scrub_every.get_or_init(|| every);
-    }
-
-    /// How often a store reads all its data to find damage. The default is a week.
-    pub fn scrub_every(&self) -> Duration {
-        self.shared.options.scrub_every.get().copied().unwrap_or(Duration::from_secs(7 * 86_400))
+    /// See [`LocationConfig::scrub_every`].
+    pub(crate) fn scrub_every(&self) -> Duration {
+        self.shared.config.scrub_every
     }
 
     /// The progress of the handoff to this node, if one is under way.
@@ -616,7 +613,7 @@ impl Location {
     }
 
     /// Calls to other nodes.
-    pub fn peers(&self) -> &Peers {
+    fn peers(&self) -> &Peers {
         &self.shared.peers
     }
 

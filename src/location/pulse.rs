@@ -5,7 +5,7 @@ use super::agent::Event;
 use super::{Location, Shared, Stage};
 use crate::core::ring::layout::Standing;
 use crate::core::ring::node::Liveness;
-use crate::core::ring::readiness::{NotReady, Unfinished, readiness};
+use crate::core::ring::readiness::{NotReady, readiness, unfinished_work};
 use crate::location::tasks;
 use crate::storage::StorageError;
 use std::convert::Infallible;
@@ -35,6 +35,7 @@ pub enum Doing {
 
 impl Location {
     /// What this node is doing.
+    #[doc(hidden)]
     pub fn doing(&self) -> Doing {
         let Shared { me, search, .. } = &*self.shared;
         if let Stage::Seeking(_) = search.lock().stage {
@@ -67,25 +68,16 @@ impl Location {
         // `Members::liveness` would count new members as up before gossip has reached them.
         let in_contact = |id| members.seen.get(&id).is_some_and(|seen| seen.liveness != Liveness::Down);
         readiness(self.layout().as_deref(), self.me(), in_contact, |layout| self.census(layout).vitals)?;
-        self.unfinished().map_or(Ok(()), |_| Err(NotReady::NoRing))
+        self.unfinished().map_or(Ok(()), Err)
     }
 
     /// What this member has to finish before another one may stop.
-    pub(crate) fn unfinished(&self) -> Option<Unfinished> {
+    pub(crate) fn unfinished(&self) -> Option<NotReady> {
         let standing = self.layout()?.member(self.me())?.standing;
         let replaces = self.shared.replaces.load(Ordering::Relaxed);
-        let lag = self.shared.misses_layout.load(Ordering::Relaxed).then_some(Unfinished::MissesLayout);
+        let lag = self.shared.misses_layout.load(Ordering::Relaxed).then_some(NotReady::MissesLayout);
         lag.or_else(|| {
-            Unfinished::of(standing, &self.vitals(), self.default_predecessor(false).is_some(), replaces)
-        })
-    }
-
-    /// Why this node is not ready, in words.
-    #[cfg(feature = "store")]
-    pub(crate) fn why_not_ready(&self) -> Option<String> {
-        Some(match (self.readiness().err()?, self.unfinished()) {
-            (NotReady::NoRing, Some(work)) => work.to_string(),
-            (why, _) => why.to_string(),
+            unfinished_work(standing, &self.vitals(), self.default_predecessor(false).is_some(), replaces)
         })
     }
 
@@ -95,7 +87,7 @@ impl Location {
         let since = *self.shared.going.get_or_init(Instant::now);
         let drain_for = self.shared.config.drain_for.saturating_sub(since.elapsed());
         let events = self.shared.events.clone();
-        let tell = async move { _ = events.send(how.into()).await };
+        let tell = async move { _ = events.send(how).await };
         if drain_for.is_zero() || self.layout().is_none() {
             return tell.await;
         }
@@ -110,10 +102,11 @@ impl Location {
     ///
     /// A loop that waits for the disk counts as alive, because a restart of the process would not help. So does a loop
     /// that has ended.
+    #[doc(hidden)]
     pub async fn alive(&self) {
         let answer = async {
             let (ask, answered) = oneshot::channel::<Infallible>();
-            drop(self.shared.events.send(Event::Alive(ask).into()).await);
+            drop(self.shared.events.send(Event::Alive(ask)).await);
             let _dropped = answered.await;
         };
         let mut answer = std::pin::pin!(answer);
@@ -143,14 +136,15 @@ impl Location {
 mod tests {
     use super::*;
     use crate::location::state::NodeState;
-    use crate::location::{LocationConfig, NoSegments, agent};
+    use crate::location::{LocationConfig, NoSegments, Sources, agent};
     use crate::storage::vault::MemoryVault;
     use std::sync::{Arc, mpsc};
 
     fn node(config: LocationConfig) -> (Location, impl Future<Output = ()>) {
         let state = NodeState::open(Arc::new(MemoryVault::new())).unwrap();
         let address = "127.0.0.1:1".parse().unwrap();
-        let (location, agent) = agent::start(address, config, state, false, Arc::new(NoSegments));
+        let (location, agent) =
+            agent::start(address, config, state, false, Arc::new(NoSegments), Sources::default());
         (location, async { _ = agent.await.unwrap() })
     }
 

@@ -7,11 +7,10 @@ mod clients;
 mod health;
 mod peers;
 mod replicas;
-mod upgrade;
 mod users;
 
 use super::Location;
-use super::agent::{Event, Input};
+use super::agent::Event;
 use crate::core::ring::layout::Layout;
 use crate::core::ring::node::{NodeId, RingId};
 use crate::wire::convert;
@@ -24,9 +23,6 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tonic::{Code, Status};
 
-/// How long another node may take to say whether its program speaks a version of the protocol.
-const SPEAKS_TIMEOUT: Duration = Duration::from_secs(2);
-
 /// How long the members may take to agree on what an operator asks for. Usually it takes a few disk writes.
 const AGREE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -34,14 +30,14 @@ const AGREE_TIMEOUT: Duration = Duration::from_secs(10);
 const LEARN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The service for clients.
-pub fn location_service(location: Location) -> LocationServiceServer<Service> {
+pub(crate) fn location_service(location: Location) -> LocationServiceServer<Service> {
     LocationServiceServer::new(Service { location })
         .max_decoding_message_size(MAX_MESSAGE_BYTES)
         .max_encoding_message_size(MAX_MESSAGE_BYTES)
 }
 
 /// The service for the ring's own nodes.
-pub fn peer_service(location: Location) -> LocationPeerServiceServer<Service> {
+pub(crate) fn peer_service(location: Location) -> LocationPeerServiceServer<Service> {
     LocationPeerServiceServer::new(Service { location })
         .max_decoding_message_size(MAX_MESSAGE_BYTES)
         .max_encoding_message_size(MAX_MESSAGE_BYTES)
@@ -49,7 +45,7 @@ pub fn peer_service(location: Location) -> LocationPeerServiceServer<Service> {
 
 /// See the module's documentation.
 #[derive(Debug, Clone)]
-pub struct Service {
+pub(crate) struct Service {
     location: Location,
 }
 
@@ -99,26 +95,36 @@ impl Service {
     }
 
     /// Sends an event to the agent.
-    async fn tell(&self, input: impl Into<Input>) -> Result<(), Status> {
+    async fn tell(&self, event: Event) -> Result<(), Status> {
         self.location
             .shared
             .events
-            .send(input.into())
+            .send(event)
             .await
             .map_err(|_error| status::unavailable("this node is stopping"))
     }
 
-    /// Gives an operator's wish to the agent, and returns the first layout that `decides` it. If none comes within
-    /// `timeout`, the outcome is unknown, and the error ends with `advice`.
+    /// Gives an operator's wish to the agent, and [waits](Service::wait_for_layout) for the layout that `decides` it.
     async fn agree(
         &self,
-        wish: impl Into<Input>,
+        wish: Event,
+        timeout: Duration,
+        decides: impl Fn(&Layout) -> bool,
+        advice: &str,
+    ) -> Result<Arc<Layout>, Status> {
+        self.tell(wish).await?;
+        self.wait_for_layout(timeout, decides, advice).await
+    }
+
+    /// Returns the first layout that `decides` a change. If none comes within `timeout`, the outcome is unknown, and
+    /// the error ends with `advice`.
+    async fn wait_for_layout(
+        &self,
         timeout: Duration,
         decides: impl Fn(&Layout) -> bool,
         advice: &str,
     ) -> Result<Arc<Layout>, Status> {
         let mut layouts = self.location.watch();
-        self.tell(wish).await?;
         let decided = layouts.wait_for(|layout| layout.as_deref().is_some_and(&decides));
         let decided = tokio::time::timeout(timeout, decided).await.map_err(|_elapsed| {
             let message = format!("no majority of the nodes has agreed to this in time: {advice}");

@@ -18,6 +18,7 @@ use thrifty_core::record::MAX_VALUE_BYTES;
 use thrifty_core::record::database::Database;
 use thrifty_core::ring::census::Census;
 use thrifty_core::ring::layout::{Kind, Layout};
+use thrifty_core::ring::protocol::{OLDEST_RELEASE, is_outdated_release};
 use thrifty_storage::memory_limit;
 use thrifty_wire::location::{Disk, Health, NodeStatus, StatusResponse, UnsupportedCommand};
 use thrifty_wire::text::{counted, mebibytes, one_line, utc};
@@ -37,10 +38,6 @@ const LITTLE_SPACE: u64 = 2 << 30;
 
 /// A scrub is overdue after twice its interval, but not before this.
 const LATE_SCRUB_MS: u64 = 3_600_000;
-
-/// What `status` and `doctor` say until the upgrade is finished.
-pub const UNFINISHED: &str = "transactions are off, so a MULTI for several keys is refused, and MSET and DEL are not \
-    atomic, because this ring is still open to older versions: upgrade all nodes, then run `storectl finish-upgrade`";
 
 /// The result of one check.
 #[derive(PartialEq, Eq, Debug)]
@@ -115,6 +112,7 @@ pub fn examine(status: &StatusResponse, layout: &Layout, now_ms: u64) -> Vec<Fin
         away.chain(cuts).chain(links::broken(status)).collect(),
         &format!("all nodes answer: {}", nodes.len()),
     );
+    all.found.extend(nodes.iter().filter_map(outdated).map(|text| Finding { ok: false, text }));
     all.found.extend(namesakes(nodes).map(|text| Finding { ok: false, text }));
     let mut weak = Vec::from_iter(shortage(status, layout));
     if status.may_lose == 0 && redundancy(status, layout).without_quorum == 0 {
@@ -202,6 +200,17 @@ pub fn examine(status: &StatusResponse, layout: &Layout, now_ms: u64) -> Vec<Fin
     all.found
 }
 
+/// The problem of a member whose release is too old. It counts as up, although it gets no writes.
+fn outdated(node: &NodeStatus) -> Option<String> {
+    let version = &node.health.as_ref()?.version;
+    is_outdated_release(version).then(|| {
+        format!(
+            "{} runs thrifty {version}, and this version works only with {OLDEST_RELEASE} or newer: upgrade that node",
+            name(node)
+        )
+    })
+}
+
 /// A problem for each name that several members have.
 fn namesakes(nodes: &[NodeStatus]) -> impl Iterator<Item = String> {
     let names = BTreeSet::from_iter(nodes.iter().map(|node| &node.name).filter(|name| !name.is_empty()));
@@ -237,8 +246,7 @@ fn full_keys(nodes: &[NodeStatus]) -> impl Iterator<Item = String> {
     })
 }
 
-/// What may be on purpose, and so is no problem: an operator may keep the way back to an older version open, and
-/// libraries try commands that they can do without.
+/// What may be on purpose, and so is no problem. For example, libraries try commands that they can do without.
 pub fn hints(status: &StatusResponse, layout: &Layout) -> Vec<String> {
     let refused = |node: &NodeStatus| {
         let command = |it: &UnsupportedCommand| {
@@ -254,10 +262,8 @@ pub fn hints(status: &StatusResponse, layout: &Layout) -> Vec<String> {
             )
         })
     };
-    let unfinished = layout.lacks_transactions().then(|| UNFINISHED.into());
-    unfinished
+    encryption::ignored_users(status)
         .into_iter()
-        .chain(encryption::ignored_users(status))
         .chain(links::slow(status, layout))
         .chain(status.nodes.iter().filter_map(refused))
         .collect()
@@ -486,6 +492,7 @@ mod tests {
             "run `storectl scrub`",
             &disk(Disk { scrubbed_at_ms: Some(NOW_MS - 2 * LATE_SCRUB_MS), ..Disk::default() }),
         );
+        check("10.0.0.2:9900 runs thrifty 0.6.0", &health(|health| health.version = "0.6.0".into()));
         check("different versions", &health(|health| health.version = "2".into()));
         check("one machine: if it fails, 8 of 8", &health(|health| health.machine = 1));
         check(

@@ -3,13 +3,12 @@
 
 use crate::core::ring::node::Address;
 use crate::location::agent::second_ring::{ring_at, some_members};
-use crate::location::agent::{Event, Input, Stranger};
+use crate::location::agent::{Event, Stranger};
 use crate::location::state::NodeState;
 use crate::location::state::founder::GaveWay;
 use crate::location::{Location, LocationError, Stage};
 use std::net::SocketAddr;
 use std::ops::ControlFlow;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -18,19 +17,11 @@ use tokio::time::Instant;
 /// connection.
 const LISTEN_FOR: Duration = Duration::from_secs(3);
 
-impl Location {
-    /// Makes the node listen also with `bootstrap`, which may have stayed in a command line. Call this before it runs.
-    #[cfg(feature = "bin")]
-    pub(crate) fn listen_despite_bootstrap(&self) {
-        self.shared.options.listens_despite_bootstrap.store(true, Ordering::Relaxed);
-    }
-}
-
 /// Returns when the node may make a ring, or breaks if it is asked to stop. Fails if a ring has a member at its address.
 pub(super) async fn listen(
     location: &Location,
     state: &NodeState,
-    inbox: &mut mpsc::Receiver<Input>,
+    inbox: &mut mpsc::Receiver<Event>,
 ) -> Result<ControlFlow<()>, LocationError> {
     if !has_to_listen(location) {
         return Ok(ControlFlow::Continue(()));
@@ -49,8 +40,8 @@ pub(super) async fn listen(
     loop {
         let caller = match tokio::time::timeout_at(end, inbox.recv()).await {
             Err(_elapsed) => return Ok(ControlFlow::Continue(())),
-            Ok(Some(Input::Event(Event::Stop | Event::Leave)) | None) => return Ok(ControlFlow::Break(())),
-            Ok(Some(Input::Stranger(Stranger::Calls(caller)))) => caller,
+            Ok(Some(Event::Stop | Event::Leave) | None) => return Ok(ControlFlow::Break(())),
+            Ok(Some(Event::Stranger(Stranger::Calls(caller)))) => caller,
             Ok(Some(_)) => continue,
         };
         let Some(ring) = ring_at(location, &caller, true).await else {
@@ -81,12 +72,11 @@ pub(super) async fn listen(
 
 fn has_to_listen(location: &Location) -> bool {
     let config = &location.shared.config;
-    let options = &location.shared.options;
-    if options.allows_second_ring.load(Ordering::Relaxed) || is_loopback(location.address()) {
+    if config.allow_second_ring || is_loopback(location.address()) {
         return false;
     }
     match config.bootstrap {
-        true => options.listens_despite_bootstrap.load(Ordering::Relaxed),
+        true => config.listen_despite_bootstrap,
         // Otherwise the whole ring is new.
         false => config.expect < 2,
     }

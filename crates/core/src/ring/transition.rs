@@ -54,7 +54,7 @@ use crate::mutants::{Mutant, planted};
 use crate::replica::collection::Found;
 use crate::ring::census::{Census, Vitals};
 use crate::ring::joins::Joins;
-use crate::ring::layout::{Kind, Layout, Member, Phase, Standing};
+use crate::ring::layout::{Kind, Layout, Member, Phase, Replicas, Standing};
 use crate::ring::node::{Liveness, Moment, NodeId};
 use crate::ring::token::Epoch;
 use crate::ring::users::Users;
@@ -143,7 +143,7 @@ impl Patience {
     /// How long a member of this ring may be down.
     pub fn remove_after_in(&self, layout: &Layout) -> Duration {
         match self.remove_after {
-            REMOVE_BY_DEFAULT if layout.keeps_data() => REMOVE_WITH_DATA,
+            REMOVE_BY_DEFAULT if layout.keeps_data => REMOVE_WITH_DATA,
             REMOVE_BY_DEFAULT => REMOVE_WITHOUT_DATA,
             set => set,
         }
@@ -289,9 +289,10 @@ pub enum RingChange {
     Resume(NodeId, Epoch),
     /// Other users. Everything else stays as it is.
     Users(Arc<Users>),
-    /// All members [speak](Layout::speaking) this version of the protocol from now on. The node that an operator has
-    /// asked proposes it itself.
+    /// All members [speak](Layout::speaking) this version of the protocol from now on. Any voter may propose it.
     Speak(u32),
+    /// Another number of replicas. The node that an operator has asked proposes it itself.
+    Replicas(Replicas),
     /// Whether the ring [keeps data](Layout::keeps_data) from now on. Everything else stays as it is.
     KeepsData(bool),
     /// Back to the current table.
@@ -311,9 +312,10 @@ impl RingChange {
             (RingChange::Dual(wishes), Phase::Stable) => wishes.dual(layout, down),
             (RingChange::Users(users), _) => Some(layout.with_users(users)),
             (RingChange::Speak(version), _) => Some(layout.speaking(*version)),
+            (RingChange::Replicas(replicas), _) => Some(layout.with_replicas(*replicas)),
             (RingChange::Renew, _) => Some(Layout { epoch: layout.epoch + 1, ..layout.clone() }),
             (RingChange::KeepsData(keeps), _) => {
-                Some(Layout { epoch: layout.epoch + 1, ..layout.clone() }.keeping_data(*keeps))
+                Some(Layout { epoch: layout.epoch + 1, keeps_data: *keeps, ..layout.clone() })
             }
             (RingChange::Resume(joiner, acquired), Phase::Dual) => {
                 Some(layout.with_slots(*joiner, *acquired))
@@ -522,7 +524,7 @@ impl ChangePlanner {
         if self.listens(layout, now, liveness) {
             return None;
         }
-        if layout.keeps_data() {
+        if layout.keeps_data {
             if self.all_keep_no_data(layout, now) {
                 return Some(RingChange::KeepsData(false));
             }
@@ -566,7 +568,7 @@ impl ChangePlanner {
         now: Moment,
         liveness: &dyn Fn(NodeId) -> Liveness,
     ) -> Option<RingChange> {
-        let with_data = layout.clone().keeping_data(true);
+        let with_data = Layout { keeps_data: true, ..layout.clone() };
         let down: BTreeSet<_> = layout.ids().filter(|id| liveness(*id) == Liveness::Down).collect();
         let is_silent = |id: &NodeId| self.report(*id, now).is_none_or(|said| said.installed != layout.epoch);
         let doubtful = &layout.ids().filter(is_silent).collect::<BTreeSet<_>>() | &down;
@@ -593,8 +595,7 @@ impl ChangePlanner {
         // former self can be removed in the same change.
         let too_early = |join: &Member| {
             let former = |m: &Member| !m.durable && m.id != join.id && m.address == join.address;
-            !layout.keeps_data()
-                && layout.members.iter().any(|m| former(m) && liveness(m.id) != Liveness::Down)
+            !layout.keeps_data && layout.members.iter().any(|m| former(m) && liveness(m.id) != Liveness::Down)
         };
         let is_new = |m: &Member| layout.member(m.id).is_none_or(|listed| listed.seat() != m.seat());
         let (joins, predecessors): (Vec<Member>, Vec<_>) = self
@@ -699,16 +700,14 @@ impl ChangePlanner {
         // A joining node has to say that it keeps no data either, even if it gets no segment.
         let unheard = |m: &&Member| {
             m.standing == Standing::Joining
-                && !layout.keeps_data()
+                && !layout.keeps_data
                 && !self.reports.contains_key(&m.id)
                 && !planted(Mutant::JoinerNotHeard)
         };
         let unheard = layout.members.iter().filter(unheard).map(|m| m.id);
         let checkers = copies::checkers(layout, &Census::new(layout, liveness, self.vitals.clone()));
-        // Older programs offer nothing unless they leave.
         let surplus = layout.members.iter().filter(|m| m.standing == Standing::Staying).map(|m| m.id);
-        let is_recent = |id: &NodeId| self.vitals.get(id).is_some_and(|it| !it.is_older);
-        let surplus = surplus.filter(|id| is_recent(id) && layout.offers_any(*id));
+        let surplus = surplus.filter(|id| self.vitals.contains_key(id) && layout.offers_any(*id));
         let missing: BTreeSet<NodeId> = pullers
             .union(&checkers)
             .copied()

@@ -1,7 +1,7 @@
 //! Rings that only divide work among their members, and keep no data.
 //!
 //! Members die for good at any moment, also the only owner of a segment, and no operator helps. In some runs, members
-//! that keep data or run an older program come and go. These rules hold, the first two in every run of the simulator:
+//! that keep data come and go. These rules hold, the first two in every run of the simulator:
 //!
 //! 1. A layout says that the ring keeps no data only if that is true of all members, except those that are joining in a
 //!    Dual.
@@ -25,8 +25,6 @@ use thrifty_core::ring::node::NodeId;
 pub(crate) enum Host {
     KeepsData,
     KeepsNoData,
-    /// It runs a program that says nothing, and that drops from layouts what the others have said.
-    Older,
 }
 
 impl Plan {
@@ -43,14 +41,6 @@ impl Plan {
     fn may_have_data(&self) -> bool {
         self.hosts != [Host::KeepsNoData]
     }
-
-    /// What a node keeps of a layout that it receives.
-    pub(crate) fn as_read_by(&self, id: NodeId, layout: Arc<Layout>) -> Arc<Layout> {
-        match self.host(id) {
-            Host::Older => Arc::new(Layout::clone(&layout).keeping_data(true)),
-            Host::KeepsData | Host::KeepsNoData => layout,
-        }
-    }
 }
 
 /// Checks the first two rules for a new layout.
@@ -58,14 +48,14 @@ pub(crate) fn check_layout(layout: &Layout, env: &mut Env) {
     let epoch = layout.epoch;
     let counts = |member: &&Member| layout.phase != Phase::Dual || member.standing != Standing::Joining;
     let mut members = layout.members.iter().filter(counts).map(|member| member.id);
-    if !layout.keeps_data()
+    if !layout.keeps_data
         && let Some(id) = members.find(|id| env.plan.host(*id) != Host::KeepsNoData)
     {
         env.checker
             .fail(format!("epoch {epoch} says that the ring keeps no data, but {id:?} has not said so"));
     }
     let Some(before) = env.checker.before(layout).cloned() else { return };
-    let gets_data = !before.keeps_data() && layout.keeps_data() && layout.phase == Phase::Dual;
+    let gets_data = !before.keeps_data && layout.keeps_data && layout.phase == Phase::Dual;
     if gets_data {
         env.count(Kind::DataAgain);
     } else if (before.phase, layout.phase) != (Phase::ReadNew, Phase::Stable) {
@@ -96,7 +86,7 @@ impl Cluster {
         // The first ring begins as if it had just been upgraded. A survivor must have learned that it keeps no data.
         let others = self.seats.iter().filter_map(|seat| seat.process.as_ref()).filter(|p| p.index != victim);
         let mut members = others.filter(|process| process.disk.settled);
-        let knows = members.any(|process| !process.layout().keeps_data()) || self.env.plan.may_have_data();
+        let knows = members.any(|process| !process.layout().keeps_data) || self.env.plan.may_have_data();
         knows && layout.has_majority(|id| index_of(id) != victim && !self.is_lost(id))
     }
 
@@ -108,9 +98,8 @@ impl Cluster {
         }
         let layouts = self.seats.iter().filter_map(|seat| seat.process.as_ref().map(Process::layout));
         let Some(layout) = layouts.max_by_key(|layout| layout.epoch) else { return false };
-        // A member may have got its copy of this layout from an older program.
         let mut members = layout.ids().filter_map(|id| self.seats[index_of(id)].process.as_ref());
-        let says_so = |copy: Arc<Layout>| copy.epoch == layout.epoch && copy.keeps_data();
+        let says_so = |copy: Arc<Layout>| copy.epoch == layout.epoch && copy.keeps_data;
         let has_data = self.env.plan.may_have_data() && members.any(|member| says_so(member.layout()));
         !layout.has_majority(|id| !self.is_lost(id)) || has_data && layout.ids().any(|id| self.is_lost(id))
     }

@@ -11,7 +11,7 @@ use std::io::IsTerminal;
 use std::net::SocketAddr;
 use thrifty_client::client::{ScanOptions, Scanned};
 use thrifty_core::ring::layout::{Layout, Phase};
-use thrifty_report::doctor::{SURVIVES_ZONE, UNFINISHED, optional_tls, shortage, zone_problems};
+use thrifty_report::doctor::{SURVIVES_ZONE, optional_tls, shortage, zone_problems};
 use thrifty_report::json::{self as told, from_median, id, phase, redundancy, state};
 use thrifty_wire::convert;
 use thrifty_wire::location::{NodeStatus, StatusResponse};
@@ -65,9 +65,6 @@ impl Status {
                 "this ring is NOT ENCRYPTED: anyone who can reach a node can read and change everything",
             );
         }
-        if layout.lacks_transactions() {
-            notice(TOOL, UNFINISHED);
-        }
         match self.json {
             true => cli::print(told::status(&status, &layout))?,
             false => cli::print(report(&status, &layout))?,
@@ -89,7 +86,7 @@ impl Status {
         }
         match redundancy(&status, &layout).without_quorum {
             0 => Ok(()),
-            _ if !layout.keeps_data() => Err(Failure::new(
+            _ if !layout.keeps_data => Err(Failure::new(
                 Exit::Unavailable,
                 "owners of some segments are down: others take over if a majority of the members is up",
             )),
