@@ -137,6 +137,21 @@ fn ring_of_version_0_7_0_comes_back_and_takes_its_backup() {
     comes_back_and_takes_its_backup("../released/0.7.0/ring.tgz");
 }
 
+/// These directories have format 1. That version had no commands of Redis, so its ring has no structures.
+#[test]
+#[ignore = "gate"]
+fn ring_of_version_0_1_0_comes_back_and_takes_its_backup() {
+    let rig = Rig::new();
+    let (ports, _nodes) = recorded_ring(&rig, "../released/0.1.0/ring.tgz");
+    let tool = |arguments: &[&str]| rig.tool("storectl", &[&["--peer", &ports[0]], arguments].concat()).ok();
+    let exported = std::fs::read_to_string(rig.data("earlier-ring/export.jsonl")).unwrap();
+    let recorded = BTreeSet::from_iter(exported.lines());
+    assert_eq!(BTreeSet::from_iter(tool(&["export"]).lines()), recorded);
+    has_recorded_keys(&rig, &ports);
+    tool(&["restore", "--exactly", "earlier-ring/backup"]);
+    assert_eq!(BTreeSet::from_iter(tool(&["export"]).lines()), recorded);
+}
+
 fn comes_back_and_takes_its_backup(archive: &str) {
     let rig = Rig::new();
     let (ports, nodes) = recorded_ring(&rig, archive);
