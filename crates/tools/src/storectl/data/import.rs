@@ -16,6 +16,7 @@ mod lines;
 mod offsets;
 mod sending;
 mod surplus;
+mod text;
 
 use super::note::{self, START_AGAIN};
 use crate::cli::options::{Care, Level};

@@ -1,12 +1,11 @@
 //! Reads lines of JSON, as `storectl export` writes them.
 
 use super::chunks::{CHUNK_BYTES, Chunks};
-use super::offsets::{self, FileEncoding};
+use super::text;
 use crate::cli::{Exit, Failure};
 use crate::storectl::data::line::{self, Line};
 use std::io::{self, BufRead, BufReader, Read};
 use thrifty_core::record::MAX_VALUE_BYTES;
-use thrifty_wire::text::decode;
 
 /// The longest line, in bytes: enough for a value of 1 MiB in which every byte is escaped, and a key.
 pub(super) const MAX_LINE_BYTES: u64 = 8 << 20;
@@ -16,11 +15,10 @@ const FORMAT_HINT: &str = "The input has to be uncompressed UTF-8 with a JSON ob
                            Consul or Redis, use --from";
 
 /// Adds all lines of an input. `versions` says whether each needs a version.
-pub(super) fn read(mut input: impl Read, versions: bool, chunks: &mut Chunks) -> Result<(), Failure> {
+pub(super) fn read(input: impl Read, versions: bool, chunks: &mut Chunks) -> Result<(), Failure> {
     let unreadable = |number, error| Failure::new(Exit::Usage, format!("can't read line {number}: {error}"));
-    let head = offsets::head(&mut input).map_err(|error| unreadable(chunks.end().lines + 1, error))?;
-    let encoding = FileEncoding::of(&head);
-    let decoded = decode::reader(head.as_slice().chain(input));
+    let decoded = text::open(input).map_err(|error| unreadable(chunks.end().lines + 1, error))?;
+    let encoding = decoded.encoding;
     let mut input = BufReader::with_capacity(CHUNK_BYTES as usize, decoded);
     let mut text = Vec::new();
     loop {
@@ -91,6 +89,7 @@ mod tests {
     use super::*;
     use crate::storectl::data::import::chunks::tests::collect;
     use crate::storectl::data::import::chunks::{Chunk, LinePosition};
+    use crate::storectl::data::import::offsets;
 
     /// The chunks of this text.
     fn chunks(text: &[u8], from: LinePosition, keep_going: bool) -> Vec<Chunk> {

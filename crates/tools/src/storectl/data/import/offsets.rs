@@ -22,6 +22,10 @@ impl FileEncoding {
         FileEncoding { encoding, mark_bytes }
     }
 
+    pub(super) fn is_utf_8(self) -> bool {
+        self.encoding == UTF_8
+    }
+
     /// The offset of the first line.
     pub(super) fn start(self) -> u64 {
         self.mark_bytes as u64
@@ -29,7 +33,7 @@ impl FileEncoding {
 
     /// How many bytes a piece of the decoded text has in the file. The piece may end inside a character.
     pub(super) fn stored_bytes(self, text: &[u8]) -> u64 {
-        if self.encoding == UTF_8 {
+        if self.is_utf_8() {
             return text.len() as u64;
         }
         // The first byte of a character in UTF-8 shows whether UTF-16 needs a surrogate pair for it.

@@ -8,9 +8,9 @@ pub(super) use redis::Certificates;
 
 use super::chunks::{Chunks, Unit};
 use super::surplus::SourceKeys;
+use super::text;
 use crate::cli::{Exit, Failure};
 use std::io::Read;
-use thrifty_wire::text::decode;
 
 /// Where the keys come from, if not from lines of JSON.
 #[derive(Clone, Debug)]
@@ -53,12 +53,12 @@ impl Origin {
         exactly: bool,
         chunks: &mut Chunks,
     ) -> Result<(), Failure> {
-        let input = decode::reader(input);
+        let text = || text::open(input).map_err(|error| wrong(format!("can't read the input: {error}")));
         match self {
             Origin::Redis(url) => redis::read(url, certificates, exactly, chunks),
-            Origin::Etcd => exports::etcd(input, chunks),
-            Origin::Consul => exports::consul(input, chunks),
-            Origin::Csv => csv::read(input, chunks),
+            Origin::Etcd => exports::etcd(text()?, chunks),
+            Origin::Consul => exports::consul(text()?, chunks),
+            Origin::Csv => csv::read(text()?, chunks),
         }
     }
 }
