@@ -19,11 +19,11 @@ import * as requests from "./requests";
 import { got, written } from "./results";
 import { Attempts, send } from "./ring/attempts";
 import type { Ring } from "./ring/ring";
-import { watch } from "./streams";
 import { clearTimeout, performance, setTimeout, sleep } from "./timers";
 import type { Bytes, Found, Lock, LockHolder, ValueOptions, Version, Written } from "./types";
 import * as pb from "./wire/protocol";
 import { NotYetError, UnmetError } from "./wire/status";
+import { tooOld } from "./wire/tooOld";
 
 /** Only those who list or break locks look at it: any value that expires excludes other holders. */
 const CONTENT_TYPE = "application/vnd.thrifty.lock";
@@ -46,9 +46,6 @@ const RETRY_AFTER = 1 / 20;
 /** The most writes to take or release a lock, if their outcome is unknown. On a full ring, all of them may fail. */
 const MAX_WRITES = 3;
 
-/** The pause after a failure, and between attempts to take a lock whose key can't be watched. */
-export const POLL_MS = 100;
-
 /** How much longer than the client's timeout a put may take that waits for its turn. */
 const WAIT_MS = 2000;
 
@@ -70,8 +67,8 @@ export class Waiter {
   ticket: string | undefined;
   /** Whether it has found the lock held. */
   isWaiting = false;
-  /** Whether the key's coordinator seems to have a queue. Nodes up to version 0.6.0 have none. */
-  hasQueue = true;
+  /** Whether its last put has failed without a ticket, and so has not waited. */
+  mustPause = false;
   /** The values of its puts that may have taken effect. */
   inDoubt: Buffer[] = [];
 
@@ -149,24 +146,21 @@ async function sendPut(ring: Ring, put: pb.Request<"put">, waiter: Waiter | unde
     return await node.putInTurn({ ...put, waitMs, ticket }, timeoutMs + Math.min(timeoutMs, WAIT_MS), signal);
   } catch (error) {
     if (error instanceof NotYetError && error.neverExpires) throw noLock(put.key);
-    if (error instanceof NotYetError) waiter.ticket = error.ticket;
-    if (error instanceof ConditionNotMetError) waiter.hasQueue = error instanceof NotYetError;
+    if (error instanceof NotYetError) {
+      waiter.ticket = error.ticket;
+      waiter.mustPause = false;
+    } else if (error instanceof ConditionNotMetError) {
+      waiter.mustPause = true;
+      await requireQueue(ring, put.key);
+    }
     throw error;
   }
 }
 
-/** Waits until it is worth trying to take a lock again, or until the signal aborts. */
-export async function released(ring: Ring, key: Buffer, signal?: AbortSignal): Promise<void> {
-  let isHeld = false;
-  try {
-    for await (const event of watch(ring, { key, keysOnly: true, marker: "" }, signal)) {
-      if (event.type === "reset") isHeld = false;
-      else if (event.type === "put" && event.expiresAtMs !== undefined) isHeld = true;
-      else if (event.type !== "synced" || !isHeld) return;
-    }
-  } catch {
-    await sleep(POLL_MS);
-  }
+/** Throws if the key's coordinator is too old to keep a queue. A newer one rarely answers without a ticket, too. */
+async function requireQueue(ring: Ring, key: Buffer): Promise<void> {
+  const { get } = await send(ring, { ...requests.get(key), countWaiters: true }, { isOfLock: true });
+  if (get && get.waiters === undefined) throw tooOld();
 }
 
 export async function holder(ring: Ring, key: Buffer): Promise<LockHolder | undefined> {

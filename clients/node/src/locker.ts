@@ -1,20 +1,20 @@
 // The locks that one client holds or waits for.
 //
 // Each caller makes its first attempt at once, so that it learns of errors. If the lock is held, it waits in the queue
-// of the key's coordinator. If that has none, the callers of this client take turns to watch the key.
+// of the key's coordinator.
 //
 // A semaphore consists of the locks `KEY`, `KEY#2`, `KEY#3` and so on. Its waiters queue for the lock `KEY#queue`, so
 // only the first of them waits for those.
 
 import { setMaxListeners } from "node:events";
 import { UnavailableError } from "./errors";
-import { type Claim, type HeldLock, holder, POLL_MS, released, take, Waiter } from "./lock";
+import { type Claim, type HeldLock, holder, take, Waiter } from "./lock";
 import type { Ring } from "./ring/ring";
-import { clearTimeout, setTimeout, sleep } from "./timers";
+import { sleep } from "./timers";
 import type { Lock } from "./types";
 
-/** How long a waiter watches a lock before it asks again. Its coordinator may have a queue by then. */
-const LONGEST_WATCH_MS = 5000;
+/** The pause after a failure, and after an answer that the lock is held which has no ticket. */
+const POLL_MS = 100;
 
 /** The longest `ttlMs` of the lock for which the waiters of a semaphore queue. A dead one blocks them so long. */
 const QUEUE_TTL_MS = 5000;
@@ -24,8 +24,6 @@ export class Locker {
   readonly #closing = new AbortController();
   /** The attempts that are in progress, or whose lock is not yet released. They never reject. */
   readonly #attempts = new Set<Promise<Lock | undefined>>();
-  /** The functions that wake the callers which take turns to watch a key, in order, by key in hex. */
-  readonly #queues = new Map<string, Set<() => void>>();
 
   constructor(ring: Ring) {
     this.#ring = ring;
@@ -81,12 +79,12 @@ export class Locker {
 
   async #wait(claim: Claim, waiter: Waiter): Promise<Lock> {
     const { signal } = waiter;
-    const attempt = () => this.#attempt(claim, waiter);
     for (; ; waiter.isWaiting = true) {
       signal.throwIfAborted();
       try {
-        const lock = await (waiter.hasQueue ? attempt() : this.#afterWatching(claim.key, signal, attempt));
+        const lock = await this.#attempt(claim, waiter);
         if (lock) return await unlessAborted(lock, signal);
+        if (waiter.mustPause) await sleep(POLL_MS);
       } catch (error) {
         signal.throwIfAborted();
         if (!(error instanceof UnavailableError && waiter.isWaiting)) throw error;
@@ -108,31 +106,6 @@ export class Locker {
       // The winner returns before the others have seen its abort.
       return Promise.race(claims.map(wait)).finally(() => race.abort());
     });
-  }
-
-  /** Calls `attempt` when all earlier callers have left the queue, and the key seems to be free. */
-  async #afterWatching<T>(key: Buffer, signal: AbortSignal, attempt: () => Promise<T>): Promise<T> {
-    const name = key.toString("hex");
-    const queue = this.#queues.get(name) ?? new Set();
-    let wake!: () => void;
-    const woken = new Promise<void>((resolve) => (wake = resolve));
-    this.#queues.set(name, queue.add(wake));
-    signal.addEventListener("abort", wake);
-    try {
-      if (queue.size > 1) await woken;
-      await withSignal([signal], async (watching) => {
-        const timer = setTimeout(() => watching.abort(), LONGEST_WATCH_MS);
-        await released(this.#ring, key, watching.signal).finally(() => clearTimeout(timer));
-      });
-      signal.throwIfAborted();
-      return await attempt();
-    } finally {
-      signal.removeEventListener("abort", wake);
-      queue.delete(wake);
-      const [wakeFirst] = queue;
-      if (wakeFirst) wakeFirst();
-      else this.#queues.delete(name);
-    }
   }
 }
 

@@ -1,13 +1,14 @@
 // Scans and watches. Each message says where another node can continue, so both survive the failure of their node.
 
 import { randomBytes } from "node:crypto";
-import { RefusedError, UnavailableError } from "./errors";
+import { UnavailableError } from "./errors";
 import { deleted, found, scanned } from "./results";
 import { Attempts } from "./ring/attempts";
 import type { Ring } from "./ring/ring";
 import { sleep } from "./timers";
 import type { Scanned, WatchEvent } from "./types";
 import * as pb from "./wire/protocol";
+import { tooOld } from "./wire/tooOld";
 
 /** The pause of a watch after no node could serve it for a whole timeout. */
 const INTERRUPTED_PAUSE_MS = 250;
@@ -22,7 +23,7 @@ export async function* scan(ring: Ring, request: pb.ScanRequest & { limit?: numb
     let hasAdvanced = false;
     try {
       for await (const { items, pageToken, ordered } of route.node.stream(pb.store.Scan, request)) {
-        if (request.order && !ordered) throw new RefusedError("a node can't list keys in order: upgrade all nodes");
+        if (request.order && !ordered) throw tooOld();
         for (const item of items) yield scanned(item);
         if (request.limit !== undefined) request.limit -= items.length;
         if (pageToken.length === 0 || request.limit === 0) return;

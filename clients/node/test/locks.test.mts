@@ -1,13 +1,12 @@
 import assert from "node:assert/strict";
 import { createRequire } from "node:module";
 import { test, type TestContext } from "node:test";
-import { OutcomeUnknownError, UnavailableError } from "thrifty-kv";
+import { ConditionNotMetError, OutcomeUnknownError, UnavailableError } from "thrifty-kv";
 import { behindRelay, range, Ring, until } from "./support.mjs";
 
 // The package doesn't export these modules.
 const require = createRequire(import.meta.url);
 const attempts = require("./node_modules/thrifty-kv/dist/ring/attempts.js");
-const streams = require("./node_modules/thrifty-kv/dist/streams.js");
 const { Node } = require("./node_modules/thrifty-kv/dist/ring/node.js");
 
 const ttlMs = 600_000;
@@ -47,22 +46,16 @@ test("locks", async (t) => {
     assert.equal(await client.get("second"), undefined);
   });
 
-  await t.test("waiters need no watches", async (t) => {
-    const watches = t.mock.method(streams, "watch").mock;
+  await t.test("many waiters of one client get their turns", async () => {
     await Promise.all(range(600, async () => (await client.lock("busy", { ttlMs })).release()));
-    assert.equal(watches.callCount(), 0);
   });
 
-  await t.test("without queues, watches grow linearly with the waiters", async (t) => {
-    const { send } = attempts;
-    // Nodes up to version 0.6.0 ignore these fields.
-    t.mock.method(attempts, "send", (ring: unknown, request: object, options: unknown) =>
-      send(ring, { ...request, waitMs: 0, wantsTicket: false }, options),
-    );
-    const watches = t.mock.method(streams, "watch").mock;
-    await Promise.all(range(30, async () => (await client.lock("busy", { ttlMs })).release()));
-    // Each first attempt may also overtake one waiter.
-    assert.ok(watches.callCount() > 0 && watches.callCount() <= 2 * 30);
+  await t.test("a waiter pauses after an answer without a ticket", async (t) => {
+    const noTicket = () => Promise.reject(new ConditionNotMetError("another client has used the ticket"));
+    const waits = t.mock.method(Node.prototype, "putInTurn", noTicket).mock;
+    await client.put("shared ticket", "holder", { ttlMs });
+    await assert.rejects(client.lock("shared ticket", { signal: AbortSignal.timeout(1000) }), { name: "TimeoutError" });
+    assert.ok(waits.callCount() <= 11);
   });
 
   await t.test("a signal and close end waits in the queue, and leave no lock behind", async (t) => {

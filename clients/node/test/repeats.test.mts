@@ -20,6 +20,7 @@ const timers = require("./node_modules/thrifty-kv/dist/timers.js");
 const { Attempts, isRepeatable, Liveness, outcomeOf, Windows } = rules;
 
 const HLC = (1_800_000_000_000n << 16n) + 0x8007n;
+const TOO_OLD = { name: "RefusedError", message: /upgrade the ring to 0.7.0 first/ };
 const LAYOUT = { kind: "KIND_STORE", ringId: Buffer.from("ring"), epoch: 5, segments: 1 };
 const WINDOW_UPDATE = Buffer.from("00000408000000000000000001", "hex");
 /** The frames of HTTP/2 that let a client send 16 MiB on each stream, and on the connection. */
@@ -237,18 +238,23 @@ class Mock {
 
 /** The owners of all keys in their order, and a client that has done one write. */
 async function mockRing(t: TestContext, { old = -1 } = {}) {
+  const { nodes, client } = await unusedMockRing(t);
+  if (old >= 0) nodes[old].takesWindows = false;
+  await client.increment("a");
+  return { nodes, client };
+}
+
+async function unusedMockRing(t: TestContext) {
   const members: object[] = [];
   const current = { stride: 3, owners: [0, 1, 2] };
   const layout = { ...LAYOUT, members, current };
   const nodes = range(3, () => new Mock());
   for (const [at, node] of nodes.entries()) {
-    node.takesWindows = at !== old;
     await node.start(t, layout);
-    members.push({ id: Buffer.from([at]), address: node.address, newestProtocol: 1 });
+    members.push({ id: Buffer.from([at]), address: node.address });
   }
   const client = new Client({ peers: nodes[0].address, timeoutMs: TIMEOUT_MS });
   t.after(() => client.close());
-  await client.increment("a");
   return { nodes, client };
 }
 
@@ -280,14 +286,28 @@ describe("the client", () => {
     assert.equal(window.epoch, "5");
   });
 
-  test("gives no window to a node without the header, and so repeats nothing", async (t) => {
+  test("refuses a ring of old nodes, and sends them no request", async (t) => {
+    const { nodes, client } = await unusedMockRing(t);
+    for (const node of nodes) node.takesWindows = false;
+    await assert.rejects(client.increment("a"), TOO_OLD);
+    assert.equal(nodes.flatMap((node) => node.requests).length, 0);
+  });
+
+  test("asks other members for the keys of an old node", async (t) => {
     const { nodes, client } = await mockRing(t, { old: 0 });
-    nodes[0].script = ["cut"];
-    await assert.rejects(client.increment("a"), OutcomeUnknownError);
-    assert.deepEqual(
-      nodes.map((node) => node.windows),
-      [[false, false], [], []],
-    );
+    await client.increment("a");
+    assert.deepEqual(nodes[0].requests, []);
+  });
+
+  test("does not wait for a lock at a node without queues", async (t) => {
+    const { nodes, client } = await mockRing(t);
+    nodes[0].script = [NOT_MET];
+    await assert.rejects(client.lock("a"), TOO_OLD);
+  });
+
+  test("refuses a scan if a node ignores its order", async (t) => {
+    const { client } = await mockRing(t);
+    await assert.rejects(collect(client.scan({ order: {} })), TOO_OLD);
   });
 
   test("sends no repeat to a node without the header", async (t) => {

@@ -287,13 +287,10 @@ test("a transaction whose answer is lost is not repeated", async (t) => {
   assert.equal((await client.get("counter"))?.text, "1");
 });
 
-test("a ring without transactions asks for an upgrade", () => {
+test("a node that does not know a condition asks for an upgrade", () => {
   const request = requests.transact([], [requests.put("a", "")]);
-  const old = { code: 3, message: "the request is empty; nothing was done" };
-  const unfinished = { code: 12, message: "run `storectl finish-upgrade`" };
-  for (const failure of [old, unfinished]) {
-    assert.match(String(ofFailure(request, failure)), /^RefusedError.*storectl finish-upgrade/);
-  }
+  const failure = { code: 3, message: "the kind of a condition (exists, version or value) is missing" };
+  assert.match(String(ofFailure(request, failure)), /^RefusedError.*upgrade the ring to 0.7.0 first/);
 });
 
 test("a transaction that only reads never has an unknown outcome", () => {

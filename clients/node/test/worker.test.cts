@@ -59,13 +59,12 @@ test("a worker does what that of the Rust core has done", () => {
 });
 
 test("a writer does what that of the Rust core has done", () => {
-  const writer = new Writer(1000);
+  const writer = new Writer();
   for (const line of readFileSync("writer_traces.txt", "utf8").trimEnd().split("\n")) {
     const [input = "", expected] = line.split(" => ");
     const [time, call] = input.split(" ");
     if (call === "begin") writer.begin();
     const then = call === "begin" ? "repeat" : writer.attempted(call, Number(time));
-    const shown = then === "dropNumber" ? `drop_number ${writer.earlierUntil}` : then;
-    assert.equal(`${shown}; ${writer.sequence ?? "none"}; ${writer.endsAt}`, expected, line);
+    assert.equal(`${then}; ${writer.sequence}`, expected, line);
   }
 });

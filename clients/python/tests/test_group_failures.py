@@ -5,7 +5,6 @@ import re
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -23,7 +22,6 @@ from thrifty._core import calls
 from thrifty._core.clock import now_ms
 from thrifty._core.group.worker import Send
 from thrifty._core.group.working import Working, _Call
-from thrifty._core.group.writer import Writer
 from thrifty._requests import DEFAULT_LEASE
 
 Start: TypeAlias = Callable[..., subprocess.Popen[str]]
@@ -199,24 +197,20 @@ def test_write_whose_answer_is_lost_takes_effect_once(ring: Ring, silent: str) -
     assert value(direct, "jobs/0/state") == b"newer"
 
 
-def test_write_at_an_old_node_is_repeated_and_returns_when_its_lost_attempt_is_too_late(
-    client: Client, key: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_write_is_repeated_with_its_number(client: Client, key: str, monkeypatch: pytest.MonkeyPatch) -> None:
     errors = [UnavailableError("no quorum"), OutcomeUnknownError("no answer")]
+    sequences = []
 
-    async def old_node(ring: Any, request: Any) -> Any:
-        if request.message.transact.conditions[0].HasField("number"):
-            raise InvalidError("the kind of a condition is missing")
+    async def failing(ring: Any, request: Any) -> Any:
+        sequences.append(request.message.transact.conditions[0].number.sequence)
         if errors:
             raise errors.pop()
         return await calls.call(ring, request)
 
     with client.election(key, name="a") as group:
-        monkeypatch.setattr("thrifty._core.group.writes.call", old_node)
-        group._working.kept()[0].writes._writer = Writer(1000)
-        began = time.monotonic()
+        monkeypatch.setattr("thrifty._core.group.writes.call", failing)
         group.shards[0].put("state", "saved")
-        assert time.monotonic() - began >= 1
+    assert sequences == [1, 1, 1]
     assert value(client, f"{key}/0/state") == b"saved"
 
 

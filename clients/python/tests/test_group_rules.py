@@ -62,16 +62,16 @@ def test_worker_does_what_that_of_the_rust_core_has_done() -> None:
 
 
 def test_writer_does_what_that_of_the_rust_core_has_done() -> None:
-    writer = Writer(1000)
+    writer = Writer()
     for line in (Path(__file__).parents[3] / "testdata/writer_traces.txt").read_text().splitlines():
         given, expected = line.split(" => ")
         time, call = given.split()
         then = "repeat"
         if call == "begin":
             writer.begin()
-        elif (then := writer.attempted(cast(Attempted, call), int(time))) == "drop_number":
-            then += f" {writer.earlier_until}"
-        assert f"{then}; {writer.sequence or 'none'}; {writer.ends_at}" == expected, line
+        else:
+            then = writer.attempted(cast(Attempted, call), int(time))
+        assert f"{then}; {writer.sequence}" == expected, line
 
 
 def test_table_follows_changes_and_earlier_tables_stay() -> None:

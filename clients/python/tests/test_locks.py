@@ -4,10 +4,10 @@ import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
-from rings import TIMEOUT, Ring, wait_until
+from rings import TIMEOUT, Ring, value, wait_until
 
 from thrifty import (
     AsyncClient,
@@ -20,7 +20,8 @@ from thrifty import (
     ThriftyError,
     UnavailableError,
 )
-from thrifty._core import calls, streams
+from thrifty._core import calls
+from thrifty._core.lease import POLL_INTERVAL
 from thrifty._core.waits import put_in_turn
 from thrifty._requests import Touch
 
@@ -39,30 +40,11 @@ def drop(monkeypatch: pytest.MonkeyPatch, kind: type, count: int) -> None:
 
 
 @pytest.fixture
-def watches(monkeypatch: pytest.MonkeyPatch) -> Mock:
-    """Counts the watches of waiters."""
-    spy = Mock(wraps=streams.watch)
-    monkeypatch.setattr("thrifty._core.lease.watch", spy)
-    return spy
-
-
-@pytest.fixture
 def waits(monkeypatch: pytest.MonkeyPatch) -> Mock:
     """Counts the puts that wait for their turn."""
     spy = Mock(wraps=put_in_turn)
     monkeypatch.setattr("thrifty._core.lease.put_in_turn", spy)
     return spy
-
-
-def without_queues(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The nodes ignore that a put may wait, like those up to version 0.6.0."""
-
-    async def call(ring: Any, request: Any, timeout: float | None = None) -> Any:
-        if isinstance(request, Put):
-            request.message.put.wait_ms, request.message.put.wants_ticket = 0, False
-        return await calls.call(ring, request, timeout)
-
-    monkeypatch.setattr("thrifty._core.lease.call", call)
 
 
 def take(client: Client, key: str, wait: float = TIMEOUT) -> None:
@@ -104,12 +86,8 @@ def test_release_is_repeated_a_few_times(
     assert bool(client.get(key)) == remains
 
 
-@pytest.mark.parametrize(("has_queues", "callers"), [(True, 600), (False, 30)])
-def test_waiters_need_watches_only_without_queues(
-    shared: Ring, key: str, watches: Mock, monkeypatch: pytest.MonkeyPatch, has_queues: bool, callers: int
-) -> None:
-    if not has_queues:
-        without_queues(monkeypatch)
+def test_many_waiters_of_one_client_get_their_turns(shared: Ring, client: Client, key: str) -> None:
+    callers = 600
 
     async def hold(client: AsyncClient) -> None:
         async with client.lock(key, ttl=3600):
@@ -120,8 +98,18 @@ def test_waiters_need_watches_only_without_queues(
             await asyncio.gather(*(hold(client) for _ in range(callers)))
 
     asyncio.run(main())
-    assert watches.called != has_queues
-    assert watches.call_count <= 2 * callers  # Each first attempt may also overtake one waiter.
+    assert value(client, key + "count") == str(callers).encode()
+
+
+def test_waiter_pauses_after_an_answer_without_a_ticket(
+    client: Client, key: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    no_ticket = AsyncMock(side_effect=ConditionNotMetError("another client has used the ticket"))
+    monkeypatch.setattr("thrifty._core.lease.put_in_turn", no_ticket)
+    client.put(key, "holder", ttl=3600)
+    with pytest.raises(ConditionNotMetError, match="is not free"):
+        take(client, key, wait=1)
+    assert no_ticket.call_count <= 1 + 1 / POLL_INTERVAL
 
 
 def test_close_releases_locks_and_ends_waits(shared: Ring, client: Client, key: str, waits: Mock) -> None:

@@ -12,13 +12,14 @@ from proxy import Proxy
 from rings import TIMEOUT, value, wait_until
 from test_repeat_rules import HLC, NOT_MET, OVERLOADED, REFUSED, UNKNOWN
 
-from thrifty import Client, ConditionNotMetError, ExhaustedError, OutcomeUnknownError, Put
+from thrifty import Client, ConditionNotMetError, ExhaustedError, Order, OutcomeUnknownError, Put, RefusedError
 from thrifty._core import thread
 from thrifty._core.clock import monotonic
 from thrifty.location.v1 import location_pb2 as location
 from thrifty.store.v1 import store_pb2 as pb
 
 LARGE = bytes(1 << 20)
+UPGRADE = "upgrade the ring to 0.7.0 first"
 
 
 class Mock:
@@ -125,13 +126,30 @@ def test_only_single_writes_after_the_first_get_windows(client: Client, nodes: l
     assert requests[1].window.epoch == 5
 
 
-def test_node_without_the_header_gets_no_window_so_nothing_is_repeated(client: Client, nodes: list[Mock]) -> None:
+def test_ring_of_old_nodes_is_refused_and_gets_no_request(client: Client, nodes: list[Mock]) -> None:
+    for node in nodes:
+        node.takes_windows = False
+    with pytest.raises(RefusedError, match=UPGRADE):
+        client.increment("a")
+    assert [node.requests for node in nodes] == [[], [], []]
+
+
+def test_other_members_serve_the_keys_of_an_old_node(client: Client, nodes: list[Mock]) -> None:
     nodes[0].takes_windows = False
     client.increment("a")
-    nodes[0].script = [cut]
-    with pytest.raises(OutcomeUnknownError):
-        client.increment("a")
-    assert [request.HasField("window") for node in nodes for request in node.requests] == [False, False]
+    client.increment("a")
+    assert nodes[0].requests == []
+
+
+def test_lock_does_not_wait_at_a_node_without_queues(client: Client, nodes: list[Mock]) -> None:
+    nodes[0].script = [lambda _: NOT_MET]
+    with pytest.raises(RefusedError, match=UPGRADE), client.lock("a"):
+        pass
+
+
+def test_scan_is_refused_if_a_node_ignores_its_order(client: Client) -> None:
+    with pytest.raises(RefusedError, match=UPGRADE):
+        list(client.scan(order=Order()))
 
 
 def test_repeat_passes_over_a_node_without_the_header(client: Client, nodes: list[Mock]) -> None:

@@ -75,17 +75,12 @@ def test_only_a_refusal_means_nothing_was_done(code: StatusCode, unknown: bool, 
     assert type(error_of(Transact([], [Get("a"), Put("a", "")]).message, failure)) is of_write
 
 
-@pytest.mark.parametrize(
-    ("code", "message"),
-    [
-        (StatusCode.INVALID_ARGUMENT, "the request is empty; nothing was done"),
-        (StatusCode.UNIMPLEMENTED, "run `storectl finish-upgrade`"),
-    ],
-)
-def test_ring_without_transactions_asks_for_an_upgrade(code: StatusCode, message: str) -> None:
-    error = error_of(Transact([], [Put("a", "")]).message, store.Failure(code=code.value[0], message=message))
+def test_node_that_does_not_know_a_condition_asks_for_an_upgrade() -> None:
+    message = "the kind of a condition (exists, version or value) is missing"
+    failure = store.Failure(code=StatusCode.INVALID_ARGUMENT.value[0], message=message)
+    error = error_of(Transact([], [Put("a", "")]).message, failure)
     assert isinstance(error, RefusedError)
-    assert "storectl finish-upgrade" in str(error)
+    assert "upgrade the ring to 0.7.0 first" in str(error)
 
 
 def test_marker_advances_with_the_last_event_of_a_message() -> None:

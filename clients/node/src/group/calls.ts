@@ -7,6 +7,7 @@ import type { Node } from "../ring/node";
 import type { Ring } from "../ring/ring";
 import { sleep } from "../timers";
 import { CallError } from "../wire/status";
+import { tooOld } from "../wire/tooOld";
 
 /** The pause after a final error, or a whole timeout without an answer. It is short beside the shortest lease. */
 const PAUSE_MS = 200;
@@ -70,6 +71,5 @@ export function withReason(error: Error, reason: string | undefined): Error {
 /** Makes the error final if the ring has no groups. */
 export function explained(error: unknown): unknown {
   if (!(error instanceof CallError) || error.status.code !== status.UNIMPLEMENTED) return error;
-  const advice = "upgrade all nodes, and then run `storectl finish-upgrade`";
-  return new RefusedError(error.status.details || `nothing was done, because a node is too old for groups: ${advice}`);
+  return error.status.details ? new RefusedError(error.status.details) : tooOld();
 }

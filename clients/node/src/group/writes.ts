@@ -3,7 +3,7 @@
 // A shard has one transaction in progress, because all of them lock the key of its claim. The writes that wait for it
 // share the next one. The `Writer` decides when a transaction is sent again, and when it ends.
 
-import { ExhaustedError, InvalidError, LockLostError, OutcomeUnknownError, UnavailableError } from "../errors";
+import { ExhaustedError, LockLostError, OutcomeUnknownError, UnavailableError } from "../errors";
 import { type Fence, transactUnder } from "../lock";
 import type { Ring } from "../ring/ring";
 import { sleep } from "../timers";
@@ -52,7 +52,7 @@ export class Transactions {
 export class Writes {
   readonly #ring: Ring;
   readonly #shard: Shard;
-  readonly #writer: Writer;
+  readonly #writer = new Writer();
   readonly #transactions: Transactions;
   readonly #waiting: Waiting[] = [];
   #isSending = false;
@@ -60,7 +60,6 @@ export class Writes {
   constructor(ring: Ring, shard: Shard, transactions: Transactions) {
     this.#ring = ring;
     this.#shard = shard;
-    this.#writer = new Writer(ring.settings.timeoutMs);
     this.#transactions = transactions;
   }
 
@@ -99,31 +98,23 @@ export class Writes {
   }
 
   async #send(writes: pb.Operation[]): Promise<pb.TransactResult[]> {
-    const writer = this.#writer;
     let unknown: unknown;
-    writer.begin();
-    try {
-      for (;;) {
-        try {
-          const results = await this.#transactions.run(() => transactUnder(this.#ring, [this.#fence()], [], writes));
-          writer.attempted("done", clock.now());
-          return results;
-        } catch (error) {
-          if (error instanceof OutcomeUnknownError) unknown = error;
-          const then = writer.attempted(failure(error), clock.now());
-          if (then === "end") throw unknown ?? error;
-          await (then === "repeat" ? sleep(PAUSE_MS * (0.5 + Math.random())) : waitUntil(writer.earlierUntil));
-        }
+    this.#writer.begin();
+    for (;;) {
+      try {
+        return await this.#transactions.run(() => transactUnder(this.#ring, [this.#fence()], [], writes));
+      } catch (error) {
+        if (error instanceof OutcomeUnknownError) unknown = error;
+        if (this.#writer.attempted(failure(error), clock.now()) === "end") throw unknown ?? error;
       }
-    } finally {
-      await waitUntil(writer.endsAt);
+      await sleep(PAUSE_MS * (0.5 + Math.random()));
     }
   }
 
   /** The shard, with the number of the next attempt in its condition. */
   #fence(): Fence {
-    const [shard, sequence] = [this.#shard, this.#writer.sequence];
-    if (sequence === undefined) return shard;
+    const shard = this.#shard;
+    const { sequence } = this.#writer;
     const condition = { key: shard.condition.key, number: { token: pb.long(shard.token), sequence } };
     return { condition, checkHeld: () => shard.checkHeld(), lose: () => shard.lose() };
   }
@@ -134,10 +125,5 @@ function failure(error: unknown): Attempted {
   if (error instanceof OverloadError) return "unavailable";
   if (error instanceof ExhaustedError) return "exhausted";
   if (error instanceof UnavailableError) return "unavailable";
-  return error instanceof InvalidError ? "invalid" : "refused";
-}
-
-async function waitUntil(moment: number): Promise<void> {
-  const leftMs = moment - clock.now();
-  if (leftMs > 0) await sleep(leftMs);
+  return "refused";
 }

@@ -6,6 +6,7 @@ import * as clock from "../wire/clock";
 import * as pb from "../wire/protocol";
 import { isRepeatable } from "../wire/repeats";
 import { OverloadError } from "../wire/status";
+import { OldNodeError, tooOld } from "../wire/tooOld";
 import { Exchange, type Plan, WindowRefusedError } from "./exchange";
 import type { Node } from "./node";
 import type { Ring, Route } from "./ring";
@@ -41,14 +42,19 @@ export interface AttemptOptions {
 export async function send(ring: Ring, request: pb.Request, options?: AttemptOptions): Promise<pb.Response> {
   const attempts = new Attempts(ring, request.key, options);
   let wantsWindow = (options?.mayRepeat ?? true) && isRepeatable(request);
+  let oldNodes: Set<string> | undefined;
   for (;;) {
     const route = await attempts.next();
     try {
-      if ("condition" in request && request.condition) ring.requireConditions();
       return await new Exchange(ring, request, attempts).run(route, wantsWindow);
     } catch (error) {
       // A full ring stays full. But a read's answer may only have been larger than the pipeline expected.
       if (error instanceof ExhaustedError && !(error instanceof OverloadError || pb.isRead(request))) throw error;
+      if (error instanceof OldNodeError) {
+        oldNodes ??= new Set();
+        oldNodes.add(error.address);
+        if (ring.hasOnly(oldNodes)) throw tooOld(error.address);
+      }
       if (error instanceof WindowRefusedError) {
         wantsWindow = false;
         attempts.again();

@@ -26,9 +26,6 @@ const RECONNECT_MS = 100;
 /** The most nodes whose failures an error message lists. */
 const MAX_REASONS = 3;
 
-/** The first version of the protocol between nodes that has conditional writes. */
-const CONDITIONAL_WRITES = 1;
-
 export interface Route {
   node: Node;
   pipeline: Pipeline;
@@ -113,10 +110,9 @@ export class Ring {
     void this.#refresh(pipeline.connection).then(() => (this.#isRefreshing = false));
   }
 
-  /** Throws if a member is so old that it would ignore the condition of a write. */
-  requireConditions(): void {
-    const old = this.#layout?.members.find((member) => member.newestProtocol < CONDITIONAL_WRITES);
-    if (old) throw new UnavailableError(`conditional writes need a newer version of thrifty: upgrade ${old.address}`);
+  /** Whether each member has one of these addresses. */
+  hasOnly(addresses: Set<string>): boolean {
+    return this.#layout?.members.every(({ address }) => addresses.has(address)) ?? false;
   }
 
   #best(key: Uint8Array, accepts: (node: Node) => boolean, connecting: { eager: boolean }): Route | undefined {

@@ -19,6 +19,7 @@ import type { Connection } from "./connection";
 import * as pb from "./protocol";
 import { Liveness, TICK_MS, type Window, type Windows, WINDOWS_HEADER } from "./repeats";
 import { ofFailure, unanswered } from "./status";
+import { OldNodeError } from "./tooOld";
 
 /** The most requests that wait to be sent. */
 const MAX_QUEUED = 100_000;
@@ -128,7 +129,8 @@ interface Stream {
   readonly call: ReturnType<Connection["pipeline"]>;
   /** Its age by the node's clock, and when that reading arrived. Set once the node has accepted the stream. */
   age?: Age;
-  takesWindows?: boolean;
+  /** Whether its node is. Such a stream carries no request. */
+  isTooOld?: boolean;
   /** Counted only behind nginx. */
   writtenBytes?: number;
   /** How many of its requests wait for their answers. */
@@ -199,7 +201,7 @@ export class Pipeline {
     const stream: Stream = (this.#stream = { call: this.connection.pipeline(), waiting: 0 });
     stream.call.on("metadata", (metadata) => {
       stream.age = { us: 0, heardAt: performance.now() };
-      stream.takesWindows = metadata.get(WINDOWS_HEADER).length > 0;
+      stream.isTooOld = metadata.get(WINDOWS_HEADER).length === 0;
       if (NGINX.test(String(metadata.get("server")))) stream.writtenBytes = 0;
       this.#flushSoon();
     });
@@ -253,8 +255,8 @@ export class Pipeline {
       if (isFull) break;
       taken++;
       if (!attempt.isOpen || this.#rejectIfLate(attempt, now)) continue;
-      if (attempt.repeats && !stream.takesWindows) {
-        attempt.reject(new UnavailableError(`${this.connection.address} would carry out a repeat a second time`));
+      if (stream.isTooOld) {
+        attempt.reject(new OldNodeError(this.connection.address));
         continue;
       }
       schedule.deadline = this.#deadline(attempt);
@@ -267,7 +269,7 @@ export class Pipeline {
       const time = performance.now();
       const deadlineUs = age.us + Math.floor((time - age.heardAt + timeoutMs) * CLOCK_RATE * 1000);
       // nginx would cut the stream of each repeat of a request that is too large for it.
-      const mayGetWindow = stream.takesWindows && (stream.writtenBytes ?? 0) <= NGINX_STREAM_BYTES;
+      const mayGetWindow = (stream.writtenBytes ?? 0) <= NGINX_STREAM_BYTES;
       const windows = mayGetWindow ? attempt.windows : undefined;
       attempt.window = attempt.repeats ?? windows?.create(randomId(), time, uploadBytes(request), timeoutMs);
       requests.push({ number, timeoutMs, deadlineUs, window: windowOf(attempt), [request.kind]: bodyOf(attempt) });

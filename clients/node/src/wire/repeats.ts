@@ -9,7 +9,7 @@
 import { status } from "@grpc/grpc-js";
 import type * as pb from "./protocol";
 
-/** The response header of a stream whose node knows windows. Other nodes would carry out a repeat a second time. */
+/** The response header of a node that knows windows. Other nodes would carry out a repeat twice, and get nothing. */
 export const WINDOWS_HEADER = "thrifty-windows";
 
 /** How far a window reaches to each side of the estimated time of the ring. */
@@ -24,7 +24,7 @@ const UPLOAD_BYTES_PER_MS = 125;
 /** The bits of a stamp below its milliseconds. */
 const COUNTER_BITS = 16n;
 
-/** How long writes get no window after one was refused. Otherwise a ring with an old node would get many twice. */
+/** How long writes get no window after one was refused. Otherwise the client might send many of them twice. */
 const REFUSED_PAUSE_MS = 1000;
 
 /**

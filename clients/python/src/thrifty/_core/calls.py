@@ -11,6 +11,7 @@ from .pipeline import BacklogError, OverloadError
 from .repeats import is_repeatable
 from .retries import LONGEST_PAUSE, OVERLOAD_SHARE, Retries
 from .ring import Ring
+from .too_old import OldNodeError, too_old
 
 # The most requests of a client in progress. More of them would only make all of them late.
 MAX_CALLS = 8192
@@ -35,6 +36,7 @@ async def call(ring: Ring, request: Request[T], timeout: float | None = None, *,
 
 async def _call_with_retries(ring: Ring, request: Request[T], timeout: float, wants_window: bool) -> T:
     retries = Retries(timeout)
+    old_nodes: set[str] = set()
     while True:
         owners = ring.view.owners(request.key)
         node = await ring.choose(owners, retries.tried, retries.deadline)
@@ -45,6 +47,13 @@ async def _call_with_retries(ring: Ring, request: Request[T], timeout: float, wa
             return request.result(await Exchange(ring, request.message, owners, retries).run(node, wants_window))
         except WindowRefusedError:
             wants_window = False
+        except OldNodeError as error:
+            old_nodes.add(error.address)
+            if old_nodes.issuperset(ring.view.addresses):
+                raise too_old(error.address) from None
+            retries.failed_at(node.address)
+            if not await retries.pause():
+                raise
         except BacklogError:
             raise
         except OverloadError:
