@@ -36,6 +36,7 @@ mod multicall;
 mod names;
 mod new_address;
 mod no_quorum;
+mod old_nodes;
 mod other_ring;
 mod pauses;
 mod pipeline;

@@ -392,10 +392,6 @@ mutants! {
         LowerNumberCommits,
         /// A transaction that has failed leaves its number to the next one.
         NumberUsedAgain,
-        /// A transaction without a number ends while one of its attempts may still take effect.
-        UnnumberedEndsEarly,
-        /// A transaction without a number is sent while an earlier one may still take effect.
-        UnnumberedOvertakes,
         /// The removal of a group leaves the numbers of its shards.
         RemovalKeepsNumbers,
     }

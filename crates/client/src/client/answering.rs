@@ -60,21 +60,21 @@ impl Client {
     }
 
     /// Makes a call at the first node that answers. It goes to another one only if no node of the ring has got it, or
-    /// if the node is too old to know it.
+    /// if the node doesn't know the call.
     #[doc(hidden)]
     pub async fn ask_any<T, F>(&self, mut call: impl FnMut(Address) -> F) -> Result<T, Status>
     where
         F: Future<Output = Result<T, Status>>,
     {
-        let (mut nodes, mut too_old) = (self.answering(self.addresses()), None);
+        let (mut nodes, mut unimplemented) = (self.answering(self.addresses()), None);
         loop {
             let address = match nodes.next().await {
                 Ok(address) => address,
-                Err(none) => return Err(too_old.unwrap_or(none)),
+                Err(none) => return Err(unimplemented.unwrap_or(none)),
             };
             match call(address).await {
                 Err(status) if status::never_sent(&status) || status::is_other_ring(&status) => {}
-                Err(status) if status.code() == tonic::Code::Unimplemented => too_old = Some(status),
+                Err(status) if status.code() == tonic::Code::Unimplemented => unimplemented = Some(status),
                 answered => return answered,
             }
         }

@@ -4,6 +4,7 @@ use super::Client;
 use super::connection::{Attempt, Connection, wrong_answer};
 use super::find::unusable;
 use super::routes::{Node, SLOW_MS};
+use super::too_old;
 use prost::Message;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,7 +13,6 @@ use std::time::Duration;
 use thrifty_core::record::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use thrifty_core::repeat::after_upload;
 use thrifty_core::ring::node::Address;
-use thrifty_core::ring::protocol::CONDITIONAL_WRITES;
 use thrifty_wire::pipe::{FRAME_BYTES, SMALL};
 use thrifty_wire::status::never_sent;
 use thrifty_wire::store::{
@@ -67,6 +67,8 @@ pub(super) enum Next {
     Again,
     /// Try another node at once, because only this node failed.
     Another,
+    /// Try another node at once, because this one is too old. Give up if all members are.
+    Newer,
     /// Try another node after a pause, because the ring can't carry out the request now.
     Later,
 }
@@ -175,7 +177,7 @@ pub(super) trait Routed: Message + Clone {
     /// answer.
     fn coordinate_here(&mut self);
 
-    /// Whether only a node that knows conditional writes can carry out the request.
+    /// Whether it is a write whose effect depends on the present value.
     fn is_conditional(&self) -> bool;
 
     /// Whether a node usually answers at once, so that a long wait is a sign that it hangs.
@@ -366,9 +368,6 @@ impl Client {
         let timeout = self.config.timeout
             + if message.waits() { self.config.timeout.min(WAIT) } else { Duration::ZERO };
         let deadline = Instant::now() + timeout;
-        if message.is_conditional() {
-            self.all_know_conditions(deadline).await?;
-        }
         let mut first = match self.config.any_node {
             true => self.ring.any(self.turn.fetch_add(1, Ordering::Relaxed)),
             false => self.ring.coordinator(key),
@@ -404,7 +403,15 @@ impl Client {
         let mut tried = vec![first.address.clone()];
         let mut backoff = Backoff::default();
         let mut next = last.next;
+        let mut old_nodes = Vec::new();
         loop {
+            if next == Next::Newer {
+                let address = tried.last().expect("a node has failed");
+                old_nodes.push(address.clone());
+                if self.layout().members.iter().all(|member| old_nodes.contains(&member.address)) {
+                    return Err(Status::failed_precondition(too_old::message(address)));
+                }
+            }
             let least = least_time(&last.status, self.config.timeout);
             if next == Next::Again {
                 tried.pop();
@@ -574,8 +581,9 @@ impl Client {
                 Ok(answer)
             }
             Err(status) if status::not_understood(&status) => {
-                let status = status::unavailable(format!("{} can't repeat writes", node.address));
-                Err(Failure { status, next: Next::Again, silent: false, is_unsent: true })
+                self.ring.failed(node, &status);
+                let status = status::unavailable(too_old::message(&node.address));
+                Err(Failure { status, next: Next::Newer, silent: false, is_unsent: true })
             }
             Err(status) => {
                 self.ring.failed(node, &status);
@@ -586,20 +594,6 @@ impl Client {
                 }
                 Err(Failure { status, next, silent, is_unsent: false })
             }
-        }
-    }
-
-    /// Fails if the ring has nodes that don't know conditional writes yet.
-    async fn all_know_conditions(&self, deadline: Instant) -> Result<(), Status> {
-        if self.layout().speaks(CONDITIONAL_WRITES) {
-            return Ok(());
-        }
-        // The nodes may have been upgraded since this client fetched the layout.
-        self.refreshed(deadline).await;
-        let layout = self.layout();
-        match layout.speaks(CONDITIONAL_WRITES) {
-            true => Ok(()),
-            false => Err(status::unavailable(status::too_old(&layout))),
         }
     }
 

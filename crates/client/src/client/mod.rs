@@ -47,6 +47,7 @@ mod replacement;
 mod routes;
 mod scan;
 mod shun;
+mod too_old;
 mod transact;
 mod transaction;
 mod watch;

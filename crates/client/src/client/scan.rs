@@ -2,6 +2,7 @@
 
 use super::calls::{explained, made_here, unsent};
 use super::routes::Node;
+use super::too_old;
 use super::{Client, ClientError, Order, achieved, store};
 use bytes::Bytes;
 use std::collections::VecDeque;
@@ -15,7 +16,6 @@ use thrifty_wire::channel::{self, within};
 use thrifty_wire::convert::{self, Cursor};
 use thrifty_wire::progress::Received;
 use thrifty_wire::store::{ScanItem, ScanRequest, ScanResponse};
-use thrifty_wire::texts::NOT_ORDERED;
 use tokio::time::Instant;
 use tonic::{Status, Streaming};
 
@@ -231,7 +231,7 @@ impl Scan<'_> {
         self.reason = None;
         self.client.ring.answered(&node);
         if self.order.is_some() && !response.ordered {
-            return Err(Status::unimplemented(format!("{NOT_ORDERED}: upgrade {}", node.address)));
+            return Err(Status::unimplemented(too_old::message(&node.address)));
         }
         self.client.seen(response.epoch);
         let said = achieved(response.consistency);

@@ -83,7 +83,6 @@ impl Client {
         mut function: impl FnMut(TransactionHandle<'c>) -> F,
         mut announce: impl FnMut(&Transaction),
     ) -> Result<T, E> {
-        self.must_have_transactions().await.map_err(TransactError::from)?;
         let (began, mut runs, mut place) = (Instant::now(), 0, None);
         loop {
             let (handle, run_began) =

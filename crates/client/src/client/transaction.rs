@@ -10,14 +10,12 @@ use bytes::Bytes;
 use thrifty_core::record::Version;
 use thrifty_core::record::ttl::Ttl;
 use thrifty_core::request::change::{Change, Edit};
-use thrifty_core::ring::protocol::TRANSACTIONS;
 use thrifty_core::transaction::Number;
 use thrifty_wire::store::key_condition::Condition as Expected;
 use thrifty_wire::store::pipelined_response::Response;
 use thrifty_wire::store::transact_operation::Operation;
 use thrifty_wire::store::{self as pb, transact_result};
 use thrifty_wire::{convert, status};
-use tokio::time::Instant;
 
 /// Conditions and operations for [`Client::commit`]. The conditions must hold before the first operation. The
 /// operations run in order, and each sees what those before it have done.
@@ -79,7 +77,6 @@ impl From<TransactError> for ClientError {
 impl Client {
     /// Carries out a transaction, and returns a result for each operation. It always needs a quorum for each key.
     pub async fn commit(&self, transaction: Transaction) -> Result<Vec<OperationResult>, TransactError> {
-        self.must_have_transactions().await?;
         let Some(first) = transaction.key(0) else { return Ok(Vec::new()) };
         let op = if transaction.written_keys().next().is_some() { Op::Write } else { Op::Read };
         let answer = self.call(first, op, transaction.request()).await.map_err(|status| match op {
@@ -120,22 +117,6 @@ impl Client {
             _ => Err(ClientError::of_read(wrong_answer())),
         };
         self.commit(gets).await?.into_iter().map(got).collect()
-    }
-
-    /// Fails if the ring doesn't use transactions yet.
-    pub(super) async fn must_have_transactions(&self) -> Result<(), ClientError> {
-        if !self.layout().speaks(TRANSACTIONS) {
-            // The upgrade may have been finished since this client fetched the layout.
-            self.refreshed(Instant::now() + self.config.timeout).await;
-        }
-        match self.layout().speaks(TRANSACTIONS) {
-            true => Ok(()),
-            false => Err(ClientError::Refused(
-                "this ring has no transactions yet, so nothing was done: upgrade all nodes, and then run \
-                 `storectl finish-upgrade`"
-                    .into(),
-            )),
-        }
     }
 }
 

@@ -3,10 +3,6 @@
 //!
 //! A shard has one transaction in progress. It has a [`Number`], so the worker may repeat it at any time, and its
 //! success shuts out all earlier attempts.
-//!
-//! Nodes up to 0.4.0 refuse the number as invalid. The transaction then goes on without it, and a repeat may take effect
-//! a second time. Only time keeps the order there, because no attempt takes effect after its timeout. So a transaction
-//! without a number begins after the timeouts of all earlier ones, and ends after its own.
 
 use crate::mutants::{Mutant, planted};
 use crate::ring::node::Moment;
@@ -27,9 +23,7 @@ pub enum Attempted {
     Unavailable,
     /// The ring is full.
     Exhausted,
-    /// The node has refused it as malformed.
-    Invalid,
-    /// It was refused for another reason, or the shard is lost.
+    /// A node has refused it, or the shard is lost.
     Refused,
 }
 
@@ -38,70 +32,47 @@ pub enum Attempted {
 pub enum Then {
     /// Make another one after a pause, if the shard is still held.
     Repeat,
-    /// Make another one at this moment. It has no number.
-    DropNumber(Moment),
-    /// The transaction [ends](Writer::ends_at).
+    /// The transaction ends. A failure counts as an unknown outcome if any attempt had one.
     End,
 }
 
 /// See the module's documentation.
 #[derive(Debug)]
 pub struct Writer {
-    /// The timeout of an attempt.
-    timeout: Duration,
-    /// Until when an attempt of unknown outcome may take effect.
-    open_until: Moment,
-    /// The same for the transactions before the one in progress.
-    earlier_until: Moment,
     number: Number,
-    is_numbered: bool,
+    /// When the transaction in progress first found the ring full.
     exhausted_at: Option<Moment>,
 }
 
 impl Writer {
     /// The writer of a shard that was granted with this token.
-    pub fn new(fence: u64, timeout: Duration) -> Self {
-        let (number, (open_until, earlier_until)) = (Number { fence, sequence: 0 }, Default::default());
-        Writer { timeout, open_until, earlier_until, number, is_numbered: true, exhausted_at: None }
+    pub fn new(fence: u64) -> Self {
+        Writer { number: Number { fence, sequence: 0 }, exhausted_at: None }
     }
 
     /// Begins the next transaction.
     pub fn begin(&mut self) {
-        self.number.sequence += u64::from(self.open_until.is_zero() || !planted(Mutant::NumberUsedAgain));
-        (self.earlier_until, self.is_numbered, self.exhausted_at) = (self.open_until, true, None);
+        self.number.sequence += 1;
+        self.exhausted_at = None;
     }
 
-    /// The number for the next attempt.
-    pub fn number(&self) -> Option<Number> {
-        self.is_numbered.then_some(self.number)
+    /// The number of the transaction in progress.
+    pub fn number(&self) -> Number {
+        self.number
     }
 
     /// An attempt has ended.
     pub fn attempted(&mut self, attempted: Attempted, now: Moment) -> Then {
-        match attempted {
-            Attempted::Done if self.is_numbered => {
-                self.open_until = Moment::ZERO;
-                Then::End
-            }
-            Attempted::Unknown => {
-                self.open_until = now + self.timeout;
-                Then::Repeat
-            }
-            Attempted::Invalid if self.is_numbered => {
-                self.is_numbered = false;
-                Then::DropNumber(if planted(Mutant::UnnumberedOvertakes) { now } else { self.earlier_until })
-            }
-            Attempted::Exhausted if now < *self.exhausted_at.get_or_insert(now) + EXHAUSTED_FOR => {
-                Then::Repeat
-            }
-            Attempted::Unavailable => Then::Repeat,
-            _ => Then::End,
+        if attempted == Attempted::Refused && planted(Mutant::NumberUsedAgain) {
+            self.number.sequence -= 1;
         }
-    }
-
-    /// Not before this moment do the callers get the result, and does the next transaction begin. A failure counts as
-    /// an unknown outcome if any attempt had one.
-    pub fn ends_at(&self) -> Moment {
-        if self.is_numbered || planted(Mutant::UnnumberedEndsEarly) { Moment::ZERO } else { self.open_until }
+        match attempted {
+            Attempted::Unknown | Attempted::Unavailable => Then::Repeat,
+            Attempted::Exhausted => {
+                let first_at = *self.exhausted_at.get_or_insert(now);
+                if now < first_at + EXHAUSTED_FOR { Then::Repeat } else { Then::End }
+            }
+            Attempted::Done | Attempted::Refused => Then::End,
+        }
     }
 }

@@ -36,9 +36,8 @@ impl Store {
     }
 
     /// A write through a shard. Returns whether it takes effect now; `None` if it is refused.
-    pub(crate) fn write(&mut self, shard: Shard, fence: u64, number: Option<Number>) -> Option<bool> {
+    pub(crate) fn write(&mut self, shard: Shard, fence: u64, number: Number) -> Option<bool> {
         let is_held = self.fence(shard) == Some(fence);
-        let Some(number) = number else { return is_held.then_some(true) };
         let transaction = numbered(self.group.claim(shard), number, Vec::new()).unwrap();
         let key = transaction.keys().last().unwrap().key.clone();
         match number.judge(self.keys.get(&key).map(|(_, receipt)| &receipt[..])) {

@@ -6,9 +6,8 @@
 //! alphabetical order, the end of the lease, and when to advance again. A grant is `SHARD:TOKEN:REVOKED`. A renewal
 //! ends with the shards that are held, those that have failed, and that of the last error.
 //!
-//! `testdata/writer_traces.txt` has the same for a [`Writer`] with a timeout of a second. A line has the time, and the
-//! beginning of a transaction or the end of an attempt. After `=>` come what follows, the sequence of the next attempt,
-//! and when the transaction may end.
+//! `testdata/writer_traces.txt` has the same for a [`Writer`]. A line has the time, and the beginning of a transaction or
+//! the end of an attempt. After `=>` come what follows, and the sequence of the transaction.
 
 use crate::calls::Call;
 use crate::faults;
@@ -160,8 +159,9 @@ fn traces() -> Vec<Trace> {
 
 /// What a writer does if its attempts end at random.
 fn writer_trace() -> String {
-    use Attempted::{Done, Exhausted, Invalid, Refused, Unavailable, Unknown};
-    let (mut rng, mut writer) = (Rng::new(0), Writer::new(1, Duration::from_secs(1)));
+    use Attempted::{Done, Exhausted, Refused, Unavailable, Unknown};
+    let mut rng = Rng::new(0);
+    let mut writer = Writer::new(1);
     let (mut text, mut now, mut then) = (String::new(), 0, Then::End);
     for _ in 0..TRACES * CALLS {
         now += rng.pick(&[0, 100, 5_000, 10_000]);
@@ -170,18 +170,12 @@ fn writer_trace() -> String {
             then = Then::Repeat;
             "begin".into()
         } else {
-            let attempted =
-                rng.pick(&[Done, Unknown, Unknown, Unavailable, Exhausted, Exhausted, Invalid, Refused]);
+            let attempted = rng.pick(&[Done, Unknown, Unknown, Unavailable, Exhausted, Exhausted, Refused]);
             then = writer.attempted(attempted, Duration::from_millis(now));
             format!("{attempted:?}").to_lowercase()
         };
-        let then = match then {
-            Then::Repeat => "repeat".into(),
-            Then::DropNumber(at) => format!("drop_number {}", at.as_millis()),
-            Then::End => "end".into(),
-        };
-        let sequence = writer.number().map_or("none".into(), |number| number.sequence.to_string());
-        text += &format!("{now} {call} => {then}; {sequence}; {}\n", writer.ends_at().as_millis());
+        let then = format!("{then:?}").to_lowercase();
+        text += &format!("{now} {call} => {then}; {}\n", writer.number().sequence);
     }
     text
 }

@@ -1,7 +1,7 @@
 //! The writes through a shard. Each holder of the first shard sends one transaction after the other.
 //!
 //! A transaction must take effect once if it succeeds, and never if it fails for sure. It must not do so after a later
-//! one, or after its success. Only where it has met a node up to 0.4.0 may it take effect twice.
+//! one, or after its success.
 
 use crate::store::Store;
 use crate::world::{MS, SECOND, Time};
@@ -25,7 +25,7 @@ pub(crate) enum Event {
     /// It makes an attempt for the transaction at this position.
     Send(usize),
     /// The attempt reaches a node. The flag says whether its holder still waits.
-    Arrive(usize, Option<Number>, bool),
+    Arrive(usize, Number, bool),
     Answer(usize, Attempted),
     End(usize, Attempted),
 }
@@ -35,15 +35,12 @@ struct Transaction {
     fence: u64,
     effects: usize,
     was_unknown: bool,
-    has_met_old_node: bool,
     /// Whether its callers know that it has taken effect, or that it never will.
     is_settled: bool,
 }
 
 pub(crate) struct Writes {
     rng: Rng,
-    /// Of a thousand attempts, so many reach a node up to 0.4.0.
-    old: u64,
     /// The writer of each token, and how many transactions it has begun.
     writers: BTreeMap<u64, (Writer, usize)>,
     transactions: Vec<Transaction>,
@@ -53,9 +50,7 @@ pub(crate) struct Writes {
 
 impl Writes {
     pub(crate) fn new(seed: u64) -> Self {
-        let mut rng = Rng::new(!seed);
-        let old = rng.pick(&[0, 0, 300, 700, 1000]);
-        Writes { rng, old, writers: BTreeMap::new(), transactions: Vec::new(), last: (0, 0) }
+        Writes { rng: Rng::new(!seed), writers: BTreeMap::new(), transactions: Vec::new(), last: (0, 0) }
     }
 
     /// Returns the events that follow, each with its delay. `is_held` says what the holder of a token believes.
@@ -66,10 +61,9 @@ impl Writes {
         store: &mut Store,
         is_held: impl Fn(u64) -> bool,
     ) -> Result<Vec<(Time, Event)>, String> {
-        let until = |moment: Duration| (moment.as_micros() as Time).saturating_sub(now);
         Ok(match event {
             Event::Begin(fence) => {
-                let new = || (Writer::new(fence, Duration::from_micros(TIMEOUT)), 0);
+                let new = || (Writer::new(fence), 0);
                 let (writer, begun) = self.writers.entry(fence).or_insert_with(new);
                 if *begun == TRANSACTIONS {
                     return Ok(Vec::new());
@@ -90,8 +84,7 @@ impl Writes {
                 let writer = self.writer(at);
                 vec![match writer.attempted(attempted, Duration::from_micros(now)) {
                     Then::Repeat if is_held => (100 * MS, Event::Send(at)),
-                    Then::DropNumber(moment) => (until(moment), Event::Send(at)),
-                    Then::Repeat | Then::End => (until(writer.ends_at()), Event::End(at, attempted)),
+                    Then::Repeat | Then::End => (0, Event::End(at, attempted)),
                 }]
             }
             Event::End(at, attempted) => {
@@ -118,8 +111,8 @@ impl Writes {
             1 => vec![(MS, Event::Answer(at, Attempted::Refused))],
             2..5 => {
                 // Numbers need no help from time.
-                let latest = if self.old == 0 { 5 * TIMEOUT } else { TIMEOUT };
-                let (arrives, breaks) = (self.rng.below(latest), self.rng.pick(&[MS, TIMEOUT]));
+                let arrives = self.rng.below(5 * TIMEOUT);
+                let breaks = self.rng.pick(&[MS, TIMEOUT]);
                 vec![
                     (arrives, Event::Arrive(at, number, false)),
                     (breaks, Event::Answer(at, Attempted::Unknown)),
@@ -129,16 +122,12 @@ impl Writes {
         }
     }
 
-    fn arrive(&mut self, at: usize, number: Option<Number>, store: &mut Store) -> Result<Attempted, String> {
+    fn arrive(&mut self, at: usize, number: Number, store: &mut Store) -> Result<Attempted, String> {
         let it = &mut self.transactions[at];
-        if number.is_some() && self.rng.chance(self.old) {
-            it.has_met_old_node = true;
-            return Ok(Attempted::Invalid);
-        }
         let Some(takes_effect) = store.write(SHARD, it.fence, number) else { return Ok(Attempted::Refused) };
         if takes_effect {
             it.effects += 1;
-            if it.effects > 1 && !it.has_met_old_node {
+            if it.effects > 1 {
                 return Err("a write has taken effect twice".into());
             }
             if it.is_settled {

@@ -120,9 +120,6 @@ pub fn snapshots_to(Snapshots { layout, time_ms, ids }: Snapshots) -> sp::TakeSn
 /// What the error of a call about snapshots means.
 pub fn refused(status: &Status) -> Refused {
     match status.code() {
-        Code::Unimplemented if status.message().is_empty() => {
-            Refused::ForGood("it runs version 0.3.0 or older, which has no snapshots".into())
-        }
         Code::Unimplemented
         | Code::InvalidArgument
         | Code::PermissionDenied

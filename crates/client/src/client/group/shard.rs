@@ -69,7 +69,7 @@ impl fmt::Debug for Shard {
 impl Shard {
     pub(super) fn new(worker: Arc<Shared>, number: u32, token: u64, claims: Arc<str>) -> Self {
         let usage = watch::Sender::new(Usage { stage: Stage::Kept, holds: 0, was_revoked: false });
-        let writes = Writes::new(token, worker.client.config.timeout);
+        let writes = Writes::new(token);
         Shard(Arc::new(Granted { worker, number, token, claims, usage, writes }))
     }
 

@@ -6,13 +6,13 @@
 use super::Shard;
 use super::working::now;
 use crate::client::connection::wrong_answer;
+use crate::client::too_old;
 use crate::client::{ClientError, KeyCondition, OperationResult, TransactError, Transaction, Written};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::time::Duration;
 use thrifty_core::group::{Attempted, Then, Writer};
-use thrifty_core::ring::node::Moment;
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
@@ -28,6 +28,9 @@ const MOST_BYTES: usize = 1 << 20;
 /// The average pause before a repeat.
 const PAUSE: Duration = Duration::from_millis(100);
 
+/// Each condition of this client has a kind. A node that misses it is too old for the number of a shard's write.
+const UNKNOWN_CONDITION: &str = "the kind of a condition";
+
 pub(super) struct Writes {
     /// `None` while no task sends any.
     waiting: Mutex<Option<VecDeque<Write>>>,
@@ -42,8 +45,8 @@ struct Write {
 }
 
 impl Writes {
-    pub(super) fn new(token: u64, timeout: Duration) -> Self {
-        Writes { waiting: Mutex::default(), writer: Mutex::new(Writer::new(token, timeout)) }
+    pub(super) fn new(token: u64) -> Self {
+        Writes { waiting: Mutex::default(), writer: Mutex::new(Writer::new(token)) }
     }
 
     /// Takes the writes of the next transaction, except those whose callers have gone.
@@ -100,7 +103,7 @@ impl Shard {
         writer.lock().begin();
         let result = loop {
             let number = writer.lock().number();
-            let condition = number.map_or_else(|| self.held(), |it| KeyCondition::number(self.claim(), it));
+            let condition = KeyCondition::number(self.claim(), number);
             let permit = worker.transactions.acquire().await;
             let result = worker.client.commit(transaction.clone().require(condition)).await;
             drop(permit);
@@ -111,20 +114,19 @@ impl Shard {
             let then = writer.lock().attempted(attempted, now());
             match then {
                 Then::Repeat if self.is_held() => sleep(PAUSE.mul_f64(rand::random_range(0.5..1.5))).await,
-                Then::DropNumber(at) => wait_until(at).await,
                 Then::Repeat | Then::End => break result,
             }
         };
-        let ends_at = writer.lock().ends_at();
-        wait_until(ends_at).await;
-        result.map_err(|error| unknown.unwrap_or(error))
+        result.map_err(|error| unknown.unwrap_or_else(|| explained(error)))
     }
 }
 
-/// Even a sleep of no time would take until the timer's next millisecond.
-async fn wait_until(moment: Moment) {
-    if let Some(left) = moment.checked_sub(now()) {
-        sleep(left).await;
+fn explained(error: TransactError) -> TransactError {
+    match error {
+        TransactError::Client(ClientError::Invalid(why)) if why.contains(UNKNOWN_CONDITION) => {
+            ClientError::Refused(too_old::message("a node")).into()
+        }
+        other => other,
     }
 }
 
@@ -135,7 +137,6 @@ fn attempted<T>(result: &Result<T, TransactError>) -> Attempted {
         Err(TransactError::Client(ClientError::Unavailable(_))) => Attempted::Unavailable,
         Err(TransactError::Client(error)) if error.is_overload() => Attempted::Unavailable,
         Err(TransactError::Client(ClientError::Exhausted(_))) => Attempted::Exhausted,
-        Err(TransactError::Client(ClientError::Invalid(_))) => Attempted::Invalid,
         Err(_) => Attempted::Refused,
     }
 }
@@ -154,6 +155,13 @@ fn answer(writes: impl IntoIterator<Item = Write>, result: &Result<Vec<Operation
 mod tests {
     use super::*;
     use thrifty_wire::texts::OVERLOADED;
+
+    #[test]
+    fn node_that_does_not_know_numbers_asks_for_an_upgrade() {
+        let invalid =
+            ClientError::Invalid("the kind of a condition (exists, version or value) is missing".into());
+        assert!(explained(invalid.into()).to_string().contains("upgrade the ring to 0.7.0 first"));
+    }
 
     #[test]
     fn overload_is_repeated_like_an_outage_and_not_like_a_full_ring() {

@@ -3,7 +3,7 @@
 use super::keeper::Keeper;
 use super::{Lock, no_lock, value};
 use crate::client::calls::Op;
-use crate::client::{Client, ClientError, Event, PutOptions};
+use crate::client::{Client, ClientError, PutOptions, too_old};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::try_join_all;
@@ -18,21 +18,14 @@ use thrifty_core::request::change::Condition;
 use thrifty_wire::store::PutRequest;
 use thrifty_wire::{convert, status};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
-/// The pause after a failure, and between attempts if nothing can wait.
+/// The pause after a failure, and after an answer that the lock is held which has no ticket.
 const TRY_AGAIN: Duration = Duration::from_millis(100);
 
 /// How often a client tries again to take a lock that is still free after an attempt with an unknown outcome. On a
 /// full ring, every attempt ends like that.
 const RETRIES: usize = 4;
-
-/// How long the watch of a lock may take to begin, beyond four times the slowest recent request for its key. It never
-/// does while most nodes are of version 0.1.0.
-const WATCH_TIMEOUT: Duration = Duration::from_millis(500);
-
-/// How long a client watches a lock before it asks again. Its coordinator may have a queue by then.
-const LONGEST_WATCH: Duration = Duration::from_secs(5);
 
 /// The longest time to live of the lock for which the waiters of a semaphore queue. A dead waiter blocks them so long.
 const QUEUE_TTL_MS: u64 = 5000;
@@ -180,7 +173,7 @@ impl Attempts {
                     Err(ClientError::Unavailable("the wait for the lock is over, and the ring doesn't answer".into()))
                 }
             };
-            let (is_held, left) = (matches!(answer, Ok(Answer::Held)), claim.patience.left());
+            let left = claim.patience.left();
             match answer {
                 Ok(Answer::Taken(keeper)) => return Ok(Some(keeper)),
                 Ok(Answer::Queued) if !had_ticket || !left.is_zero() => {
@@ -196,13 +189,9 @@ impl Attempts {
                 Err(error) if is_outage(&error) && is_waiting && !left.is_zero() => {}
                 Err(error) => return Err(error),
             }
-            let changed = async {
-                if !is_held || self.released().await.is_none() {
-                    pause().await;
-                }
-            };
             tokio::select! {
-                _or_late = timeout(left.min(LONGEST_WATCH), changed) => {}
+                () = pause() => {}
+                () = sleep(left) => {}
                 () = claim.given_up() => {}
             }
         }
@@ -250,10 +239,7 @@ impl Attempts {
                 self.ticket = ticket;
                 Ok(Answer::Queued)
             }
-            // This fails if the key is no lock.
-            (None, ClientError::ConditionNotMet(_)) => {
-                client.lock_holder(key).await.map(|_holder| Answer::Held)
-            }
+            (None, ClientError::ConditionNotMet(_)) => self.held_without_ticket().await,
             (None, error) => Err(error),
         };
         self.in_doubt.pop();
@@ -264,6 +250,20 @@ impl Attempts {
             return adopted.map_or(answer, |keeper| Ok(Answer::Taken(keeper)));
         }
         answer
+    }
+
+    /// Fails if the key is no lock, or if the caller would wait and the key's coordinator is too old to keep a queue. A
+    /// newer one gives no ticket if two clients have used the same.
+    async fn held_without_ticket(&self) -> Result<Answer, ClientError> {
+        let Claim { client, key, patience, .. } = &self.claim;
+        let Some((found, waiters)) = client.newest_with_waiters(key).await? else { return Ok(Answer::Held) };
+        if found.expires_at_ms.is_none() {
+            return Err(no_lock(key));
+        }
+        if waiters.is_none() && *patience != Patience::None {
+            return Err(ClientError::Refused(too_old::message("a node")));
+        }
+        Ok(Answer::Held)
     }
 
     /// The lock, if the key has the value of a put whose outcome is unknown.
@@ -287,24 +287,6 @@ impl Attempts {
         let mut keeper = Keeper { client, key, value, ttl, version, until: begun + time };
         let is_held = begun.elapsed() < time * 2 / 3 || keeper.start_again().await?;
         Ok(is_held.then_some(keeper))
-    }
-
-    /// Waits until the key is no lock any more. Returns `None` if it can't be watched.
-    async fn released(&self) -> Option<()> {
-        let Claim { client, key, .. } = &self.claim;
-        let begins_within = WATCH_TIMEOUT + 4 * client.ring.coordinator(key).slowest();
-        let (mut watch, mut is_held) = (client.watch(key.clone()), false);
-        loop {
-            let event =
-                if is_held { watch.next().await } else { timeout(begins_within, watch.next()).await.ok()? };
-            match event.ok()? {
-                Event::Put(_, found) if found.expires_at_ms.is_some() => is_held = true,
-                Event::Reset => is_held = false,
-                Event::Synced if is_held => {}
-                Event::Put(..) | Event::Delete { .. } | Event::Synced => return Some(()),
-                Event::Interrupted(_) => return None,
-            }
-        }
     }
 }
 

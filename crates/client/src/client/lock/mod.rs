@@ -191,11 +191,19 @@ impl Client {
     /// The holder of a key with the content type of a lock, and the number of its waiters if its coordinator knows.
     #[doc(hidden)]
     pub async fn inspect_lock(&self, key: Bytes) -> Result<Option<(LockHolder, Option<u32>)>, ClientError> {
+        let Some((found, waiters)) = self.newest_with_waiters(&key).await? else { return Ok(None) };
+        if found.content_type != value::CONTENT_TYPE {
+            return Ok(None);
+        }
+        Ok(LockHolder::of(&found).map(|holder| (holder, waiters)))
+    }
+
+    /// The newest value of a key, and the number of its waiters if its coordinator keeps queues.
+    async fn newest_with_waiters(&self, key: &Bytes) -> Result<Option<(Found, Option<u32>)>, ClientError> {
         let get = GetRequest { key: key.clone(), count_waiters: true, ..GetRequest::default() };
-        let response = self.call(&key, Op::Read, get).await;
+        let response = self.call(key, Op::Read, get).await;
         let waiters = response.as_ref().ok().and_then(|response| response.waiters);
-        let found = self.got(response)?.filter(|found| found.content_type == value::CONTENT_TYPE);
-        Ok(found.as_ref().and_then(LockHolder::of).map(|holder| (holder, waiters)))
+        Ok(self.got(response)?.map(|found| (found, waiters)))
     }
 
     /// Replaces the value of a lock by a marker with the same expiry, so that its holder loses it and nobody else gets it

@@ -16,6 +16,7 @@ use thrifty_core::record::MAX_VALUE_BYTES;
 use thrifty_wire::MAX_MESSAGE_BYTES;
 use thrifty_wire::location::location_peer_service_server::LocationPeerServiceServer;
 use thrifty_wire::location::location_service_server::LocationServiceServer;
+use thrifty_wire::pipe::TAKES_WINDOWS;
 use thrifty_wire::store::store_service_server::{StoreService, StoreServiceServer};
 use thrifty_wire::store::{
     AskSnapshotRequest, AskSnapshotResponse, BatchRequest, BatchResponse, Consistency, DeleteRequest,
@@ -161,7 +162,10 @@ impl StoreService for NullStore {
                 }
             }
         });
-        Ok(Response::new(stream.into()))
+        let mut accepted = Response::new(stream.into());
+        // Clients refuse a node without this header. A repeat does no harm here.
+        accepted.metadata_mut().insert(TAKES_WINDOWS, 1.into());
+        Ok(accepted)
     }
 
     type ScanStream = tokio_stream::Empty<Result<ScanResponse, Status>>;

@@ -14,7 +14,6 @@ use thrifty_client::client::{Order, Scan, ScanOptions, Scanned};
 use thrifty_core::record::database::Database;
 use thrifty_core::request::quorum::Consistency;
 use thrifty_wire::text;
-use thrifty_wire::texts::NOT_ORDERED;
 
 /// The width of a time from [`text::utc`].
 const TIME_WIDTH: usize = 24;
@@ -100,16 +99,7 @@ impl Ls {
             none.set(false);
             self.line(key)
         };
-        let achieved =
-            match list(client.scan(options.clone()).ordered(order.clone()), &self.care, limit, line).await {
-                Err(why)
-                    if why.message.contains(NOT_ORDERED) && none.get() && order == Order::ascending() =>
-                {
-                    notice(TOOL, &why.message);
-                    list(client.scan(options), &self.care, limit, line).await?
-                }
-                listed => listed?,
-            };
+        let achieved = list(client.scan(options).ordered(order), &self.care, limit, line).await?;
         if none.get()
             && let Some(prefix) = self.prefix.strip_suffix('*')
         {
