@@ -74,6 +74,7 @@ impl Default for CacheConfig {
 
 /// The hits and misses of a cache.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[doc(hidden)]
 pub struct CacheUse {
     /// Reads that were answered from the cache, or by the load of another caller.
     pub hits: u64,
@@ -153,11 +154,13 @@ impl Cache {
     }
 
     /// Whether the cache is enabled.
+    #[doc(hidden)]
     pub fn is_on(&self) -> bool {
         !self.ttl.is_zero()
     }
 
     /// The hits and misses so far; `None` if the cache is disabled.
+    #[doc(hidden)]
     pub fn used(&self) -> Option<CacheUse> {
         let count = |count: &AtomicU64| count.load(Ordering::Relaxed);
         self.is_on().then(|| CacheUse { hits: count(&self.hits), misses: count(&self.misses) })
@@ -176,6 +179,7 @@ impl Cache {
     }
 
     /// The cached value of a key, if it is neither too old nor expired.
+    #[doc(hidden)]
     pub fn kept(&self, key: &Bytes) -> Option<Found> {
         if !self.is_on() {
             return None;
@@ -189,6 +193,7 @@ impl Cache {
     }
 
     /// Loads the value of a key that is not cached, or waits for the load of another caller.
+    #[doc(hidden)]
     pub async fn load<E>(
         &self,
         key: &Bytes,
@@ -254,6 +259,7 @@ impl Cache {
     }
 
     /// Drops the cached value of a key after a change. Loads in progress won't be cached or shared any more.
+    #[doc(hidden)]
     pub fn forget(&self, key: &Bytes) {
         if self.is_in_use() {
             let mut loads = self.loads();

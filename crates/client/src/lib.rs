@@ -5,4 +5,5 @@ pub mod cache;
 pub mod client;
 #[cfg(feature = "location")]
 #[cfg_attr(not(test), deny(clippy::disallowed_methods))]
+#[doc(hidden)]
 pub mod lan;

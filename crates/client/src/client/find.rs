@@ -23,6 +23,7 @@ const SILENCE: Duration = Duration::from_millis(100);
 /// Finds the nodes of a ring on this machine. Without a name, there must be only one ring.
 ///
 /// Returns the addresses at which they have answered. Those that they advertise may not work here, or not any more.
+#[doc(hidden)]
 pub async fn find_on_loopback(
     kind: Kind,
     ring_name: Option<&str>,

@@ -150,6 +150,7 @@ impl Scan<'_> {
     /// Also returns the keys of Redis's databases 1 to 15, under the names that the ring stores. Only for a scan without
     /// a prefix.
     #[must_use]
+    #[doc(hidden)]
     pub fn all_databases(self) -> Self {
         Scan { all_databases: true, ..self }
     }

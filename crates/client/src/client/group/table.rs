@@ -42,6 +42,7 @@ pub struct Owner {
 /// The size of a group.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
+#[doc(hidden)]
 pub struct GroupSummary {
     /// Its name.
     pub name: String,
@@ -53,7 +54,7 @@ pub struct GroupSummary {
     pub without_holder: u32,
     /// How many of them [keep failing](GroupTable::failing).
     pub failing: u32,
-    /// A disk has lost its state, so all these numbers are 0. See [`Client::remove_group`].
+    /// A disk has lost its state, so all these numbers are 0. It can only be removed.
     pub is_lost: bool,
 }
 
@@ -179,6 +180,7 @@ fn worker(worker: pb::Worker) -> Worker {
 
 impl Client {
     /// A group as it is now; `None` if no worker has ever joined it, or if it was removed.
+    #[doc(hidden)]
     pub async fn group_table(&self, group: &str) -> Result<Option<GroupTable>, ClientError> {
         let request = &pb::GetGroupRequest { group: group.parse::<GroupName>()?.to_string() };
         let found = self
@@ -188,6 +190,7 @@ impl Client {
     }
 
     /// The groups that this client may read, by name.
+    #[doc(hidden)]
     pub async fn groups(&self) -> Result<Vec<GroupSummary>, ClientError> {
         let found = self
             .ask_for_group("", Op::Read, |mut node| async move {
@@ -199,6 +202,7 @@ impl Client {
 
     /// Makes a worker give all its shards away until it is restarted, or takes that back. It returns before the shards
     /// have moved, and says whether there is such a worker.
+    #[doc(hidden)]
     pub async fn drain(&self, group: &str, worker: &str, drains: bool) -> Result<bool, ClientError> {
         let request = &pb::DrainWorkerRequest { group: group.into(), worker: worker.into(), undo: !drains };
         Ok(self
@@ -215,6 +219,7 @@ impl Client {
     /// group. If a disk has lost its state, the ring can't tell whether its workers live: `forces` says that none does.
     ///
     /// It is one transaction with two keys for each shard, so a large group on slow disks needs a long timeout.
+    #[doc(hidden)]
     pub async fn remove_group(&self, group: &str, forces: bool) -> Result<bool, ClientError> {
         let remove = |mut node: Service| async move {
             let mut request = Request::new(pb::RemoveGroupRequest { group: group.into(), force: forces });
