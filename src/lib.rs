@@ -13,6 +13,9 @@
 //! # }
 //! ```
 //!
+//! The API is what the manual and the examples show. All else is public only for thrifty's own programs and tests, and
+//! may change with any version.
+//!
 //! These are the modules in reading order. Each uses only those above it. Those up to `cache` come from crates of
 //! their own.
 //!
@@ -22,7 +25,7 @@
 //! - `client`: finds a ring, learns its layout, and sends each request to an owner of the key (feature `client`)
 //! - `cache`: keeps often read values in the process that reads them (feature `client`)
 //! - `location`: the members of the ring and the owners of keys (feature `location`)
-//! - `store`: keys and values (feature `store`)
+//! - `store`: keys and values; for thrifty's own programs (feature `store`)
 //! - `gateway`: the store over gRPC, plain HTTP and the protocol of Redis (feature `store`)
 //! - `node`: runs all of these as one node (feature `location`)
 //! - `testing`: starts a ring inside of a test (feature `store`)
@@ -50,6 +53,7 @@ pub mod location;
 pub mod node;
 #[cfg(feature = "store")]
 #[cfg_attr(not(test), deny(clippy::disallowed_methods))]
+#[doc(hidden)]
 pub mod store;
 #[cfg(feature = "store")]
 pub mod testing;
@@ -66,7 +70,6 @@ pub use location::{Location, LocationConfig};
 #[doc(inline)]
 pub use thrifty_client::{cache, client};
 pub use thrifty_core as core;
-pub use thrifty_core::replica;
 pub use thrifty_core::request::change::Condition;
 pub use thrifty_core::request::quorum::Consistency;
 #[doc(inline)]

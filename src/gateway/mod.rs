@@ -8,14 +8,17 @@
 //! The web page and `storectl` share [`activity`] and [`doctor`]. Long computations go through `offload`.
 
 mod body;
+#[doc(hidden)]
 pub mod cross_site;
 pub mod dialects;
 mod failed;
+#[doc(hidden)]
 pub mod gate;
 pub(crate) mod grpc;
+#[doc(hidden)]
 pub mod native;
 mod offload;
 mod percent;
 pub(crate) mod redis;
 
-pub use thrifty_report::{activity, doctor, json};
+pub(crate) use thrifty_report::{activity, doctor, json};

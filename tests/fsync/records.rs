@@ -15,7 +15,7 @@ use thrifty::core::record::{Record, Version};
 use thrifty::core::request::question::{Answer, Ask, Question};
 use thrifty::core::ring::token::{Segment, Slot, Token};
 use thrifty::location::state::{NodeState, save_layout};
-use thrifty::replica::Replica;
+use thrifty::core::replica::Replica;
 use thrifty::storage::StorageError;
 use thrifty::storage::data_dir::DataDir;
 use thrifty::storage::disk::DiskEngine;

@@ -30,11 +30,14 @@
 #[cfg(feature = "location")]
 pub mod data_dir;
 #[cfg(feature = "store")]
+#[doc(hidden)]
 pub mod disk;
 mod medium;
 #[cfg(feature = "location")]
+#[doc(hidden)]
 pub mod memory_limit;
 #[cfg(feature = "location")]
+#[doc(hidden)]
 pub mod open_files;
 mod spare;
 pub mod vault;
