@@ -8,7 +8,7 @@
 //! write of its `MULTI`.
 
 use super::action::Action;
-use super::commands::{Command, Part};
+use super::commands::Command;
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use thrifty_core::record::database::Database;
@@ -57,17 +57,6 @@ pub fn run_first(items: &[Item], is_watched: bool) -> Result<BTreeSet<usize>, St
         ));
     }
     Ok(depend_on_later)
-}
-
-/// Whether these commands need a transaction to be atomic.
-pub fn have_several_keys(items: &[Item]) -> bool {
-    let mut keys = BTreeSet::new();
-    for item in items {
-        if let Item::Command(command) = item {
-            keys.extend(command.parts().flat_map(Part::keys).map(|(key, _)| key));
-        }
-    }
-    keys.len() > 1
 }
 
 fn refusal(why: &str, advice: &str) -> String {

@@ -7,7 +7,7 @@
 //! nothing changes. The same holds if it has missed [undeclared](Undeclared) keys. Its next run is a transaction, whose
 //! program names them with `LOCKED keys`.
 //!
-//! Scripts may publish after `CHANNELS prefixes`, which older nodes can't read. Their messages come with their replies.
+//! Scripts may publish after `CHANNELS prefixes`. Their messages come with their replies.
 //! If a script has caught the error for an unknown command, its name follows the replies, between two zero bytes.
 
 use super::action::Action;

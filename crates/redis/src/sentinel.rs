@@ -63,7 +63,7 @@ pub fn is_name(name: &[u8]) -> bool {
 /// The latest failure of each member, in milliseconds of the ring's time.
 pub type Failures = BTreeMap<NodeId, u64>;
 
-/// The answer to a check. The default is that of an older node, which can't be a master.
+/// The answer to a check.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Health {
     pub is_fit: bool,

@@ -11,8 +11,7 @@ use thrifty_core::transaction::Usage;
 /// The most bytes of all undeclared keys of a program, as they are encoded. They have to fit into a message.
 pub const MAX_UNDECLARED_BYTES: usize = 2 << 20;
 
-/// How an output with undeclared keys begins. Older nodes give this error to their client. No reply begins with a zero,
-/// so no script can forge it.
+/// How an output with undeclared keys begins. No reply begins with a zero, so no script can forge it.
 const OUTPUT: &[u8] =
     b"-ERR a script can only use the keys that it declares: EVAL script numkeys key...\r\n\0";
 

@@ -233,10 +233,6 @@ impl Node for Host {
         self.client.budget.held() <= self.client.budget.most() / 2
     }
 
-    fn has_transactions(&self) -> bool {
-        self.client.has_transactions()
-    }
-
     fn check_write(&self, key: &[u8]) -> Result<(), String> {
         let may =
             self.access().check_some(Level::Write).and_then(|()| self.access().check(Level::Write, key));

@@ -169,8 +169,7 @@ impl Scan {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct Position(Segment, u32);
 
-/// Is set in a cursor inside a segment. Nodes of version 0.2.0 and before have other numbers beside the segment, but
-/// not this bit. JavaScript knows whole numbers of 53 bits, so a cursor has fewer.
+/// Is set in a cursor inside a segment. JavaScript knows whole numbers of 53 bits, so a cursor has fewer.
 const INSIDE: u64 = 1 << 48;
 
 impl Position {
@@ -331,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn the_cursor_of_an_earlier_version_begins_its_segment_again() {
+    fn a_cursor_that_is_not_inside_a_segment_begins_that_segment() {
         assert_eq!(Position::of_cursor(0xffff_ffff << 16 | 7), Position(Segment(7), 0));
     }
 }

@@ -46,7 +46,6 @@ pub(crate) use connection::serve;
 pub(crate) use inline::is_redis;
 pub(crate) use program::interpreter;
 
-use crate::core::ring::protocol::TRANSACTIONS;
 use crate::location::access::Access;
 use crate::location::interruptions::Period;
 use crate::store::Store;
@@ -110,11 +109,6 @@ impl Client {
 
     fn scripts(&self) -> Scripts<'_> {
         Scripts { known: &self.store.redis.scripts, compiling: &self.memory.compiling }
-    }
-
-    /// Whether commands for several keys are atomic. Otherwise each key changes by itself.
-    fn has_transactions(&self) -> bool {
-        self.store.ring.location().layout().is_some_and(|layout| layout.speaks(TRANSACTIONS))
     }
 }
 

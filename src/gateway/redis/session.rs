@@ -13,7 +13,6 @@ use crate::core::request::quorum::majority;
 use crate::core::ring::token::Segment;
 use crate::core::ring::users::Level;
 use crate::location::access::Access;
-use crate::store::requests::failures::NO_TRANSACTIONS;
 use crate::wire::bearer::BearerToken;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -352,9 +351,6 @@ impl Session {
 
     fn watch(&mut self, keys: &[Bytes], bytes: usize) -> Result<Command, String> {
         let (command, mut watched) = Command::watch(self.database()?, keys)?;
-        if !self.client.has_transactions() {
-            return Err(format!("ERR {NO_TRANSACTIONS}"));
-        }
         self.watched.0.append(&mut watched);
         self.watched.1 += bytes;
         Ok(command)

@@ -13,8 +13,7 @@ use tokio::time::timeout;
 /// What came of such a question.
 pub(in crate::store) enum RedisOutcome {
     Answer(Option<redis_answer::Answer>),
-    /// The node has answered, but is of version 0.6.0 or older.
-    Older,
+    /// The node has not answered in time, or with something else than was asked for.
     Silence,
 }
 
@@ -36,10 +35,9 @@ impl Links {
         match timeout(within, answer).await {
             Ok(Ok(Said::Message(answer))) => match *answer {
                 answer::Answer::Redis(answer) => RedisOutcome::Answer(answer.answer),
-                _ => RedisOutcome::Older,
+                _ => RedisOutcome::Silence,
             },
-            Ok(Ok(Said::Flat(_))) => RedisOutcome::Older,
-            Ok(Err(_)) | Err(_) => RedisOutcome::Silence,
+            Ok(Ok(Said::Flat(_)) | Err(_)) | Err(_) => RedisOutcome::Silence,
         }
     }
 

@@ -141,7 +141,6 @@ impl PubSub {
     async fn push(&self, (to, at): (NodeId, Moment), push: Push) -> ((NodeId, Moment), Option<Ack>) {
         let ack = match self.links.ask_redis(to, Ask::Push(messages::push_to(push)), TIMEOUT).await {
             RedisOutcome::Answer(Some(Answer::Ack(ack))) => messages::ack(ack).ok(),
-            RedisOutcome::Older => Some(Ack::default()),
             RedisOutcome::Answer(_) | RedisOutcome::Silence => None,
         };
         let is_newer = |epoch: &u64| self.ring.layout().is_ok_and(|layout| layout.epoch < *epoch);

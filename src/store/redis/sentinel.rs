@@ -153,7 +153,6 @@ impl Sentinel {
     async fn send_check(&self, to: NodeId) -> (NodeId, Option<Health>) {
         let health = match self.links.ask_redis(to, self.question(), CHECK_TIMEOUT).await {
             RedisOutcome::Answer(Some(Answer::Fitness(fitness))) => messages::health(fitness).ok(),
-            RedisOutcome::Older => Some(Health::default()),
             RedisOutcome::Answer(_) | RedisOutcome::Silence => None,
         };
         (to, health)

@@ -85,9 +85,6 @@ pub trait Node {
     /// Whether half of the connection's memory is free. The reply to a listing may need that.
     fn has_room_for_listing(&self) -> bool;
 
-    /// Whether commands for several keys are atomic. Otherwise each key changes by itself.
-    fn has_transactions(&self) -> bool;
-
     /// Fails if the user may not write this key.
     fn check_write(&self, key: &[u8]) -> Result<(), String>;
 
@@ -318,7 +315,7 @@ impl<N: Node> Pipeline<N> {
             Task::Command(it)
                 if matches!(it.first.action, Action::Run(_) | Action::Across(_)) || !it.others.is_empty() =>
             {
-                self.sharing(it.parts(), Sharing::IfTheyFit)
+                Self::sharing(it.parts(), Sharing::IfTheyFit)
             }
             _ => return self.push(task, name, bytes, version),
         };
@@ -341,7 +338,7 @@ impl<N: Node> Pipeline<N> {
         let first_group = self.grouping.groups.end();
         if watched.is_empty() {
             self.replies.fill(header, Reply::ListOf(tasks.len()));
-            self.grouping.begin(self.sharing(commands.flat_map(Command::parts), Sharing::ByKey));
+            self.grouping.begin(Self::sharing(commands.flat_map(Command::parts), Sharing::ByKey));
         } else {
             let item_slots = (tasks.len() + commands.map(|it| it.others.len()).sum::<usize>()) as u64;
             self.grouping.begin_watched(Exec { watched, header, items: tasks.len(), item_slots });
@@ -370,13 +367,13 @@ impl<N: Node> Pipeline<N> {
     }
 
     /// How the parts of one change share requests. Those for one key need no transaction.
-    fn sharing<'a>(&self, mut parts: impl Iterator<Item = &'a Part> + Clone, otherwise: Sharing) -> Sharing {
+    fn sharing<'a>(mut parts: impl Iterator<Item = &'a Part> + Clone, otherwise: Sharing) -> Sharing {
         let first = parts.clone().next().map(|part| &part.key);
         let needs_one = parts.clone().any(Part::needs_transaction);
-        match needs_one || (parts.any(|part| Some(&part.key) != first) && self.node.has_transactions()) {
-            true => Sharing::Transaction(None),
-            false => otherwise,
+        if needs_one || parts.any(|part| Some(&part.key) != first) {
+            return Sharing::Transaction(None);
         }
+        otherwise
     }
 
     /// The slots from this one on are one change.

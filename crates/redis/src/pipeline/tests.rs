@@ -253,10 +253,6 @@ impl Node for Simulated {
         !self.lacks_memory
     }
 
-    fn has_transactions(&self) -> bool {
-        true
-    }
-
     fn check_write(&self, _: &[u8]) -> Result<(), String> {
         if self.user == READER { Err("NOPERM".into()) } else { Ok(()) }
     }

@@ -82,7 +82,7 @@ pub struct Gap {
     pub end: u64,
 }
 
-/// The answer to a [`Push`]. The default is that of an older node, which has no subscribers.
+/// The answer to a [`Push`].
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Ack {
     pub epoch: Epoch,

@@ -3,7 +3,6 @@
 use super::{Queued, Session, TOO_LARGE, Transaction, WATCHED};
 use crate::core::record::database::Database;
 use crate::gateway::redis::listing::Listing;
-use crate::store::requests::failures::NO_TRANSACTIONS;
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use thrifty_redis::multi::{self, Item, WOULD_SPLIT};
@@ -45,10 +44,6 @@ impl Session {
                 "EXECABORT {WOULD_SPLIT}, because a command such as SELECT, AUTH or CLIENT SETNAME can't depend on a \
                  WATCH; nothing was done: send it before the MULTI"
             ));
-        }
-        let lacks_transactions = self.check_ring().is_ok() && !self.client.has_transactions();
-        if lacks_transactions && multi::have_several_keys(&self.items(commands)) {
-            return Err(format!("EXECABORT {NO_TRANSACTIONS}"));
         }
         // This spares the usual `MULTI` a second reading of its arguments.
         if !commands.iter().any(Queued::is_listing) {
