@@ -5,6 +5,7 @@ use super::number::{NOT_AN_INTEGER, OVERFLOW, Random, decimal_sum};
 use super::reply::Reply;
 use super::script::Script;
 use super::structures::{self, Indexes, Read, Write};
+use crate::error::{Code, Error, Unsupported};
 use bytes::{Bytes, BytesMut};
 use std::sync::{Arc, OnceLock};
 use thrifty_core::record::structure::Kind;
@@ -13,10 +14,13 @@ use thrifty_core::record::wall::Time;
 use thrifty_core::record::{MAX_VALUE_BYTES, Record};
 use thrifty_core::request::change::{Change, Condition, Edit, number};
 
-pub const WRONG_TYPE: &str = "WRONGTYPE Operation against a key holding the wrong kind of value";
+pub const WRONG_TYPE: Error =
+    Error::fixed(Code::WrongType, "Operation against a key holding the wrong kind of value");
 
-pub(super) const LOST: &str =
-    "LOST the key's value was damaged on a disk, and no owner that is up has a good copy";
+pub(super) const LOST: Error = Error::fixed(
+    Code::Lost,
+    "the key's value was damaged on a disk, and no owner that is up has a good copy",
+);
 
 /// When a value expires.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -184,12 +188,13 @@ pub(super) fn keeping_expiry(old: Option<&Record>, now_ms: u64) -> Option<Ttl> {
     old.and_then(|old| old.expires_at_ms).map(|at_ms| until(at_ms, now_ms))
 }
 
-pub(super) fn too_large() -> String {
-    format!("ERR a value has at most {MAX_VALUE_BYTES} bytes; nothing was done")
+pub(super) fn too_large() -> Error {
+    Error::new(Code::Err, format!("a value has at most {MAX_VALUE_BYTES} bytes; nothing was done"))
+        .because(Unsupported::LargeValue)
 }
 
 /// A value that keeps the content type and the expiry of the old one.
-fn changed(old: Option<&Record>, value: Bytes, now_ms: u64) -> Result<Edit, String> {
+fn changed(old: Option<&Record>, value: Bytes, now_ms: u64) -> Result<Edit, Error> {
     if value.len() > MAX_VALUE_BYTES {
         return Err(too_large());
     }
@@ -298,13 +303,13 @@ impl Action {
         there: Option<&Record>,
         time: Time,
         workspace: &mut Workspace,
-    ) -> Result<(Reply, Option<Edit>), String> {
+    ) -> Result<(Reply, Option<Edit>), Error> {
         if there.is_some_and(Record::is_lost) && self.needs_value() {
-            return Err(LOST.into());
+            return Err(LOST);
         }
         let (now_ms, kind) = (time.now_ms, there.and_then(|record| Kind::of(&record.content_type)));
         if kind.is_some() && self.needs_string() {
-            return Err(WRONG_TYPE.into());
+            return Err(WRONG_TYPE);
         }
         let bytes = || there.and_then(|record| record.value.clone()).unwrap_or_default();
         let only_reply = |reply| Ok((reply, None));
@@ -517,7 +522,7 @@ mod tests {
         assert_eq!(after(&more("-2.0e2"), None), (Reply::text("-200"), Some(("-200".into(), None))));
         assert_eq!(
             more("1").judge(Some(&record("x", None)), NOW, &mut Workspace::default()),
-            Err(NOT_A_FLOAT.into())
+            Err(NOT_A_FLOAT)
         );
         let written = after(&Action::Overwrite(3, "x".into()), Some(&there));
         assert_eq!(written, (Reply::Integer(4), left("10\0x")));
@@ -532,11 +537,11 @@ mod tests {
         );
         assert_eq!(
             Action::Increment(1).judge(Some(&record("x", None)), NOW, &mut Workspace::default()),
-            Err(NOT_AN_INTEGER.into())
+            Err(NOT_AN_INTEGER)
         );
         assert_eq!(
             Action::Increment(i64::MIN).judge(Some(&record("-1", None)), NOW, &mut Workspace::default()),
-            Err(OVERFLOW.into())
+            Err(OVERFLOW)
         );
     }
 

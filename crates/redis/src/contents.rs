@@ -6,6 +6,7 @@ use super::pubsub::channels::Channels;
 use super::reply::Reply;
 use super::structures::{Combination, Indexed, Output, Range, Read, Shown, Write};
 use super::undeclared::Undeclared;
+use crate::error::{Code, Error, Unsupported};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,19 +21,27 @@ use thrifty_core::transaction::Usage;
 /// each change.
 const MAX_UNENCODED_BYTES: usize = 8 << 20;
 
-const GROWN_TOO_MUCH: &str =
-    "OOM the commands of one change add at most 64 MiB to their values; nothing was done: send fewer at once";
+const GROWN_TOO_MUCH: Error = Error::fixed(
+    Code::Oom,
+    "the commands of one change add at most 64 MiB to their values; nothing was done: send fewer at once",
+);
 
 /// The most bytes of the messages of one script.
 const MAX_MESSAGES_BYTES: usize = 2 << 20;
 
-const TOO_MANY_MESSAGES: &str =
-    "ERR the messages of a script have at most 2 MiB together: publish fewer at once";
+const TOO_MANY_MESSAGES: Error =
+    Error::fixed(Code::Err, "the messages of a script have at most 2 MiB together: publish fewer at once")
+        .because(Unsupported::LargeMessagesOfScript);
 
-const UNEXPECTED_MESSAGE: &str = "ERR a script can publish only if its text or an argument has the word PUBLISH, and \
-    its client uses a node of version 0.7.0 or newer";
+const UNEXPECTED_MESSAGE: Error = Error::fixed(
+    Code::Err,
+    "a script can publish only if its text or an argument has the word PUBLISH, and \
+    its client uses a node of version 0.7.0 or newer",
+)
+.because(Unsupported::UnnamedPublish);
 
-const UNLOCKED: &str = "ERR an internal error on this node: a command uses a key that is not locked";
+const UNLOCKED: Error =
+    Error::fixed(Code::Err, "an internal error on this node: a command uses a key that is not locked");
 
 /// A command for which the change of one key depends on another key.
 #[derive(Clone, PartialEq, Debug)]
@@ -170,11 +179,11 @@ impl Contents {
     }
 
     /// Keeps a message of a script until that has ended.
-    pub(super) fn publish(&mut self, channel: &Bytes, payload: &Bytes) -> Result<(), String> {
+    pub(super) fn publish(&mut self, channel: &Bytes, payload: &Bytes) -> Result<(), Error> {
         let message = self.channels.as_ref().ok_or(UNEXPECTED_MESSAGE)?.message(channel, payload)?;
         let (messages, bytes) = &mut self.messages;
         if *bytes + message.bytes() > MAX_MESSAGES_BYTES {
-            return Err(TOO_MANY_MESSAGES.into());
+            return Err(TOO_MANY_MESSAGES);
         }
         *bytes += message.bytes();
         messages.push(message);
@@ -258,8 +267,8 @@ impl Contents {
     }
 
     /// Fails if the values have grown by more than [`MAX_GROWTH_BYTES`]. The whole change must fail then.
-    pub fn check_growth(&self) -> Result<(), String> {
-        if self.growth > MAX_GROWTH_BYTES as isize { Err(GROWN_TOO_MUCH.into()) } else { Ok(()) }
+    pub fn check_growth(&self) -> Result<(), Error> {
+        if self.growth > MAX_GROWTH_BYTES as isize { Err(GROWN_TOO_MUCH) } else { Ok(()) }
     }
 
     /// The time at which the commands take effect.
@@ -268,7 +277,7 @@ impl Contents {
     }
 
     /// Carries out an action other than a script. If it fails, nothing changes.
-    pub fn act(&mut self, key: &[u8], action: &Action) -> Result<Reply, String> {
+    pub fn act(&mut self, key: &[u8], action: &Action) -> Result<Reply, Error> {
         self.check_growth()?;
         match action {
             Action::Across(across) => self.across(across),
@@ -280,7 +289,7 @@ impl Contents {
         }
     }
 
-    fn write(&mut self, key: &[u8], kind: Kind, write: &Write) -> Result<Reply, String> {
+    fn write(&mut self, key: &[u8], kind: Kind, write: &Write) -> Result<Reply, Error> {
         let content = self.keys.get(key).ok_or(UNLOCKED)?;
         let mut structure = match content.unencoded(kind) {
             Some(structure) => structure.clone(),
@@ -314,7 +323,7 @@ impl Contents {
         self.workspace.indexes.keep(structure);
     }
 
-    fn judge(&mut self, key: &[u8], action: &Action) -> Result<(Reply, Option<Edit>), String> {
+    fn judge(&mut self, key: &[u8], action: &Action) -> Result<(Reply, Option<Edit>), Error> {
         let content = self.keys.get(key).ok_or(UNLOCKED)?;
         if let Action::Read(kind, read) = action
             && let Some(structure) = content.unencoded(*kind)
@@ -324,16 +333,17 @@ impl Contents {
         action.judge(content.record.as_ref(), self.time, &mut self.workspace)
     }
 
-    fn apply(&mut self, key: &[u8], edit: Option<Edit>) -> Result<(), String> {
+    fn apply(&mut self, key: &[u8], edit: Option<Edit>) -> Result<(), Error> {
         if let Some(edit) = edit {
             let next = Change { condition: None, edit }.apply(self.there(key)?, Version::ABSENT, self.time);
-            let next = next.map_err(|why| format!("ERR an internal error on this node: {why:?}"))?;
+            let next = next
+                .map_err(|why| Error::new(Code::Err, format!("an internal error on this node: {why:?}")))?;
             self.set(key, next.visible(self.time.now_ms).is_some().then_some(next));
         }
         Ok(())
     }
 
-    fn across(&mut self, across: &Across) -> Result<Reply, String> {
+    fn across(&mut self, across: &Across) -> Result<Reply, Error> {
         for (key, _) in across.keys() {
             self.there(&key)?;
             // `SMOVE` edits the indexes. All other commands need the encoded values.
@@ -350,10 +360,12 @@ impl Contents {
                 }
                 Ok(as_number(are_absent))
             }
-            Across::Rename { from, .. } if self.there(from)?.is_none() => Err("ERR no such key".into()),
+            Across::Rename { from, .. } if self.there(from)?.is_none() => {
+                Err(Error::fixed(Code::Err, "no such key"))
+            }
             Across::Rename { from, to, replaces: true } => self.rename(from, to, true).map(|_| Reply::OK),
             Across::Move { from, to } | Across::Copy { from, to, .. } if from == to => {
-                Err("ERR source and destination objects are the same".into())
+                Err(Error::fixed(Code::Err, "source and destination objects are the same"))
             }
             Across::Rename { from, to, .. } | Across::Move { from, to } => {
                 self.rename(from, to, false).map(as_number)
@@ -380,7 +392,7 @@ impl Contents {
     }
 
     /// Returns whether the value was copied.
-    fn copy(&mut self, from: &[u8], to: &[u8], replaces: bool) -> Result<bool, String> {
+    fn copy(&mut self, from: &[u8], to: &[u8], replaces: bool) -> Result<bool, Error> {
         // This fails for a lost value.
         self.judge(from, &Action::GetIfString)?;
         let source = self.there(from)?.cloned();
@@ -391,7 +403,7 @@ impl Contents {
         Ok(is_done)
     }
 
-    fn rename(&mut self, from: &[u8], to: &[u8], replaces: bool) -> Result<bool, String> {
+    fn rename(&mut self, from: &[u8], to: &[u8], replaces: bool) -> Result<bool, Error> {
         let is_done = self.copy(from, to, replaces)?;
         if is_done {
             self.set(from, None);
@@ -399,7 +411,7 @@ impl Contents {
         Ok(is_done)
     }
 
-    fn move_member(&mut self, from: &[u8], to: &[u8], member: &Bytes) -> Result<Reply, String> {
+    fn move_member(&mut self, from: &[u8], to: &[u8], member: &Bytes) -> Result<Reply, Error> {
         let has_it = Action::Read(Kind::Set, Box::new(Read::One(member.clone(), Shown::Presence)));
         let (reply, _) = self.judge(from, &has_it)?;
         if self.there(from)?.is_some() {
@@ -415,7 +427,7 @@ impl Contents {
         Ok(reply)
     }
 
-    fn there(&self, key: &[u8]) -> Result<Option<&Record>, String> {
+    fn there(&self, key: &[u8]) -> Result<Option<&Record>, Error> {
         Ok(self.keys.get(key).ok_or(UNLOCKED)?.record.as_ref())
     }
 

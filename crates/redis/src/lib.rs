@@ -20,8 +20,9 @@
 //! | [`number`] | reads and writes numbers |
 //! | [`pattern`] | tells which keys match |
 //! | [`reply`] | has the replies, and their form in the protocol |
+//! | [`error`] | has the errors, each with its code |
 //!
-//! An error is the text that the client gets. This crate is public only for the crate `thrifty`, and may change.
+//! This crate is public only for the crate `thrifty`, and may change.
 //!
 //! Like the core, it has no clock, no randomness and no I/O. Cargo and Clippy enforce that.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
@@ -30,6 +31,7 @@
 pub mod action;
 pub mod commands;
 pub mod contents;
+pub mod error;
 pub mod multi;
 pub mod number;
 pub mod pattern;

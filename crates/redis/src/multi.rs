@@ -9,12 +9,10 @@
 
 use super::action::Action;
 use super::commands::Command;
+use crate::error::{Code, Error, Unsupported};
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use thrifty_core::record::database::Database;
-
-/// All errors of this module have these words.
-pub const WOULD_SPLIT: &str = "this MULTI would not be atomic";
 
 /// A command of a `MULTI`, as far as it concerns keys.
 #[derive(Clone, Debug)]
@@ -40,7 +38,7 @@ impl Item {
 }
 
 /// Returns the positions of the queries and flushes that run before the transaction. The others run after it.
-pub fn run_first(items: &[Item], is_watched: bool) -> Result<BTreeSet<usize>, String> {
+pub fn run_first(items: &[Item], is_watched: bool) -> Result<BTreeSet<usize>, Error> {
     let has_flush = items.iter().any(|item| matches!(item, Item::Flush));
     if has_flush && is_watched {
         return Err(refusal("a flush can't depend on a WATCH", "send the flush by itself"));
@@ -59,10 +57,9 @@ pub fn run_first(items: &[Item], is_watched: bool) -> Result<BTreeSet<usize>, St
     Ok(depend_on_later)
 }
 
-fn refusal(why: &str, advice: &str) -> String {
-    format!(
-        "EXECABORT {WOULD_SPLIT}, because {why}; nothing was done: {advice}, or use a pipeline without MULTI"
-    )
+fn refusal(why: &str, advice: &str) -> Error {
+    Error::new(Code::ExecAbort, format!("this MULTI would not be atomic, because {why}; nothing was done: {advice}, or use a pipeline without MULTI"
+    )).because(Unsupported::SplitMulti)
 }
 
 /// The positions of the queries and flushes that can't change places with all items before them.

@@ -1,19 +1,20 @@
 //! Numbers, as commands have them in their arguments and replies.
 
+use crate::error::{Code, Error};
 use bytes::Bytes;
 use rust_decimal::Decimal;
 
-pub const NOT_AN_INTEGER: &str = "ERR value is not an integer or out of range";
+pub const NOT_AN_INTEGER: Error = Error::fixed(Code::Err, "value is not an integer or out of range");
 
-pub const OVERFLOW: &str = "ERR increment or decrement would overflow";
+pub const OVERFLOW: Error = Error::fixed(Code::Err, "increment or decrement would overflow");
 
-pub(super) const NOT_A_FLOAT: &str = "ERR value is not a valid float";
+pub(super) const NOT_A_FLOAT: Error = Error::fixed(Code::Err, "value is not a valid float");
 
 /// A whole number, without a plus sign or leading zeros.
-pub fn integer(text: &[u8]) -> Result<i64, String> {
+pub fn integer(text: &[u8]) -> Result<i64, Error> {
     let is_plain = matches!(text, [b'0'] | [b'1'..=b'9', ..] | [b'-', b'1'..=b'9', ..]);
     let text = std::str::from_utf8(text).ok().filter(|_| is_plain);
-    text.and_then(|text| text.parse().ok()).ok_or_else(|| NOT_AN_INTEGER.into())
+    text.and_then(|text| text.parse().ok()).ok_or(NOT_AN_INTEGER)
 }
 
 /// A number as in `10.5`, `5.0e3` or `-inf`. It is not NaN, and not too large or too small for a double.
@@ -35,10 +36,10 @@ pub fn score_text(score: f64) -> Bytes {
 }
 
 /// The sum of two numbers that are [floats](float). It is exact up to 28 digits, so that 0.1 and 0.2 make 0.3.
-pub(super) fn decimal_sum(a: &[u8], b: &[u8]) -> Result<Bytes, String> {
+pub(super) fn decimal_sum(a: &[u8], b: &[u8]) -> Result<Bytes, Error> {
     let rounded = float(a).zip(float(b)).map(|(a, b)| a + b).ok_or(NOT_A_FLOAT)?;
     if !rounded.is_finite() {
-        return Err("ERR increment would produce NaN or Infinity".into());
+        return Err(Error::fixed(Code::Err, "increment would produce NaN or Infinity"));
     }
     let exact = decimal(a).zip(decimal(b)).and_then(|(a, b)| a.checked_add(b));
     Ok(exact.map_or_else(|| rounded.to_string(), |sum| sum.normalize().to_string()).into())

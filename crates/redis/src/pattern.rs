@@ -3,6 +3,7 @@
 //! `*` stands for any bytes, `?` for one, `[a-c]` and `[^a-c]` for one of some, and `\` takes away the meaning of the
 //! next byte. Crates for patterns of file names treat `/` as special, or accept only text.
 
+use crate::error::{Code, Error};
 use bytes::Bytes;
 
 /// So many steps of a match take about as long as a command takes for a byte of a structure.
@@ -17,9 +18,9 @@ impl Pattern {
     pub const ANY: Pattern = Pattern(Bytes::from_static(b"*"));
 
     /// A pattern of at most so many bytes.
-    pub fn new(text: Bytes, most: usize) -> Result<Self, String> {
+    pub fn new(text: Bytes, most: usize) -> Result<Self, Error> {
         match text.len() > most {
-            true => Err(format!("ERR a pattern of this command has at most {most} bytes")),
+            true => Err(Error::new(Code::Err, format!("a pattern of this command has at most {most} bytes"))),
             false => Ok(Pattern(text)),
         }
     }

@@ -19,6 +19,7 @@ use super::reply::{Reply, Version, encode_command};
 use super::resp::{Parser, Received};
 use super::script::Script;
 use super::undeclared::Undeclared;
+use crate::error::{Code, Error};
 use bytes::{Bytes, BytesMut};
 use thrifty_core::record::database::Database;
 
@@ -31,17 +32,23 @@ const COMMAND_WORK: usize = 64;
 /// How a program with scripts begins.
 pub const WITH_SCRIPTS: &[u8] = b"*2\r\n$6\r\nCLIENT\r\n";
 
-const TOO_LARGE: &str = "OOM the commands of one change, or their replies, need more than the 32 MiB of a connection; \
-    nothing was done: send fewer at once";
+const TOO_LARGE: Error = Error::fixed(
+    Code::Oom,
+    "the commands of one change, or their replies, need more than the 32 MiB of a connection; \
+    nothing was done: send fewer at once",
+);
 
-pub const UNKNOWN_COMMAND: &str =
-    "ERR the key's coordinator can't read this command; nothing was done: upgrade all nodes to one version";
+/// Other nodes [recognise](is_unreadable) this error by its bytes, so it must not change.
+pub const UNKNOWN_COMMAND: Error = Error::fixed(
+    Code::Err,
+    "the key's coordinator can't read this command; nothing was done: upgrade all nodes to one version",
+);
 
 /// The output of a program, and what its keys have afterwards unless it has failed as a whole.
 pub type Ended = (Bytes, Option<Contents>);
 
 /// The end of a program that has failed as a whole.
-pub fn failed(why: String) -> Ended {
+pub fn failed(why: Error) -> Ended {
     let mut output = BytesMut::new();
     Reply::Error(why).encode(Version::Internal, &mut output);
     (output.freeze(), None)
@@ -49,7 +56,7 @@ pub fn failed(why: String) -> Ended {
 
 /// Whether this output says that the coordinator can't read its program.
 pub fn is_unreadable(output: &[u8]) -> bool {
-    output.strip_prefix(b"-").and_then(|it| it.strip_suffix(b"\r\n")) == Some(UNKNOWN_COMMAND.as_bytes())
+    output.starts_with(b"-") && failed(UNKNOWN_COMMAND).0 == output
 }
 
 /// Removes the name of a command that a script has lacked from the end of an output.
@@ -94,13 +101,13 @@ impl Running {
         self.arguments.pop().filter(|id| id.len() <= size_of::<u64>())
     }
 
-    pub fn next_part(&mut self) -> Result<Option<Part>, String> {
+    pub fn next_part(&mut self) -> Result<Option<Part>, Error> {
         if self.ahead.is_some() {
             return Ok(self.ahead.take());
         }
         while !self.rest.is_empty() {
             let Ok(Received::Command(text)) = self.parser.command(&mut self.rest, &mut self.arguments) else {
-                return Err(UNKNOWN_COMMAND.into());
+                return Err(UNKNOWN_COMMAND);
             };
             let (name, arguments) = self.arguments.split_first().ok_or(UNKNOWN_COMMAND)?;
             let command = match (Known::named(name), &name[..], arguments) {
@@ -120,7 +127,7 @@ impl Running {
                     self.database = integer(number).ok().and_then(Database::new).ok_or(UNKNOWN_COMMAND)?;
                     continue;
                 }
-                _ => Err(String::new()),
+                _ => Err(UNKNOWN_COMMAND),
             };
             let has_key = |key: &Bytes| key.is_empty() || self.contents.has(key);
             let command = command.ok().filter(|it| has_key(&it.first.key) && it.others.is_empty());
@@ -134,7 +141,7 @@ impl Running {
     }
 
     /// Carries out a command other than a script.
-    pub fn act(&mut self, part: &Part) -> Result<(), String> {
+    pub fn act(&mut self, part: &Part) -> Result<(), Error> {
         let reply = self.contents.act(&part.key, &part.action);
         self.reply(reply)
     }
@@ -145,12 +152,12 @@ impl Running {
     }
 
     /// A command that fails changes nothing, and the others still count.
-    pub fn reply(&mut self, reply: Result<Reply, String>) -> Result<(), String> {
+    pub fn reply(&mut self, reply: Result<Reply, Error>) -> Result<(), Error> {
         self.contents.check_growth()?;
         let (messages, reply) = (self.contents.take_messages(), reply.unwrap_or_else(Reply::Error));
         let reply = if messages.is_empty() { reply } else { Reply::Publishing(Box::new((messages, reply))) };
         reply.encode(Version::Internal, &mut self.output);
-        if self.output.len() > MAX_PROGRAM_BYTES { Err(TOO_LARGE.into()) } else { Ok(()) }
+        if self.output.len() > MAX_PROGRAM_BYTES { Err(TOO_LARGE) } else { Ok(()) }
     }
 
     pub fn end(mut self) -> Ended {
@@ -171,7 +178,7 @@ pub(super) fn write<'a>(
     client: Option<u64>,
     undeclared: Option<&Undeclared>,
     channels: impl FnOnce() -> Channels,
-) -> Result<Bytes, String> {
+) -> Result<Bytes, Error> {
     let mut program = BytesMut::new();
     if let Some(client) = client {
         encode_command(&[b"CLIENT", &client.to_be_bytes()], &[], &mut program);
@@ -200,7 +207,7 @@ pub(super) fn write<'a>(
             _ => unreachable!("no command with several parts does this"),
         }
         if program.len() > MAX_PROGRAM_BYTES {
-            return Err(TOO_LARGE.into());
+            return Err(TOO_LARGE);
         }
     }
     Ok(program.freeze())

@@ -1,6 +1,7 @@
 //! Replies, and their form in the Redis protocol, RESP. The versions 2 and 3 of the protocol differ only here.
 
 use super::pubsub::Message;
+use crate::error::Error;
 use bytes::{Bytes, BytesMut};
 use std::borrow::Cow;
 
@@ -25,8 +26,7 @@ pub enum Version {
 pub enum Reply {
     /// A word, such as `OK`.
     Word(Cow<'static, str>),
-    /// It begins with a word in capitals, which tells clients what kind of error it is.
-    Error(String),
+    Error(Error),
     Integer(i64),
     Text(Bytes),
     #[default]
@@ -103,7 +103,7 @@ impl Reply {
         }
         let inside = match self {
             Reply::Text(text) | Reply::Score(text) | Reply::Encoded(text) => text.len(),
-            Reply::Error(text) => text.len(),
+            Reply::Error(error) => error.bytes(),
             Reply::List(all) | Reply::Set(all) | Reply::Push(all) => sum(all.iter()),
             Reply::Publishing(it) => {
                 it.0.iter().map(Message::bytes).sum::<usize>() + sum([&it.1].into_iter())
@@ -121,7 +121,7 @@ impl Reply {
         match self {
             Reply::Integer(number) => line(':', *number),
             Reply::Word(text) => encode_line(b'+', text, out),
-            Reply::Error(text) => encode_line(b'-', text, out),
+            Reply::Error(error) => encode_error(error, out),
             Reply::Text(text) => encode_text(text, out),
             Reply::Score(text) if version == Version::Two => encode_text(text, out),
             Reply::Score(text) => encode_line(b',', &String::from_utf8_lossy(text), out),
@@ -171,7 +171,7 @@ impl Reply {
         Some(match sign {
             b'+' if line == "OK" => Reply::OK,
             b'+' => Reply::Word(line.to_owned().into()),
-            b'-' => Reply::Error(line.into()),
+            b'-' => Reply::Error(Error::from_node(line)),
             b':' => Reply::Integer(line.parse().ok()?),
             b'$' if line == "-1" => Reply::Null,
             b'$' => {
@@ -226,6 +226,11 @@ fn encode_text(text: &[u8], out: &mut BytesMut) {
     out.extend_from_slice(b"\r\n");
 }
 
+#[cold]
+fn encode_error(error: &Error, out: &mut BytesMut) {
+    encode_line(b'-', &error.to_string(), out);
+}
+
 /// Appends a text that is a line. The end of another line in it would begin another reply.
 fn encode_line(sign: u8, text: &str, out: &mut BytesMut) {
     let start = out.len();
@@ -244,7 +249,7 @@ mod tests {
         let decode = |text: &[u8]| Reply::decode(&Bytes::copy_from_slice(text), &mut 0, 0);
         let items = [Reply::OK, Reply::Null, Reply::Integer(-3), Reply::text("\r\n"), Reply::text("")];
         let pairs = vec![(Reply::NullList, Reply::Score("1.5".into()))];
-        let error = Reply::Error("ERR a".into());
+        let error = Reply::Error(Error::parse("ERR a"));
         let reply = Reply::List(vec![
             Reply::Set(items.into()),
             Reply::Map(pairs.clone()),
@@ -272,6 +277,6 @@ mod tests {
         check(Reply::Null, "$-1\r\n", "_\r\n");
         let map = vec![(Reply::text("a"), Reply::Integer(-1))];
         check(Reply::Map(map), "*2\r\n$1\r\na\r\n:-1\r\n", "%1\r\n$1\r\na\r\n:-1\r\n");
-        check(Reply::Error("ERR a\r\n+OK\r\n".into()), "-ERR a  +OK  \r\n", "-ERR a  +OK  \r\n");
+        check(Reply::Error(Error::parse("ERR a\r\n+OK\r\n")), "-ERR a  +OK  \r\n", "-ERR a  +OK  \r\n");
     }
 }

@@ -4,6 +4,7 @@
 //! reads only commands, and refuses a command that is too large before it arrives.
 
 use super::reply::encode_command;
+use crate::error::{Code, Error};
 use bytes::{Buf, Bytes, BytesMut};
 use std::ops::Range;
 
@@ -26,12 +27,18 @@ const MAX_LINE_BYTES: usize = 64 << 10;
 /// The client does not speak RESP.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Malformed {
-    #[error("ERR Protocol error: a command is an array of bulk strings")]
+    #[error("Protocol error: a command is an array of bulk strings")]
     Array,
-    #[error("ERR Protocol error: unbalanced quotes in request")]
+    #[error("Protocol error: unbalanced quotes in request")]
     Quotes,
-    #[error("ERR Protocol error: too big inline request: it has at most 64 KiB")]
+    #[error("Protocol error: too big inline request: it has at most 64 KiB")]
     LongLine,
+}
+
+impl From<Malformed> for Error {
+    fn from(malformed: Malformed) -> Self {
+        Error::new(Code::Err, malformed.to_string())
+    }
 }
 
 /// What was received.

@@ -5,15 +5,19 @@ use super::commands::{Command, Known, Part, left_out, stored_key, wrong_number};
 use super::contents::Contents;
 use super::number::integer;
 use super::reply::{Reply, encode_command};
+use crate::error::{Code, Error, Unsupported};
 use bytes::{Bytes, BytesMut};
 use thrifty_core::record::database::Database;
 
-/// How the error for a command that scripts don't have begins. Its name follows.
-const UNKNOWN: &str = "ERR Unknown Redis command '";
+pub(crate) const READ_ONLY: Error =
+    Error::fixed(Code::Err, "a read-only script can't change its keys: use EVAL");
 
-/// The command that a script lacks, if it has ended with that error. The error may come from another node.
-pub fn lacked_command(error: &str) -> Option<&str> {
-    Some(error.strip_prefix(UNKNOWN)?.split_once('\'')?.0)
+/// The command that a script has called in vain, if it has ended with that error.
+pub fn lacked_command(error: &Error) -> Option<&str> {
+    if error.unsupported() != Some(Unsupported::CommandInScript) {
+        return None;
+    }
+    error.message().split('\'').nth(1)
 }
 
 /// A script with its arguments.
@@ -37,13 +41,13 @@ impl Script {
         arguments: &[Bytes],
         read_only: bool,
         declares: bool,
-    ) -> Result<Command, String> {
+    ) -> Result<Command, Error> {
         let (count, arguments) = arguments.split_first().ok_or_else(|| wrong_number("eval"))?;
-        let count =
-            usize::try_from(integer(count)?).map_err(|_negative| "ERR Number of keys can't be negative")?;
+        let count = usize::try_from(integer(count)?)
+            .map_err(|_negative| Error::fixed(Code::Err, "Number of keys can't be negative"))?;
         let (keys, arguments) = arguments
             .split_at_checked(count)
-            .ok_or("ERR Number of keys can't be greater than number of args")?;
+            .ok_or(Error::fixed(Code::Err, "Number of keys can't be greater than number of args"))?;
         let stored = |key: &Bytes| if key.is_empty() { Ok(Bytes::new()) } else { stored_key(database, key) };
         let keys = keys.iter().map(stored).collect::<Result<_, _>>()?;
         let script = Script { source, database, keys, arguments: arguments.to_vec(), read_only, declares };
@@ -77,15 +81,16 @@ impl Script {
     }
 
     /// Carries out a command that the script calls. If it fails, nothing changes.
-    pub fn call(&self, contents: &mut Contents, command: &[Bytes]) -> Result<Reply, String> {
-        let (name, arguments) = command.split_first().ok_or("ERR redis.call needs a command")?;
+    pub fn call(&self, contents: &mut Contents, command: &[Bytes]) -> Result<Reply, Error> {
+        let (name, arguments) =
+            command.split_first().ok_or(Error::fixed(Code::Err, "redis.call needs a command"))?;
         let Some(known) = Known::named(name) else {
             return match (name.to_ascii_lowercase().as_slice(), arguments) {
                 (b"time", []) => Ok(Reply::time(contents.time().clock_ms())),
                 (b"ping", []) => Ok(Reply::Word("PONG".into())),
                 (b"ping" | b"echo", [text]) => Ok(Reply::Text(text.clone())),
                 (b"publish", _) if self.read_only => {
-                    Err("ERR a read-only script can't publish: use EVAL".into())
+                    Err(Error::fixed(Code::Err, "a read-only script can't publish: use EVAL"))
                 }
                 // The message is sent after the commit, so its subscribers are not known. Any number could be untrue.
                 (b"publish", [channel, payload]) => contents.publish(channel, payload).map(|()| Reply::Null),
@@ -95,16 +100,20 @@ impl Script {
                     let why = left_out(&name)
                         .unwrap_or_else(|| "it can use the commands for keys, PUBLISH and TIME".into());
                     contents.lacked = Some(name.replace('\0', ""));
-                    Err(format!("{UNKNOWN}{name}' called from script: {why}"))
+                    Err(Error::new(
+                        Code::Err,
+                        format!("Unknown Redis command '{name}' called from script: {why}"),
+                    )
+                    .because(Unsupported::CommandInScript))
                 }
             };
         };
         if self.read_only && known.writes {
-            return Err("ERR a read-only script can't change its keys: use EVAL".into());
+            return Err(READ_ONLY);
         }
         let command = known.command(self.database, arguments, Bytes::new())?;
         command.parts().flat_map(Part::keys).for_each(|(key, usage)| contents.admit(key, usage));
         let replies = command.parts().map(|part| Ok((contents.act(&part.key, &part.action)?, false)));
-        Ok(command.reply.gather(replies.collect::<Result<Vec<_>, String>>()?.into_iter()))
+        Ok(command.reply.gather(replies.collect::<Result<Vec<_>, Error>>()?.into_iter()))
     }
 }

@@ -101,6 +101,7 @@ impl Undeclared {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::error::Error;
     use crate::reply::{Reply, Version};
 
     const READ: Usage = Usage { writes: false, needs_value: true };
@@ -121,7 +122,8 @@ mod tests {
     #[test]
     fn no_reply_looks_like_such_an_output() {
         let mut output = bytes::BytesMut::new();
-        Reply::Error(String::from_utf8_lossy(&OUTPUT[1..]).into()).encode(Version::Internal, &mut output);
+        Reply::Error(Error::parse(&String::from_utf8_lossy(&OUTPUT[1..])))
+            .encode(Version::Internal, &mut output);
         assert_eq!(Undeclared::of_output(&output.freeze()), None);
     }
 

@@ -10,6 +10,7 @@ use crate::store::error::StoreError;
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use thrifty_redis::commands::wrong_number;
+use thrifty_redis::error::{Code, Error};
 use thrifty_redis::pattern::Pattern;
 use thrifty_redis::pubsub::keyspace;
 use thrifty_redis::pubsub::subscriptions::{Topic, Wanted};
@@ -25,15 +26,17 @@ pub(super) enum Question {
 
 impl Question {
     /// `None` for an unknown subcommand.
-    pub(super) fn read(command: &[u8], arguments: &[Bytes]) -> Option<Result<Self, String>> {
+    pub(super) fn read(command: &[u8], arguments: &[Bytes]) -> Option<Result<Self, Error>> {
         Some(match (command.to_ascii_lowercase().as_slice(), arguments) {
             (b"channels", []) => Ok(Question::Channels(Pattern::ANY)),
             (b"channels", [pattern]) => {
                 Pattern::new(pattern.clone(), MAX_PATTERN_BYTES).map(Question::Channels)
             }
             (b"numsub", names) if names.iter().map(Bytes::len).sum::<usize>() > MAX_VALUE_BYTES => {
-                Err("ERR the channels of PUBSUB NUMSUB have at most 1 MiB together: ask for fewer at once"
-                    .into())
+                Err(Error::fixed(
+                    Code::Err,
+                    "the channels of PUBSUB NUMSUB have at most 1 MiB together: ask for fewer at once",
+                ))
             }
             (b"numsub", names) => Ok(Question::Subscribers(names.into())),
             (b"numpat", []) => Ok(Question::Patterns),

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use thrifty_redis::commands::SYNTAX;
+use thrifty_redis::error::{Code, Error};
 use thrifty_redis::reply::{Reply, Version};
 use tokio::time::Instant;
 
@@ -102,7 +103,7 @@ impl Clients {
     }
 
     /// The reply to `CLIENT LIST` with these arguments.
-    pub(super) fn list(&self, arguments: &[Bytes], access: &Access) -> Result<Reply, String> {
+    pub(super) fn list(&self, arguments: &[Bytes], access: &Access) -> Result<Reply, Error> {
         let all = || Vec::from_iter(self.0.lock().values().cloned());
         let subscribers = |are| all().into_iter().filter(|it| it.lock().is_subscriber() == are).collect();
         let chosen: Vec<_> = match arguments {
@@ -111,15 +112,18 @@ impl Clients {
                 b"normal" => subscribers(false),
                 b"pubsub" => subscribers(true),
                 b"master" | b"replica" | b"slave" => Vec::new(),
-                _ => return Err("ERR Unknown client type".into()),
+                _ => return Err(Error::fixed(Code::Err, "Unknown client type")),
             },
             [by, ids @ ..] if by.eq_ignore_ascii_case(b"id") && !ids.is_empty() => {
                 let id = |id: &Bytes| str::from_utf8(id).ok()?.parse::<i64>().ok();
-                let ids =
-                    ids.iter().map(id).collect::<Option<BTreeSet<_>>>().ok_or("ERR Invalid client ID")?;
+                let ids = ids
+                    .iter()
+                    .map(id)
+                    .collect::<Option<BTreeSet<_>>>()
+                    .ok_or(Error::fixed(Code::Err, "Invalid client ID"))?;
                 ids.iter().filter_map(|id| self.0.lock().get(id).cloned()).collect()
             }
-            _ => return Err(SYNTAX.into()),
+            _ => return Err(SYNTAX),
         };
         let line = |facts: &Arc<Mutex<Facts>>| {
             let facts = facts.lock();

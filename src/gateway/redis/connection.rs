@@ -20,6 +20,7 @@ use std::io::{self, ErrorKind};
 use std::pin::pin;
 use std::task::Poll;
 use std::time::Duration;
+use thrifty_redis::error::{Code, Error, Unsupported};
 use thrifty_redis::pipeline::{MANY_KEYS, Pipeline};
 use thrifty_redis::reply::Reply;
 use thrifty_redis::resp::{Parser, Received, Rest};
@@ -52,7 +53,9 @@ const DISCARD_TIMEOUT: Duration = Duration::from_secs(2);
 /// While the node doesn't read, it looks this often whether the client has gone.
 const PROBE_EVERY: Duration = Duration::from_millis(100);
 
-const TOO_LARGE: &str = "ERR a command has at most 4 MiB and 131072 arguments; nothing was done";
+const TOO_LARGE: Error =
+    Error::fixed(Code::Err, "a command has at most 4 MiB and 131072 arguments; nothing was done")
+        .because(Unsupported::LargeCommand);
 
 /// Serves a connection until the client or the node ends it.
 pub(crate) async fn serve(stream: impl AsyncRead + AsyncWrite + Unpin, client: Client) {
@@ -226,7 +229,7 @@ impl Connection {
             }
             Awaited::Change(change, _) => match self.change_subscriptions(change).await {
                 Ok(()) => return self.session.show(),
-                Err(why) if why.starts_with("ERR") || why.starts_with("NO") => {
+                Err(why) if matches!(why.code(), Code::Err | Code::NoAuth | Code::NoPerm) => {
                     (Step::One(Task::Done(Reply::Error(why))), 0)
                 }
                 // Some clients ignore an error here, and would wait for ever. All subscribe again on a new connection.
@@ -247,7 +250,7 @@ impl Connection {
         self.submit();
     }
 
-    async fn change_subscriptions(&mut self, change: Change) -> Result<(), String> {
+    async fn change_subscriptions(&mut self, change: Change) -> Result<(), Error> {
         self.session.check_ring()?;
         let subscriber = match &mut self.subscriber {
             Some(subscriber) => subscriber,
@@ -442,7 +445,7 @@ impl Connection {
             Input::Discarding(_, rest) => match rest.discard(&mut self.received) {
                 Ok(true) => self.input = Input::Idle,
                 Ok(false) => return None,
-                Err(malformed) => return Some((Step::Last(Reply::Error(malformed.to_string())), 0)),
+                Err(malformed) => return Some((Step::Last(Reply::Error(malformed.into())), 0)),
             },
             Input::Idle | Input::Receiving(_) | Input::WaitingForMemory(_) => {}
         }
@@ -465,15 +468,15 @@ impl Connection {
                     None
                 }
                 Ok(Received::Part) => self.await_rest(),
-                Ok(Received::TooLarge(rest)) => Some(self.discard(rest, TOO_LARGE.into())),
-                Err(malformed) => Some((Step::Last(Reply::Error(malformed.to_string())), 0)),
+                Ok(Received::TooLarge(rest)) => Some(self.discard(rest, TOO_LARGE)),
+                Err(malformed) => Some((Step::Last(Reply::Error(malformed.into())), 0)),
             };
         }
     }
 
     /// Takes a command that is complete, or refuses it if no memory was `reserved`.
     #[inline]
-    fn take(&mut self, text: Bytes, reserved: Result<(), String>) -> (Step, usize) {
+    fn take(&mut self, text: Bytes, reserved: Result<(), Error>) -> (Step, usize) {
         let (name, arguments) = (&self.arguments[0], &self.arguments[1..]);
         let is_large = text.len() > LARGE;
         let bytes = COMMAND_BYTES + text.len() + ARGUMENT_BYTES * arguments.len();
@@ -483,8 +486,8 @@ impl Connection {
                 self.session.take(name, arguments, text, bytes)
             }
             Err(why) => {
-                let why = self.session.make_room_for(bytes + READ_AHEAD).unwrap_or(&why);
-                self.session.refuse(name, format!("OOM {why}"))
+                let why = self.session.make_room_for(bytes + READ_AHEAD).unwrap_or(why);
+                self.session.refuse(name, why)
             }
         };
         if is_large {
@@ -502,8 +505,8 @@ impl Connection {
         self.session.make_room_for(size);
         let refusal = match self.received.len() >= READ_AHEAD {
             false => None,
-            true if !self.session.is_known() => Some(NO_AUTH.into()),
-            true => self.await_memory(size + READ_BYTES - READ_AHEAD)?.err().map(|why| format!("OOM {why}")),
+            true if !self.session.is_known() => Some(NO_AUTH),
+            true => self.await_memory(size + READ_BYTES - READ_AHEAD)?.err(),
         };
         if let Some(why) = refusal {
             let rest = self.parser.give_up(&mut self.received, &mut self.arguments);
@@ -517,13 +520,13 @@ impl Connection {
     }
 
     /// Refuses a command before it has arrived.
-    fn discard(&mut self, rest: Rest, why: String) -> (Step, usize) {
+    fn discard(&mut self, rest: Rest, why: Error) -> (Step, usize) {
         self.input = Input::Discarding(Arrival::begin(self.now), rest);
         (self.session.refuse(self.arguments.first().map_or(b"", |name| name), why), 0)
     }
 
     /// Gets so many bytes for the next command. `None` while it waits for them, and an error once that is in vain.
-    fn await_memory(&mut self, bytes: usize) -> Option<Result<(), String>> {
+    fn await_memory(&mut self, bytes: usize) -> Option<Result<(), Error>> {
         self.settle();
         let lacking = bytes.saturating_sub(self.reservation().of_next());
         let is_own = self.client.budget.held() + lacking > self.client.budget.most();

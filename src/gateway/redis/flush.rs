@@ -16,6 +16,7 @@ use bytes::Bytes;
 use futures_util::TryStreamExt;
 use futures_util::future::join_all;
 use std::time::Duration;
+use thrifty_redis::error::{Code, Error};
 use thrifty_redis::reply::Reply;
 use tokio::time::Instant;
 
@@ -33,7 +34,7 @@ pub(super) async fn flush(
     flush.run(database).await.map_or_else(|why| failed(&why, flush.deleted, flush.unknown), |()| Reply::OK)
 }
 
-/// The error of a flush that may have deleted keys. Any other first word than `UNKNOWN` says that nothing was done.
+/// The error of a flush that may have deleted keys. Any other code than `UNKNOWN` says that nothing was done.
 fn failed(why: &StoreError, deleted: u64, unknown: u64) -> Reply {
     let perhaps = match (deleted, unknown) {
         // Only the listing can have timed out, and that is a read.
@@ -41,10 +42,13 @@ fn failed(why: &StoreError, deleted: u64, unknown: u64) -> Reply {
         (_, 0) => String::new(),
         (_, unknown) => format!(", and perhaps {unknown} more"),
     };
-    Reply::Error(format!(
-        "UNKNOWN the command has deleted {}{perhaps}, and then failed: {}; repeat it to delete the others",
-        counted(deleted, "key"),
-        of_step(why)
+    Reply::Error(Error::new(
+        Code::Unknown,
+        format!(
+            "the command has deleted {}{perhaps}, and then failed: {}; repeat it to delete the others",
+            counted(deleted, "key"),
+            of_step(why)
+        ),
     ))
 }
 
@@ -103,12 +107,12 @@ mod tests {
     #[test]
     fn only_a_flush_that_has_deleted_nothing_says_so() {
         let why = StoreError::unavailable("no quorum; nothing was done");
-        assert_eq!(failed(&why, 0, 0), Reply::Error("TRYAGAIN no quorum; nothing was done".into()));
+        assert_eq!(failed(&why, 0, 0), Reply::Error(Error::parse("TRYAGAIN no quorum; nothing was done")));
         for (deleted, unknown, done) in [(5, 0, "5 keys"), (0, 2, "0 keys, and perhaps 2 more")] {
             let expected =
                 format!("UNKNOWN the command has deleted {done}, and then failed: no quorum; repeat");
             assert!(
-                matches!(failed(&why, deleted, unknown), Reply::Error(text) if text.starts_with(&expected))
+                matches!(failed(&why, deleted, unknown), Reply::Error(text) if text.to_string().starts_with(&expected))
             );
         }
     }

@@ -25,6 +25,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 use thrifty_redis::action::{Action, WRONG_TYPE};
+use thrifty_redis::error::{Code, Error};
 use thrifty_redis::number::OVERFLOW;
 use thrifty_redis::pipeline::{Loan, LocalProgram, Node, Outcome, Pipeline, REQUESTS_AT_ONCE, Replies};
 use thrifty_redis::program::failed;
@@ -41,16 +42,20 @@ const IDLE_RESULTS: usize = 32;
 /// The processor time for the commands that share one read.
 const READ_TIME: Duration = Duration::from_secs(2);
 
-const TOO_LONG: &str =
-    "ERR this command and those before it need more than 2 s of CPU time: send fewer at once";
+const TOO_LONG: Error = Error::fixed(
+    Code::Err,
+    "this command and those before it need more than 2 s of CPU time: send fewer at once",
+);
 
 const INTERRUPTED: &str =
     "this node was paused or cut off, so the command may be outdated; nothing was done: connect again";
 
 const CUT_OFF: &str = "this node is cut off from the owners of the key; nothing was done: use another node";
 
-const FLUSH_INTERRUPTED: &str =
-    "UNKNOWN this node was paused or cut off, and the command may have deleted some keys; repeat it";
+const FLUSH_INTERRUPTED: Error = Error::fixed(
+    Code::Unknown,
+    "this node was paused or cut off, and the command may have deleted some keys; repeat it",
+);
 
 /// Takes the results of a connection. After an interruption its client counts as gone, so no further request begins.
 struct Results {
@@ -220,7 +225,7 @@ impl Node for Host {
         self.now
     }
 
-    fn reserve(&self, bytes: usize) -> Result<(), String> {
+    fn reserve(&self, bytes: usize) -> Result<(), Error> {
         self.reservation.reserve(bytes)
     }
 
@@ -233,10 +238,10 @@ impl Node for Host {
         self.client.budget.held() <= self.client.budget.most() / 2
     }
 
-    fn check_write(&self, key: &[u8]) -> Result<(), String> {
+    fn check_write(&self, key: &[u8]) -> Result<(), Error> {
         let may =
             self.access().check_some(Level::Write).and_then(|()| self.access().check(Level::Write, key));
-        may.map_err(|why| format!("NOPERM {}", why.message()))
+        may.map_err(|why| Error::new(Code::NoPerm, why.message()))
     }
 
     fn channels(&self) -> Channels {
@@ -309,8 +314,8 @@ impl Node for Host {
             let lacking = reply.bytes().saturating_sub(reserved);
             reserved = reserved.saturating_sub(reply.bytes());
             let failure = match held.grow(lacking) {
-                Err(status) => Reply::Error(format!("OOM {}", status.message())),
-                Ok(()) if spent > READ_TIME => Reply::Error(TOO_LONG.into()),
+                Err(status) => Reply::Error(Error::new(Code::Oom, status.message())),
+                Ok(()) if spent > READ_TIME => Reply::Error(TOO_LONG),
                 Ok(()) => return reply,
             };
             replies = Replies::Same(failure.clone());
@@ -328,7 +333,7 @@ impl Node for Host {
             let reply = tokio::select! {
                 biased;
                 // It would delete what was written during the interruption.
-                () = client.period.ended(), if is_flush => Reply::Error(FLUSH_INTERRUPTED.into()),
+                () = client.period.ended(), if is_flush => Reply::Error(FLUSH_INTERRUPTED),
                 reply = client.store.requests.traffic.timed(what, &access, work) => reply,
             };
             Made::Listing(offload::run(reply.bytes(), move || reply.compact(version)).await)
@@ -346,16 +351,20 @@ impl Node for Host {
     }
 }
 
-/// What an error means for the pipeline. The first word of a text tells clients what kind of error it is.
+/// What an error of the store means for the pipeline.
 pub(super) fn outcome(error: &StoreError) -> Outcome {
-    let text = || format!("{} {error}", error.class().redis);
     match error {
         StoreError::NotFound => Outcome::NotFound,
         StoreError::ConditionNotMet(_) | StoreError::ConditionNotMetAt { .. } => Outcome::Unmet,
-        StoreError::IsStructure => Outcome::Failed(WRONG_TYPE.into()),
-        StoreError::SumOutOfRange => Outcome::Failed(OVERFLOW.into()),
-        StoreError::Impossible(_) => Outcome::Impossible(text()),
-        _ if error.outcome_unknown() => Outcome::Unknown(text()),
-        _ => Outcome::Failed(text()),
+        StoreError::IsStructure => Outcome::Failed(WRONG_TYPE),
+        StoreError::SumOutOfRange => Outcome::Failed(OVERFLOW),
+        StoreError::Impossible(_) => Outcome::Impossible(client_error(error)),
+        _ if error.outcome_unknown() => Outcome::Unknown(client_error(error)),
+        _ => Outcome::Failed(client_error(error)),
     }
+}
+
+/// An error of the store as a client gets it. Its text may come from another node.
+pub(super) fn client_error(error: &StoreError) -> Error {
+    Error::from_node(&format!("{} {error}", error.class().redis))
 }

@@ -12,6 +12,7 @@ use crate::location::access::Access;
 use crate::wire::MOST_SLOW;
 use bytes::Bytes;
 use std::sync::atomic::{AtomicU64, Ordering};
+use thrifty_redis::error::{Code, Error};
 use thrifty_redis::pattern::Pattern;
 use thrifty_redis::pubsub::keyspace;
 use thrifty_redis::reply::Reply;
@@ -20,8 +21,11 @@ use tokio::time::Instant;
 /// The version of Redis whose commands these are. Some clients only work with a recent one.
 pub(super) const LIKE_REDIS: &str = "7.2.0";
 
-const NOT_COUNTED: &str = "TRYAGAIN the keys were not counted within a second, because too few owners are up or the \
-    ring is busy: try again, or use DBSIZE";
+const NOT_COUNTED: Error = Error::fixed(
+    Code::TryAgain,
+    "the keys were not counted within a second, because too few owners are up or the \
+    ring is busy: try again, or use DBSIZE",
+);
 
 /// What a node counts for `INFO`.
 pub(super) struct Statistics {
@@ -62,7 +66,7 @@ impl Info {
         let all = client.memory.statistics.keys.keys(&client.store, !self.0.is_empty()).await;
         let Some(all) = all else {
             let is_named = self.0.iter().any(|section| section.eq_ignore_ascii_case(b"keyspace"));
-            return if is_named { Reply::Error(NOT_COUNTED.into()) } else { self.reply(client, None) };
+            return if is_named { Reply::Error(NOT_COUNTED) } else { self.reply(client, None) };
         };
         let line = |(database, Keys { count, expiring, left_ms }): (&Database, &Keys)| {
             let average_ms = left_ms / expiring.max(1.0);
@@ -142,7 +146,7 @@ fn append_only(client: &Client) -> Option<&'static str> {
 }
 
 /// The reply to `CONFIG GET`, with the settings for which clients ask when they start.
-pub(super) fn settings(client: &Client, names: &[Bytes]) -> Result<Reply, String> {
+pub(super) fn settings(client: &Client, names: &[Bytes]) -> Result<Reply, Error> {
     let pattern = |name: &Bytes| Pattern::new(name.to_ascii_lowercase().into(), MAX_PATTERN_BYTES);
     let patterns = names.iter().map(pattern).collect::<Result<Vec<_>, _>>()?;
     let databases = Database::COUNT.to_string();

@@ -1,31 +1,10 @@
 //! Finds what clients have asked for in vain, because thrifty lacks it. `storectl doctor` shows that.
 
-use thrifty_redis::multi::WOULD_SPLIT;
-use thrifty_redis::pubsub::keyspace;
+use thrifty_redis::error::{Error, Unsupported};
 use thrifty_redis::script::lacked_command;
 
 /// Longer names are no commands, and may be a user's data.
 const MAX_NAME_BYTES: usize = 24;
-
-/// A part of each error for a limit or a feature that Redis doesn't share, and what `doctor` calls that.
-const FEATURES: [(&str, &str); 16] = [
-    ("a value has at most", "values over 1 MiB"),
-    ("bytes: divide it among several keys", "hashes or sets over 1 MiB"),
-    ("a message has at most", "messages over 1 MiB"),
-    ("the messages of a script have at most", "scripts with over 2 MiB of messages"),
-    ("a command has at most", "commands over 4 MiB"),
-    ("that one command combines have at most", "combinations of sets over 4 MiB"),
-    ("ERR a key of database", "keys that are empty or too long"),
-    ("the script takes too long", "scripts beyond the limit on time"),
-    ("the script needs too much memory", "scripts beyond the limit on memory"),
-    ("the script still used new keys", "scripts with too many undeclared keys"),
-    ("a script can publish only", "PUBLISH in a script that doesn't name it"),
-    ("global 'cmsgpack'", "cmsgpack in scripts"),
-    ("global 'struct'", "struct in scripts"),
-    ("can't be part of a MULTI", "subscriptions in a MULTI"),
-    (WOULD_SPLIT, "MULTIs that can't be atomic"),
-    (keyspace::REFUSED, "notifications by the name of an event"),
-];
 
 /// What `doctor` calls an unknown command with these words; `None` if they may be a user's data.
 pub(super) fn command(words: &[&[u8]]) -> Option<String> {
@@ -34,10 +13,30 @@ pub(super) fn command(words: &[&[u8]]) -> Option<String> {
     words.iter().all(is_word).then(|| String::from_utf8_lossy(&words.join(&b' ')).to_ascii_uppercase())
 }
 
-/// What a client has lacked that gets this error, which may come from another node.
-pub(super) fn of_error(error: &str) -> Option<String> {
-    let feature = || FEATURES.iter().find(|(part, _)| error.contains(part)).map(|(_, name)| (*name).into());
-    lacked_command(error).map_or_else(feature, |name| command(&[name.as_bytes()]))
+/// What `doctor` calls the limit or the feature that has caused this error.
+pub(super) fn of_error(error: &Error) -> Option<String> {
+    let name = match error.unsupported()? {
+        // The session counts it, because only that has the words.
+        Unsupported::Subcommand => return None,
+        Unsupported::CommandInScript => return command(&[lacked_command(error)?.as_bytes()]),
+        Unsupported::LargeValue => "values over 1 MiB",
+        Unsupported::LargeStructure => "hashes or sets over 1 MiB",
+        Unsupported::LargeMessage => "messages over 1 MiB",
+        Unsupported::LargeMessagesOfScript => "scripts with over 2 MiB of messages",
+        Unsupported::LargeCommand => "commands over 4 MiB",
+        Unsupported::LargeCombination => "combinations of sets over 4 MiB",
+        Unsupported::KeyLength => "keys that are empty or too long",
+        Unsupported::ScriptTime => "scripts beyond the limit on time",
+        Unsupported::ScriptMemory => "scripts beyond the limit on memory",
+        Unsupported::ManyUndeclaredKeys => "scripts with too many undeclared keys",
+        Unsupported::UnnamedPublish => "PUBLISH in a script that doesn't name it",
+        Unsupported::Cmsgpack => "cmsgpack in scripts",
+        Unsupported::Struct => "struct in scripts",
+        Unsupported::SubscriptionInMulti => "subscriptions in a MULTI",
+        Unsupported::SplitMulti => "MULTIs that can't be atomic",
+        Unsupported::EventNotifications => "notifications by the name of an event",
+    };
+    Some(name.into())
 }
 
 #[cfg(test)]

@@ -25,6 +25,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use thrifty_redis::action::type_name;
 use thrifty_redis::commands::{Arguments, SYNTAX};
+use thrifty_redis::error::Error;
 use thrifty_redis::multi::Item;
 use thrifty_redis::pattern::Pattern;
 use thrifty_redis::reply::Reply;
@@ -73,7 +74,7 @@ pub(super) struct Scan {
 
 impl Listing {
     /// Reads a command; `None` if it is another one.
-    pub(super) fn read(name: &str, database: Database, arguments: &[Bytes]) -> Option<Result<Self, String>> {
+    pub(super) fn read(name: &str, database: Database, arguments: &[Bytes]) -> Option<Result<Self, Error>> {
         let is_mode = |how: &Bytes| how.eq_ignore_ascii_case(b"async") || how.eq_ignore_ascii_case(b"sync");
         Some(match (name, arguments) {
             ("scan", _) => Scan::read(database, Arguments::new(name, database, arguments, Bytes::new()))
@@ -84,7 +85,7 @@ impl Listing {
             ("randomkey", _) => Ok(Listing::RandomKey(database)),
             ("dbsize", _) => Ok(Listing::Count(database)),
             ("flushdb" | "flushall", _) if arguments.len() > 1 || !arguments.iter().all(is_mode) => {
-                Err(SYNTAX.into())
+                Err(SYNTAX)
             }
             ("flushdb", _) => Ok(Listing::Flush(Some(database))),
             ("flushall", _) => Ok(Listing::Flush(None)),
@@ -148,7 +149,7 @@ impl Listing {
 }
 
 impl Scan {
-    fn read(database: Database, mut arguments: Arguments<'_>) -> Result<Self, String> {
+    fn read(database: Database, mut arguments: Arguments<'_>) -> Result<Self, Error> {
         let from = Position::of_cursor(arguments.cursor()?);
         let mut scan = Scan { database, from, pattern: Pattern::ANY, count: COUNT, only_type: None };
         while let Some(option) = arguments.option() {
@@ -158,7 +159,7 @@ impl Scan {
                     scan.count = u64::try_from(arguments.number()?).ok().filter(|it| *it > 0).ok_or(SYNTAX)?
                 }
                 "TYPE" => scan.only_type = Some(arguments.text()?),
-                _ => return Err(SYNTAX.into()),
+                _ => return Err(SYNTAX),
             }
         }
         Ok(scan)

@@ -59,6 +59,7 @@ use script::{Compiling, Scripts};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
+use thrifty_redis::error::{Code, Error};
 use thrifty_redis::pipeline::Credits;
 use thrifty_redis::program::MAX_PROGRAM_BYTES;
 use thrifty_redis::resp::MAX_COMMAND_BYTES;
@@ -94,16 +95,19 @@ impl Client {
     }
 
     /// The same for a subcommand. Returns the error.
-    fn lacks_subcommand(&self, command: &str, subcommand: &[u8]) -> String {
+    fn lacks_subcommand(&self, command: &str, subcommand: &[u8]) -> Error {
         self.lacks(&[command.as_bytes(), subcommand]);
-        format!(
-            "ERR unknown subcommand '{}' or wrong number of arguments for '{command}'",
-            names::shown(subcommand)
+        Error::new(
+            Code::Err,
+            format!(
+                "unknown subcommand '{}' or wrong number of arguments for '{command}'",
+                names::shown(subcommand)
+            ),
         )
     }
 
     /// It gets this error.
-    fn fails(&self, error: &str) {
+    fn fails(&self, error: &Error) {
         lacking::of_error(error).inspect(|what| self.store.count_unsupported(what, self.address));
     }
 

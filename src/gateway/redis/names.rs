@@ -3,6 +3,7 @@
 use super::Client;
 use bytes::Bytes;
 use thrifty_redis::commands::{COMMANDS, Known, left_out};
+use thrifty_redis::error::{Code, Error};
 use thrifty_redis::reply::Reply;
 
 /// The most names in `COMMAND INFO`, whose reply is a hundred times as large. Redis has fewer commands.
@@ -69,14 +70,14 @@ pub(super) fn shown(name: &[u8]) -> String {
     String::from_utf8_lossy(&name[..name.len().min(64)]).to_ascii_lowercase()
 }
 
-pub(super) fn unknown(name: &str) -> String {
+pub(super) fn unknown(name: &str) -> Error {
     let why = left_out(name)
         .unwrap_or_else(|| "thrifty's manual lists those that it has, on the page for Redis".into());
-    format!("ERR unknown command '{name}': {why}")
+    Error::new(Code::Err, format!("unknown command '{name}': {why}"))
 }
 
 /// The reply to `COMMAND`.
-pub(super) fn about(client: &Client, arguments: &[Bytes]) -> Result<Reply, String> {
+pub(super) fn about(client: &Client, arguments: &[Bytes]) -> Result<Reply, Error> {
     let all = || {
         let for_keys = COMMANDS.iter().map(|known| describe(known.name, known.arguments, Some(known)));
         let others = OTHERS.iter().map(|(name, arguments)| describe(name, *arguments, None));
@@ -90,12 +91,15 @@ pub(super) fn about(client: &Client, arguments: &[Bytes]) -> Result<Reply, Strin
         b"count" => Reply::count(COMMANDS.len() + OTHERS.len()),
         b"info" if names.is_empty() => all(),
         b"info" if names.len() > MAX_NAMES => {
-            return Err(format!("ERR COMMAND INFO takes at most {MAX_NAMES} names"));
+            return Err(Error::new(Code::Err, format!("COMMAND INFO takes at most {MAX_NAMES} names")));
         }
         b"info" => Reply::List(names.iter().map(named).collect()),
         // `redis-cli` asks at each start, and then uses its own help. So `doctor` doesn't hear of this.
         b"docs" => {
-            return Err("ERR COMMAND DOCS is not supported: thrifty's manual has a page for Redis".into());
+            return Err(Error::fixed(
+                Code::Err,
+                "COMMAND DOCS is not supported: thrifty's manual has a page for Redis",
+            ));
         }
         _ => return Err(client.lacks_subcommand("command", which)),
     })

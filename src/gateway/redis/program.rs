@@ -28,13 +28,15 @@ use std::time::{Duration, Instant};
 use thrifty_redis::action::{Action, Workspace};
 use thrifty_redis::commands::Part;
 use thrifty_redis::contents::Contents;
+use thrifty_redis::error::{Code, Error};
 use thrifty_redis::number::Random;
 use thrifty_redis::program::{Ended, Running, UNKNOWN_COMMAND, WITH_SCRIPTS, failed};
 
 /// See the module's documentation.
 const OTHERS: Duration = Duration::from_millis(20);
 
-const LATE: &str = "TRYAGAIN this command and those before it took more than 2 s; nothing was done";
+const LATE: Error =
+    Error::fixed(Code::TryAgain, "this command and those before it took more than 2 s; nothing was done");
 
 /// Runs the programs of the keys that a node coordinates.
 pub(crate) fn interpreter() -> Arc<dyn Interpreter> {
@@ -140,7 +142,7 @@ async fn run_on(program: &Bytes, contents: Contents) -> Ended {
         let mut work = 0;
         while let Some(part) = running.next_part()? {
             if Instant::now() >= until {
-                return Err(LATE.to_owned());
+                return Err(LATE);
             }
             if let Action::Run(script) = &part.action {
                 let reply =
@@ -187,7 +189,7 @@ fn run_until(program: &Bytes, contents: Contents, until: Instant, work: &mut usi
 }
 
 /// Carries out this command and the next ones, for one [`SLICE`] or up to a script.
-fn run_slice(mut running: Running, first: Part) -> Result<Running, String> {
+fn run_slice(mut running: Running, first: Part) -> Result<Running, Error> {
     let (until, mut next) = (Instant::now() + SLICE, Some(first));
     while let Some(part) = next.take_if(|it| !matches!(it.action, Action::Run(_)) && Instant::now() < until) {
         running.act(&part)?;
@@ -242,7 +244,7 @@ mod tests {
     fn commands_without_scripts_are_judged_at_once_and_fail_by_themselves() {
         let commands = program(&["INCR k", "EXPIRE k 5", "APPEND k x", "INCR k", "PTTL k", "GET k"]);
         let (replies, value) = judged("1", &[commands]).now_or_never().unwrap();
-        let error = Reply::Error(thrifty_redis::number::NOT_AN_INTEGER.into());
+        let error = Reply::Error(thrifty_redis::number::NOT_AN_INTEGER);
         let [two, one, left] = [2, 1, 5_000].map(Reply::Integer);
         assert_eq!(replies, [[two.clone(), one, two, error, left, Reply::text("2x")]]);
         assert_eq!(value, Some("2x".into()));
@@ -261,7 +263,10 @@ mod tests {
             program(&[&["GET k"; 31][..], &["GETDEL k"]].concat()),
         ] {
             let (replies, left) = judged(&value, std::slice::from_ref(&wrong)).await;
-            assert!(matches!(&replies[0][..], [Reply::Error(why)] if why.contains("nothing")), "{wrong:?}");
+            assert!(
+                matches!(&replies[0][..], [Reply::Error(why)] if why.to_string().contains("nothing")),
+                "{wrong:?}"
+            );
             assert!(left.is_some(), "{wrong:?}");
         }
     }

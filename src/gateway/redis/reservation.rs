@@ -5,12 +5,13 @@ use futures_util::FutureExt;
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
+use thrifty_redis::error::{Code, Error};
 use tokio::task::coop::unconstrained;
 
 /// The pipeline reserves memory in steps of this size, which is enough for the commands of a usual read.
 const STEP_BYTES: usize = 64 << 10;
 
-/// See the module's documentation. An error is a text for the client.
+/// See the module's documentation.
 pub(super) struct Reservation {
     held: Held,
     /// The part of the next command, and what that waits for beyond it.
@@ -32,12 +33,12 @@ impl Reservation {
 
     /// Lets the pipeline use so many bytes in all.
     #[inline]
-    pub(super) fn reserve(&self, bytes: usize) -> Result<(), String> {
+    pub(super) fn reserve(&self, bytes: usize) -> Result<(), Error> {
         let lacking = (bytes + self.next + self.beside).saturating_sub(self.held.bytes());
         if lacking == 0 || self.held.grow(lacking.max(STEP_BYTES)).is_ok() {
             return Ok(());
         }
-        self.held.grow(lacking).map_err(|status| status.message().into())
+        self.held.grow(lacking).map_err(|status| Error::new(Code::Oom, status.message()))
     }
 
     /// Holds just what is used, if the pipeline has so many bytes. Replies that exist already may exceed the limit.
@@ -76,9 +77,11 @@ impl Reservation {
     }
 
     /// Leaves the queue, and gets so many bytes for the next command if they are free now.
-    pub(super) fn take(&mut self, bytes: usize) -> Result<(), String> {
+    pub(super) fn take(&mut self, bytes: usize) -> Result<(), Error> {
         self.wanted = None;
-        self.held.grow(bytes.saturating_sub(self.next)).map_err(|status| status.message().to_owned())?;
+        self.held
+            .grow(bytes.saturating_sub(self.next))
+            .map_err(|status| Error::new(Code::Oom, status.message()))?;
         self.next = self.next.max(bytes);
         Ok(())
     }

@@ -27,13 +27,14 @@ pub(super) use runner::RUNNER;
 
 use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use bytes::Bytes;
-use failure::{Failure, TOO_LARGE, TOO_LONG};
+use failure::Failure;
 use limits::{Budget, Limits, QUICK};
 use mlua::debug::DebugEvent;
 use mlua::{FromLuaMulti, Function, HookTriggers, Lua, LuaOptions, LuaString, StdLib, Table, Value, VmState};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use thrifty_redis::contents::Contents;
+use thrifty_redis::error::{Error, Unsupported};
 use thrifty_redis::reply::Reply;
 use thrifty_redis::script::Script;
 
@@ -55,22 +56,24 @@ const LIBRARY_DEPTH: usize = 8;
 /// With this byte, compiled code begins. The interpreter does not check such code.
 const COMPILED: u8 = 0x1b;
 
-fn exceeds_limits<T>(reply: &Result<T, String>) -> bool {
-    reply.as_ref().is_err_and(|why| why == TOO_LONG || why == TOO_LARGE)
+fn exceeds_limits<T>(reply: &Result<T, Error>) -> bool {
+    reply.as_ref().is_err_and(|why| {
+        matches!(why.unsupported(), Some(Unsupported::ScriptTime | Unsupported::ScriptMemory))
+    })
 }
 
 /// Runs a script on this thread. Returns `None` if it needs more than the limits of a first run.
-pub(super) fn run_quickly(script: &Script, contents: &mut Contents) -> Option<Result<Reply, String>> {
+pub(super) fn run_quickly(script: &Script, contents: &mut Contents) -> Option<Result<Reply, Error>> {
     Some(run(script, contents, QUICK)).filter(|reply| !exceeds_limits(reply))
 }
 
 /// Runs a script on this thread. If it fails, the contents stay as they were.
-fn run(script: &Script, contents: &mut Contents, limits: Limits) -> Result<Reply, String> {
+fn run(script: &Script, contents: &mut Contents, limits: Limits) -> Result<Reply, Error> {
     with_machine(&IDLE, limits, |machine| machine.run(script, contents))
 }
 
 /// Compiles a script on this thread, and returns its error. One that is too long for a first run passes.
-fn check(source: &Bytes) -> Result<(), String> {
+fn check(source: &Bytes) -> Result<(), Error> {
     let compiled = with_machine(&IDLE, QUICK, |machine| machine.compiled(source).map(drop));
     if exceeds_limits(&compiled) { Ok(()) } else { compiled }
 }
@@ -87,8 +90,8 @@ fn with_machine<T>(
     idle: &Mutex<Vec<Machine>>,
     limits: Limits,
     work: impl FnOnce(&Machine) -> mlua::Result<T>,
-) -> Result<T, String> {
-    let reply = |error: mlua::Error| Failure::from(&error).to_string();
+) -> Result<T, Error> {
+    let reply = |error: mlua::Error| Error::from(Failure::from(&error));
     let last = idle.lock().pop();
     let machine = last.map_or_else(Machine::new, Ok).map_err(reply)?;
     let result = machine.limit(limits).and_then(|()| work(&machine)).map_err(reply);
@@ -200,7 +203,7 @@ impl Machine {
     /// The compiler calls a function for each piece of the code, so the clock is checked.
     fn compile(&self, mut code: Bytes) -> mlua::Result<Function> {
         if code.first() == Some(&COMPILED) {
-            return Err(Failure::Reply("ERR a script is text".into()).into());
+            return Err(Failure::Lua("a script is text".into()).into());
         }
         // An empty piece is the end.
         let next_piece = move |lua: &Lua, ()| lua.create_string(code.split_to(code.len().min(COMPILE_BYTES)));

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use futures_util::future::try_join_all;
 use std::collections::BTreeSet;
 use thrifty_redis::commands::wrong_number;
+use thrifty_redis::error::{Code, Error};
 use thrifty_redis::reply::Reply;
 use thrifty_redis::sentinel::{DOWN_AFTER, MAX_NAME_BYTES, is_name};
 
@@ -29,11 +30,12 @@ pub(super) enum Question {
 
 impl Question {
     /// `None` for an unknown subcommand.
-    pub(super) fn read(command: &[u8], arguments: &[Bytes]) -> Option<Result<Self, String>> {
+    pub(super) fn read(command: &[u8], arguments: &[Bytes]) -> Option<Result<Self, Error>> {
         let name = || match arguments {
             [name] if is_name(name) => Ok(name.clone()),
-            [_] => Err(format!(
-                "ERR the name of a master is a text of 1 to {MAX_NAME_BYTES} bytes without spaces"
+            [_] => Err(Error::new(
+                Code::Err,
+                format!("the name of a master is a text of 1 to {MAX_NAME_BYTES} bytes without spaces"),
             )),
             _ => Err(wrong_number("sentinel")),
         };

@@ -20,13 +20,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use thrifty_redis::action::Watched;
 use thrifty_redis::commands::{Command, Known, SYNTAX, check_count, wrong_number};
+use thrifty_redis::error::{Code, Error, Unsupported};
 use thrifty_redis::number::integer;
 use thrifty_redis::pipeline;
 use thrifty_redis::pubsub::channels::Channels;
 use thrifty_redis::pubsub::keyspace;
 use thrifty_redis::reply::{Reply, Version};
 use tokio::time::Instant;
-use tonic::Code;
 
 /// The longest name of a connection or of its library, and the longest version of that.
 const MAX_NAME_BYTES: usize = 256;
@@ -201,7 +201,7 @@ impl Session {
 
     /// Refuses the next command. A transaction without it must not be carried out, so its memory is free again.
     /// Otherwise even `EXEC` and `QUIT` might find none.
-    pub(super) fn refuse(&mut self, name: &[u8], why: String) -> Step {
+    pub(super) fn refuse(&mut self, name: &[u8], why: Error) -> Step {
         self.watch_refused |= name.eq_ignore_ascii_case(b"watch") && self.transaction.is_none();
         // For the client, the transaction ends here whatever the reply is.
         if name.eq_ignore_ascii_case(b"exec") || name.eq_ignore_ascii_case(b"discard") {
@@ -216,11 +216,11 @@ impl Session {
 
     /// Gives up a transaction that leaves no room for a next command of this size, because waiting would not help.
     /// Returns the error for that.
-    pub(super) fn make_room_for(&mut self, bytes: usize) -> Option<&'static str> {
+    pub(super) fn make_room_for(&mut self, bytes: usize) -> Option<Error> {
         let is_full = self.queued_bytes() + bytes > self.client.budget.most();
         let transaction = self.transaction.as_mut().filter(|it| is_full && it.bytes > 0)?;
         *transaction = Transaction { is_broken: true, is_too_large: true, ..Transaction::default() };
-        Some(TOO_LARGE)
+        Some(Error::fixed(Code::Oom, TOO_LARGE))
     }
 
     /// The memory for the watched keys, for the commands since `MULTI`, and for one that waits.
@@ -240,7 +240,7 @@ impl Session {
             Err(why) => return self.refuse(name, why),
         };
         self.last_command = name;
-        let error = |why: &str| Step::reply(Reply::Error(why.into()));
+        let error = |why| Step::reply(Reply::Error(why));
         let queued = |text| Queued { name, known, arguments: arguments.into(), text, bytes };
         if known.is_none() {
             let mut unknown = self.client.scripts().unknown(name, arguments);
@@ -258,12 +258,14 @@ impl Session {
             ("subscribe" | "psubscribe" | "unsubscribe" | "punsubscribe", None) => {
                 match Change::read(name, arguments) {
                     Ok(change) => self.await_first(Awaited::Change(change, bytes)),
-                    Err(why) => error(&why),
+                    Err(why) => error(why),
                 }
             }
-            ("subscribe" | "psubscribe" | "unsubscribe" | "punsubscribe", Some(_)) => {
-                self.refuse(b"", format!("ERR {name} can't be part of a MULTI: send it by itself"))
-            }
+            ("subscribe" | "psubscribe" | "unsubscribe" | "punsubscribe", Some(_)) => self.refuse(
+                b"",
+                Error::new(Code::Err, format!("{name} can't be part of a MULTI: send it by itself"))
+                    .because(Unsupported::SubscriptionInMulti),
+            ),
             ("ping", _) if only_subscribes && arguments.len() <= 1 => {
                 let text = arguments.first().cloned().unwrap_or_default();
                 Step::reply(Reply::List(vec![Reply::text("pong"), Reply::Text(text)]))
@@ -276,19 +278,20 @@ impl Session {
                 self.transaction = Some(Transaction { is_watched, watched, bytes, ..Transaction::default() });
                 Step::reply(Reply::OK)
             }
-            ("multi", Some(_)) => error("ERR MULTI calls can not be nested"),
-            ("exec", transaction) => {
-                transaction.take().map_or_else(|| error("ERR EXEC without MULTI"), |it| self.execute(it))
-            }
-            ("discard", transaction) => transaction
+            ("multi", Some(_)) => error(Error::fixed(Code::Err, "MULTI calls can not be nested")),
+            ("exec", transaction) => transaction
                 .take()
-                .map_or_else(|| error("ERR DISCARD without MULTI"), |_| Step::reply(Reply::OK)),
+                .map_or_else(|| error(Error::fixed(Code::Err, "EXEC without MULTI")), |it| self.execute(it)),
+            ("discard", transaction) => transaction.take().map_or_else(
+                || error(Error::fixed(Code::Err, "DISCARD without MULTI")),
+                |_| Step::reply(Reply::OK),
+            ),
             ("watch", None) => {
                 let watch = self.watch(arguments, bytes);
                 self.watch_refused |= watch.is_err();
-                watch.map_or_else(|why| error(&why), |command| Step::One(Task::Command(command)))
+                watch.map_or_else(error, |command| Step::One(Task::Command(command)))
             }
-            ("watch", Some(_)) => error("ERR WATCH inside MULTI is not allowed"),
+            ("watch", Some(_)) => error(Error::fixed(Code::Err, "WATCH inside MULTI is not allowed")),
             // phpredis raises this error, but it takes one of `EXEC` for a list, and waits for its items.
             (_, Some(Transaction { is_watched: true, .. })) => error(WATCHED),
             (_, Some(transaction)) => {
@@ -311,10 +314,10 @@ impl Session {
         &self,
         name: &[u8],
         arguments: &[Bytes],
-    ) -> Result<(&'static str, Option<&'static Known>), String> {
+    ) -> Result<(&'static str, Option<&'static Known>), Error> {
         let found = names::find(name);
         if !self.is_known() && !matches!(found, Some(("hello" | "auth" | "reset" | "quit", ..))) {
-            return Err(NO_AUTH.into());
+            return Err(NO_AUTH);
         }
         let Some((name, count, known)) = found else {
             self.client.lacks(&[name]);
@@ -325,9 +328,12 @@ impl Session {
             && !name.ends_with("subscribe")
             && !matches!(name, "ping" | "quit" | "reset")
         {
-            return Err(format!(
-                "ERR Can't execute '{name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed \
+            return Err(Error::new(
+                Code::Err,
+                format!(
+                    "Can't execute '{name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed \
                  in this context"
+                ),
             ));
         }
         Ok((name, known))
@@ -349,7 +355,7 @@ impl Session {
         Step::All(tasks, transaction.watched)
     }
 
-    fn watch(&mut self, keys: &[Bytes], bytes: usize) -> Result<Command, String> {
+    fn watch(&mut self, keys: &[Bytes], bytes: usize) -> Result<Command, Error> {
         let (command, mut watched) = Command::watch(self.database()?, keys)?;
         self.watched.0.append(&mut watched);
         self.watched.1 += bytes;
@@ -378,29 +384,32 @@ impl Session {
     }
 
     /// The channels on which the user may publish.
-    fn channels(&self) -> Result<Channels, String> {
+    fn channels(&self) -> Result<Channels, Error> {
         let channels = self.access.as_ref().ok_or(NO_AUTH)?.channels(Level::Write);
-        channels.map_err(|status| format!("NOAUTH {}", status.message()))
+        channels.map_err(|status| Error::new(Code::NoAuth, status.message()))
     }
 
-    pub(super) fn check_ring(&mut self) -> Result<(), String> {
+    pub(super) fn check_ring(&mut self) -> Result<(), Error> {
         self.has_ring = self.has_ring || self.client.store.ring.location().layout().is_some();
         if !self.has_ring {
             // Clients wait a little after this word.
-            return Err("LOADING this node is not yet part of a ring; nothing was done".into());
+            return Err(Error::fixed(Code::Loading, "this node is not yet part of a ring; nothing was done"));
         }
         Ok(())
     }
 
     /// The selected database. Fails if this connection can't use any keys now.
-    fn database(&mut self) -> Result<Database, String> {
+    fn database(&mut self) -> Result<Database, Error> {
         self.check_ring()?;
         self.database.ok_or_else(|| {
-            "ERR the last SELECT has failed: choose a database from 0 to 15; nothing was done".into()
+            Error::fixed(
+                Code::Err,
+                "the last SELECT has failed: choose a database from 0 to 15; nothing was done",
+            )
         })
     }
 
-    fn reply(&mut self, name: &str, arguments: &[Bytes]) -> Result<Reply, String> {
+    fn reply(&mut self, name: &str, arguments: &[Bytes]) -> Result<Reply, Error> {
         Ok(match (name, arguments) {
             ("ping", []) => Reply::Word("PONG".into()),
             ("ping" | "echo", [text]) => Reply::Text(text.clone()),
@@ -409,7 +418,8 @@ impl Session {
             ("auth", [user, bearer]) => self.log_in(user, bearer)?,
             ("select", [index]) => {
                 self.database = Database::new(integer(index)?);
-                self.database.ok_or("ERR DB index is out of range: there are 0 to 15")?;
+                self.database
+                    .ok_or(Error::fixed(Code::Err, "DB index is out of range: there are 0 to 15"))?;
                 Reply::OK
             }
             ("unwatch", []) => {
@@ -450,7 +460,7 @@ impl Session {
             }
             ("config", [command, ..]) => {
                 self.client.lacks(&[b"config", command]);
-                return Err("ERR there are no settings to change here".into());
+                return Err(Error::fixed(Code::Err, "there are no settings to change here"));
             }
             ("info", sections) => Info::new(sections).reply(&self.client, None),
             ("time", []) => Reply::time(self.client.store.ring.location().ring_time().clock_ms()),
@@ -459,13 +469,13 @@ impl Session {
         })
     }
 
-    fn hello(&mut self, arguments: &[Bytes]) -> Result<Reply, String> {
+    fn hello(&mut self, arguments: &[Bytes]) -> Result<Reply, Error> {
         let (version, mut options) = match arguments {
             [] => (self.version, arguments),
             [version, options @ ..] => match &version[..] {
                 b"2" => (Version::Two, options),
                 b"3" => (Version::Three, options),
-                _ => return Err("NOPROTO unsupported protocol version".into()),
+                _ => return Err(Error::fixed(Code::NoProto, "unsupported protocol version")),
             },
         };
         while let [option, rest @ ..] = options {
@@ -478,11 +488,11 @@ impl Session {
                     self.set_name(name)?;
                     rest
                 }
-                _ => return Err("ERR Syntax error in HELLO".into()),
+                _ => return Err(Error::fixed(Code::Err, "Syntax error in HELLO")),
             };
         }
         if !self.is_known() {
-            return Err(NO_AUTH.into());
+            return Err(NO_AUTH);
         }
         self.version = version;
         let about = [
@@ -498,58 +508,68 @@ impl Session {
     }
 
     /// Takes in the token of a user. Its name is part of the token, so clients that send no name can leave it out.
-    fn log_in(&mut self, user: &[u8], bearer: &[u8]) -> Result<Reply, String> {
+    fn log_in(&mut self, user: &[u8], bearer: &[u8]) -> Result<Reply, Error> {
         let location = self.client.store.ring.location();
         let has_passwords = location.certificate().is_some() || Access::gates_need_tokens(location);
         let Some(login) = self.client.login.as_ref().filter(|_| has_passwords) else {
             return match user {
                 // Redis accepts any password for a user that needs none.
                 b"default" => Ok(Reply::OK),
-                _ => Err("ERR AUTH called without any password configured: without TLS, a ring has no users"
-                    .into()),
+                _ => Err(Error::fixed(
+                    Code::Err,
+                    "AUTH called without any password configured: without TLS, a ring has no users",
+                )),
             };
         };
         if self.subscriptions != (0, 0) {
-            return Err("ERR a subscriber can't change its user: unsubscribe first".into());
+            return Err(Error::fixed(Code::Err, "a subscriber can't change its user: unsubscribe first"));
         }
         let bearer = std::str::from_utf8(bearer).ok().and_then(BearerToken::parse);
         let bearer = bearer.filter(|bearer| [b"", &b"default"[..], bearer.user.as_bytes()].contains(&user));
-        let bearer = bearer.ok_or("WRONGPASS the password must be the token of this user")?;
+        let bearer =
+            bearer.ok_or(Error::fixed(Code::WrongPass, "the password must be the token of this user"))?;
         let access = login(Some(bearer)).map_err(|status| {
             // Clients give up after `WRONGPASS`, but a node that is starting can't know that.
-            let word = if status.code() == Code::Unavailable { "LOADING" } else { "WRONGPASS" };
-            format!("{word} {}", status.message())
+            let code =
+                if status.code() == tonic::Code::Unavailable { Code::Loading } else { Code::WrongPass };
+            Error::new(code, status.message())
         })?;
         self.access = Some(access.at(self.client.address));
         self.new_access.clone_from(&self.access);
         Ok(Reply::OK)
     }
 
-    fn set_name(&mut self, name: &[u8]) -> Result<Reply, String> {
+    fn set_name(&mut self, name: &[u8]) -> Result<Reply, Error> {
         if !is_one_word(name) {
-            return Err("ERR Client names cannot contain spaces, newlines or special characters.".into());
+            return Err(Error::fixed(
+                Code::Err,
+                "Client names cannot contain spaces, newlines or special characters.",
+            ));
         }
         self.name = Bytes::copy_from_slice(name);
         Ok(Reply::OK)
     }
 
     /// Carries out `CLIENT SETINFO`. As in Redis, `RESET` doesn't undo it.
-    fn set_info(&self, field: &[u8], value: &[u8]) -> Result<Reply, String> {
+    fn set_info(&self, field: &[u8], value: &[u8]) -> Result<Reply, Error> {
         let mut facts = self.facts.lock();
         let field = names::shown(field);
         let place = match &*field {
             "lib-name" => &mut facts.library,
             "lib-ver" => &mut facts.library_version,
-            _ => return Err(format!("ERR Unrecognized option '{field}'")),
+            _ => return Err(Error::new(Code::Err, format!("Unrecognized option '{field}'"))),
         };
         if !is_one_word(value) {
-            return Err(format!("ERR {field} cannot contain spaces, newlines or special characters."));
+            return Err(Error::new(
+                Code::Err,
+                format!("{field} cannot contain spaces, newlines or special characters."),
+            ));
         }
         *place = String::from_utf8_lossy(value).into_owned();
         Ok(Reply::OK)
     }
 
-    fn client_command(&mut self, command: &[u8], arguments: &[Bytes]) -> Result<Reply, String> {
+    fn client_command(&mut self, command: &[u8], arguments: &[Bytes]) -> Result<Reply, Error> {
         Ok(match (command.to_ascii_lowercase().as_slice(), arguments) {
             (b"id", []) => Reply::Integer(self.id),
             (b"getname", []) if self.name.is_empty() => Reply::Null,
@@ -569,29 +589,35 @@ impl Session {
             // A node evicts neither clients nor keys to get memory.
             (b"no-evict" | b"no-touch", [switch]) => match &*switch.to_ascii_lowercase() {
                 b"on" | b"off" => Reply::OK,
-                _ => return Err(SYNTAX.into()),
+                _ => return Err(SYNTAX),
             },
             (b"tracking" | b"caching", _) => {
                 self.client.lacks(&[b"client", command]);
-                return Err("ERR CLIENT TRACKING is not supported: turn off the client's own cache".into());
+                return Err(Error::fixed(
+                    Code::Err,
+                    "CLIENT TRACKING is not supported: turn off the client's own cache",
+                ));
             }
             _ => return Err(self.client.lacks_subcommand("client", command)),
         })
     }
 
     /// Answers `WAIT` at once, with the number of owners besides the coordinator that have each acknowledged write.
-    fn wait(&self, wanted: i64, timeout_ms: i64) -> Result<Reply, String> {
+    fn wait(&self, wanted: i64, timeout_ms: i64) -> Result<Reply, Error> {
         if timeout_ms < 0 {
-            return Err("ERR timeout is negative".into());
+            return Err(Error::fixed(Code::Err, "timeout is negative"));
         }
         let layout = self.client.store.ring.location().layout();
         let owners = layout.map_or(0, |layout| layout.current_owners(Segment(0)).count());
         let confirmed = majority(owners).saturating_sub(1) as i64;
         // Without a timeout, Redis replies only on success. So callers need not look at the number.
         if timeout_ms == 0 && wanted > confirmed {
-            return Err(format!(
-                "ERR a write is acknowledged when a majority of its owners has it, so WAIT can confirm {confirmed} \
+            return Err(Error::new(
+                Code::Err,
+                format!(
+                    "a write is acknowledged when a majority of its owners has it, so WAIT can confirm {confirmed} \
                  replicas and not {wanted}: ask for fewer, or give a timeout and check the reply"
+                ),
             ));
         }
         Ok(Reply::Integer(confirmed))
@@ -609,8 +635,12 @@ fn without_token(client: &Client) -> Option<Access> {
     access.map(|access| access.at(client.address))
 }
 
-pub(super) const NO_AUTH: &str =
-    "NOAUTH Authentication required: the password is the token of a user; nothing was done";
+pub(super) const NO_AUTH: Error = Error::fixed(
+    Code::NoAuth,
+    "Authentication required: the password is the token of a user; nothing was done",
+);
 
-const WATCHED: &str =
-    "EXECABORT Transaction discarded because the WATCH before it was refused; nothing was done";
+const WATCHED: Error = Error::fixed(
+    Code::ExecAbort,
+    "Transaction discarded because the WATCH before it was refused; nothing was done",
+);

@@ -10,6 +10,7 @@ use crate::location::access::Access;
 use crate::store::traffic::{Traffic, visible};
 use crate::wire::store::SlowRequest;
 use bytes::Bytes;
+use thrifty_redis::error::{Code, Error};
 use thrifty_redis::reply::Reply;
 use thrifty_report::words;
 
@@ -28,7 +29,7 @@ pub(super) fn reply(
     command: &[u8],
     arguments: &[Bytes],
     access: &Access,
-) -> Result<Reply, String> {
+) -> Result<Reply, Error> {
     let is_slow = |it: &SlowRequest| !it.forwarded && u128::from(it.took_us) >= SLOW.as_micros();
     let slow = || visible(traffic.own(), access).slow.into_iter().filter(is_slow);
     let newest = |count| Reply::List(slow().take(count).map(entry).collect());
@@ -36,16 +37,21 @@ pub(super) fn reply(
         (b"get", []) => newest(COUNT),
         (b"get", [count]) => match str::from_utf8(count).ok().and_then(|count| count.parse::<i64>().ok()) {
             Some(count @ -1..) => newest(usize::try_from(count).unwrap_or(usize::MAX)),
-            _ => return Err("ERR count should be greater than or equal to -1".into()),
+            _ => return Err(Error::fixed(Code::Err, "count should be greater than or equal to -1")),
         },
         (b"len", []) => Reply::count(slow().count()),
         (b"reset", []) => {
-            access.check_some(Level::Admin).map_err(|why| format!("NOPERM {}", why.message()))?;
+            access.check_some(Level::Admin).map_err(|why| Error::new(Code::NoPerm, why.message()))?;
             traffic.forget_slow();
             Reply::OK
         }
         (b"help", []) => Reply::List(HELP.map(|line| Reply::Word(line.into())).into()),
-        _ => return Err("ERR unknown subcommand or wrong number of arguments for 'slowlog'".into()),
+        _ => {
+            return Err(Error::fixed(
+                Code::Err,
+                "unknown subcommand or wrong number of arguments for 'slowlog'",
+            ));
+        }
     })
 }
 

@@ -4,7 +4,7 @@
 //! arrived before it, and precede the later ones. Keyspace notifications come from watches, which the connection reads
 //! only as fast as its client does.
 
-use super::{Client, sentinel};
+use super::{Client, host, sentinel};
 use crate::core::accounts::Purpose;
 use crate::core::ring::users::Level;
 use crate::core::watch::Event;
@@ -21,6 +21,7 @@ use futures_util::{StreamExt, TryStreamExt};
 use std::collections::{BTreeMap, VecDeque};
 use std::task::{Context, Poll};
 use std::time::Duration;
+use thrifty_redis::error::{Code, Error};
 use thrifty_redis::pattern::Pattern;
 use thrifty_redis::pubsub::channels::{check_name, is_of_sentinel, no_permission};
 use thrifty_redis::pubsub::keyspace;
@@ -72,7 +73,7 @@ pub(super) struct Subscriber {
 }
 
 impl Change {
-    pub(super) fn read(name: &'static str, arguments: &[Bytes]) -> Result<Self, String> {
+    pub(super) fn read(name: &'static str, arguments: &[Bytes]) -> Result<Self, Error> {
         let topic = |text: &Bytes| {
             check_name(text)?;
             // A part of a larger buffer would keep all of that.
@@ -83,21 +84,20 @@ impl Change {
                 Topic::Channel(text)
             })
         };
-        Ok(Change { name, topics: arguments.iter().map(topic).collect::<Result<_, String>>()? })
+        Ok(Change { name, topics: arguments.iter().map(topic).collect::<Result<_, Error>>()? })
     }
 }
 
-fn text(error: impl Into<StoreError>) -> String {
-    let error = error.into();
-    format!("{} {error}", error.class().redis)
+fn client_error(error: impl Into<StoreError>) -> Error {
+    host::client_error(&error.into())
 }
 
 impl Subscriber {
-    pub(super) fn new(client: Client, access: Access) -> Result<Self, String> {
+    pub(super) fn new(client: Client, access: Access) -> Result<Self, Error> {
         let in_use = client.budget.nothing();
         in_use.grow_beyond(1);
         Ok(Subscriber {
-            subscription: client.store.redis.pubsub.open(access.clone()).map_err(text)?,
+            subscription: client.store.redis.pubsub.open(access.clone()).map_err(client_error)?,
             watches: StreamMap::new(),
             held: client.store.requests.budget.charged_to(access.account(Purpose::Watches)),
             unsent: VecDeque::new(),
@@ -109,7 +109,7 @@ impl Subscriber {
     }
 
     /// Carries out a change, and returns the numbers of its channels and of its patterns then.
-    pub(super) async fn change(&mut self, mut change: Change) -> Result<(usize, usize), String> {
+    pub(super) async fn change(&mut self, mut change: Change) -> Result<(usize, usize), Error> {
         let counts = if change.name.contains("unsub") {
             if change.topics.is_empty() {
                 change.topics = self.subscription.topics(change.name.starts_with('p'));
@@ -122,7 +122,7 @@ impl Subscriber {
         let (channels, patterns) = self
             .subscription
             .counts()
-            .ok_or("TRYAGAIN this connection may have missed messages: connect again")?;
+            .ok_or(Error::fixed(Code::TryAgain, "this connection may have missed messages: connect again"))?;
         let Change { name, topics } = change;
         self.in_use.resize(1 + topics.iter().map(|it| TOPIC_BYTES + it.name().len()).sum::<usize>());
         let confirm =
@@ -139,8 +139,8 @@ impl Subscriber {
         Ok((channels, patterns))
     }
 
-    async fn subscribe(&mut self, topics: &[Topic]) -> Result<Vec<usize>, String> {
-        let readable = self.access.channels(Level::Read).map_err(text)?;
+    async fn subscribe(&mut self, topics: &[Topic]) -> Result<Vec<usize>, Error> {
+        let readable = self.access.channels(Level::Read).map_err(client_error)?;
         let is_denied =
             |topic: &Topic| !topic.is_pattern() && topic.is_of_ring() && !readable.show(topic.name());
         if topics.iter().any(is_denied) {
@@ -152,24 +152,27 @@ impl Subscriber {
         }
         let all = watches.values_mut().flatten();
         let slow = |_elapsed| {
-            format!(
-                "TRYAGAIN these keys were not read within {SYNC_TIMEOUT:?}: try again, or use a longer prefix"
+            Error::new(
+                Code::TryAgain,
+                format!(
+                    "these keys were not read within {SYNC_TIMEOUT:?}: try again, or use a longer prefix"
+                ),
             )
         };
-        timeout(SYNC_TIMEOUT, try_join_all(all.map(sync))).await.map_err(slow)?.map_err(text)?;
+        timeout(SYNC_TIMEOUT, try_join_all(all.map(sync))).await.map_err(slow)?.map_err(client_error)?;
         // After a restart of this node, such a client may subscribe again without asking for its master.
         if topics.iter().any(|topic| is_of_sentinel(topic.name())) {
             sentinel::listed_names(&self.client)
                 .iter()
                 .for_each(|name| drop(self.client.store.redis.sentinel.follow(name)));
         }
-        let counts = self.subscription.add(topics, &mut self.unsent).await.map_err(text)?;
+        let counts = self.subscription.add(topics, &mut self.unsent).await.map_err(client_error)?;
         self.watches.extend(watches.into_iter().map(|(topic, all)| (topic, stream::select_all(all))));
         Ok(counts)
     }
 
     /// Starts the watches for a topic of keyspace notifications, in the databases that the user may read.
-    fn watch(&self, topic: &Topic) -> Result<Vec<Watching>, String> {
+    fn watch(&self, topic: &Topic) -> Result<Vec<Watching>, Error> {
         let mut scopes = keyspace::scopes(topic)?;
         if scopes.iter().any(|scope| self.access.may_read(scope.bytes())) {
             scopes.retain(|scope| self.access.may_read(scope.bytes()));
@@ -178,7 +181,7 @@ impl Subscriber {
             let request = WatchRequest { scope, marker: String::new(), keys_only: true };
             self.client.store.watches.start(request, Some(&self.held), self.access.clone())
         };
-        scopes.into_iter().map(start).collect::<Result<_, _>>().map_err(text)
+        scopes.into_iter().map(start).collect::<Result<_, _>>().map_err(client_error)
     }
 
     /// Whether something waits for the output.

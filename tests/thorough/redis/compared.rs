@@ -147,7 +147,8 @@ fn replies(mut server: Connection, version: u64, commands: &[Command]) -> Vec<Va
 /// Why thrifty refuses the arguments of a command, whatever its keys have.
 fn refusal(command: &[String]) -> Option<String> {
     let words: Vec<Bytes> = unwrapped(command).iter().cloned().map(Bytes::from).collect();
-    Known::named(&words[0])?.command(Database::default(), &words[1..], Bytes::new()).err()
+    let error = Known::named(&words[0])?.command(Database::default(), &words[1..], Bytes::new()).err()?;
+    Some(error.to_string())
 }
 
 fn agree(command: &[String], ours: &Value, theirs: &Value) -> bool {

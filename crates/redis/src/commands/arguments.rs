@@ -3,12 +3,13 @@
 use super::{Command, Gathered, Part, stored_key, wrong_number};
 use crate::action::Action;
 use crate::contents::Across;
+use crate::error::{Code, Error};
 use crate::number::integer;
 use bytes::Bytes;
 use std::borrow::Cow;
 use thrifty_core::record::database::Database;
 
-pub const SYNTAX: &str = "ERR syntax error";
+pub const SYNTAX: Error = Error::fixed(Code::Err, "syntax error");
 
 /// The usual options. They are read without a copy.
 const OPTIONS: [&str; 4] = ["EX", "PX", "NX", "XX"];
@@ -46,31 +47,32 @@ impl<'a> Arguments<'a> {
         self.rest.is_empty()
     }
 
-    fn next(&mut self) -> Result<&'a Bytes, String> {
-        self.rest.split_off_first().ok_or_else(|| SYNTAX.into())
+    fn next(&mut self) -> Result<&'a Bytes, Error> {
+        self.rest.split_off_first().ok_or(SYNTAX)
     }
 
-    pub fn text(&mut self) -> Result<Bytes, String> {
+    pub fn text(&mut self) -> Result<Bytes, Error> {
         self.next().cloned()
     }
 
-    pub fn number(&mut self) -> Result<i64, String> {
+    pub fn number(&mut self) -> Result<i64, Error> {
         integer(self.next()?)
     }
 
-    pub fn cursor(&mut self) -> Result<u64, String> {
+    pub fn cursor(&mut self) -> Result<u64, Error> {
         let cursor = std::str::from_utf8(self.next()?).ok().and_then(|cursor| cursor.parse().ok());
-        cursor.ok_or_else(|| "ERR invalid cursor".into())
+        cursor.ok_or(Error::fixed(Code::Err, "invalid cursor"))
     }
 
     /// A key, as it is stored.
-    pub(super) fn key(&mut self) -> Result<Bytes, String> {
+    pub(super) fn key(&mut self) -> Result<Bytes, Error> {
         stored_key(self.database, self.next()?)
     }
 
     /// The number of a database.
-    pub fn other_database(&mut self) -> Result<Database, String> {
-        Database::new(self.number()?).ok_or_else(|| "ERR DB index is out of range: there are 0 to 15".into())
+    pub fn other_database(&mut self) -> Result<Database, Error> {
+        Database::new(self.number()?)
+            .ok_or(Error::fixed(Code::Err, "DB index is out of range: there are 0 to 15"))
     }
 
     /// The next option, in capitals.
@@ -95,7 +97,7 @@ impl<'a> Arguments<'a> {
     }
 
     /// The same, two by two.
-    pub(super) fn pairs(&mut self) -> Result<Vec<(Bytes, Bytes)>, String> {
+    pub(super) fn pairs(&mut self) -> Result<Vec<(Bytes, Bytes)>, Error> {
         let (pairs, []) = std::mem::take(&mut self.rest).as_chunks() else {
             return Err(wrong_number(self.name));
         };
@@ -105,8 +107,8 @@ impl<'a> Arguments<'a> {
     /// A command with one key, which is the first argument.
     pub(super) fn one(
         &mut self,
-        read: impl FnOnce(&mut Self) -> Result<Action, String>,
-    ) -> Result<Command, String> {
+        read: impl FnOnce(&mut Self) -> Result<Action, Error>,
+    ) -> Result<Command, Error> {
         let (key, action) = (self.key()?, read(self)?);
         self.end(key, action)
     }
@@ -114,22 +116,22 @@ impl<'a> Arguments<'a> {
     /// A command whose keys depend on each other.
     pub(super) fn across(
         &mut self,
-        read: impl FnOnce(&mut Self) -> Result<Across, String>,
-    ) -> Result<Command, String> {
+        read: impl FnOnce(&mut Self) -> Result<Across, Error>,
+    ) -> Result<Command, Error> {
         let across = read(self)?;
         let (key, _) = across.keys().into_iter().next().ok_or(SYNTAX)?;
         self.end(key, Action::Across(Box::new(across)))
     }
 
     #[inline]
-    fn end(&mut self, key: Bytes, action: Action) -> Result<Command, String> {
+    fn end(&mut self, key: Bytes, action: Action) -> Result<Command, Error> {
         let part = Part { key, action, text: std::mem::take(&mut self.text) };
-        if self.is_empty() { Ok(Command::single(part)) } else { Err(SYNTAX.into()) }
+        if self.is_empty() { Ok(Command::single(part)) } else { Err(SYNTAX) }
     }
 
     /// A command whose arguments are all keys.
-    pub(super) fn each(&mut self, reply: Gathered, action: Action) -> Result<Command, String> {
+    pub(super) fn each(&mut self, reply: Gathered, action: Action) -> Result<Command, Error> {
         let keys = (0..self.len()).map(|_| Ok((self.key()?, action.clone())));
-        Command::of_many(reply, keys.collect::<Result<_, String>>()?)
+        Command::of_many(reply, keys.collect::<Result<_, Error>>()?)
     }
 }

@@ -12,6 +12,7 @@ pub use table::{COMMANDS, Known, check_count};
 
 use super::action::{Action, Watched};
 use super::reply::Reply;
+use crate::error::{Code, Error, Unsupported};
 use bytes::Bytes;
 use thrifty_core::prefetch::boxed;
 use thrifty_core::record::database::Database;
@@ -35,15 +36,15 @@ impl Command {
     }
 
     /// A command with any number of keys, which don't depend on each other.
-    fn of_many(reply: Gathered, actions: Vec<(Bytes, Action)>) -> Result<Self, String> {
+    fn of_many(reply: Gathered, actions: Vec<(Bytes, Action)>) -> Result<Self, Error> {
         let mut parts = actions.into_iter().map(|(key, action)| Part { key, action, text: Bytes::new() });
         Ok(Command { first: Box::new(parts.next().ok_or(SYNTAX)?), others: parts.collect(), reply })
     }
 
     /// `WATCH` of these keys, and what it will find for each.
-    pub fn watch(database: Database, keys: &[Bytes]) -> Result<(Command, Vec<(Bytes, Watched)>), String> {
+    pub fn watch(database: Database, keys: &[Bytes]) -> Result<(Command, Vec<(Bytes, Watched)>), Error> {
         let watched = keys.iter().map(|key| Ok((stored_key(database, key)?, Watched::default())));
-        let watched: Vec<_> = watched.collect::<Result<_, String>>()?;
+        let watched: Vec<_> = watched.collect::<Result<_, Error>>()?;
         let actions = watched.iter().cloned().map(|(key, it)| (key, Action::Watch(it)));
         Ok((Command::of_many(Gathered::Ok, actions.collect())?, watched))
     }
@@ -108,10 +109,10 @@ impl Gathered {
         let (count, mut all, mut sum) = (replies.len(), Vec::new(), 0);
         let (mut failed, mut first_error, mut may_have_changed, mut differ) = (0, None, false, false);
         for (reply, writes) in replies {
-            may_have_changed |= writes && !matches!(&reply, Reply::Error(why) if !why.starts_with("UNKNOWN"));
+            may_have_changed |= writes && !matches!(&reply, Reply::Error(why) if why.code() != Code::Unknown);
             match reply {
                 Reply::Error(why) => {
-                    differ |= first_error.as_ref().is_some_and(|first| *first != why);
+                    differ |= first_error.as_ref().is_some_and(|first: &Error| *first != why);
                     (failed, first_error) = (failed + 1, first_error.or(Some(why)));
                 }
                 Reply::Integer(number) => sum = number.saturating_add(sum),
@@ -124,13 +125,18 @@ impl Gathered {
             (None, Gathered::Sum) => Reply::Integer(sum),
             (None, Gathered::Ok) => Reply::OK,
             (Some(why), _) if failed == count && !differ => Reply::Error(why),
-            (Some(why), _) if may_have_changed => Reply::Error(format!(
-                "UNKNOWN {failed} of {count} keys failed, and others may have changed. For the first one: {why}"
-            )),
-            // The first word stays, because clients look for it.
+            (Some(why), _) if may_have_changed => {
+                let message = format!(
+                    "{failed} of {count} keys failed, and others may have changed. For the first one: {why}"
+                );
+                Reply::Error(why.reworded(Code::Unknown, message))
+            }
+            // The code stays, because clients look for it.
             (Some(why), _) => {
-                let (word, why) = why.split_once(' ').unwrap_or(("ERR", &why));
-                Reply::Error(format!("{word} {failed} of {count} keys failed, the first because: {why}"))
+                let code = if why.code() == Code::Other { Code::Err } else { why.code() };
+                let message =
+                    format!("{failed} of {count} keys failed, the first because: {}", why.message());
+                Reply::Error(why.reworded(code, message))
             }
         }
     }
@@ -138,21 +144,28 @@ impl Gathered {
 
 /// The key under which the ring stores a key of a command.
 #[inline]
-pub(super) fn stored_key(database: Database, key: &Bytes) -> Result<Bytes, String> {
+pub(super) fn stored_key(database: Database, key: &Bytes) -> Result<Bytes, Error> {
     let stored = database.stored(key.clone());
     let most = MAX_KEY_BYTES - (stored.len() - key.len());
     if database == Database::default() && is_reserved(key) {
-        return Err(format!("ERR keys that begin with {RESERVED_KEY} are reserved: choose another one"));
+        return Err(Error::new(
+            Code::Err,
+            format!("keys that begin with {RESERVED_KEY} are reserved: choose another one"),
+        ));
     }
     if !(1..=most).contains(&key.len()) {
         let length = key.len();
-        return Err(format!("ERR a key of database {database} has 1 to {most} bytes, this one has {length}"));
+        return Err(Error::new(
+            Code::Err,
+            format!("a key of database {database} has 1 to {most} bytes, this one has {length}"),
+        )
+        .because(Unsupported::KeyLength));
     }
     Ok(stored)
 }
 
-pub fn wrong_number(name: &str) -> String {
-    format!("ERR wrong number of arguments for '{name}' command")
+pub fn wrong_number(name: &str) -> Error {
+    Error::new(Code::Err, format!("wrong number of arguments for '{name}' command"))
 }
 
 #[cfg(test)]
@@ -160,10 +173,9 @@ mod tests {
     use super::strings::set;
     use super::*;
     use crate::action::{Expiry, If, IfExpiry, Says};
-    use crate::number::NOT_AN_INTEGER;
     use thrifty_core::record::ttl::Ttl;
 
-    fn read(text: &str) -> Result<Command, String> {
+    fn read(text: &str) -> Result<Command, Error> {
         let mut words = text.split(' ').map(|word| Bytes::from(word.to_owned()));
         Known::named(&words.next().unwrap()).expect(text).command(
             Database::default(),
@@ -200,8 +212,8 @@ mod tests {
             ("get", "ERR wrong number of arguments for 'get' command"),
             ("GET a b", "ERR wrong number of arguments for 'get' command"),
             ("MSET a 1 b", "ERR wrong number of arguments for 'mset' command"),
-            ("INCRBY a x", NOT_AN_INTEGER),
-            ("INCRBY a +1", NOT_AN_INTEGER),
+            ("INCRBY a x", "ERR value is not an integer or out of range"),
+            ("INCRBY a +1", "ERR value is not an integer or out of range"),
             ("DECRBY a -9223372036854775808", "ERR decrement would overflow"),
             ("SET a b EX 0", "ERR invalid expire time in 'set' command"),
             (
@@ -209,12 +221,12 @@ mod tests {
                 "ERR invalid expire time in 'setex' command: it is at most 100 years",
             ),
             ("PEXPIREAT a 9223372036854775807 XY", "ERR Unsupported option XY"),
-            ("SET a b NX XX", SYNTAX),
-            ("SET a b EX", SYNTAX),
-            ("SET a b EX 1 PX 1", SYNTAX),
+            ("SET a b NX XX", "ERR syntax error"),
+            ("SET a b EX", "ERR syntax error"),
+            ("SET a b EX 1 PX 1", "ERR syntax error"),
             ("SETRANGE a -1 b", "ERR offset is out of range"),
         ] {
-            assert_eq!(read(text), Err(error.into()), "{text}");
+            assert_eq!(read(text), Err(Error::parse(error)), "{text}");
         }
     }
 
@@ -233,7 +245,8 @@ mod tests {
     #[test]
     fn a_command_that_has_changed_some_of_its_keys_does_not_say_that_nothing_was_done() {
         let gather = |writes| {
-            let replies = [(Reply::OK, writes), (Reply::Error("TRYAGAIN nothing was done".into()), writes)];
+            let replies =
+                [(Reply::OK, writes), (Reply::Error(Error::parse("TRYAGAIN nothing was done")), writes)];
             format!("{:?}", Gathered::Ok.gather(replies.into_iter()))
         };
         assert!(

@@ -4,6 +4,7 @@ use super::arguments::{Arguments, SYNTAX};
 use super::{Command, Gathered, stored_key};
 use crate::action::{Action, Expiry, If, IfExpiry, Says, too_large};
 use crate::contents::Across;
+use crate::error::{Code, Error};
 use crate::number::{NOT_A_FLOAT, float, integer};
 use bytes::Bytes;
 use thrifty_core::record::MAX_VALUE_BYTES;
@@ -18,14 +19,14 @@ pub(super) fn set(value: Bytes, expiry: Expiry, only: Option<If>, says: Says) ->
 }
 
 impl Arguments<'_> {
-    pub(super) fn set_many(&mut self) -> Result<Command, String> {
+    pub(super) fn set_many(&mut self) -> Result<Command, Error> {
         let actions =
             self.values()?.into_iter().map(|(key, it)| (key, set(it, Expiry::Never, None, Says::Status)));
         Command::of_many(Gathered::Ok, actions.collect())
     }
 
     /// The remaining arguments, which are keys with values. One value that is too large fails them all.
-    pub(super) fn values(&mut self) -> Result<Vec<(Bytes, Bytes)>, String> {
+    pub(super) fn values(&mut self) -> Result<Vec<(Bytes, Bytes)>, Error> {
         let database = self.database();
         let stored = |(key, value): (Bytes, Bytes)| match value.len() > MAX_VALUE_BYTES {
             true => Err(too_large()),
@@ -34,29 +35,29 @@ impl Arguments<'_> {
         self.pairs()?.into_iter().map(stored).collect()
     }
 
-    pub(super) fn rename(&mut self, replaces: bool) -> Result<Across, String> {
+    pub(super) fn rename(&mut self, replaces: bool) -> Result<Across, Error> {
         Ok(Across::Rename { from: self.key()?, to: self.key()?, replaces })
     }
 
-    pub(super) fn move_key(&mut self) -> Result<Across, String> {
+    pub(super) fn move_key(&mut self) -> Result<Across, Error> {
         let from = self.key()?;
         let to = stored_key(self.other_database()?, &from.slice_ref(Database::of(&from).1))?;
         Ok(Across::Move { from, to })
     }
 
-    pub(super) fn copy(&mut self) -> Result<Across, String> {
+    pub(super) fn copy(&mut self) -> Result<Across, Error> {
         let (from, to, mut database, mut replaces) = (self.key()?, self.text()?, self.database(), false);
         while let Some(option) = self.option() {
             match &*option {
                 "REPLACE" => replaces = true,
                 "DB" => database = self.other_database()?,
-                _ => return Err(SYNTAX.into()),
+                _ => return Err(SYNTAX),
             }
         }
         Ok(Across::Copy { from, to: stored_key(database, &to)?, replaces })
     }
 
-    pub(super) fn set(&mut self) -> Result<Action, String> {
+    pub(super) fn set(&mut self) -> Result<Action, Error> {
         let value = self.text()?;
         let (mut expiry, mut only, mut says) = (None, None, Says::Status);
         while let Some(option) = self.option() {
@@ -72,12 +73,12 @@ impl Arguments<'_> {
     }
 
     /// `SETEX` and `PSETEX` have the time before the value.
-    pub(super) fn set_with_ttl(&mut self, unit: u64) -> Result<Action, String> {
+    pub(super) fn set_with_ttl(&mut self, unit: u64) -> Result<Action, Error> {
         let number = self.number()?;
         Ok(set(self.text()?, self.after(number, unit)?, None, Says::Status))
     }
 
-    pub(super) fn get_and_expire(&mut self) -> Result<Action, String> {
+    pub(super) fn get_and_expire(&mut self) -> Result<Action, Error> {
         let mut expiry = None;
         while let Some(option) = self.option() {
             self.expiry_option(&option, "PERSIST", &mut expiry)?;
@@ -91,7 +92,7 @@ impl Arguments<'_> {
         option: &str,
         plain: &'static str,
         noted: &mut Option<(&'static str, Bytes)>,
-    ) -> Result<(), String> {
+    ) -> Result<(), Error> {
         let option = [plain, "EX", "PX", "EXAT", "PXAT"].into_iter().find(|known| *known == option);
         let option =
             option.filter(|it| noted.as_ref().is_none_or(|(before, _)| before == it)).ok_or(SYNTAX)?;
@@ -99,7 +100,7 @@ impl Arguments<'_> {
         Ok(())
     }
 
-    fn expiry(&self, noted: Option<(&str, Bytes)>) -> Result<Option<Expiry>, String> {
+    fn expiry(&self, noted: Option<(&str, Bytes)>) -> Result<Option<Expiry>, Error> {
         let read = |(option, number): (&str, Bytes)| match option {
             "EX" => self.after(integer(&number)?, SECOND),
             "PX" => self.after(integer(&number)?, MILLISECOND),
@@ -111,26 +112,27 @@ impl Arguments<'_> {
         noted.map(read).transpose()
     }
 
-    fn invalid_time(&self) -> String {
-        format!("ERR invalid expire time in '{}' command", self.name())
+    fn invalid_time(&self) -> Error {
+        Error::new(Code::Err, format!("invalid expire time in '{}' command", self.name()))
     }
 
-    fn ms(&self, number: i64, unit: u64) -> Result<i64, String> {
+    fn ms(&self, number: i64, unit: u64) -> Result<i64, Error> {
         number.checked_mul(unit as i64).ok_or_else(|| self.invalid_time())
     }
 
-    fn positive_ms(&self, number: i64, unit: u64) -> Result<u64, String> {
+    fn positive_ms(&self, number: i64, unit: u64) -> Result<u64, Error> {
         u64::try_from(self.ms(number, unit)?).ok().filter(|ms| *ms > 0).ok_or_else(|| self.invalid_time())
     }
 
-    fn after(&self, number: i64, unit: u64) -> Result<Expiry, String> {
+    fn after(&self, number: i64, unit: u64) -> Result<Expiry, Error> {
         let ttl = Ttl::from_ms(self.positive_ms(number, unit)?);
-        ttl.map(Expiry::After)
-            .map_err(|_too_long| format!("{}: it is at most 100 years", self.invalid_time()))
+        ttl.map(Expiry::After).map_err(|_too_long| {
+            Error::new(Code::Err, format!("{}: it is at most 100 years", self.invalid_time().message()))
+        })
     }
 
     /// `EXPIRE` and its relatives. A time that has passed deletes the key.
-    pub(super) fn expire(&mut self, unit: u64, is_absolute: bool) -> Result<Action, String> {
+    pub(super) fn expire(&mut self, unit: u64, is_absolute: bool) -> Result<Action, Error> {
         let (number, mut only) = (self.text()?, IfExpiry::default());
         while let Some(option) = self.option() {
             *match &*option {
@@ -138,14 +140,17 @@ impl Arguments<'_> {
                 "XX" => &mut only.has_one,
                 "GT" => &mut only.is_earlier,
                 "LT" => &mut only.is_later,
-                other => return Err(format!("ERR Unsupported option {other}")),
+                other => return Err(Error::new(Code::Err, format!("Unsupported option {other}"))),
             } = true;
         }
         if only.has_none && (only.has_one || only.is_earlier || only.is_later) {
-            return Err("ERR NX and XX, GT or LT options at the same time are not compatible".into());
+            return Err(Error::fixed(
+                Code::Err,
+                "NX and XX, GT or LT options at the same time are not compatible",
+            ));
         }
         if only.is_earlier && only.is_later {
-            return Err("ERR GT and LT options at the same time are not compatible".into());
+            return Err(Error::fixed(Code::Err, "GT and LT options at the same time are not compatible"));
         }
         let number = integer(&number)?;
         let expiry = match u64::try_from(self.ms(number, unit)?).unwrap_or(0) {
@@ -155,25 +160,33 @@ impl Arguments<'_> {
         Ok(Action::Expire(expiry, only))
     }
 
-    pub(super) fn decrement(&mut self) -> Result<Action, String> {
-        Ok(Action::Increment(self.number()?.checked_neg().ok_or("ERR decrement would overflow")?))
+    pub(super) fn decrement(&mut self) -> Result<Action, Error> {
+        Ok(Action::Increment(
+            self.number()?.checked_neg().ok_or(Error::fixed(Code::Err, "decrement would overflow"))?,
+        ))
     }
 
     /// A number that may have a point, as the client has written it.
-    pub(super) fn decimal(&mut self) -> Result<Bytes, String> {
-        Some(self.text()?).filter(|text| float(text).is_some()).ok_or_else(|| NOT_A_FLOAT.into())
+    pub(super) fn decimal(&mut self) -> Result<Bytes, Error> {
+        Some(self.text()?).filter(|text| float(text).is_some()).ok_or(NOT_A_FLOAT)
     }
 
-    pub(super) fn overwrite(&mut self) -> Result<Action, String> {
-        let at = usize::try_from(self.number()?).map_err(|_negative| "ERR offset is out of range")?;
+    pub(super) fn overwrite(&mut self) -> Result<Action, Error> {
+        let at = usize::try_from(self.number()?)
+            .map_err(|_negative| Error::fixed(Code::Err, "offset is out of range"))?;
         Ok(Action::Overwrite(at, self.text()?))
     }
 
-    pub(super) fn delete_if(&mut self) -> Result<Action, String> {
+    pub(super) fn delete_if(&mut self) -> Result<Action, Error> {
         let only = match self.option().as_deref() {
             None => None,
             Some("IFEQ") => Some(self.text()?),
-            Some(_) => return Err("ERR syntax error: of the conditions of DELEX, there is IFEQ".into()),
+            Some(_) => {
+                return Err(Error::fixed(
+                    Code::Err,
+                    "syntax error: of the conditions of DELEX, there is IFEQ",
+                ));
+            }
         };
         Ok(Action::Delete { only, says: Says::Number })
     }

@@ -7,6 +7,7 @@ use super::structures::Then;
 use super::{Command, Gathered, wrong_number};
 use crate::action::{Action, Expiry, If, IfExpiry, Says};
 use crate::contents::Across;
+use crate::error::Error;
 use crate::structures::Operation::{Difference, Intersection, Union};
 use crate::structures::{Read, Shown, Write};
 use bytes::Bytes;
@@ -25,7 +26,7 @@ pub struct Known {
     /// end.
     pub keys: (i64, i64, i64),
     pub writes: bool,
-    read: fn(&mut Arguments<'_>) -> Result<Command, String>,
+    read: fn(&mut Arguments<'_>) -> Result<Command, Error>,
 }
 
 impl Known {
@@ -36,7 +37,7 @@ impl Known {
     }
 
     /// Reads the arguments after the name. `text` is the whole command.
-    pub fn command(&self, database: Database, arguments: &[Bytes], text: Bytes) -> Result<Command, String> {
+    pub fn command(&self, database: Database, arguments: &[Bytes], text: Bytes) -> Result<Command, Error> {
         check_count(self.name, self.arguments, arguments)?;
         (self.read)(&mut Arguments::new(self.name, database, arguments, text))
     }
@@ -53,7 +54,7 @@ const fn number(name: &[u8]) -> u128 {
 }
 
 /// Checks the number of arguments after the name. `expected` is as in [`Known::arguments`].
-pub fn check_count(name: &str, expected: i64, arguments: &[Bytes]) -> Result<(), String> {
+pub fn check_count(name: &str, expected: i64, arguments: &[Bytes]) -> Result<(), Error> {
     let count = arguments.len() as i64 + 1;
     if count == expected || (expected < 0 && count >= -expected) { Ok(()) } else { Err(wrong_number(name)) }
 }
@@ -61,7 +62,7 @@ pub fn check_count(name: &str, expected: i64, arguments: &[Bytes]) -> Result<(),
 const fn reads(
     name: &'static str,
     arguments: i64,
-    read: fn(&mut Arguments<'_>) -> Result<Command, String>,
+    read: fn(&mut Arguments<'_>) -> Result<Command, Error>,
 ) -> Known {
     Known { name, number: number(name.as_bytes()), arguments, keys: (1, 1, 1), writes: false, read }
 }
@@ -69,7 +70,7 @@ const fn reads(
 const fn writes(
     name: &'static str,
     arguments: i64,
-    read: fn(&mut Arguments<'_>) -> Result<Command, String>,
+    read: fn(&mut Arguments<'_>) -> Result<Command, Error>,
 ) -> Known {
     Known { name, number: number(name.as_bytes()), arguments, keys: (1, 1, 1), writes: true, read }
 }

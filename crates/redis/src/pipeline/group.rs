@@ -4,7 +4,9 @@ use super::Node;
 use super::waiting::Wait;
 use crate::action::{Action, Watched};
 use crate::commands::Part;
+use crate::error::{Code, Error};
 use crate::program;
+use crate::script::READ_ONLY;
 use crate::undeclared::Undeclared;
 use bytes::Bytes;
 use smallvec::SmallVec;
@@ -29,7 +31,8 @@ const VALUES_PER_READ: usize = 16;
 /// The largest command whose copy fits into the memory that each command has.
 const SMALL_COMMAND: usize = 256;
 
-const WATCH_FAILED: &str = "TRYAGAIN a WATCH before this transaction has failed; nothing was done";
+const WATCH_FAILED: Error =
+    Error::fixed(Code::TryAgain, "a WATCH before this transaction has failed; nothing was done");
 
 pub(super) struct Group {
     /// Each with the slot for its reply.
@@ -62,7 +65,7 @@ pub(super) enum State {
     /// The commands will look at the record that it reads.
     Reading,
     /// This program will run on the record that it reads. If it changes that, its commands get this error.
-    ReadingFor(Box<(Bytes, String)>),
+    ReadingFor(Box<(Bytes, Error)>),
     /// Its only command is a change that the coordinator knows.
     Changing,
     /// The commands run as a program, or their replies are being made.
@@ -243,7 +246,7 @@ impl Group {
     }
 
     /// The program of its commands. `client` names their connection.
-    pub(super) fn program(&self, client: u64, node: &impl Node) -> Result<Bytes, String> {
+    pub(super) fn program(&self, client: u64, node: &impl Node) -> Result<Bytes, Error> {
         program::write(self.parts(), self.sum.has_scripts.then_some(client), self.undeclared(), || {
             node.channels()
         })
@@ -251,7 +254,7 @@ impl Group {
 
     /// The operation of its request, and its state meanwhile.
     #[inline]
-    pub(super) fn operation(&self, client: u64, node: &impl Node) -> Result<(Operation, State), String> {
+    pub(super) fn operation(&self, client: u64, node: &impl Node) -> Result<(Operation, State), Error> {
         let Sum { writes, has_scripts, .. } = self.sum;
         if self.locking.is_some() {
             return Ok((Operation::Transact(Arc::new(self.transaction(client, node)?)), State::Running));
@@ -269,7 +272,7 @@ impl Group {
         let denied = if writes {
             has_scripts.then(|| node.check_write(self.key()).err()).flatten()
         } else {
-            Some(String::new())
+            Some(READ_ONLY)
         };
         Ok(match denied {
             Some(why) => (Operation::Get, State::ReadingFor(Box::new((program, why)))),
@@ -278,7 +281,7 @@ impl Group {
     }
 
     /// Its transaction, which runs only if the watched keys are unchanged.
-    fn transaction(&self, client: u64, node: &impl Node) -> Result<Transaction, String> {
+    fn transaction(&self, client: u64, node: &impl Node) -> Result<Transaction, Error> {
         let unchanged =
             |(key, watched): &(Bytes, Watched)| Some((key.clone(), Item::Require(*watched.get()?)));
         let conditions = self.watched().iter().map(unchanged).collect::<Option<_>>().ok_or(WATCH_FAILED)?;

@@ -46,6 +46,8 @@ use super::number::Random;
 use super::pubsub::Message;
 use super::pubsub::channels::Channels;
 use super::reply::{Reply, Version};
+use super::script::READ_ONLY;
+use crate::error::Error;
 use bytes::Bytes;
 use credits::OWN_CREDITS;
 use group::{Exec, State};
@@ -67,7 +69,7 @@ use waiting::{MAX_WAITING, OUTDATED, Waiting};
 /// A command or a `MULTI` with more keys is *large*: it is too much work for a thread that serves other connections.
 pub const MANY_KEYS: usize = 2048;
 
-/// What a pipeline needs from its node. An error is a text for the client.
+/// What a pipeline needs from its node.
 pub trait Node {
     /// A command that concerns all keys.
     type Listing;
@@ -77,7 +79,7 @@ pub trait Node {
     fn now(&self) -> Moment;
 
     /// Lets the pipeline use so much memory in all.
-    fn reserve(&self, bytes: usize) -> Result<(), String>;
+    fn reserve(&self, bytes: usize) -> Result<(), Error>;
 
     /// Changes the connection's [`Loan`]. See [`Credits::resize`].
     fn borrow_credits(&mut self, wanted: usize) -> usize;
@@ -86,7 +88,7 @@ pub trait Node {
     fn has_room_for_listing(&self) -> bool;
 
     /// Fails if the user may not write this key.
-    fn check_write(&self, key: &[u8]) -> Result<(), String>;
+    fn check_write(&self, key: &[u8]) -> Result<(), Error>;
 
     /// The channels on which the user may publish.
     fn channels(&self) -> Channels;
@@ -138,7 +140,6 @@ pub enum Task<L> {
 }
 
 /// A program that needs no lock, because it has no keys or must not write.
-#[derive(Default)]
 pub struct LocalProgram {
     pub name: &'static str,
     pub text: Bytes,
@@ -146,7 +147,7 @@ pub struct LocalProgram {
     /// The record of the key if it has a value, and when that was read.
     pub found: Option<(Record, Time)>,
     /// The error for its commands if they change the key.
-    pub denied: String,
+    pub denied: Error,
 }
 
 /// Work that runs alone: after all earlier requests have ended, and before any later one begins.
@@ -256,7 +257,7 @@ impl<N: Node> Pipeline<N> {
     }
 
     /// Reserves memory for `more` bytes.
-    pub fn reserve(&self, more: usize) -> Result<(), String> {
+    pub fn reserve(&self, more: usize) -> Result<(), Error> {
         self.node.reserve(self.bytes() + more)
     }
 
@@ -534,7 +535,7 @@ impl<N: Node> Pipeline<N> {
         group.reserved = reserved;
         group.began = self.node.now();
         if number < self.outdated {
-            self.answer(number, &mut Replies::Same(Reply::Error(OUTDATED.into())));
+            self.answer(number, &mut Replies::Same(Reply::Error(OUTDATED)));
             return true;
         }
         if group.sum.blocks {
@@ -550,13 +551,15 @@ impl<N: Node> Pipeline<N> {
         }
     }
 
-    fn try_request(&mut self, number: u64) -> Result<(), String> {
+    fn try_request(&mut self, number: u64) -> Result<(), Error> {
         let group = &mut self.grouping.groups[number];
         if !group.has_keys() {
             let program = LocalProgram {
                 name: group.name,
                 text: group.program(self.id, &self.node)?,
-                ..LocalProgram::default()
+                key: Bytes::new(),
+                found: None,
+                denied: READ_ONLY,
             };
             group.state = State::Running;
             self.node.run(number, program);

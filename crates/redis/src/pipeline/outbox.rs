@@ -6,6 +6,7 @@
 use super::group::Group;
 use super::{Node, Pipeline};
 use crate::commands::Part;
+use crate::error::{Code, Error};
 use crate::pubsub::Message;
 use crate::pubsub::broadcast::Failure;
 use crate::reply::Reply;
@@ -116,13 +117,17 @@ impl<N: Node> Pipeline<N> {
         let Some(of_script) = self.outbox.sent.remove(&slot) else { return };
         let reply = match (result, of_script) {
             (Ok(count), reply) => reply.unwrap_or(Reply::Integer(count as i64)),
-            (Err(_), Some(_)) => Reply::Error(format!(
-                "UNKNOWN the script has run, but its messages may have missed subscribers: {NO_MAJORITY}"
+            (Err(_), Some(_)) => Reply::Error(Error::new(
+                Code::Unknown,
+                format!("the script has run, but its messages may have missed subscribers: {NO_MAJORITY}"),
             )),
-            (Err(Failure::NoMajority), None) => {
-                Reply::Error(format!("UNKNOWN the message may have missed subscribers: {NO_MAJORITY}"))
+            (Err(Failure::NoMajority), None) => Reply::Error(Error::new(
+                Code::Unknown,
+                format!("the message may have missed subscribers: {NO_MAJORITY}"),
+            )),
+            (Err(Failure::Unsent), None) => {
+                Reply::Error(Error::new(Code::TryAgain, format!("{NO_MAJORITY}; nothing was sent")))
             }
-            (Err(Failure::Unsent), None) => Reply::Error(format!("TRYAGAIN {NO_MAJORITY}; nothing was sent")),
         };
         self.replies.fill(slot, reply);
     }

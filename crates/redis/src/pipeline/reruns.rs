@@ -9,6 +9,7 @@ use super::group::{Group, State};
 use super::{MANY_KEYS, Node, Pipeline};
 use crate::action::Action;
 use crate::commands::Part;
+use crate::error::{Code, Error, Unsupported};
 use crate::undeclared::Undeclared;
 use bytes::Bytes;
 use std::collections::BTreeSet;
@@ -20,11 +21,18 @@ const MOST_RUNS: usize = 32;
 /// The memory that a key takes in a transaction, beside its name.
 const KEY_BYTES: usize = 256;
 
-const TOO_MANY: &str = "ERR the script still used new keys after 32 runs, or their names exceed 2 MiB; nothing was \
-    done: declare its keys, or use fewer at once";
+const TOO_MANY: Error = Error::fixed(
+    Code::Err,
+    "the script still used new keys after 32 runs, or their names exceed 2 MiB; nothing was \
+    done: declare its keys, or use fewer at once",
+)
+.because(Unsupported::ManyUndeclaredKeys);
 
-const OVERTAKEN: &str = "TRYAGAIN the script has used a key that it doesn't declare, and it could not keep its \
-    order with another command for that key; nothing was done: send it again, and the node will keep the order";
+const OVERTAKEN: Error = Error::fixed(
+    Code::TryAgain,
+    "the script has used a key that it doesn't declare, and it could not keep its \
+    order with another command for that key; nothing was done: send it again, and the node will keep the order",
+);
 
 impl Group {
     /// The keys of its commands, and those that its scripts have missed.
@@ -36,7 +44,7 @@ impl Group {
 impl<N: Node> Pipeline<N> {
     /// Looks at the output of a request's program. Returns whether the request will run again, and fails if it would
     /// have to but can't.
-    pub(super) fn runs_again(&mut self, number: u64, output: &Bytes) -> Result<bool, String> {
+    pub(super) fn runs_again(&mut self, number: u64, output: &Bytes) -> Result<bool, Error> {
         let group = &self.grouping.groups[number];
         let missed = group.sum.has_scripts.then(|| Undeclared::of_output(output)).flatten();
         if group.undeclared().is_none() && (missed.is_some() || group.sum.blocks) {
@@ -48,18 +56,18 @@ impl<N: Node> Pipeline<N> {
         }
         let Some(missed) = missed else { return Ok(false) };
         let bytes = missed.bytes() + missed.len() * KEY_BYTES;
-        self.reserve(bytes).map_err(|why| format!("OOM {why}"))?;
+        self.reserve(bytes)?;
         self.replies.charge(group.parts[0].0, bytes);
         let locking = self.grouping.groups[number].locking.get_or_insert_default();
         locking.earlier_runs += 1;
         if !locking.undeclared.merge(missed) || locking.earlier_runs >= MOST_RUNS {
-            return Err(TOO_MANY.into());
+            return Err(TOO_MANY);
         }
         if locking.undeclared.len() > MANY_KEYS {
             self.large_until = self.replies.slots.end();
         }
         if self.is_overtaken(number) {
-            return Err(OVERTAKEN.into());
+            return Err(OVERTAKEN);
         }
         self.grouping.groups[number].state = State::Queued;
         if let Err(at) = self.blocking.binary_search(&number) {

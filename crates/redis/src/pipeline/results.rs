@@ -3,6 +3,7 @@
 use super::group::State;
 use super::{LocalProgram, Node, Pipeline};
 use crate::action::{Action, Says, Workspace};
+use crate::error::{Code, Error};
 use crate::number::{NOT_AN_INTEGER, Random};
 use crate::program::take_lacked;
 use crate::pubsub::Message;
@@ -17,9 +18,10 @@ use thrifty_core::record::wall::Time;
 /// Replies that take less [work](Replies::work) are made at once.
 const LITTLE_WORK: usize = 2 << 10;
 
-const UNREADABLE: &str = "UNKNOWN this node can't read the reply of the key's coordinator";
+const UNREADABLE: Error =
+    Error::fixed(Code::Unknown, "this node can't read the reply of the key's coordinator");
 
-/// How a request has ended. The texts are errors for the client.
+/// How a request has ended.
 #[derive(Debug)]
 pub enum Outcome {
     Done(Box<Stored>),
@@ -27,20 +29,20 @@ pub enum Outcome {
     /// Its condition doesn't hold. For a transaction, a watched key has changed.
     Unmet,
     /// The key's value is not what the change needs, such as a number.
-    Impossible(String),
+    Impossible(Error),
     /// Nothing was done.
-    Failed(String),
+    Failed(Error),
     /// It may have been done.
-    Unknown(String),
+    Unknown(Error),
 }
 
 impl Outcome {
     /// The reply to a command that has failed like this. One that only `reads` may be repeated in any case.
     pub fn into_error(self, reads: bool) -> Reply {
         Reply::Error(match self {
-            Outcome::Unknown(why) if reads => why.replacen("UNKNOWN", "TRYAGAIN", 1),
+            Outcome::Unknown(why) if reads => why.reworded(Code::TryAgain, why.message()),
             Outcome::Impossible(why) | Outcome::Failed(why) | Outcome::Unknown(why) => why,
-            Outcome::Done(_) | Outcome::NotFound | Outcome::Unmet => UNREADABLE.into(),
+            Outcome::Done(_) | Outcome::NotFound | Outcome::Unmet => UNREADABLE,
         })
     }
 
@@ -52,9 +54,7 @@ impl Outcome {
             Outcome::Done(done) if done.kind == RequestKind::Increment => Reply::Integer(done.sum),
             Outcome::Done(_) => says.reply(true, None),
             Outcome::Unmet => says.reply(false, None),
-            Outcome::Impossible(_) if matches!(action, Action::Increment(_)) => {
-                Reply::Error(NOT_AN_INTEGER.into())
-            }
+            Outcome::Impossible(_) if matches!(action, Action::Increment(_)) => Reply::Error(NOT_AN_INTEGER),
             failed => failed.into_error(false),
         }
     }
@@ -102,7 +102,7 @@ impl Replies {
                 action.judge(there.as_ref(), *time, workspace).map_or_else(Reply::Error, |(reply, _)| reply)
             }
             Replies::Output(output, at) => {
-                Reply::decode(output, at, 0).unwrap_or_else(|| Reply::Error(UNREADABLE.into()))
+                Reply::decode(output, at, 0).unwrap_or_else(|| Reply::Error(UNREADABLE))
             }
             Replies::Same(reply) => reply.clone(),
         }
@@ -240,7 +240,7 @@ impl<N: Node> Pipeline<N> {
             return reply;
         }
         if let Err(why) = self.reserve(bytes) {
-            let error = Reply::Error(format!("OOM {why}"));
+            let error = Reply::Error(why);
             let (later, freed) = self.replies.evictable_after(slot, bytes);
             if self.node.reserve(self.bytes() + bytes - freed).is_err() {
                 return error;

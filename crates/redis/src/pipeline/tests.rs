@@ -7,6 +7,7 @@ use super::*;
 use crate::action::{WRONG_TYPE, Workspace};
 use crate::commands::Known;
 use crate::contents::Contents;
+use crate::error::Code;
 use crate::program::Running;
 use crate::reply::encode_command;
 use crate::script::Script;
@@ -150,8 +151,8 @@ impl Store {
                     Stored { sum: thrifty_core::request::change::number(&record).unwrap_or(0), ..done }
                 }
                 Err(Unmet::Condition) => return Outcome::Unmet,
-                Err(Unmet::Structure) => return Outcome::Failed(WRONG_TYPE.into()),
-                Err(_) => return Outcome::Impossible("ERR".into()),
+                Err(Unmet::Structure) => return Outcome::Failed(WRONG_TYPE),
+                Err(_) => return Outcome::Impossible(Error::fixed(Code::Err, "no number")),
             },
             Operation::Run(program) => Stored { value: self.run_program(program, &keys), ..done },
             Operation::Transact(transaction) => {
@@ -236,9 +237,9 @@ impl Node for Simulated {
         self.now
     }
 
-    fn reserve(&self, bytes: usize) -> Result<(), String> {
+    fn reserve(&self, bytes: usize) -> Result<(), Error> {
         if self.lacks_memory || self.memory.is_some_and(|most| bytes > most) {
-            Err("no memory".into())
+            Err(Error::fixed(Code::Oom, "no memory"))
         } else {
             Ok(())
         }
@@ -253,8 +254,8 @@ impl Node for Simulated {
         !self.lacks_memory
     }
 
-    fn check_write(&self, _: &[u8]) -> Result<(), String> {
-        if self.user == READER { Err("NOPERM".into()) } else { Ok(()) }
+    fn check_write(&self, _: &[u8]) -> Result<(), Error> {
+        if self.user == READER { Err(Error::fixed(Code::NoPerm, "it may only read")) } else { Ok(()) }
     }
 
     fn channels(&self) -> Channels {
@@ -440,7 +441,7 @@ fn check_replies(all: &[Sent], mut replies: VecDeque<Reply>) -> Reply {
         let has_changed = matches!(sent, Sent::Multi(_))
             && std::mem::take(&mut watched).into_iter().any(|(key, seen)| version(&store, key) != seen);
         let was_overtaken =
-            got.iter().any(|it| matches!(it, Reply::Error(why) if why.starts_with("TRYAGAIN")));
+            got.iter().any(|it| matches!(it, Reply::Error(why) if why.code() == Code::TryAgain));
         let expected = match sent {
             // It has done nothing.
             _ if was_overtaken && sent.may_be_overtaken() => continue,
@@ -657,7 +658,7 @@ fn without_memory_a_read_fails_and_a_change_still_gets_its_reply() {
         (0..2).for_each(|_| connection.work(0));
         connection.begin(true);
         let reply = connection.replies.pop_front().unwrap();
-        assert_eq!(reply == Reply::Error("OOM no memory".into()), is_refused, "{text}");
+        assert_eq!(reply == Reply::Error(Error::parse("OOM no memory")), is_refused, "{text}");
     }
 }
 
@@ -667,9 +668,9 @@ fn a_read_with_an_unknown_outcome_may_be_repeated() {
         let mut connection = Connection::new();
         connection.read([Sent::Command(text.into())]);
         connection.begin(false);
-        connection.pipeline.ended(0, Outcome::Unknown("UNKNOWN timeout".into()));
+        connection.pipeline.ended(0, Outcome::Unknown(Error::parse("UNKNOWN timeout")));
         connection.begin(false);
-        assert_eq!(connection.replies, [Reply::Error(format!("{word} timeout"))]);
+        assert_eq!(connection.replies, [Reply::Error(Error::parse(&format!("{word} timeout")))]);
     }
 }
 
@@ -697,7 +698,7 @@ fn a_script_runs_again_unless_that_would_change_what_a_later_request_has_done() 
     let command = |text: &str| Sent::Command(text.into());
     let is_overtaken = |watched, all| {
         let replies = replies_after_a_late_miss(watched, all);
-        replies.iter().any(|reply| matches!(reply, Reply::Error(why) if why.starts_with("TRYAGAIN")))
+        replies.iter().any(|reply| matches!(reply, Reply::Error(why) if why.code() == Code::TryAgain))
     };
     assert!(is_overtaken("d", vec![script(), command("GET a")]));
     assert!(is_overtaken("a", vec![script(), Sent::Multi(vec![command("SET c 1")])]));
@@ -752,8 +753,8 @@ fn a_multi_that_has_done_nothing_publishes_nothing() {
         connection.read([Sent::Multi(inside)]);
         connection.begin(false);
         let Some(Work::Request(number, _)) = connection.pipeline.node.work.pop() else { panic!() };
-        connection.pipeline.ended(number, Outcome::Failed("TRYAGAIN".into()));
+        connection.pipeline.ended(number, Outcome::Failed(Error::fixed(Code::TryAgain, "no quorum")));
         assert_eq!(messages_of(&mut connection, vec![]), []);
-        assert_eq!(connection.replies[1], Reply::Error("TRYAGAIN".into()));
+        assert_eq!(connection.replies[1], Reply::Error(Error::fixed(Code::TryAgain, "no quorum")));
     }
 }

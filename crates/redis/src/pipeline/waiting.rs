@@ -14,6 +14,7 @@ use super::order::Slot;
 use super::stages::{AWAITED_STAGES, Stage};
 use super::steps::Step;
 use super::{Node, Pipeline};
+use crate::error::{Code, Error};
 use bytes::Bytes;
 use smallvec::SmallVec;
 use std::ops::Range;
@@ -28,8 +29,10 @@ pub(super) const MAX_WAITING: usize = AWAITED_STAGES * REQUESTS_AT_ONCE;
 /// A request that fails after this time has timed out. That is half of the timeout, for which it may wait in a queue.
 const TIMED_OUT_AFTER: Duration = Duration::from_secs(1);
 
-pub(super) const OUTDATED: &str =
-    "TRYAGAIN this command has waited for an earlier one that timed out; nothing was done: send it again";
+pub(super) const OUTDATED: Error = Error::fixed(
+    Code::TryAgain,
+    "this command has waited for an earlier one that timed out; nothing was done: send it again",
+);
 
 /// The commands that must have ended before the request of a group begins.
 pub(super) struct Wait {

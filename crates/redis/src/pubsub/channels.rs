@@ -1,6 +1,7 @@
 //! The reserved channels, and the permissions of users for the others.
 
 use super::{Message, keyspace};
+use crate::error::{Code, Error, Unsupported};
 use bytes::Bytes;
 use thrifty_core::record::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use thrifty_core::ring::users::{Level, User};
@@ -24,11 +25,12 @@ pub fn is_of_sentinel(channel: &[u8]) -> bool {
 }
 
 /// Fails if a channel or a pattern is too long.
-pub fn check_name(name: &[u8]) -> Result<(), String> {
+pub fn check_name(name: &[u8]) -> Result<(), Error> {
     match name.len() > MAX_KEY_BYTES {
-        true => {
-            Err(format!("ERR a channel or its pattern has at most {MAX_KEY_BYTES} bytes; nothing was done"))
-        }
+        true => Err(Error::new(
+            Code::Err,
+            format!("a channel or its pattern has at most {MAX_KEY_BYTES} bytes; nothing was done"),
+        )),
         false => Ok(()),
     }
 }
@@ -64,30 +66,37 @@ impl Channels {
     }
 
     /// Checks what a user publishes who may write these.
-    pub fn message(&self, channel: &Bytes, payload: &Bytes) -> Result<Message, String> {
+    pub fn message(&self, channel: &Bytes, payload: &Bytes) -> Result<Message, Error> {
         check_name(channel)?;
         if is_of_sentinel(channel) || keyspace::is_channel(channel) {
-            return Err(
-                "ERR this channel is reserved for Sentinel or for keyspace notifications: choose another \
-                        one; nothing was sent"
-                    .into(),
-            );
+            return Err(Error::fixed(
+                Code::Err,
+                "this channel is reserved for Sentinel or for keyspace notifications: choose another \
+                        one; nothing was sent",
+            ));
         }
         if !self.has(channel) {
             return Err(no_permission("write"));
         }
         if payload.len() > MAX_VALUE_BYTES {
-            return Err(format!("ERR a message has at most {MAX_VALUE_BYTES} bytes; nothing was sent"));
+            return Err(Error::new(
+                Code::Err,
+                format!("a message has at most {MAX_VALUE_BYTES} bytes; nothing was sent"),
+            )
+            .because(Unsupported::LargeMessage));
         }
         Ok(Message { channel: channel.clone(), payload: payload.clone() })
     }
 }
 
 /// The error for a user who may not use a channel like this.
-pub fn no_permission(level: &str) -> String {
-    format!(
-        "NOPERM this user may not {level} this channel: it needs that permission for the key of database 0 with the \
+pub fn no_permission(level: &str) -> Error {
+    Error::new(
+        Code::NoPerm,
+        format!(
+            "this user may not {level} this channel: it needs that permission for the key of database 0 with the \
          same name; nothing was done"
+        ),
     )
 }
 

@@ -2,6 +2,7 @@
 
 use super::Message;
 use super::subscriptions::Topic;
+use crate::error::{Code, Error, Unsupported};
 use crate::pattern::Pattern;
 use bytes::Bytes;
 use thrifty_core::record::database::Database;
@@ -9,25 +10,28 @@ use thrifty_core::record::structure::Kind;
 use thrifty_core::record::{MAX_KEY_BYTES, Record};
 use thrifty_core::watch::hint::Scope;
 
-/// How the errors for what no watch can serve begin.
-pub const REFUSED: &str = "ERR keyspace notifications come from watches of keys";
-
 /// The setting `notify-keyspace-events`: all kinds of events, on the channels of their keys.
 pub const SETTING: &str = "AK";
 
 /// Checks a new value for [`SETTING`], which never changes. A value with `K` is accepted, because its client gets those
 /// notifications. If it also has `E`, the subscription to them is refused.
-pub fn check_setting(flags: &[u8]) -> Result<(), String> {
+pub fn check_setting(flags: &[u8]) -> Result<(), Error> {
     if !flags.iter().all(|flag| b"Ag$lshzxeKEtmdn".contains(flag)) {
-        return Err("ERR Invalid event class character. Use 'Ag$lshzxeKEtmdn'.".into());
+        return Err(Error::fixed(Code::Err, "Invalid event class character. Use 'Ag$lshzxeKEtmdn'."));
     }
     if !flags.contains(&b'K') {
-        return Err(format!(
-            "{REFUSED}, so they are always on, and there are none by the name of an event: use the flags {SETTING}, \
-             and subscribe to __keyspace@0__:KEY"
-        ));
+        return Err(refusal(&format!(
+            "they are always on, and there are none by the name of an event: use the flags {SETTING}, and subscribe to \
+             __keyspace@0__:KEY"
+        )));
     }
     Ok(())
+}
+
+/// The error for what no watch can serve.
+fn refusal(consequence: &str) -> Error {
+    Error::new(Code::Err, format!("keyspace notifications come from watches of keys, so {consequence}"))
+        .because(Unsupported::EventNotifications)
 }
 
 /// Whether Redis has notifications on this channel.
@@ -42,11 +46,11 @@ pub fn is_topic(topic: &Topic) -> bool {
 }
 
 /// The scopes of the watches for such a topic: one, or one in each database.
-pub fn scopes(topic: &Topic) -> Result<Vec<Scope>, String> {
+pub fn scopes(topic: &Topic) -> Result<Vec<Scope>, Error> {
     let refused = || {
-        format!(
-            "{REFUSED}, so there are none by the name of an event: subscribe to __keyspace@0__:KEY, or to a pattern \
-             like __keyspace@0__:PREFIX* or __keyspace*:PREFIX*"
+        refusal(
+            "there are none by the name of an event: subscribe to __keyspace@0__:KEY, or to a pattern like \
+             __keyspace@0__:PREFIX* or __keyspace*:PREFIX*",
         )
     };
     let name = topic.name();
@@ -102,7 +106,9 @@ mod tests {
         let refused = ["__keyevent@0__:expired", "__keyspace@16__:a", "__keyspace"].map(channel);
         for topic in refused.into_iter().chain(["__key*__:*", "__keyevent@*", "__keyspace*"].map(pattern)) {
             assert!(
-                is_topic(&topic) && scopes(&topic).is_err_and(|why| why.starts_with(REFUSED)),
+                is_topic(&topic)
+                    && scopes(&topic)
+                        .is_err_and(|why| why.unsupported() == Some(Unsupported::EventNotifications)),
                 "{topic:?}"
             );
         }

@@ -1,6 +1,7 @@
 //! Unions, intersections and differences of sets and sorted sets.
 
 use super::{Indexed, Indexes, Shown, Texts};
+use crate::error::{Code, Error, Unsupported};
 use crate::reply::Reply;
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -11,8 +12,11 @@ use thrifty_core::request::change::Edit;
 /// The most bytes of all sources together. It limits the time for which a command keeps its keys locked.
 const MAX_SOURCE_BYTES: usize = 4 << 20;
 
-const TOO_LARGE: &str =
-    "ERR the sets that one command combines have at most 4 MiB together; nothing was done";
+const TOO_LARGE: Error = Error::fixed(
+    Code::Err,
+    "the sets that one command combines have at most 4 MiB together; nothing was done",
+)
+.because(Unsupported::LargeCombination);
 
 /// See the module's documentation.
 #[derive(Clone, PartialEq, Debug)]
@@ -59,9 +63,9 @@ impl Combination {
         &self,
         sources: &[Option<&Record>],
         indexes: &mut Indexes,
-    ) -> Result<(Reply, Option<Edit>), String> {
+    ) -> Result<(Reply, Option<Edit>), Error> {
         if sources.iter().flatten().map(|record| record.value_bytes()).sum::<usize>() > MAX_SOURCE_BYTES {
-            return Err(TOO_LARGE.into());
+            return Err(TOO_LARGE);
         }
         let structure = |there: &Option<&Record>| {
             let is_set = there.is_some_and(|record| Kind::of(&record.content_type) == Some(Kind::Set));

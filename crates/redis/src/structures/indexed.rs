@@ -3,6 +3,7 @@
 //! The entries stay encoded, and a command reads only those that it needs. A change leaves the old value as it is: it
 //! appends its entries to a buffer, and edits the index. Encoding copies each run of entries that is still in one piece.
 
+use crate::error::{Code, Error, Unsupported};
 use bytes::Bytes;
 use foldhash::fast::FixedState;
 use hashbrown::HashSet;
@@ -102,7 +103,7 @@ impl Indexed {
     pub(crate) fn edit<'a>(
         kind: Kind,
         entries: impl Iterator<Item = Entry<'a>>,
-    ) -> Result<(usize, Edit), String> {
+    ) -> Result<(usize, Edit), Error> {
         let mut new = Indexed::empty(kind);
         new.apply(new.plan(entries.map(Splice::Add))?);
         let put = Edit::Put { value: new.encode(), content_type: kind.content_type().into(), ttl: None };
@@ -170,7 +171,7 @@ impl Indexed {
     }
 
     /// Plans changes, each of which concerns another name. Fails if the value would be too large.
-    pub(super) fn plan<'a>(&self, splices: impl IntoIterator<Item = Splice<'a>>) -> Result<Plan, String> {
+    pub(super) fn plan<'a>(&self, splices: impl IntoIterator<Item = Splice<'a>>) -> Result<Plan, Error> {
         let kind = self.kind;
         let place = |new: &Entry<'_>| self.partition_point(|old| order(kind, old, new).is_le());
         let mut steps = Vec::new();
@@ -194,9 +195,8 @@ impl Indexed {
         });
         if bytes > MAX_VALUE_BYTES {
             let name = kind.name();
-            return Err(format!(
-                "ERR a {name} has at most {MAX_VALUE_BYTES} bytes: divide it among several keys; nothing was done"
-            ));
+            return Err(Error::new(Code::Err, format!("a {name} has at most {MAX_VALUE_BYTES} bytes: divide it among several keys; nothing was done"
+            )).because(Unsupported::LargeStructure));
         }
         let inserted = steps.iter().filter(|(_, new)| new.is_some()).count();
         let entries = self.len() + inserted - (steps.len() - inserted);

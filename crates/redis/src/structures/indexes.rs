@@ -2,6 +2,7 @@
 
 use super::Indexed;
 use crate::action::{LOST, WRONG_TYPE};
+use crate::error::{Code, Error};
 use bytes::Bytes;
 use std::sync::Arc;
 use thrifty_core::record::Record;
@@ -21,7 +22,7 @@ pub(crate) struct Indexes {
 
 impl Indexes {
     /// The structure that a key has.
-    pub(crate) fn of(&mut self, kind: Kind, there: Option<&Record>) -> Result<Arc<Indexed>, String> {
+    pub(crate) fn of(&mut self, kind: Kind, there: Option<&Record>) -> Result<Arc<Indexed>, Error> {
         let Some(value) = value(kind, there)? else { return Ok(Arc::new(Indexed::empty(kind))) };
         if let Some(known) = self.known(kind, value) {
             return Ok(known.clone());
@@ -36,7 +37,7 @@ impl Indexes {
         &mut self,
         kind: Kind,
         there: Option<&'a Record>,
-    ) -> Result<Option<&'a Bytes>, String> {
+    ) -> Result<Option<&'a Bytes>, Error> {
         let is_new = |value: &&Bytes| !is_same(value, &self.searched) && self.known(kind, value).is_none();
         Ok(value(kind, there)?.filter(is_new).inspect(|value| self.searched = Bytes::clone(value)))
     }
@@ -58,7 +59,7 @@ impl Indexes {
 }
 
 /// The entry with this name. It reads to the end, so a malformed value fails as it does for any other command.
-pub(super) fn search<'a>(kind: Kind, value: &'a [u8], name: &[u8]) -> Result<Option<Entry<'a>>, String> {
+pub(super) fn search<'a>(kind: Kind, value: &'a [u8], name: &[u8]) -> Result<Option<Entry<'a>>, Error> {
     let (mut rest, mut found) = (value.strip_prefix(&[FORMAT]).ok_or_else(|| malformed(kind))?, None);
     while !rest.is_empty() {
         let entry = Entry::decode(kind, &mut rest).ok_or_else(|| malformed(kind))?;
@@ -70,10 +71,10 @@ pub(super) fn search<'a>(kind: Kind, value: &'a [u8], name: &[u8]) -> Result<Opt
 }
 
 /// The value of a key, which has to be a structure of this kind.
-fn value(kind: Kind, there: Option<&Record>) -> Result<Option<&Bytes>, String> {
+fn value(kind: Kind, there: Option<&Record>) -> Result<Option<&Bytes>, Error> {
     match there {
-        Some(record) if record.is_lost() => Err(LOST.into()),
-        Some(record) if record.content_type != kind.content_type() => Err(WRONG_TYPE.into()),
+        Some(record) if record.is_lost() => Err(LOST),
+        Some(record) if record.content_type != kind.content_type() => Err(WRONG_TYPE),
         _ => Ok(there.and_then(|record| record.value.as_ref())),
     }
 }
@@ -83,8 +84,11 @@ fn is_same(a: &[u8], b: &[u8]) -> bool {
     std::ptr::eq(a, b)
 }
 
-fn malformed(kind: Kind) -> String {
-    format!("ERR a node of an earlier version has changed this {} as a string: DEL the key", kind.name())
+fn malformed(kind: Kind) -> Error {
+    Error::new(
+        Code::Err,
+        format!("a node of an earlier version has changed this {} as a string: DEL the key", kind.name()),
+    )
 }
 
 #[cfg(test)]

@@ -21,6 +21,7 @@ pub use write::{Scoring, Write};
 use super::action::Workspace;
 use super::number::Random;
 use super::reply::Reply;
+use crate::error::{Code, Error, Unsupported};
 use bytes::Bytes;
 use indexed::{Plan, Splice};
 use std::cell::Cell;
@@ -31,7 +32,9 @@ use thrifty_core::record::structure::Kind;
 /// The most memory of a reply. It is enough for all entries of any structure, but a command may repeat them.
 const MAX_REPLY_BYTES: usize = 24 << 20;
 
-const REPLY_TOO_LARGE: &str = "ERR the reply to a command has at most 24 MiB: ask for fewer entries";
+const REPLY_TOO_LARGE: Error =
+    Error::fixed(Code::Err, "the reply to a command has at most 24 MiB: ask for fewer entries")
+        .because(Unsupported::LargeCommand);
 
 /// The reply to a command that changes nothing.
 pub(super) fn read(
@@ -39,7 +42,7 @@ pub(super) fn read(
     read: &Read,
     there: Option<&Record>,
     Workspace { random, indexes }: &mut Workspace,
-) -> Result<Reply, String> {
+) -> Result<Reply, Error> {
     if let Read::One(name, shown) = read
         && let Some(value) = indexes.first_use(kind, there)?
     {

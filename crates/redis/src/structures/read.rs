@@ -1,6 +1,7 @@
 //! Commands that read one structure.
 
 use super::{Indexed, MAX_REPLY_BYTES, REPLY_TOO_LARGE, Range, Texts, sample};
+use crate::error::Error;
 use crate::number::{Random, score_text};
 use crate::pattern::Pattern;
 use crate::reply::Reply;
@@ -90,12 +91,12 @@ impl Read {
         }
     }
 
-    pub(crate) fn reply(&self, structure: &Indexed, random: &mut Random) -> Result<Reply, String> {
+    pub(crate) fn reply(&self, structure: &Indexed, random: &mut Random) -> Result<Reply, Error> {
         let reply = self.reply_of_any_size(structure, random)?;
-        if reply.bytes() > MAX_REPLY_BYTES { Err(REPLY_TOO_LARGE.into()) } else { Ok(reply) }
+        if reply.bytes() > MAX_REPLY_BYTES { Err(REPLY_TOO_LARGE) } else { Ok(reply) }
     }
 
-    fn reply_of_any_size(&self, structure: &Indexed, random: &mut Random) -> Result<Reply, String> {
+    fn reply_of_any_size(&self, structure: &Indexed, random: &mut Random) -> Result<Reply, Error> {
         let texts = &Texts::of(structure.stored());
         let (entries, entry) = (structure.len(), |at| structure.entry(at));
         Ok(match self {
@@ -119,7 +120,7 @@ impl Read {
                 shown.all(sample(entries, wanted(*count), random).map(entry), texts)
             }
             Read::Random(Some(count), _) if wanted(*count) > MAX_REPLY_BYTES / size_of::<Reply>() => {
-                return Err(REPLY_TOO_LARGE.into());
+                return Err(REPLY_TOO_LARGE);
             }
             Read::Random(Some(count), shown) => {
                 shown.all((0..wanted(*count)).map(|_| entry(random.below(entries))), texts)

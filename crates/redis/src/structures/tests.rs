@@ -3,6 +3,7 @@
 use crate::action::Workspace;
 use crate::commands::Known;
 use crate::contents::Contents;
+use crate::error::{Code, Error};
 use crate::number::Random;
 use crate::reply::Reply;
 use bytes::Bytes;
@@ -18,14 +19,14 @@ fn contents(record: Option<Record>) -> Contents {
 }
 
 /// Carries out a command, of which each word is an argument.
-fn run(contents: &mut Contents, command: &str) -> Result<Reply, String> {
+fn run(contents: &mut Contents, command: &str) -> Result<Reply, Error> {
     let words: Vec<Bytes> = command.split(' ').map(|word| word.to_owned().into()).collect();
     let part =
         Known::named(&words[0]).unwrap().command(Database::default(), &words[1..], Bytes::new())?.first;
     contents.act(&part.key, &part.action)
 }
 
-fn names(reply: Result<Reply, String>) -> Vec<Bytes> {
+fn names(reply: Result<Reply, Error>) -> Vec<Bytes> {
     let Reply::List(all) = reply.unwrap().in_version_two() else { panic!("no list") };
     all.into_iter().map(|one| if let Reply::Text(name) = one { name } else { panic!("{one:?}") }).collect()
 }
@@ -35,7 +36,7 @@ fn a_structure_never_grows_beyond_a_value() {
     let (mut contents, half) = (contents(None), "x".repeat(MAX_VALUE_BYTES / 2));
     assert_eq!(run(&mut contents, &format!("HSET a 1 {half}")), Ok(Reply::Integer(1)));
     let refused = run(&mut contents, &format!("HSET a 2 small 3 {half}")).unwrap_err();
-    assert!(refused.contains("a hash has at most 1048576 bytes"), "{refused}");
+    assert!(refused.message().contains("a hash has at most 1048576 bytes"), "{refused}");
     assert_eq!(run(&mut contents, "HLEN a"), Ok(Reply::Integer(1)));
 }
 
@@ -51,7 +52,7 @@ fn a_short_command_can_not_ask_for_endless_work() {
         format!("SUNION{}", " b".repeat(100)),
         format!("SSCAN b 0 MATCH *{}y", "x".repeat(1_000)),
     ] {
-        assert!(run(&mut contents, &command).unwrap_err().contains("at most"), "{command:.30}");
+        assert!(run(&mut contents, &command).unwrap_err().message().contains("at most"), "{command:.30}");
     }
 }
 
@@ -71,7 +72,7 @@ fn random_commands_reach_each_member_and_pop_each_once() {
 #[test]
 fn a_string_with_the_bytes_of_a_structure_stays_a_string() {
     let mut contents = contents(Some(Record::value(Version::ABSENT, &b"\x01\x01x"[..])));
-    assert!(run(&mut contents, "SMEMBERS a").unwrap_err().starts_with("WRONGTYPE"));
+    assert!(run(&mut contents, "SMEMBERS a").unwrap_err().code() == Code::WrongType);
     assert_eq!(run(&mut contents, "TYPE a"), Ok(Reply::Word("string".into())));
 }
 
@@ -79,7 +80,7 @@ fn a_string_with_the_bytes_of_a_structure_stays_a_string() {
 fn a_lost_structure_is_not_taken_for_an_empty_one() {
     let mut contents = contents(Some(Record::value(Version::ABSENT, "").lost()));
     for command in ["HSET a 1 2", "SCARD a", "ZUNIONSTORE b 1 a", "SMOVE a b x"] {
-        assert!(run(&mut contents, command).unwrap_err().starts_with("LOST"), "{command}");
+        assert!(run(&mut contents, command).unwrap_err().code() == Code::Lost, "{command}");
     }
 }
 

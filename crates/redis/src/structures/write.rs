@@ -1,6 +1,7 @@
 //! Commands that change one structure.
 
 use super::{By, Indexed, Plan, Range, Shown, Splice, Texts, sample};
+use crate::error::{Code, Error};
 use crate::number::{OVERFLOW, Random, decimal_sum, float, integer, score_text};
 use crate::reply::Reply;
 use bytes::Bytes;
@@ -54,7 +55,7 @@ impl Write {
     }
 
     /// Returns the reply, and the changes to make, if any.
-    pub(crate) fn plan(&self, old: &Indexed, random: &mut Random) -> Result<(Reply, Option<Plan>), String> {
+    pub(crate) fn plan(&self, old: &Indexed, random: &mut Random) -> Result<(Reply, Option<Plan>), Error> {
         let texts = &Texts::of(old.stored());
         let entry = |at: &usize| old.entry(*at);
         let value = |name: &Bytes| old.position(name).map_or(&b"0"[..], |at| old.entry(at).value);
@@ -66,12 +67,13 @@ impl Write {
                 return Ok((if *says_ok { Reply::OK } else { Reply::count(added) }, new));
             }
             Write::Increment(name, by) => {
-                let before = integer(value(name)).map_err(|_not_one| "ERR hash value is not an integer")?;
+                let before = integer(value(name))
+                    .map_err(|_not_one| Error::fixed(Code::Err, "hash value is not an integer"))?;
                 let sum = before.checked_add(*by).ok_or(OVERFLOW)?;
                 return Ok((Reply::Integer(sum), put(old, &[(name.clone(), sum.to_string().into())], true)?));
             }
             Write::IncrementDecimal(name, by) => {
-                float(value(name)).ok_or("ERR hash value is not a float")?;
+                float(value(name)).ok_or(Error::fixed(Code::Err, "hash value is not a float"))?;
                 let sum = decimal_sum(value(name), by)?;
                 return Ok((Reply::Text(sum.clone()), put(old, &[(name.clone(), sum)], true)?));
             }
@@ -105,7 +107,7 @@ impl Write {
 }
 
 impl Scoring {
-    fn plan(self, old: &Indexed, scores: &[(Bytes, f64)]) -> Result<(Reply, Option<Plan>), String> {
+    fn plan(self, old: &Indexed, scores: &[(Bytes, f64)]) -> Result<(Reply, Option<Plan>), Error> {
         let mut puts = Puts::new(old, scores.iter().map(|(name, _)| name));
         let (mut added, mut changed, mut last) = (0, 0, None);
         for (name, score) in scores {
@@ -116,8 +118,9 @@ impl Scoring {
                 }
                 Some(Entry { score: before, .. }) if !self.only_new => {
                     let new = if self.increments { before + score } else { *score };
-                    let order =
-                        new.partial_cmp(&before).ok_or("ERR resulting score is not a number (NaN)")?;
+                    let order = new
+                        .partial_cmp(&before)
+                        .ok_or(Error::fixed(Code::Err, "resulting score is not a number (NaN)"))?;
                     if self.only_if.is_some_and(|wanted| wanted != order) {
                         continue;
                     }
@@ -137,7 +140,7 @@ impl Scoring {
     }
 }
 
-fn put(old: &Indexed, entries: &[(Bytes, Bytes)], replaces: bool) -> Result<Option<Plan>, String> {
+fn put(old: &Indexed, entries: &[(Bytes, Bytes)], replaces: bool) -> Result<Option<Plan>, Error> {
     let mut puts = Puts::new(old, entries.iter().map(|(name, _)| name));
     for (name, value) in entries {
         if replaces || puts.get(name).is_none() {
@@ -174,7 +177,7 @@ impl<'a> Puts<'a> {
         }
     }
 
-    fn plan(self) -> Result<Plan, String> {
+    fn plan(self) -> Result<Plan, Error> {
         let splice = |new: Entry<'a>| {
             self.in_old.get(new.name).map_or(Splice::Add(new), |at| Splice::Replace(*at, new))
         };

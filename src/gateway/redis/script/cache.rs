@@ -13,6 +13,7 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 use std::time::{Duration, Instant};
 use thrifty_redis::commands::{Command, wrong_number};
+use thrifty_redis::error::{Code, Error};
 use thrifty_redis::reply::Reply;
 use thrifty_redis::script::Script;
 
@@ -72,7 +73,7 @@ impl Scripts<'_> {
     }
 
     /// Carries out `SCRIPT LOAD`. If there is no time to compile a script, its errors show when it runs.
-    fn load(&self, source: &Bytes) -> Result<String, String> {
+    fn load(&self, source: &Bytes) -> Result<String, Error> {
         shebang::flags(source)?;
         let (now, compiling) = (Instant::now(), || self.compiling.lock());
         if compiling().is_none_or(|until| until < now + COMPILING_AHEAD) {
@@ -98,16 +99,20 @@ impl Scripts<'_> {
         name: &str,
         database: Database,
         arguments: &[Bytes],
-    ) -> Result<Command, String> {
+    ) -> Result<Command, Error> {
         let [script, _, ..] = arguments else { return Err(wrong_number(name)) };
         let is_hash = name.starts_with("evalsha");
-        let named =
-            is_hash.then(|| self.named(script).ok_or("NOSCRIPT No matching script. Please use EVAL."));
+        let named = is_hash.then(|| {
+            self.named(script).ok_or(Error::fixed(Code::NoScript, "No matching script. Please use EVAL."))
+        });
         let named = named.transpose()?;
         let source = named.as_ref().map_or(script, |it| &it.source).clone();
         let read_only = match (shebang::flags(&source)?, name.ends_with("_ro")) {
             (Some(Flags { no_writes: false }), true) => {
-                return Err("ERR Can not execute a script with write flag using *_ro command.".into());
+                return Err(Error::fixed(
+                    Code::Err,
+                    "Can not execute a script with write flag using *_ro command.",
+                ));
             }
             (Some(Flags { no_writes }), _) => no_writes,
             (None, read_only) => read_only,
@@ -122,7 +127,7 @@ impl Scripts<'_> {
         &self,
         what: &[u8],
         rest: &[Bytes],
-    ) -> Option<Result<Reply, String>> {
+    ) -> Option<Result<Reply, Error>> {
         Some(match (what.to_ascii_lowercase().as_slice(), rest) {
             (b"load", [source]) => self.load(source).map(Reply::text),
             (b"exists", [_, ..]) => {

@@ -2,10 +2,13 @@
 
 use super::{NAME, sha1_hex};
 use mlua::{Lua, Value};
+use thrifty_redis::error::{Code, Error, Unsupported};
 
-pub(super) const TOO_LONG: &str = "ERR the script takes too long";
+pub(super) const TOO_LONG: Error =
+    Error::fixed(Code::Err, "the script takes too long").because(Unsupported::ScriptTime);
 
-pub(super) const TOO_LARGE: &str = "ERR the script needs too much memory";
+pub(super) const TOO_LARGE: Error =
+    Error::fixed(Code::Err, "the script needs too much memory").because(Unsupported::ScriptMemory);
 
 /// How Lua says the same.
 const NO_MEMORY: &str = "not enough memory";
@@ -17,10 +20,10 @@ const MAX_ERROR_BYTES: usize = 4 << 10;
 #[derive(Clone, Debug, thiserror::Error)]
 pub(super) enum Failure {
     /// Its time is over. It can't catch this.
-    #[error("{TOO_LONG}")]
+    #[error("{}", TOO_LONG)]
     TooLong,
     /// Its memory is full. It can't catch this either.
-    #[error("{TOO_LARGE}")]
+    #[error("{}", TOO_LARGE)]
     TooLarge,
     /// An error with the first word that clients look for, such as that of a command. In Lua, it is `{err = text}`.
     #[error("{0}")]
@@ -32,8 +35,8 @@ pub(super) enum Failure {
 
 impl Failure {
     /// The failure of a command.
-    pub(super) fn of_command(why: &str) -> Self {
-        Failure::Reply(cut(why.as_bytes()))
+    pub(super) fn of_command(why: &Error) -> Self {
+        Failure::Reply(cut(why.to_string().as_bytes()))
     }
 
     /// What it means that this value was raised. No code of the script runs for that.
@@ -79,6 +82,17 @@ impl From<&mlua::Error> for Failure {
             other => {
                 other.downcast_ref::<Failure>().cloned().unwrap_or_else(|| first_line(&other.to_string()))
             }
+        }
+    }
+}
+
+impl From<Failure> for Error {
+    fn from(failure: Failure) -> Self {
+        match failure {
+            Failure::TooLong => TOO_LONG,
+            Failure::TooLarge => TOO_LARGE,
+            Failure::Reply(line) => Error::parse(&line),
+            Failure::Lua(message) => Error::new(Code::Err, message),
         }
     }
 }

@@ -7,6 +7,7 @@ use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::{Arc, LazyLock, Weak};
 use thrifty_redis::contents::Contents;
+use thrifty_redis::error::Error;
 use thrifty_redis::reply::Reply;
 use thrifty_redis::script::Script;
 use tokio::sync::OwnedMutexGuard;
@@ -56,7 +57,7 @@ impl Runner {
         script: &Script,
         contents: &mut Contents,
         author: &mut Author,
-    ) -> Result<Reply, String> {
+    ) -> Result<Reply, Error> {
         let _turn = if author.has_exceeded { Some(self.exceeding.lock().await) } else { None };
         let job = |limits| {
             let (script, mut changed) = (script.clone(), contents.part(&script.keys));
@@ -82,7 +83,7 @@ impl Runner {
 
 #[cfg(test)]
 mod tests {
-    use super::super::TOO_LONG;
+    use super::super::failure::TOO_LONG;
     use super::*;
     use crate::core::record::wall::Time;
     use std::cell::Cell;
@@ -105,7 +106,7 @@ mod tests {
         };
         let (slow, ()) = tokio::join!(slow, quick);
         assert_eq!(slow, (Ok(Reply::Integer(1 << 21)), Some("1".into())), "only its last run counts");
-        assert_eq!(run("redis.call('incr', 'k') while true do end").await, (Err(TOO_LONG.into()), None));
+        assert_eq!(run("redis.call('incr', 'k') while true do end").await, (Err(TOO_LONG), None));
     }
 
     #[tokio::test]

@@ -1,6 +1,7 @@
 //! The first line of a script, if it is like `#!lua flags=no-writes`.
 
 use bytes::Bytes;
+use thrifty_redis::error::{Code, Error};
 
 /// These flags concern states that a node doesn't have.
 const WITHOUT_EFFECT: [&str; 4] = ["allow-oom", "allow-stale", "no-cluster", "allow-cross-slot-keys"];
@@ -14,25 +15,26 @@ pub(super) struct Flags {
 }
 
 /// The flags of a script, or `None` if it has no such line. The errors are those of Redis.
-pub(super) fn flags(source: &[u8]) -> Result<Option<Flags>, String> {
+pub(super) fn flags(source: &[u8]) -> Result<Option<Flags>, Error> {
     if !source.starts_with(b"#!") {
         return Ok(None);
     }
-    let line = String::from_utf8_lossy(line(source).ok_or("ERR Invalid script shebang")?);
+    let line =
+        String::from_utf8_lossy(line(source).ok_or(Error::fixed(Code::Err, "Invalid script shebang"))?);
     let mut words = line.split_ascii_whitespace();
     if let Some(engine) = words.next().filter(|engine| *engine != "#!lua") {
-        return Err(format!("ERR Unexpected engine in script shebang: {engine}"));
+        return Err(Error::new(Code::Err, format!("Unexpected engine in script shebang: {engine}")));
     }
     let mut no_writes = false;
     for option in words {
         let flags = option
             .strip_prefix("flags=")
-            .ok_or_else(|| format!("ERR Unknown lua shebang option: {option}"))?;
+            .ok_or_else(|| Error::new(Code::Err, format!("Unknown lua shebang option: {option}")))?;
         for flag in flags.split_terminator(',') {
             match flag {
                 "no-writes" => no_writes = true,
                 _ if WITHOUT_EFFECT.contains(&flag) => {}
-                _ => return Err(format!("ERR Unexpected flag in script shebang: {flag}")),
+                _ => return Err(Error::new(Code::Err, format!("Unexpected flag in script shebang: {flag}"))),
             }
         }
     }

@@ -1,10 +1,11 @@
+use super::failure::{TOO_LARGE, TOO_LONG};
 use super::*;
 use crate::core::record::wall::Time;
 use crate::core::record::{Record, Version};
 use rand::RngExt;
 
 /// Runs a script on a key with this value. Returns its reply, and the value afterwards.
-fn run(source: &str, arguments: &[&str], value: Option<&str>) -> (Result<Reply, String>, Option<Bytes>) {
+fn run(source: &str, arguments: &[&str], value: Option<&str>) -> (Result<Reply, Error>, Option<Bytes>) {
     run_with(&IDLE, source, arguments, value)
 }
 
@@ -13,7 +14,7 @@ fn run_with(
     source: &str,
     arguments: &[&str],
     value: Option<&str>,
-) -> (Result<Reply, String>, Option<Bytes>) {
+) -> (Result<Reply, Error>, Option<Bytes>) {
     let record = value.map(|value| Record::value(Version { hlc: 1, node: 1 }, value.to_owned()));
     let mut contents = Contents::new([("k".into(), record)], Time::new(1_000, 1_000), Default::default());
     let arguments = arguments.iter().map(|text| Bytes::from((*text).to_owned())).collect();
@@ -45,7 +46,7 @@ fn results_have_the_types_that_clients_expect() {
     assert_eq!(reply("local t = {} table.insert(t, '1', 7) return t[1]"), Ok(Reply::Integer(7)));
     assert_eq!(reply("local t = {5, 6} table.insert(t, 1, nil) return t[3]"), Ok(Reply::Integer(6)));
     assert_eq!(reply("return redis.call('incr', KEYS[1])"), Ok(Reply::Integer(6)));
-    assert_eq!(reply("return redis.error_reply('MY error')"), Ok(Reply::Error("MY error".into())));
+    assert_eq!(reply("return redis.error_reply('MY error')"), Ok(Reply::Error(Error::parse("MY error"))));
     assert_eq!(reply("return redis.pcall('incr', KEYS[1], 1)['err'] ~= nil"), Ok(Reply::Integer(1)));
     assert_eq!(reply("return nil"), Ok(Reply::Null));
 }
@@ -54,7 +55,7 @@ fn results_have_the_types_that_clients_expect() {
 fn a_script_is_limited_to_its_commands_and_its_time() {
     let fails = |source: &str, why: &str| {
         let (reply, value) = run(source, &[], Some("5"));
-        assert!(reply.as_ref().is_err_and(|error| error.contains(why)), "{source}: {reply:?}");
+        assert!(reply.as_ref().is_err_and(|error| error.to_string().contains(why)), "{source}: {reply:?}");
         assert_eq!(value, Some("5".into()));
     };
     fails("return redis.call('keys', '*')", "the commands for keys");
@@ -77,7 +78,7 @@ fn reading_an_unknown_global_fails_and_changes_nothing() {
         let (reply, value) = run(&format!("redis.call('incr', KEYS[1])\nreturn {read}"), &[], Some("5"));
         let words =
             "ERR user_script:2: Script attempted to access nonexistent global variable 'limt' script: ";
-        assert!(reply.as_ref().is_err_and(|why| why.starts_with(words)), "{read}: {reply:?}");
+        assert!(reply.as_ref().is_err_and(|why| why.to_string().starts_with(words)), "{read}: {reply:?}");
         assert_eq!(value, Some("5".into()));
     }
 }
@@ -265,13 +266,13 @@ fn no_function_runs_on_after_the_time_is_over() {
         "for _ in ('a'):rep(1e6):gmatch('.-b') do end".to_owned(),
         format!("local a if a then return a{} end", " or a".repeat(60_000)),
     ] {
-        assert_eq!(run(&source, &[], None).0, Err(TOO_LONG.into()), "{source:.600}");
+        assert_eq!(run(&source, &[], None).0, Err(TOO_LONG), "{source:.600}");
     }
     // Lua's hash of these texts leaves out every other byte, so all have the same.
     let text = |number| format!("{number:016}").chars().flat_map(|digit| [digit, 'x']).collect();
     let texts: Vec<String> = (0..100_000).map(text).collect();
     let texts: Vec<&str> = texts.iter().map(String::as_str).collect();
-    assert_eq!(run("return 1", &texts, None).0, Err(TOO_LONG.into()));
+    assert_eq!(run("return 1", &texts, None).0, Err(TOO_LONG));
 }
 
 #[test]
@@ -290,7 +291,7 @@ fn large_numbers_of_values_do_not_end_the_node() {
     };
     let fails = |source: &str, why: &str| {
         let reply = run(source, 0);
-        assert!(reply.as_ref().is_err_and(|error| error.contains(why)), "{source}: {reply:?}");
+        assert!(reply.as_ref().is_err_and(|error| error.to_string().contains(why)), "{source}: {reply:?}");
     };
     fails("return unpack({}, 0, 2^31 - 1)", "a position in a table");
     fails("return unpack({}, -2^31, 2^31 - 1)", "a position in a table");
@@ -359,11 +360,7 @@ fn any_allocation_of_a_script_may_fail() {
                 .unwrap();
                 run(memory)
             });
-            assert_eq!(
-                runs.find(|ran| *ran != (Err(TOO_LARGE.into()), None)).as_ref(),
-                Some(&expected),
-                "{code}"
-            );
+            assert_eq!(runs.find(|ran| *ran != (Err(TOO_LARGE), None)).as_ref(), Some(&expected), "{code}");
         }
     }
 }

@@ -5,6 +5,7 @@ use super::limits::Budget;
 use crate::wire::MAX_MESSAGE_BYTES;
 use bytes::Bytes;
 use mlua::{Lua, Table, Value};
+use thrifty_redis::error::Error;
 use thrifty_redis::number::score_text;
 use thrifty_redis::reply::{DEEPEST, Reply};
 
@@ -26,7 +27,7 @@ fn number_text(number: f64) -> Bytes {
 pub(super) fn value(lua: &Lua, reply: Reply) -> mlua::Result<Value> {
     match reply {
         Reply::Word(text) => lua.create_table_from([("ok", &*text)]).map(Value::Table),
-        Reply::Error(text) => lua.create_table_from([("err", text)]).map(Value::Table),
+        Reply::Error(error) => lua.create_table_from([("err", error.to_string())]).map(Value::Table),
         Reply::Integer(number) => Ok(Value::Number(number as f64)),
         Reply::Text(text) => lua.create_string(&text).map(Value::String),
         Reply::List(all) => list(lua, all.into_iter()).map(Value::Table),
@@ -76,7 +77,7 @@ impl Reader<'_> {
 
     fn table(&mut self, table: &Table, depth: usize) -> mlua::Result<Reply> {
         if let Value::String(text) = table.raw_get("err")? {
-            return Ok(Reply::Error(text.to_string_lossy()));
+            return Ok(Reply::Error(Error::parse(&text.to_string_lossy())));
         }
         if let Value::String(text) = table.raw_get("ok")? {
             return Ok(Reply::Word(text.to_string_lossy().into()));

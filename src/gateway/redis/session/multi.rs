@@ -5,7 +5,8 @@ use crate::core::record::database::Database;
 use crate::gateway::redis::listing::Listing;
 use bytes::Bytes;
 use std::collections::BTreeSet;
-use thrifty_redis::multi::{self, Item, WOULD_SPLIT};
+use thrifty_redis::error::{Code, Error, Unsupported};
+use thrifty_redis::multi::{self, Item};
 use thrifty_redis::number::integer;
 use thrifty_redis::script::Script;
 
@@ -15,35 +16,38 @@ const MAX_REPORTS: usize = 100;
 /// `CLIENT LIST` and `SLOWLOG` count as so many.
 const LONG_REPORT: usize = 50;
 
-const BROKEN: &str = "EXECABORT Transaction discarded because of previous errors; nothing was done";
+const BROKEN: Error =
+    Error::fixed(Code::ExecAbort, "Transaction discarded because of previous errors; nothing was done");
 
 impl Session {
     /// Returns the positions of the listings that run before the transaction, or the error that refuses it.
-    pub(super) fn plan(&mut self, transaction: &Transaction) -> Result<BTreeSet<usize>, String> {
+    pub(super) fn plan(&mut self, transaction: &Transaction) -> Result<BTreeSet<usize>, Error> {
         let commands = &transaction.commands;
         // Not null, which means that a key has changed: clients would try again for ever.
         if transaction.is_watched {
-            return Err(WATCHED.into());
+            return Err(WATCHED);
         }
         if transaction.is_too_large {
-            return Err(format!("EXECABORT {TOO_LARGE}"));
+            return Err(Error::new(Code::ExecAbort, TOO_LARGE));
         }
         if transaction.is_broken {
-            return Err(BROKEN.into());
+            return Err(BROKEN);
         }
         if commands.iter().map(Queued::reports).sum::<usize>() > MAX_REPORTS {
-            return Err(format!(
-                "EXECABORT a MULTI has at most {MAX_REPORTS} of INFO and COMMAND, and CLIENT LIST and SLOWLOG count as \
+            return Err(Error::new(
+                Code::ExecAbort,
+                format!(
+                    "a MULTI has at most {MAX_REPORTS} of INFO and COMMAND, and CLIENT LIST and SLOWLOG count as \
                  {LONG_REPORT}; nothing was done"
+                ),
             ));
         }
         // Such commands take effect now, and only the transaction shows whether a watched key has changed.
         let has_conditions = !transaction.watched.is_empty();
         if has_conditions && self.is_changed_by(commands) {
-            return Err(format!(
-                "EXECABORT {WOULD_SPLIT}, because a command such as SELECT, AUTH or CLIENT SETNAME can't depend on a \
+            return Err(Error::new(Code::ExecAbort, "this MULTI would not be atomic, because a command such as SELECT, AUTH or CLIENT SETNAME can't depend on a \
                  WATCH; nothing was done: send it before the MULTI"
-            ));
+            ).because(Unsupported::SplitMulti));
         }
         // This spares the usual `MULTI` a second reading of its arguments.
         if !commands.iter().any(Queued::is_listing) {

@@ -186,7 +186,7 @@ fn request_begins_after_the_one_before_it_has_failed() {
     let mut connection = Connection::new();
     connection.take(parsed("SET a 1; SET b 1"));
     connection.pipeline.node.work.clear();
-    connection.pipeline.ended(0, Outcome::Failed("TRYAGAIN".into()));
+    connection.pipeline.ended(0, Outcome::Failed(Error::fixed(Code::TryAgain, "no quorum")));
     connection.begin(false);
     assert_eq!(connection.round_trips(), "b");
 }
@@ -200,7 +200,7 @@ fn commands_that_have_waited_for_a_timeout_fail_with_it() {
         connection.take(parsed(sent));
         connection.pipeline.node.work.clear();
         connection.pipeline.node.now += Moment::from_secs(2);
-        connection.pipeline.ended(0, Outcome::Unknown("UNKNOWN".into()));
+        connection.pipeline.ended(0, Outcome::Unknown(Error::fixed(Code::Unknown, "timeout")));
         connection.begin(false);
         assert_eq!(connection.round_trips(), "", "{sent}");
         connection.take(parsed("SET b 2"));
@@ -219,7 +219,7 @@ fn script_does_not_run_again_ahead_of_an_earlier_command_that_waits() {
     connection.pipeline.node.work.push(first);
     assert_eq!(connection.round_trips(), "c < a");
     assert_eq!(connection.replies[1], Reply::Null);
-    assert!(matches!(&connection.replies[4], Reply::Error(why) if why.starts_with("TRYAGAIN")));
+    assert!(matches!(&connection.replies[4], Reply::Error(why) if why.code() == Code::TryAgain));
 }
 
 #[test]
@@ -528,6 +528,6 @@ fn model_notices_a_missing_wait() {
         plant(Some(mutant));
         let failure = search(200, false);
         plant(None);
-        assert!(failure.is_some_and(|why| why.contains("has overtaken")), "{mutant:?}");
+        assert!(failure.is_some_and(|why| why.to_string().contains("has overtaken")), "{mutant:?}");
     }
 }

@@ -5,6 +5,7 @@ use super::super::values;
 use mlua::{Lua, MultiValue, Value};
 use parking_lot::Mutex;
 use std::time::{Duration, Instant};
+use thrifty_redis::error::{Code, Error};
 use tracing::{Level, debug, enabled, info, warn};
 
 /// The names of the levels, in the order of their numbers.
@@ -21,15 +22,17 @@ const MAX_TEXT_BYTES: usize = 1024;
 static QUOTA: Mutex<Quota> = Mutex::new(Quota { began: None, lines: 0 });
 
 pub(super) fn log(_: &Lua, (level, words): (Value, MultiValue)) -> mlua::Result<()> {
-    let fail = |why: &str| Err(Failure::of_command(why).into());
+    let fail = |why: Error| Err(Failure::of_command(&why).into());
     let level = match level.as_number().map(|number| number as i64).or(level.as_integer()) {
-        _ if words.is_empty() => return fail("ERR redis.log() requires two arguments or more."),
-        None => return fail("ERR First argument must be a number (log level)."),
+        _ if words.is_empty() => {
+            return fail(Error::fixed(Code::Err, "redis.log() requires two arguments or more."));
+        }
+        None => return fail(Error::fixed(Code::Err, "First argument must be a number (log level).")),
         Some(0 | 1) if enabled!(Level::DEBUG) => Level::DEBUG,
         Some(2) if enabled!(Level::INFO) => Level::INFO,
         Some(3) if enabled!(Level::WARN) => Level::WARN,
         Some(0..=3) => return Ok(()),
-        Some(_) => return fail("ERR Invalid debug level."),
+        Some(_) => return fail(Error::fixed(Code::Err, "Invalid debug level.")),
     };
     #[expect(clippy::disallowed_methods, reason = "scripts run on threads of their own")]
     let line = QUOTA.lock().count(Instant::now());

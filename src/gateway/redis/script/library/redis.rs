@@ -6,6 +6,7 @@ use super::log;
 use crate::gateway::redis::info::LIKE_REDIS;
 use crate::wire::MAX_MESSAGE_BYTES;
 use mlua::{Lua, MultiValue, Table, Value};
+use thrifty_redis::error::{Code, Error};
 use thrifty_redis::reply::Reply;
 
 /// The most arguments of a command in a script. Rust can refer to fewer than 8,000 values of Lua at a time.
@@ -15,7 +16,7 @@ const MAX_ARGUMENTS: usize = 7000;
 const REPLICATION: [(&str, i64); 5] =
     [("REPL_NONE", 0), ("REPL_AOF", 1), ("REPL_SLAVE", 2), ("REPL_REPLICA", 2), ("REPL_ALL", 3)];
 
-const WRONG_ARGUMENTS: &str = "ERR wrong number or type of arguments";
+const WRONG_ARGUMENTS: Error = Error::fixed(Code::Err, "wrong number or type of arguments");
 
 pub(super) fn library(lua: &Lua) -> mlua::Result<Table> {
     let library = lua.create_table_from(REPLICATION.into_iter().chain(log::LEVELS.into_iter().zip(0..)))?;
@@ -42,14 +43,15 @@ fn protected_call(lua: &Lua, arguments: MultiValue) -> mlua::Result<Value> {
 }
 
 /// Carries out a command of a script.
-fn command(lua: &Lua, arguments: MultiValue) -> Result<Reply, String> {
+fn command(lua: &Lua, arguments: MultiValue) -> Result<Reply, Error> {
     let bytes = arguments.iter().filter_map(Value::as_string).map(|text| text.as_bytes().len());
     if arguments.len() > MAX_ARGUMENTS || bytes.sum::<usize>() > MAX_MESSAGE_BYTES {
-        return Err("ERR the arguments of redis.call are too many or too large".into());
+        return Err(Error::fixed(Code::Err, "the arguments of redis.call are too many or too large"));
     }
     let arguments: Option<Vec<_>> = arguments.iter().map(values::argument).collect();
-    let arguments = arguments.ok_or("ERR Lua redis lib command arguments must be strings or integers")?;
-    let mut run = lua.app_data_mut::<Run>().ok_or("ERR no script is running")?;
+    let arguments = arguments
+        .ok_or(Error::fixed(Code::Err, "Lua redis lib command arguments must be strings or integers"))?;
+    let mut run = lua.app_data_mut::<Run>().ok_or(Error::fixed(Code::Err, "no script is running"))?;
     let Run { contents, script, .. } = &mut *run;
     script.call(contents, &arguments).map(Reply::in_version_two)
 }
@@ -57,13 +59,13 @@ fn command(lua: &Lua, arguments: MultiValue) -> Result<Reply, String> {
 fn status_reply(lua: &Lua, text: Value) -> mlua::Result<Table> {
     match text {
         Value::String(text) => lua.create_table_from([("ok", text)]),
-        _ => lua.create_table_from([("err", WRONG_ARGUMENTS)]),
+        _ => lua.create_table_from([("err", WRONG_ARGUMENTS.to_string())]),
     }
 }
 
 /// The first word of the text is the kind of the error, unless it is the only one.
 fn error_reply(lua: &Lua, text: Value) -> mlua::Result<Table> {
-    let text = text.as_string().map_or(WRONG_ARGUMENTS.into(), |text| text.to_string_lossy());
+    let text = text.as_string().map_or_else(|| WRONG_ARGUMENTS.to_string(), |text| text.to_string_lossy());
     let text = text.strip_prefix('-').unwrap_or(&text);
     let (kind, why) = text.split_once(' ').unwrap_or(("ERR", text));
     lua.create_table_from([("err", format!("{kind} {}", why.trim_matches(['\r', '\n'])))])
@@ -71,8 +73,9 @@ fn error_reply(lua: &Lua, text: Value) -> mlua::Result<Table> {
 
 fn hash(lua: &Lua, mut arguments: MultiValue) -> mlua::Result<String> {
     let text = arguments.pop_front().filter(|_| arguments.is_empty());
-    let text =
-        lua.coerce_string(text.ok_or_else(|| Failure::of_command("ERR wrong number of arguments"))?)?;
+    let text = lua.coerce_string(
+        text.ok_or_else(|| Failure::of_command(&Error::fixed(Code::Err, "wrong number of arguments")))?,
+    )?;
     Ok(text.map_or_else(|| sha1_hex(b""), |text| sha1_hex(&text.as_bytes())))
 }
 
@@ -80,6 +83,9 @@ fn set_replication(_: &Lua, flags: i64) -> mlua::Result<()> {
     if REPLICATION.iter().any(|(_, known)| *known == flags) {
         return Ok(());
     }
-    let why = "ERR Invalid replication flags. Use REPL_AOF, REPL_REPLICA, REPL_ALL or REPL_NONE.";
-    Err(Failure::of_command(why).into())
+    let why = Error::fixed(
+        Code::Err,
+        "Invalid replication flags. Use REPL_AOF, REPL_REPLICA, REPL_ALL or REPL_NONE.",
+    );
+    Err(Failure::of_command(&why).into())
 }
