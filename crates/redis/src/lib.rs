@@ -9,7 +9,7 @@
 //! | [`pipeline`] | turns the commands of a connection into requests, and their results into replies |
 //! | [`multi`] | decides when the commands for all keys in a `MULTI` run, so that they don't split it |
 //! | [`program`] | writes and reads the commands of one change |
-//! | [`commands`] | lists the commands, and reads their arguments |
+//! | [`commands`] | declares each command: its arguments, its keys, and how it runs |
 //! | [`action`] | decides what a command does with a string, or with a key of any type |
 //! | [`structures`] | the same for hashes, sets and sorted sets |
 //! | [`contents`] | applies commands to keys, also those that concern several |

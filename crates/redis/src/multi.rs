@@ -116,7 +116,7 @@ impl Passed {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::Known;
+    use crate::commands::Spec;
     use crate::script::Script;
     use proptest::prelude::*;
 
@@ -133,7 +133,7 @@ mod tests {
             b"EVAL" => Item::Command(script(false).unwrap()),
             b"EVAL_RO" => Item::Command(script(true).unwrap()),
             name => Item::Command(
-                Known::named(name).unwrap().command(database, &words[1..], Bytes::new()).unwrap(),
+                Spec::named(name).unwrap().command(database, &words[1..], Bytes::new()).unwrap(),
             ),
         }
     }

@@ -5,6 +5,10 @@
 
 use crate::error::{Code, Error};
 use bytes::Bytes;
+use thrifty_core::record::MAX_KEY_BYTES;
+
+/// The longest pattern: the longest key, with each byte escaped.
+pub const MAX_PATTERN_BYTES: usize = 2 * MAX_KEY_BYTES;
 
 /// So many steps of a match take about as long as a command takes for a byte of a structure.
 const STEPS_PER_BYTE: usize = 8;

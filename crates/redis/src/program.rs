@@ -11,7 +11,7 @@
 //! If a script has caught the error for an unknown command, its name follows the replies, between two zero bytes.
 
 use super::action::Action;
-use super::commands::{Known, Part};
+use super::commands::{Eval, Part, Runs, Spec};
 use super::contents::Contents;
 use super::number::integer;
 use super::pubsub::channels::Channels;
@@ -31,6 +31,11 @@ const COMMAND_WORK: usize = 64;
 
 /// How a program with scripts begins.
 pub const WITH_SCRIPTS: &[u8] = b"*2\r\n$6\r\nCLIENT\r\n";
+
+/// The directives of the format. See the module's documentation.
+const LOCKED: &[u8] = b"LOCKED";
+const CHANNELS: &[u8] = b"CHANNELS";
+const SELECT: &[u8] = b"SELECT";
 
 const TOO_LARGE: Error = Error::fixed(
     Code::Oom,
@@ -110,30 +115,37 @@ impl Running {
                 return Err(UNKNOWN_COMMAND);
             };
             let (name, arguments) = self.arguments.split_first().ok_or(UNKNOWN_COMMAND)?;
-            let command = match (Known::named(name), &name[..], arguments) {
-                (Some(known), ..) => known.command(self.database, arguments, text),
-                (None, b"EVAL" | b"EVAL_RO", [source, rest @ ..]) if self.has_scripts => {
-                    Script::command(source.clone(), self.database, rest, name == "EVAL_RO", false)
+            let command = match (Spec::named(name).map(|spec| (spec, spec.runs)), arguments) {
+                (Some((spec, Runs::OnKeys(_))), _) => spec.command(self.database, arguments, text),
+                (Some((_, Runs::Script(Eval { by_hash: false, read_only }))), [source, rest @ ..])
+                    if self.has_scripts =>
+                {
+                    Script::command(source.clone(), self.database, rest, read_only, false)
                 }
-                (None, b"LOCKED", [keys]) => {
-                    self.contents.allow(Undeclared::decode(keys.clone()).ok_or(UNKNOWN_COMMAND)?);
+                _ => {
+                    self.follow_directive()?;
                     continue;
                 }
-                (None, b"CHANNELS", prefixes) => {
-                    self.contents.allow_channels(Channels(prefixes.to_vec()));
-                    continue;
-                }
-                (None, b"SELECT", [number]) => {
-                    self.database = integer(number).ok().and_then(Database::new).ok_or(UNKNOWN_COMMAND)?;
-                    continue;
-                }
-                _ => Err(UNKNOWN_COMMAND),
             };
             let has_key = |key: &Bytes| key.is_empty() || self.contents.has(key);
             let command = command.ok().filter(|it| has_key(&it.first.key) && it.others.is_empty());
             return Ok(Some(*command.ok_or(UNKNOWN_COMMAND)?.first));
         }
         Ok(None)
+    }
+
+    /// Carries out the line that was read last, which is no command but a part of the format.
+    fn follow_directive(&mut self) -> Result<(), Error> {
+        let (name, arguments) = self.arguments.split_first().ok_or(UNKNOWN_COMMAND)?;
+        match (&name[..], arguments) {
+            (LOCKED, [keys]) => self.contents.allow(Undeclared::decode(keys.clone()).ok_or(UNKNOWN_COMMAND)?),
+            (CHANNELS, prefixes) => self.contents.allow_channels(Channels(prefixes.to_vec())),
+            (SELECT, [number]) => {
+                self.database = integer(number).ok().and_then(Database::new).ok_or(UNKNOWN_COMMAND)?
+            }
+            _ => return Err(UNKNOWN_COMMAND),
+        }
+        Ok(())
     }
 
     pub fn work(&self, part: &Part) -> usize {
@@ -183,11 +195,11 @@ pub(super) fn write<'a>(
     if let Some(client) = client {
         encode_command(&[b"CLIENT", &client.to_be_bytes()], &[], &mut program);
         if parts.clone().any(Part::may_publish) {
-            encode_command(&[b"CHANNELS"], &channels().0, &mut program);
+            encode_command(&[CHANNELS], &channels().0, &mut program);
         }
     }
     if let Some(undeclared) = undeclared {
-        encode_command(&[b"LOCKED", &undeclared.encode()], &[], &mut program);
+        encode_command(&[LOCKED, &undeclared.encode()], &[], &mut program);
     }
     let mut selected = Database::default();
     for Part { key, action, text } in parts {
@@ -195,7 +207,7 @@ pub(super) fn write<'a>(
         // A script may have no key that would tell.
         let database = if let Action::Run(script) = action { script.database } else { database };
         if std::mem::replace(&mut selected, database) != database {
-            encode_command(&[b"SELECT", database.to_string().as_bytes()], &[], &mut program);
+            encode_command(&[SELECT, database.to_string().as_bytes()], &[], &mut program);
         }
         match action {
             _ if !text.is_empty() => program.extend_from_slice(text),

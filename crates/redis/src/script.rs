@@ -1,9 +1,12 @@
 //! A Lua script as a command, and the commands that it calls. The node runs the Lua itself.
 
 use super::action::Action;
-use super::commands::{Command, Known, Part, left_out, stored_key, wrong_number};
+use super::commands::{
+    Access, Command, InScript, PUBLISH, Part, Spec, TIME, left_out, shown, stored_key, wrong_number,
+};
 use super::contents::Contents;
 use super::number::integer;
+use super::pipeline::Stage;
 use super::reply::{Reply, encode_command};
 use crate::error::{Code, Error, Unsupported};
 use bytes::{Bytes, BytesMut};
@@ -52,7 +55,8 @@ impl Script {
         let keys = keys.iter().map(stored).collect::<Result<_, _>>()?;
         let script = Script { source, database, keys, arguments: arguments.to_vec(), read_only, declares };
         let key = script.declared().next().cloned().unwrap_or_default();
-        Ok(Command::single(Part { key, action: Action::Run(script), text: Bytes::new() }))
+        let stage = if read_only { Stage::Read } else { Stage::Release };
+        Ok(Command::single(Part { key, action: Action::Run(script), text: Bytes::new() }, stage))
     }
 
     /// The keys that are locked for it.
@@ -67,7 +71,7 @@ impl Script {
 
     /// Whether its text or one of its arguments names the command `PUBLISH`.
     pub fn may_publish(&self) -> bool {
-        const NAME: &[u8] = b"publish";
+        const NAME: &[u8] = PUBLISH.name.as_bytes();
         let is_name = |text: &[u8]| text.eq_ignore_ascii_case(NAME);
         self.source.windows(NAME.len()).any(|it| it[0] | 0x20 == NAME[0] && is_name(it))
             || self.arguments.iter().any(|it| is_name(it))
@@ -84,36 +88,49 @@ impl Script {
     pub fn call(&self, contents: &mut Contents, command: &[Bytes]) -> Result<Reply, Error> {
         let (name, arguments) =
             command.split_first().ok_or(Error::fixed(Code::Err, "redis.call needs a command"))?;
-        let Some(known) = Known::named(name) else {
-            return match (name.to_ascii_lowercase().as_slice(), arguments) {
-                (b"time", []) => Ok(Reply::time(contents.time().clock_ms())),
-                (b"ping", []) => Ok(Reply::Word("PONG".into())),
-                (b"ping" | b"echo", [text]) => Ok(Reply::Text(text.clone())),
-                (b"publish", _) if self.read_only => {
-                    Err(Error::fixed(Code::Err, "a read-only script can't publish: use EVAL"))
-                }
-                // The message is sent after the commit, so its subscribers are not known. Any number could be untrue.
-                (b"publish", [channel, payload]) => contents.publish(channel, payload).map(|()| Reply::Null),
-                (b"publish", _) => Err(wrong_number("publish")),
-                (name, _) => {
-                    let name = String::from_utf8_lossy(&name[..name.len().min(64)]);
-                    let why = left_out(&name)
-                        .unwrap_or_else(|| "it can use the commands for keys, PUBLISH and TIME".into());
-                    contents.lacked = Some(name.replace('\0', ""));
-                    Err(Error::new(
-                        Code::Err,
-                        format!("Unknown Redis command '{name}' called from script: {why}"),
-                    )
-                    .because(Unsupported::CommandInScript))
-                }
-            };
-        };
-        if self.read_only && known.writes {
+        let Some(spec) = Spec::named(name) else { return Err(missing_command(name, contents)) };
+        match spec.in_script {
+            InScript::OnKeys => self.call_on_keys(spec, contents, arguments),
+            InScript::Instead(call) => {
+                call(self, contents, arguments).unwrap_or_else(|| Err(missing_command(name, contents)))
+            }
+            InScript::Refused => Err(missing_command(name, contents)),
+        }
+    }
+
+    fn call_on_keys(
+        &self,
+        spec: &Spec,
+        contents: &mut Contents,
+        arguments: &[Bytes],
+    ) -> Result<Reply, Error> {
+        if self.read_only && spec.access == Access::Writes {
             return Err(READ_ONLY);
         }
-        let command = known.command(self.database, arguments, Bytes::new())?;
+        let command = spec.command(self.database, arguments, Bytes::new())?;
         command.parts().flat_map(Part::keys).for_each(|(key, usage)| contents.admit(key, usage));
         let replies = command.parts().map(|part| Ok((contents.act(&part.key, &part.action)?, false)));
         Ok(command.reply.gather(replies.collect::<Result<Vec<_>, Error>>()?.into_iter()))
     }
+}
+
+/// Whether a script or a program names the command `TIME`.
+pub fn may_read_time(text: &[u8]) -> bool {
+    const NAME: &[u8] = TIME.name.as_bytes();
+    text.windows(NAME.len()).any(|word| word.eq_ignore_ascii_case(NAME))
+}
+
+/// Whether a script names a command that [may return keys](Spec::may_return_keys).
+pub fn may_find_keys(source: &[u8]) -> bool {
+    let source = String::from_utf8_lossy(source).to_ascii_lowercase();
+    Spec::all().any(|spec| spec.may_return_keys && source.contains(spec.name))
+}
+
+/// The error for a command that scripts don't have. The contents note its name, because the script may catch the error.
+fn missing_command(name: &[u8], contents: &mut Contents) -> Error {
+    let name = shown(name);
+    let why = left_out(&name).unwrap_or_else(|| "it can use the commands for keys, PUBLISH and TIME".into());
+    contents.lacked = Some(name.replace('\0', ""));
+    let message = format!("Unknown Redis command '{name}' called from script: {why}");
+    Error::new(Code::Err, message).because(Unsupported::CommandInScript)
 }

@@ -1,82 +1,51 @@
 //! `PUBSUB`: the channels and patterns that have subscribers at any node, as far as the user may read them.
 
 use super::Client;
-use super::listing::MAX_PATTERN_BYTES;
-use crate::core::record::MAX_VALUE_BYTES;
 use crate::core::ring::users::Level;
 use crate::gateway::offload;
 use crate::location::access::Access;
 use crate::store::error::StoreError;
 use bytes::Bytes;
 use std::collections::BTreeSet;
-use thrifty_redis::commands::wrong_number;
-use thrifty_redis::error::{Code, Error};
-use thrifty_redis::pattern::Pattern;
+use thrifty_redis::commands::ChannelsQuery;
+use thrifty_redis::pattern::{MAX_PATTERN_BYTES, Pattern};
 use thrifty_redis::pubsub::keyspace;
 use thrifty_redis::pubsub::subscriptions::{Topic, Wanted};
 use thrifty_redis::reply::Reply;
 
-/// A subcommand with its arguments.
-#[derive(Clone, Debug)]
-pub(super) enum Question {
-    Channels(Pattern),
-    Subscribers(Vec<Bytes>),
-    Patterns,
-}
-
-impl Question {
-    /// `None` for an unknown subcommand.
-    pub(super) fn read(command: &[u8], arguments: &[Bytes]) -> Option<Result<Self, Error>> {
-        Some(match (command.to_ascii_lowercase().as_slice(), arguments) {
-            (b"channels", []) => Ok(Question::Channels(Pattern::ANY)),
-            (b"channels", [pattern]) => {
-                Pattern::new(pattern.clone(), MAX_PATTERN_BYTES).map(Question::Channels)
-            }
-            (b"numsub", names) if names.iter().map(Bytes::len).sum::<usize>() > MAX_VALUE_BYTES => {
-                Err(Error::fixed(
-                    Code::Err,
-                    "the channels of PUBSUB NUMSUB have at most 1 MiB together: ask for fewer at once",
-                ))
-            }
-            (b"numsub", names) => Ok(Question::Subscribers(names.into())),
-            (b"numpat", []) => Ok(Question::Patterns),
-            (b"channels" | b"numpat", _) => Err(wrong_number("pubsub")),
-            _ => return None,
-        })
-    }
-
-    pub(super) async fn reply(self, client: &Client, access: &Access) -> Result<Reply, StoreError> {
-        let (readable, pubsub) = (access.channels(Level::Read)?, &client.store.redis.pubsub);
-        let access = access.clone();
-        // The name of a notification's channel has that of a key, in any database.
-        let may_see = move |topic: Topic| match keyspace::is_topic(&topic) {
-            true => {
-                keyspace::scopes(&topic).is_ok_and(|all| all.iter().any(|it| access.may_read(it.bytes())))
-            }
-            false => readable.show(topic.name()),
-        };
-        Ok(match self {
-            Question::Channels(pattern) => {
-                let all = pubsub.count(Wanted::Channels(pattern.prefix())).await?;
-                let work = pattern.work(all.keys().map(Bytes::len).sum());
-                let shown = all
-                    .into_keys()
-                    .filter(move |name| pattern.matches(name) && may_see(Topic::Channel(name.clone())));
-                offload::run(work, move || Reply::List(shown.map(Reply::Text).collect())).await
-            }
-            Question::Subscribers(names) => {
-                let shown = BTreeSet::from_iter(
-                    names.iter().filter(|&name| may_see(Topic::Channel(name.clone()))).cloned(),
-                );
-                let all = pubsub.count(Wanted::Named(shown.into_iter().collect())).await?;
-                let count = |name: &Bytes| Reply::Integer(all.get(name).map_or(0, |count| *count as i64));
-                Reply::List(names.iter().flat_map(|name| [Reply::Text(name.clone()), count(name)]).collect())
-            }
-            Question::Patterns => {
-                let all = pubsub.count(Wanted::Patterns).await?;
-                let patterns = all.into_keys().flat_map(|text| Pattern::new(text, MAX_PATTERN_BYTES));
-                Reply::count(patterns.filter(|it| may_see(Topic::Pattern(it.clone()))).count())
-            }
-        })
-    }
+pub(super) async fn reply(
+    query: ChannelsQuery,
+    client: &Client,
+    access: &Access,
+) -> Result<Reply, StoreError> {
+    let (readable, pubsub) = (access.channels(Level::Read)?, &client.store.redis.pubsub);
+    let access = access.clone();
+    // The name of a notification's channel has that of a key, in any database.
+    let may_see = move |topic: Topic| match keyspace::is_topic(&topic) {
+        true => keyspace::scopes(&topic).is_ok_and(|all| all.iter().any(|it| access.may_read(it.bytes()))),
+        false => readable.show(topic.name()),
+    };
+    Ok(match query {
+        ChannelsQuery::Channels(pattern) => {
+            let all = pubsub.count(Wanted::Channels(pattern.prefix())).await?;
+            let work = pattern.work(all.keys().map(Bytes::len).sum());
+            let shown = all
+                .into_keys()
+                .filter(move |name| pattern.matches(name) && may_see(Topic::Channel(name.clone())));
+            offload::run(work, move || Reply::List(shown.map(Reply::Text).collect())).await
+        }
+        ChannelsQuery::Subscribers(names) => {
+            let shown = BTreeSet::from_iter(
+                names.iter().filter(|&name| may_see(Topic::Channel(name.clone()))).cloned(),
+            );
+            let all = pubsub.count(Wanted::Named(shown.into_iter().collect())).await?;
+            let count = |name: &Bytes| Reply::Integer(all.get(name).map_or(0, |count| *count as i64));
+            Reply::List(names.iter().flat_map(|name| [Reply::Text(name.clone()), count(name)]).collect())
+        }
+        ChannelsQuery::Patterns => {
+            let all = pubsub.count(Wanted::Patterns).await?;
+            let patterns = all.into_keys().flat_map(|text| Pattern::new(text, MAX_PATTERN_BYTES));
+            Reply::count(patterns.filter(|it| may_see(Topic::Pattern(it.clone()))).count())
+        }
+    })
 }

@@ -9,8 +9,8 @@ use super::host::Host;
 use super::input::{Arrival, Facts, Input, Timer, Wait};
 use super::output::Output;
 use super::reservation::Reservation;
-use super::session::{Awaited, NO_AUTH, Session, Step, Task};
-use super::subscriber::{BATCH_BYTES, Change, Subscriber};
+use super::session::{Awaited, Session, Step, Task};
+use super::subscriber::{BATCH_BYTES, Subscriber};
 use crate::gateway::offload;
 use crate::store::calls::Stage;
 use bytes::{Bytes, BytesMut};
@@ -20,6 +20,7 @@ use std::io::{self, ErrorKind};
 use std::pin::pin;
 use std::task::Poll;
 use std::time::Duration;
+use thrifty_redis::commands::{Change, Context, NO_AUTH};
 use thrifty_redis::error::{Code, Error, Unsupported};
 use thrifty_redis::pipeline::{MANY_KEYS, Pipeline};
 use thrifty_redis::reply::Reply;
@@ -505,7 +506,7 @@ impl Connection {
         self.session.make_room_for(size);
         let refusal = match self.received.len() >= READ_AHEAD {
             false => None,
-            true if !self.session.is_known() => Some(NO_AUTH),
+            true if !self.session.is_logged_in() => Some(NO_AUTH),
             true => self.await_memory(size + READ_BYTES - READ_AHEAD)?.err(),
         };
         if let Some(why) = refusal {

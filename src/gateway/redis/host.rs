@@ -25,6 +25,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 use thrifty_redis::action::{Action, WRONG_TYPE};
+use thrifty_redis::commands::Query;
 use thrifty_redis::error::{Code, Error};
 use thrifty_redis::number::OVERFLOW;
 use thrifty_redis::pipeline::{Loan, LocalProgram, Node, Outcome, Pipeline, REQUESTS_AT_ONCE, Replies};
@@ -33,6 +34,7 @@ use thrifty_redis::pubsub::Message;
 use thrifty_redis::pubsub::broadcast::Failure;
 use thrifty_redis::pubsub::channels::Channels;
 use thrifty_redis::reply::{Reply, Version};
+use thrifty_redis::script::may_read_time;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
@@ -282,7 +284,7 @@ impl Node for Host {
             let time = match time.filter(|time| time.now_ms > 0) {
                 Some(time) => time,
                 // No owner has replied for a script without keys, so nothing has shown a pause of this machine.
-                None if key.is_empty() && program::may_read_time(&text) => requests.confirmed_time().await,
+                None if key.is_empty() && may_read_time(&text) => requests.confirmed_time().await,
                 None => location.learn_time().await,
             };
             let run = program::run(&text, &key, there.as_ref(), time);
@@ -328,8 +330,8 @@ impl Node for Host {
     fn list(&mut self, listing: Listing, version: Version) {
         let (client, access) = (self.client.clone(), self.access().clone());
         let listed = async move {
-            let is_flush = matches!(listing, Listing::Flush(_));
-            let (what, work) = (Work::Listing(listing.name()), listing.carry_out(&client, &access));
+            let is_flush = matches!(*listing.query, Query::Flush(_));
+            let (what, work) = (Work::Listing(listing.name), listing.carry_out(&client, &access));
             let reply = tokio::select! {
                 biased;
                 // It would delete what was written during the interruption.

@@ -5,21 +5,16 @@
 
 use super::Client;
 use super::keyspace::{KeyCounter, Keys};
-use super::listing::MAX_PATTERN_BYTES;
 use crate::core::coordinator::SLOW;
 use crate::core::record::database::Database;
 use crate::location::access::Access;
 use crate::wire::MOST_SLOW;
-use bytes::Bytes;
 use std::sync::atomic::{AtomicU64, Ordering};
+use thrifty_redis::commands::{Info, LIKE_REDIS};
 use thrifty_redis::error::{Code, Error};
-use thrifty_redis::pattern::Pattern;
 use thrifty_redis::pubsub::keyspace;
 use thrifty_redis::reply::Reply;
 use tokio::time::Instant;
-
-/// The version of Redis whose commands these are. Some clients only work with a recent one.
-pub(super) const LIKE_REDIS: &str = "7.2.0";
 
 const NOT_COUNTED: Error = Error::fixed(
     Code::TryAgain,
@@ -42,87 +37,68 @@ impl Default for Statistics {
     }
 }
 
-/// The sections that a client asks for.
-#[derive(Clone, Debug)]
-pub(super) struct Info(Vec<Bytes>);
+/// The reply, with the keys of the databases that the user may read. An empty section would say that there are
+/// none. So if they are not known, the section is left out, and a client that has named it gets an error.
+pub(super) async fn reply_with_keys(info: &Info, client: &Client, access: &Access) -> Reply {
+    let all = client.memory.statistics.keys.keys(&client.store, !info.is_plain()).await;
+    let Some(all) = all else {
+        let is_named = info.names("keyspace");
+        return if is_named { Reply::Error(NOT_COUNTED) } else { reply(info, client, None) };
+    };
+    let line = |(database, Keys { count, expiring, left_ms }): (&Database, &Keys)| {
+        let average_ms = left_ms / expiring.max(1.0);
+        format!("db{database}:keys={count:.0},expires={expiring:.0},avg_ttl={average_ms:.0}")
+    };
+    let readable = all.iter().filter(|(database, _)| access.may_read(database.prefix().as_bytes()));
+    reply(info, client, Some(readable.map(line).collect()))
+}
 
-impl Info {
-    pub(super) fn new(sections: &[Bytes]) -> Self {
-        Info(sections.to_vec())
-    }
-
-    pub(super) fn has(&self, section: &str) -> bool {
-        let names_it = |asked: &Bytes| {
-            [section, "all", "default", "everything"]
-                .iter()
-                .any(|it| asked.eq_ignore_ascii_case(it.as_bytes()))
-        };
-        self.0.is_empty() || self.0.iter().any(names_it)
-    }
-
-    /// The reply, with the keys of the databases that the user may read. An empty section would say that there are
-    /// none. So if they are not known, the section is left out, and a client that has named it gets an error.
-    pub(super) async fn with_keys(&self, client: &Client, access: &Access) -> Reply {
-        let all = client.memory.statistics.keys.keys(&client.store, !self.0.is_empty()).await;
-        let Some(all) = all else {
-            let is_named = self.0.iter().any(|section| section.eq_ignore_ascii_case(b"keyspace"));
-            return if is_named { Reply::Error(NOT_COUNTED) } else { self.reply(client, None) };
-        };
-        let line = |(database, Keys { count, expiring, left_ms }): (&Database, &Keys)| {
-            let average_ms = left_ms / expiring.max(1.0);
-            format!("db{database}:keys={count:.0},expires={expiring:.0},avg_ttl={average_ms:.0}")
-        };
-        let readable = all.iter().filter(|(database, _)| access.may_read(database.prefix().as_bytes()));
-        self.reply(client, Some(readable.map(line).collect()))
-    }
-
-    /// The reply, with these lines about keys.
-    pub(super) fn reply(&self, client: &Client, keyspace: Option<Vec<String>>) -> Reply {
-        let (location, counted) = (client.store.ring.location(), &client.memory.statistics);
-        let [opened, commands] = [&counted.opened, &counted.commands].map(|it| it.load(Ordering::Relaxed));
-        let uptime = counted.started.elapsed().as_secs();
-        let server = vec![
-            format!("redis_version:{LIKE_REDIS}"),
-            "redis_mode:standalone".into(),
-            format!("thrifty_version:{}", env!("CARGO_PKG_VERSION")),
-            format!("arch_bits:{}", usize::BITS),
-            format!("process_id:{}", std::process::id()),
-            format!("uptime_in_seconds:{uptime}"),
-            format!("uptime_in_days:{}", uptime / 86_400),
-        ];
-        let clients =
-            vec![format!("connected_clients:{}", client.memory.clients.count()), "blocked_clients:0".into()];
-        let used = resident_bytes().into_iter().flat_map(|bytes| {
-            let human = format!("used_memory_human:{:.2}M", bytes as f64 / f64::from(1 << 20));
-            [format!("used_memory:{bytes}"), human, format!("used_memory_rss:{bytes}")]
-        });
-        let limit = max_memory(client).map(|bytes| format!("maxmemory:{bytes}"));
-        let memory = used.chain(limit).chain(["maxmemory_policy:noeviction".into()]).collect();
-        let persistence = vec![
-            format!("loading:{}", u8::from(location.layout().is_none())),
-            "rdb_bgsave_in_progress:0".into(),
-            "aof_rewrite_in_progress:0".into(),
-        ];
-        let stats = vec![
-            format!("total_connections_received:{opened}"),
-            format!("total_commands_processed:{commands}"),
-            "evicted_keys:0".into(),
-        ];
-        let sections = [
-            ("Server", server),
-            ("Clients", clients),
-            ("Memory", memory),
-            ("Persistence", persistence),
-            ("Stats", stats),
-            ("Replication", vec!["role:master".into(), "connected_slaves:0".into()]),
-            ("Cluster", vec!["cluster_enabled:0".into()]),
-        ];
-        let sections = sections.into_iter().chain(keyspace.map(|lines| ("Keyspace", lines)));
-        let text = |(name, lines): (&str, Vec<String>)| {
-            lines.iter().fold(format!("# {name}\r\n"), |text, line| text + line + "\r\n")
-        };
-        Reply::text(sections.filter(|(name, _)| self.has(name)).map(text).collect::<Vec<_>>().join("\r\n"))
-    }
+/// The reply, with these lines about keys.
+pub(super) fn reply(info: &Info, client: &Client, keyspace: Option<Vec<String>>) -> Reply {
+    let (location, counted) = (client.store.ring.location(), &client.memory.statistics);
+    let [opened, commands] = [&counted.opened, &counted.commands].map(|it| it.load(Ordering::Relaxed));
+    let uptime = counted.started.elapsed().as_secs();
+    let server = vec![
+        format!("redis_version:{LIKE_REDIS}"),
+        "redis_mode:standalone".into(),
+        format!("thrifty_version:{}", env!("CARGO_PKG_VERSION")),
+        format!("arch_bits:{}", usize::BITS),
+        format!("process_id:{}", std::process::id()),
+        format!("uptime_in_seconds:{uptime}"),
+        format!("uptime_in_days:{}", uptime / 86_400),
+    ];
+    let clients =
+        vec![format!("connected_clients:{}", client.memory.clients.count()), "blocked_clients:0".into()];
+    let used = resident_bytes().into_iter().flat_map(|bytes| {
+        let human = format!("used_memory_human:{:.2}M", bytes as f64 / f64::from(1 << 20));
+        [format!("used_memory:{bytes}"), human, format!("used_memory_rss:{bytes}")]
+    });
+    let limit = max_memory(client).map(|bytes| format!("maxmemory:{bytes}"));
+    let memory = used.chain(limit).chain(["maxmemory_policy:noeviction".into()]).collect();
+    let persistence = vec![
+        format!("loading:{}", u8::from(location.layout().is_none())),
+        "rdb_bgsave_in_progress:0".into(),
+        "aof_rewrite_in_progress:0".into(),
+    ];
+    let stats = vec![
+        format!("total_connections_received:{opened}"),
+        format!("total_commands_processed:{commands}"),
+        "evicted_keys:0".into(),
+    ];
+    let sections = [
+        ("Server", server),
+        ("Clients", clients),
+        ("Memory", memory),
+        ("Persistence", persistence),
+        ("Stats", stats),
+        ("Replication", vec!["role:master".into(), "connected_slaves:0".into()]),
+        ("Cluster", vec!["cluster_enabled:0".into()]),
+    ];
+    let sections = sections.into_iter().chain(keyspace.map(|lines| ("Keyspace", lines)));
+    let text = |(name, lines): (&str, Vec<String>)| {
+        lines.iter().fold(format!("# {name}\r\n"), |text, line| text + line + "\r\n")
+    };
+    Reply::text(sections.filter(|(name, _)| info.has(name)).map(text).collect::<Vec<_>>().join("\r\n"))
 }
 
 /// The memory that this process uses. Only Linux tells it this way.
@@ -145,10 +121,8 @@ fn append_only(client: &Client) -> Option<&'static str> {
     Some(if layout.members.iter().all(|member| member.durable) { "yes" } else { "no" })
 }
 
-/// The reply to `CONFIG GET`, with the settings for which clients ask when they start.
-pub(super) fn settings(client: &Client, names: &[Bytes]) -> Result<Reply, Error> {
-    let pattern = |name: &Bytes| Pattern::new(name.to_ascii_lowercase().into(), MAX_PATTERN_BYTES);
-    let patterns = names.iter().map(pattern).collect::<Result<Vec<_>, _>>()?;
+/// The settings for which clients ask when they start, with their values.
+pub(super) fn settings(client: &Client) -> Vec<(&'static str, String)> {
     let databases = Database::COUNT.to_string();
     let slower_than = SLOW.as_micros().to_string();
     let most_slow = MOST_SLOW.to_string();
@@ -162,7 +136,5 @@ pub(super) fn settings(client: &Client, names: &[Bytes]) -> Result<Reply, Error>
         ("slowlog-log-slower-than", Some(slower_than.as_str())),
         ("slowlog-max-len", Some(most_slow.as_str())),
     ];
-    let known = all.into_iter().filter_map(|(name, value)| Some((name, value?)));
-    let wanted = known.filter(|(name, _)| patterns.iter().any(|it| it.matches(name.as_bytes())));
-    Ok(Reply::Map(wanted.map(|(name, value)| (Reply::text(name), Reply::text(value))).collect()))
+    all.into_iter().filter_map(|(name, value)| Some((name, value?.to_owned()))).collect()
 }

@@ -4,7 +4,7 @@
 //! a local port. So a connection belongs to Redis only if its first line is a known command, and no request line of
 //! HTTP.
 
-use super::names;
+use thrifty_redis::commands;
 
 /// The longest first line. HTTP refuses a longer one, too.
 const MAX_FIRST_LINE_BYTES: usize = 16 << 10;
@@ -13,7 +13,7 @@ const MAX_FIRST_LINE_BYTES: usize = 16 << 10;
 pub(crate) fn is_redis(first: &[u8]) -> Option<bool> {
     let text = first.trim_ascii_start();
     let name = text.split(u8::is_ascii_whitespace).next().unwrap_or_default();
-    let is_other = || name.len() < text.len() && !names::is_known(name);
+    let is_other = || name.len() < text.len() && !commands::is_name(name);
     match text.iter().position(|byte| *byte == b'\n') {
         _ if text.starts_with(b"*") => Some(true),
         _ if is_other() || !name.iter().all(u8::is_ascii_graphic) => Some(false),

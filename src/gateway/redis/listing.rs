@@ -1,14 +1,13 @@
-//! Commands that concern all keys of a database. They read the ring in the order of its segments.
+//! Carries out [queries](Query). Those for all keys of a database read the ring in the order of its segments.
 //!
 //! The cursor of `SCAN` is a [position](Position) on the ring, so any node can continue it, and none remembers
 //! anything. A call returns whole segments. If a segment is too large for one reply, its keys are divided by their
 //! hashes.
 
 use super::flush::flush;
-use super::info::Info;
-use super::{Client, channels, sentinel};
+use super::{Client, channels, info, sentinel};
+use crate::core::record::Record;
 use crate::core::record::database::Database;
-use crate::core::record::{MAX_KEY_BYTES, Record};
 use crate::core::ring::layout::Layout;
 use crate::core::ring::token::{Segment, Token};
 use crate::gateway::offload;
@@ -24,21 +23,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use thrifty_redis::action::type_name;
-use thrifty_redis::commands::{Arguments, SYNTAX};
-use thrifty_redis::error::Error;
-use thrifty_redis::multi::Item;
+use thrifty_redis::commands::{Query, Scan};
 use thrifty_redis::pattern::Pattern;
 use thrifty_redis::reply::Reply;
 use tokio::time::Instant;
 
-/// The longest pattern: the longest key, with each byte escaped.
-pub(super) const MAX_PATTERN_BYTES: usize = 2 * MAX_KEY_BYTES;
-
 /// How long a listing may take.
 const TIMEOUT: Duration = Duration::from_secs(60);
-
-/// At how many keys `SCAN` looks at least if the client does not say it.
-const COUNT: u64 = 10;
 
 /// The most memory for the reply to `KEYS`.
 const MAX_BYTES: usize = 16 << 20;
@@ -46,123 +37,28 @@ const MAX_BYTES: usize = 16 << 20;
 /// The same for `SCAN`.
 const PAGE_BYTES: usize = 2 << 20;
 
-/// See the module's documentation.
-#[derive(Clone, Debug)]
-pub(super) enum Listing {
-    Scan(Scan),
-    Keys(Database, Pattern),
-    RandomKey(Database),
-    Count(Database),
-    /// One database, or all.
-    Flush(Option<Database>),
-    Info(Info),
-    /// These concern no key, but ask other nodes, too.
-    Time,
-    Channels(channels::Question),
-    Sentinel(sentinel::Question),
-}
-
-/// The arguments of `SCAN`.
-#[derive(Clone, Debug)]
-pub(super) struct Scan {
-    database: Database,
-    from: Position,
-    pattern: Pattern,
-    count: u64,
-    only_type: Option<Bytes>,
+/// A query with the name of its command.
+pub(super) struct Listing {
+    pub(super) name: &'static str,
+    /// It is boxed, because every command's task has space for a listing.
+    pub(super) query: Box<Query>,
 }
 
 impl Listing {
-    /// Reads a command; `None` if it is another one.
-    pub(super) fn read(name: &str, database: Database, arguments: &[Bytes]) -> Option<Result<Self, Error>> {
-        let is_mode = |how: &Bytes| how.eq_ignore_ascii_case(b"async") || how.eq_ignore_ascii_case(b"sync");
-        Some(match (name, arguments) {
-            ("scan", _) => Scan::read(database, Arguments::new(name, database, arguments, Bytes::new()))
-                .map(Listing::Scan),
-            ("keys", [pattern]) => {
-                Pattern::new(pattern.clone(), MAX_PATTERN_BYTES).map(|it| Listing::Keys(database, it))
-            }
-            ("randomkey", _) => Ok(Listing::RandomKey(database)),
-            ("dbsize", _) => Ok(Listing::Count(database)),
-            ("flushdb" | "flushall", _) if arguments.len() > 1 || !arguments.iter().all(is_mode) => {
-                Err(SYNTAX)
-            }
-            ("flushdb", _) => Ok(Listing::Flush(Some(database))),
-            ("flushall", _) => Ok(Listing::Flush(None)),
-            ("info", _) if Info::new(arguments).has("keyspace") => Ok(Listing::Info(Info::new(arguments))),
-            ("pubsub", [command, rest @ ..]) => {
-                channels::Question::read(command, rest)?.map(Listing::Channels)
-            }
-            ("sentinel", [command, rest @ ..]) => {
-                sentinel::Question::read(command, rest)?.map(Listing::Sentinel)
-            }
-            _ => return None,
-        })
-    }
-
-    /// The name of its command.
-    pub(super) fn name(&self) -> &'static str {
-        match self {
-            Listing::Scan(_) => "scan",
-            Listing::Keys(..) => "keys",
-            Listing::RandomKey(_) => "randomkey",
-            Listing::Count(_) => "dbsize",
-            Listing::Flush(Some(_)) => "flushdb",
-            Listing::Flush(None) => "flushall",
-            Listing::Info(_) => "info",
-            Listing::Time => "time",
-            Listing::Channels(_) => "pubsub",
-            Listing::Sentinel(_) => "sentinel",
-        }
-    }
-
-    /// What it means for the other commands of a `MULTI`.
-    pub(super) fn item(&self) -> Item {
-        match self {
-            Listing::Scan(Scan { database, pattern, .. }) | Listing::Keys(database, pattern) => {
-                Item::Query(*database, pattern.prefix())
-            }
-            Listing::RandomKey(database) | Listing::Count(database) => Item::Query(*database, Bytes::new()),
-            Listing::Info(_) => Item::QueryOfAll,
-            Listing::Flush(_) => Item::Flush,
-            Listing::Time | Listing::Channels(_) | Listing::Sentinel(_) => Item::Other,
-        }
-    }
-
     pub(super) async fn carry_out(self, client: &Client, access: &Access) -> Reply {
         let lister = Lister { store: &client.store, access, budget: &client.budget };
-        let listed = match self {
-            Listing::Scan(scan) => lister.page(scan).await,
-            Listing::Keys(database, pattern) => lister.all(database, &pattern).await,
-            Listing::RandomKey(database) => lister.any(database).await,
-            Listing::Count(database) => {
-                lister.count(database).await.map(|count| Reply::Integer(count as i64))
-            }
-            Listing::Flush(database) => Ok(flush(database, &client.store, access, TIMEOUT).await),
-            Listing::Info(info) => Ok(info.with_keys(client, access).await),
-            Listing::Time => Ok(Reply::time(client.store.requests.confirmed_time().await.clock_ms())),
-            Listing::Channels(question) => question.reply(client, access).await,
-            Listing::Sentinel(question) => question.reply(client).await,
+        let listed = match *self.query {
+            Query::Scan(scan) => lister.page(scan).await,
+            Query::Keys(database, pattern) => lister.all(database, &pattern).await,
+            Query::RandomKey(database) => lister.any(database).await,
+            Query::Count(database) => lister.count(database).await.map(|count| Reply::Integer(count as i64)),
+            Query::Flush(database) => Ok(flush(database, &client.store, access, TIMEOUT).await),
+            Query::Info(sections) => Ok(info::reply_with_keys(&sections, client, access).await),
+            Query::Time => Ok(Reply::time(client.store.requests.confirmed_time().await.clock_ms())),
+            Query::Channels(query) => channels::reply(query, client, access).await,
+            Query::Sentinel(query) => sentinel::reply(query, client).await,
         };
         listed.unwrap_or_else(|error| super::host::outcome(&error).into_error(true))
-    }
-}
-
-impl Scan {
-    fn read(database: Database, mut arguments: Arguments<'_>) -> Result<Self, Error> {
-        let from = Position::of_cursor(arguments.cursor()?);
-        let mut scan = Scan { database, from, pattern: Pattern::ANY, count: COUNT, only_type: None };
-        while let Some(option) = arguments.option() {
-            match &*option {
-                "MATCH" => scan.pattern = Pattern::new(arguments.text()?, MAX_PATTERN_BYTES)?,
-                "COUNT" => {
-                    scan.count = u64::try_from(arguments.number()?).ok().filter(|it| *it > 0).ok_or(SYNTAX)?
-                }
-                "TYPE" => scan.only_type = Some(arguments.text()?),
-                _ => return Err(SYNTAX),
-            }
-        }
-        Ok(scan)
     }
 }
 
@@ -242,8 +138,9 @@ impl Lister<'_> {
     /// The next keys. Those that don't match count as well, so that the call ends soon.
     async fn page(
         &self,
-        Scan { database, from, pattern, count, only_type }: Scan,
+        Scan { database, cursor, pattern, count, only_type }: Scan,
     ) -> Result<Reply, StoreError> {
+        let from = Position::of_cursor(cursor);
         let (layout, mut page, mut next) = (self.store.ring.layout()?, Page::default(), 0);
         let mut parts = self.keys(database.stored(pattern.prefix()), from.0, count).await?;
         let held = self.budget.nothing();

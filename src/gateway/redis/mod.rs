@@ -1,7 +1,7 @@
 //! The store for clients of Redis. They connect to the same port as all others.
 //!
-//! This front end only translates. The core's module `redis` decides which requests the commands become, and
-//! what they do with a value.
+//! This front end only translates. The crate [`thrifty_redis`] declares the commands, and decides which requests they
+//! become and what they do with a value.
 //!
 //! | module | what it does |
 //! | --- | --- |
@@ -9,9 +9,8 @@
 //! | `input` | says what that loop waits for |
 //! | `reservation` | holds the memory of the connection |
 //! | `inline` | tells Redis from HTTP |
-//! | `names` | knows which commands there are |
-//! | `session` | knows the user, and answers commands that concern no key |
-//! | `host` | carries out what the core's pipeline of the connection asks for |
+//! | `session` | knows the user, and takes each command as it is declared |
+//! | `host` | carries out what the pipeline of the connection asks for |
 //! | `program` | carries out the commands of one change while their keys are locked |
 //! | `script` | runs Lua scripts |
 //! | `subscriber`, `channels` | send a subscriber its messages, and count the subscribers of channels |
@@ -32,7 +31,6 @@ mod input;
 mod keyspace;
 mod lacking;
 mod listing;
-mod names;
 mod output;
 mod program;
 mod reservation;
@@ -59,7 +57,7 @@ use script::{Compiling, Scripts};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
-use thrifty_redis::error::{Code, Error};
+use thrifty_redis::error::Error;
 use thrifty_redis::pipeline::Credits;
 use thrifty_redis::program::MAX_PROGRAM_BYTES;
 use thrifty_redis::resp::MAX_COMMAND_BYTES;
@@ -92,18 +90,6 @@ impl Client {
     /// It has sent a command with these words, which this node doesn't have.
     fn lacks(&self, words: &[&[u8]]) {
         lacking::command(words).inspect(|name| self.store.count_unsupported(name, self.address));
-    }
-
-    /// The same for a subcommand. Returns the error.
-    fn lacks_subcommand(&self, command: &str, subcommand: &[u8]) -> Error {
-        self.lacks(&[command.as_bytes(), subcommand]);
-        Error::new(
-            Code::Err,
-            format!(
-                "unknown subcommand '{}' or wrong number of arguments for '{command}'",
-                names::shown(subcommand)
-            ),
-        )
     }
 
     /// It gets this error.

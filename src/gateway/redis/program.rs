@@ -110,12 +110,6 @@ pub(super) async fn run(
     of_key(run_on(program, contents_of(key, there, time, None)).await, key)
 }
 
-/// Whether a program names the command `TIME`, in a script or as an argument.
-pub(super) fn may_read_time(program: &[u8]) -> bool {
-    const NAME: &[u8] = b"time";
-    program.windows(NAME.len()).any(|word| word.eq_ignore_ascii_case(NAME))
-}
-
 fn contents_of(key: &Bytes, there: Option<&Record>, time: Time, workspace: Option<Workspace>) -> Contents {
     Contents::new([(key.clone(), there.cloned())], time, workspace.unwrap_or_else(new_workspace))
 }

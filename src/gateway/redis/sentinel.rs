@@ -10,69 +10,34 @@ use crate::store::redis::place;
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use std::collections::BTreeSet;
-use thrifty_redis::commands::wrong_number;
-use thrifty_redis::error::{Code, Error};
+use thrifty_redis::commands::SentinelQuery;
 use thrifty_redis::reply::Reply;
-use thrifty_redis::sentinel::{DOWN_AFTER, MAX_NAME_BYTES, is_name};
+use thrifty_redis::sentinel::{DOWN_AFTER, is_name};
 
 /// The name in the examples of most clients.
 const USUAL_NAME: &str = "mymaster";
 
-/// A subcommand with the name of its master.
-#[derive(Clone, Debug)]
-pub(super) enum Question {
-    Address(Bytes),
-    Master(Bytes),
-    Masters,
-    Sentinels,
-    Replicas,
-}
-
-impl Question {
-    /// `None` for an unknown subcommand.
-    pub(super) fn read(command: &[u8], arguments: &[Bytes]) -> Option<Result<Self, Error>> {
-        let name = || match arguments {
-            [name] if is_name(name) => Ok(name.clone()),
-            [_] => Err(Error::new(
-                Code::Err,
-                format!("the name of a master is a text of 1 to {MAX_NAME_BYTES} bytes without spaces"),
-            )),
-            _ => Err(wrong_number("sentinel")),
-        };
-        Some(match command.to_ascii_lowercase().as_slice() {
-            b"get-master-addr-by-name" => name().map(Question::Address),
-            b"master" => name().map(Question::Master),
-            b"masters" if arguments.is_empty() => Ok(Question::Masters),
-            b"masters" => Err(wrong_number("sentinel")),
-            b"sentinels" => name().map(|_| Question::Sentinels),
-            b"replicas" | b"slaves" => name().map(|_| Question::Replicas),
-            _ => return None,
-        })
-    }
-
-    pub(super) async fn reply(self, client: &Client) -> Result<Reply, StoreError> {
-        let (layout, sentinel) = (client.store.ring.layout()?, &client.store.redis.sentinel);
-        Ok(match self {
-            Question::Address(name) => {
-                Reply::List(place(&sentinel.master(&name).await?.1).map(Reply::text).into())
-            }
-            Question::Master(name) => master(client, &layout, name).await?,
-            Question::Masters => {
-                let all = listed_names(client).into_iter().map(|name| master(client, &layout, name));
-                Reply::List(try_join_all(all).await?)
-            }
-            Question::Sentinels => {
-                let fellow = |id| {
-                    let flags =
-                        if sentinel.is_down(id) { "s_down,sentinel,disconnected" } else { "sentinel" };
-                    let address = client.store.ring.location().address_of(id)?;
-                    Some(describe(id.to_string().into(), (id, &address), flags, []))
-                };
-                Reply::List(fellows(client, &layout).filter_map(fellow).collect())
-            }
-            Question::Replicas => Reply::List(Vec::new()),
-        })
-    }
+pub(super) async fn reply(query: SentinelQuery, client: &Client) -> Result<Reply, StoreError> {
+    let (layout, sentinel) = (client.store.ring.layout()?, &client.store.redis.sentinel);
+    Ok(match query {
+        SentinelQuery::Address(name) => {
+            Reply::List(place(&sentinel.master(&name).await?.1).map(Reply::text).into())
+        }
+        SentinelQuery::Master(name) => master(client, &layout, name).await?,
+        SentinelQuery::Masters => {
+            let all = listed_names(client).into_iter().map(|name| master(client, &layout, name));
+            Reply::List(try_join_all(all).await?)
+        }
+        SentinelQuery::Sentinels => {
+            let fellow = |id| {
+                let flags = if sentinel.is_down(id) { "s_down,sentinel,disconnected" } else { "sentinel" };
+                let address = client.store.ring.location().address_of(id)?;
+                Some(describe(id.to_string().into(), (id, &address), flags, []))
+            };
+            Reply::List(fellows(client, &layout).filter_map(fellow).collect())
+        }
+        SentinelQuery::Replicas => Reply::List(Vec::new()),
+    })
 }
 
 /// The names for clients that don't say which one they want.

@@ -1,38 +1,32 @@
-//! What a connection is like: its user, its database, the version of the protocol, and an open transaction. It carries
-//! out the commands that concern only the connection or this node.
+//! What a connection is like: its user, its database, the version of the protocol, and an open transaction.
+//!
+//! The session takes each command as its [`Spec`] says, and knows none by its name. `context` serves the commands that
+//! run at once, and `multi` those of a transaction.
 
+mod context;
 mod multi;
 
 use super::clients::Facts;
-use super::info::{self, Info, LIKE_REDIS};
 use super::listing::Listing;
-use super::subscriber::Change;
-use super::{Client, names, slowlog};
+use super::{Client, info};
 use crate::core::record::database::Database;
-use crate::core::request::quorum::majority;
-use crate::core::ring::token::Segment;
 use crate::core::ring::users::Level;
 use crate::location::access::Access;
-use crate::wire::bearer::BearerToken;
 use bytes::Bytes;
+use multi::{TOO_LARGE, Transaction, refused_in_multi};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use thrifty_redis::action::Watched;
-use thrifty_redis::commands::{Command, Known, SYNTAX, check_count, wrong_number};
+use thrifty_redis::commands::{
+    Arguments, Change, Context, Control, InMulti, NO_AUTH, Parse, Query, Runs, SYNTAX, Spec, WhileSubscribed,
+    unknown_command,
+};
 use thrifty_redis::error::{Code, Error, Unsupported};
-use thrifty_redis::number::integer;
 use thrifty_redis::pipeline;
-use thrifty_redis::pubsub::channels::Channels;
-use thrifty_redis::pubsub::keyspace;
+use thrifty_redis::pubsub::Message;
 use thrifty_redis::reply::{Reply, Version};
 use tokio::time::Instant;
-
-/// The longest name of a connection or of its library, and the longest version of that.
-const MAX_NAME_BYTES: usize = 256;
-
-const TOO_LARGE: &str = "the commands of a MULTI have at most 32 MiB, and each counts 1 KiB more than its size: send \
-    fewer at once, or a pipeline without MULTI; nothing was done";
 
 /// What follows from a command.
 pub(super) enum Step {
@@ -64,6 +58,10 @@ pub(super) enum Awaited {
 impl Step {
     fn reply(reply: Reply) -> Self {
         Step::One(Task::Done(reply))
+    }
+
+    fn error(error: Error) -> Self {
+        Step::reply(Reply::Error(error))
     }
 }
 
@@ -99,28 +97,9 @@ pub(super) struct Session {
     transaction: Option<Transaction>,
 }
 
-/// The commands since `MULTI`.
-#[derive(Default)]
-struct Transaction {
-    commands: Vec<Queued>,
-    /// The memory for them.
-    bytes: usize,
-    /// Whether one was invalid. Then none is carried out.
-    is_broken: bool,
-    /// Whether it has exceeded the memory of the connection. It is broken then.
-    is_too_large: bool,
-    /// Whether it follows a refused `WATCH`. Then it is not carried out, because it could overwrite another change.
-    is_watched: bool,
-    /// Whether one is `TIME`.
-    has_time: bool,
-    watched: Vec<(Bytes, Watched)>,
-}
-
 /// A command after `MULTI`. It is read at `EXEC`, because those before it may select a database or load a script.
 pub(super) struct Queued {
-    /// Set if it is a command for keys.
-    known: Option<&'static Known>,
-    name: &'static str,
+    spec: &'static Spec,
     arguments: Vec<Bytes>,
     text: Bytes,
     bytes: usize,
@@ -171,13 +150,17 @@ impl Session {
     }
 
     /// Takes a command after its scripts were sought. Also returns its memory.
-    pub(super) fn resume(&mut self, Queued { name, known, arguments, text, bytes }: Queued) -> (Step, usize) {
-        (Step::One(self.task(name, known, &arguments, text)), bytes)
+    pub(super) fn resume(&mut self, Queued { spec, arguments, text, bytes }: Queued) -> (Step, usize) {
+        (Step::One(self.task(spec, &arguments, text)), bytes)
+    }
+
+    fn is_subscribed(&self) -> bool {
+        self.subscriptions != (0, 0)
     }
 
     /// Whether the client could not tell most replies from its messages.
     fn only_subscribes(&self) -> bool {
-        self.subscriptions != (0, 0) && self.version == Version::Two
+        self.is_subscribed() && self.version == Version::Two
     }
 
     /// Lets other connections see what this one is like now. Once for each read is enough.
@@ -194,24 +177,19 @@ impl Session {
         }
     }
 
-    /// Whether the client has said who it is, or need not.
-    pub(super) fn is_known(&self) -> bool {
-        self.access.is_some()
-    }
-
     /// Refuses the next command. A transaction without it must not be carried out, so its memory is free again.
     /// Otherwise even `EXEC` and `QUIT` might find none.
     pub(super) fn refuse(&mut self, name: &[u8], why: Error) -> Step {
-        self.watch_refused |= name.eq_ignore_ascii_case(b"watch") && self.transaction.is_none();
-        // For the client, the transaction ends here whatever the reply is.
-        if name.eq_ignore_ascii_case(b"exec") || name.eq_ignore_ascii_case(b"discard") {
-            self.transaction = None;
+        match Spec::named(name).map(|spec| spec.runs) {
+            Some(Runs::Control(Control::Watch)) if self.transaction.is_none() => self.watch_refused = true,
+            // For the client, the transaction ends here whatever the reply is.
+            Some(Runs::Control(Control::Exec | Control::Discard)) => self.transaction = None,
+            _ => {}
         }
         if let Some(transaction) = &mut self.transaction {
-            let is_too_large = transaction.is_too_large;
-            *transaction = Transaction { is_broken: true, is_too_large, ..Transaction::default() };
+            transaction.give_up();
         }
-        Step::reply(Reply::Error(why))
+        Step::error(why)
     }
 
     /// Gives up a transaction that leaves no room for a next command of this size, because waiting would not help.
@@ -219,7 +197,8 @@ impl Session {
     pub(super) fn make_room_for(&mut self, bytes: usize) -> Option<Error> {
         let is_full = self.queued_bytes() + bytes > self.client.budget.most();
         let transaction = self.transaction.as_mut().filter(|it| is_full && it.bytes > 0)?;
-        *transaction = Transaction { is_broken: true, is_too_large: true, ..Transaction::default() };
+        transaction.is_too_large = true;
+        transaction.give_up();
         Some(Error::fixed(Code::Oom, TOO_LARGE))
     }
 
@@ -235,164 +214,149 @@ impl Session {
     /// Takes the next command. `text` is all of it, and it takes `bytes` of memory.
     pub(super) fn take(&mut self, name: &[u8], arguments: &[Bytes], text: Bytes, bytes: usize) -> Step {
         self.client.memory.statistics.commands.fetch_add(1, Ordering::Relaxed);
-        let (name, known) = match self.check(name, arguments) {
-            Ok(checked) => checked,
+        let spec = match self.check(name, arguments) {
+            Ok(spec) => spec,
             Err(why) => return self.refuse(name, why),
         };
-        self.last_command = name;
-        let error = |why| Step::reply(Reply::Error(why));
-        let queued = |text| Queued { name, known, arguments: arguments.into(), text, bytes };
-        if known.is_none() {
-            let mut unknown = self.client.scripts().unknown(name, arguments);
-            unknown.retain(|hash| !self.sought.contains(hash));
-            if !unknown.is_empty() && self.transaction.is_none() {
-                return self.await_first(Awaited::Scripts(unknown, Some(queued(text))));
+        self.last_command = spec.name;
+        if let Some(hashes) = self.scripts_to_fetch(spec, arguments) {
+            if self.transaction.is_none() {
+                let queued = Queued { spec, arguments: arguments.into(), text, bytes };
+                return self.await_first(Awaited::Scripts(hashes, Some(queued)));
             }
-            self.awaited = (!unknown.is_empty()).then(|| Box::new(Awaited::Scripts(unknown, None)));
+            self.awaited = Some(Box::new(Awaited::Scripts(hashes, None)));
         }
-        let only_subscribes = self.only_subscribes();
-        match (name, &mut self.transaction) {
-            ("quit", _) if self.subscriptions != (0, 0) => self.await_first(Awaited::Quit),
-            ("quit", _) => Step::Last(Reply::OK),
-            ("reset", _) if self.subscriptions != (0, 0) => self.await_first(Awaited::Reset),
-            ("subscribe" | "psubscribe" | "unsubscribe" | "punsubscribe", None) => {
-                match Change::read(name, arguments) {
-                    Ok(change) => self.await_first(Awaited::Change(change, bytes)),
-                    Err(why) => error(why),
+        if self.transaction.is_some() {
+            match spec.in_multi {
+                InMulti::Queued(_) => {
+                    return self.queue(Queued { spec, arguments: arguments.into(), text, bytes });
                 }
+                InMulti::Refused => return self.refuse(name, refused_in_multi(spec)),
+                InMulti::NotQueued => {}
             }
-            ("subscribe" | "psubscribe" | "unsubscribe" | "punsubscribe", Some(_)) => self.refuse(
-                b"",
-                Error::new(Code::Err, format!("{name} can't be part of a MULTI: send it by itself"))
-                    .because(Unsupported::SubscriptionInMulti),
-            ),
-            ("ping", _) if only_subscribes && arguments.len() <= 1 => {
-                let text = arguments.first().cloned().unwrap_or_default();
-                Step::reply(Reply::List(vec![Reply::text("pong"), Reply::Text(text)]))
+        }
+        if let WhileSubscribed::Instead(answer) = spec.while_subscribed
+            && self.only_subscribes()
+        {
+            return Step::reply(answer(self, arguments).unwrap_or_else(Reply::Error));
+        }
+        match spec.runs {
+            Runs::Control(control) => {
+                self.control(spec, control, arguments, bytes).unwrap_or_else(Step::error)
             }
-            ("reset", _) => self.reset(),
-            ("multi", None) => {
-                // As in Redis, the watch ends with this transaction, and an `UNWATCH` inside it comes too late.
-                let is_watched = std::mem::take(&mut self.watch_refused);
-                let (watched, bytes) = std::mem::take(&mut self.watched);
-                self.transaction = Some(Transaction { is_watched, watched, bytes, ..Transaction::default() });
-                Step::reply(Reply::OK)
-            }
-            ("multi", Some(_)) => error(Error::fixed(Code::Err, "MULTI calls can not be nested")),
-            ("exec", transaction) => transaction
-                .take()
-                .map_or_else(|| error(Error::fixed(Code::Err, "EXEC without MULTI")), |it| self.execute(it)),
-            ("discard", transaction) => transaction.take().map_or_else(
-                || error(Error::fixed(Code::Err, "DISCARD without MULTI")),
-                |_| Step::reply(Reply::OK),
-            ),
-            ("watch", None) => {
-                let watch = self.watch(arguments, bytes);
-                self.watch_refused |= watch.is_err();
-                watch.map_or_else(error, |command| Step::One(Task::Command(command)))
-            }
-            ("watch", Some(_)) => error(Error::fixed(Code::Err, "WATCH inside MULTI is not allowed")),
-            // phpredis raises this error, but it takes one of `EXEC` for a list, and waits for its items.
-            (_, Some(Transaction { is_watched: true, .. })) => error(WATCHED),
-            (_, Some(transaction)) => {
-                if !transaction.is_broken {
-                    if name == "time" && !std::mem::replace(&mut transaction.has_time, true) {
-                        self.awaited = Some(Box::new(Awaited::Time));
-                    }
-                    transaction.commands.push(queued(text));
-                    transaction.bytes += bytes;
-                }
-                Step::reply(Reply::Word("QUEUED".into()))
-            }
-            ("time", None) => Step::One(Task::List(Listing::Time)),
-            (_, None) => Step::One(self.task(name, known, arguments, text)),
+            _ => Step::One(self.task(spec, arguments, text)),
         }
     }
 
     /// Checks that a command exists, can have these arguments, and may be used. If not, it breaks a transaction.
-    fn check(
-        &self,
-        name: &[u8],
-        arguments: &[Bytes],
-    ) -> Result<(&'static str, Option<&'static Known>), Error> {
-        let found = names::find(name);
-        if !self.is_known() && !matches!(found, Some(("hello" | "auth" | "reset" | "quit", ..))) {
+    fn check(&self, name: &[u8], arguments: &[Bytes]) -> Result<&'static Spec, Error> {
+        let spec = Spec::named(name);
+        if !self.is_logged_in() && !spec.is_some_and(|spec| spec.is_allowed_before_login) {
             return Err(NO_AUTH);
         }
-        let Some((name, count, known)) = found else {
+        let Some(spec) = spec else {
             self.client.lacks(&[name]);
-            return Err(names::unknown(&names::shown(name)));
+            return Err(unknown_command(name));
         };
-        check_count(name, count, arguments)?;
-        if self.only_subscribes()
-            && !name.ends_with("subscribe")
-            && !matches!(name, "ping" | "quit" | "reset")
-        {
-            return Err(Error::new(
-                Code::Err,
-                format!(
-                    "Can't execute '{name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed \
-                 in this context"
-                ),
-            ));
+        spec.check_arity(arguments)?;
+        if self.only_subscribes() && matches!(spec.while_subscribed, WhileSubscribed::Refused) {
+            let message = format!(
+                "Can't execute '{}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in \
+                 this context",
+                spec.name
+            );
+            return Err(Error::new(Code::Err, message));
         }
-        Ok((name, known))
+        Ok(spec)
     }
 
-    fn execute(&mut self, transaction: Transaction) -> Step {
-        let first = match self.plan(&transaction) {
-            Ok(first) => first,
-            Err(why) => return Step::reply(Reply::Error(why)),
-        };
-        let mut tasks = Vec::with_capacity(transaction.commands.len());
-        for (position, command) in transaction.commands.into_iter().enumerate() {
-            let task = match self.task(command.name, command.known, &command.arguments, command.text) {
-                Task::List(listing) if first.contains(&position) => Task::ListFirst(listing),
-                other => other,
-            };
-            tasks.push((task, command.bytes));
-        }
-        Step::All(tasks, transaction.watched)
+    /// The hashes in a command for which this node has to ask the others, if there are any.
+    #[inline]
+    fn scripts_to_fetch(&self, spec: &Spec, arguments: &[Bytes]) -> Option<Vec<String>> {
+        let pick = spec.script_hashes?;
+        let mut hashes = self.client.scripts().unknown(pick(arguments));
+        hashes.retain(|hash| !self.sought.contains(hash));
+        (!hashes.is_empty()).then_some(hashes)
     }
 
-    fn watch(&mut self, keys: &[Bytes], bytes: usize) -> Result<Command, Error> {
-        let (command, mut watched) = Command::watch(self.database()?, keys)?;
-        self.watched.0.append(&mut watched);
-        self.watched.1 += bytes;
-        Ok(command)
-    }
-
-    /// What a command asks for. Those that concern only the connection are carried out at once.
-    fn task(&mut self, name: &str, known: Option<&Known>, arguments: &[Bytes], text: Bytes) -> Task {
-        let database = self.database();
-        let task = if let Some(known) = known {
-            database.and_then(|database| known.command(database, arguments, text)).map(Task::Command)
-        } else if name.starts_with("eval") {
-            database.and_then(|it| self.client.scripts().command(name, it, arguments)).map(Task::Command)
-        } else if let ("publish", [channel, payload]) = (name, arguments) {
-            self.check_ring().and_then(|()| self.channels()?.message(channel, payload)).map(Task::Publish)
-        } else if let Some(listing) = Listing::read(name, self.database.unwrap_or_default(), arguments) {
-            match listing {
-                // Clients send it to learn whether the node is ready.
-                Ok(info @ Listing::Info(_)) => Ok(Task::List(info)),
-                other => database.and(other).map(Task::List),
+    /// Carries out a command that changes how the next ones are taken. Its errors don't break a transaction.
+    fn control(
+        &mut self,
+        spec: &Spec,
+        control: Control,
+        arguments: &[Bytes],
+        bytes: usize,
+    ) -> Result<Step, Error> {
+        match control {
+            Control::Multi => self.begin_multi(),
+            Control::Exec => self.execute(),
+            Control::Discard => self.discard(),
+            Control::Watch => self.watch(arguments, bytes),
+            Control::ChangeSubscriptions(parse) => {
+                let change = parse(&mut Arguments::new(spec, Database::default(), arguments, Bytes::new()))?;
+                Ok(self.await_first(Awaited::Change(change, bytes)))
             }
-        } else {
-            self.reply(name, arguments).map(Task::Done)
-        };
-        task.unwrap_or_else(|why| Task::Done(Reply::Error(why)))
+            Control::Reset if self.is_subscribed() => Ok(self.await_first(Awaited::Reset)),
+            Control::Reset => Ok(self.reset()),
+            Control::Quit if self.is_subscribed() => Ok(self.await_first(Awaited::Quit)),
+            Control::Quit => Ok(Step::Last(Reply::OK)),
+        }
     }
 
-    /// The channels on which the user may publish.
-    fn channels(&self) -> Result<Channels, Error> {
+    /// What a command asks of the pipeline. One that runs at once is done afterwards.
+    fn task(&mut self, spec: &Spec, arguments: &[Bytes], text: Bytes) -> Task {
+        let task = match spec.runs {
+            Runs::OnKeys(parse) => self
+                .database()
+                .and_then(|database| parse(&mut Arguments::new(spec, database, arguments, text)))
+                .map(Task::Command),
+            Runs::Script(eval) => self
+                .database()
+                .and_then(|database| self.client.scripts().command(eval, database, arguments))
+                .map(Task::Command),
+            Runs::Query(parse) => self.query(spec, parse, arguments),
+            Runs::Publish => self.message(arguments).map(Task::Publish),
+            Runs::AtOnce(answer) => answer(self, arguments).map(Task::Done),
+            Runs::Control(_) => unreachable!("a command that controls the session is never queued"),
+        };
+        task.unwrap_or_else(|error| self.failed(spec, arguments, error))
+    }
+
+    #[cold]
+    fn failed(&self, spec: &Spec, arguments: &[Bytes], error: Error) -> Task {
+        if let (Some(Unsupported::Subcommand), Some(subcommand)) = (error.unsupported(), arguments.first()) {
+            self.client.lacks(&[spec.name.as_bytes(), subcommand]);
+        }
+        Task::Done(Reply::Error(error))
+    }
+
+    fn query(&mut self, spec: &Spec, parse: Parse<Query>, arguments: &[Bytes]) -> Result<Task, Error> {
+        let database = self.database.unwrap_or_default();
+        let query = match parse(&mut Arguments::new(spec, database, arguments, Bytes::new())) {
+            Ok(Query::Info(sections)) if !sections.counts_keys() => {
+                return Ok(Task::Done(info::reply(&sections, &self.client, None)));
+            }
+            // These need no ring. Clients send `INFO` to learn whether the node is ready.
+            Ok(query @ (Query::Info(_) | Query::Time)) => query,
+            // Waiting for the ring would not help.
+            Err(error) if error.unsupported() == Some(Unsupported::Subcommand) => return Err(error),
+            parsed => self.database().and(parsed)?,
+        };
+        Ok(Task::List(Listing { name: spec.name, query: Box::new(query) }))
+    }
+
+    /// The message of a `PUBLISH`, if the user may send it.
+    fn message(&mut self, arguments: &[Bytes]) -> Result<Message, Error> {
+        let [channel, payload] = arguments else { return Err(SYNTAX) };
+        self.check_ring()?;
         let channels = self.access.as_ref().ok_or(NO_AUTH)?.channels(Level::Write);
-        channels.map_err(|status| Error::new(Code::NoAuth, status.message()))
+        let channels = channels.map_err(|status| Error::new(Code::NoAuth, status.message()))?;
+        channels.message(channel, payload)
     }
 
     pub(super) fn check_ring(&mut self) -> Result<(), Error> {
         self.has_ring = self.has_ring || self.client.store.ring.location().layout().is_some();
         if !self.has_ring {
-            // Clients wait a little after this word.
             return Err(Error::fixed(Code::Loading, "this node is not yet part of a ring; nothing was done"));
         }
         Ok(())
@@ -408,225 +372,6 @@ impl Session {
             )
         })
     }
-
-    fn reply(&mut self, name: &str, arguments: &[Bytes]) -> Result<Reply, Error> {
-        Ok(match (name, arguments) {
-            ("ping", []) => Reply::Word("PONG".into()),
-            ("ping" | "echo", [text]) => Reply::Text(text.clone()),
-            ("hello", arguments) => self.hello(arguments)?,
-            ("auth", [bearer]) => self.log_in(b"", bearer)?,
-            ("auth", [user, bearer]) => self.log_in(user, bearer)?,
-            ("select", [index]) => {
-                self.database = Database::new(integer(index)?);
-                self.database
-                    .ok_or(Error::fixed(Code::Err, "DB index is out of range: there are 0 to 15"))?;
-                Reply::OK
-            }
-            ("unwatch", []) => {
-                (self.watch_refused, self.watched) = Default::default();
-                Reply::OK
-            }
-            ("client", [command, arguments @ ..]) => self.client_command(command, arguments)?,
-            ("slowlog", [command, arguments @ ..]) => {
-                let access = self.access.as_ref().ok_or(NO_AUTH)?;
-                slowlog::reply(&self.client.store.requests.traffic, command, arguments, access)?
-            }
-            ("command", arguments) => names::about(&self.client, arguments)?,
-            ("script", [command] | [command, _]) if command.eq_ignore_ascii_case(b"flush") => {
-                self.client.store.redis.scripts.forget_all();
-                let may_write = self.access.as_ref().is_some_and(|it| it.check_some(Level::Write).is_ok());
-                self.awaited = may_write.then(|| Box::new(Awaited::Flush)).or(self.awaited.take());
-                Reply::OK
-            }
-            ("script", [command, arguments @ ..]) => {
-                let reply = self.client.scripts().manage(command, arguments);
-                reply.ok_or_else(|| self.client.lacks_subcommand(name, command))??
-            }
-            ("pubsub" | "sentinel", [command, ..]) => {
-                return Err(self.client.lacks_subcommand(name, command));
-            }
-            ("role", []) => {
-                Reply::List(vec![Reply::text("master"), Reply::Integer(0), Reply::List(Vec::new())])
-            }
-            ("config", [get, names @ ..]) if get.eq_ignore_ascii_case(b"get") => {
-                info::settings(&self.client, names)?
-            }
-            ("config", [set, setting, flags])
-                if set.eq_ignore_ascii_case(b"set")
-                    && setting.eq_ignore_ascii_case(b"notify-keyspace-events") =>
-            {
-                keyspace::check_setting(flags)?;
-                Reply::OK
-            }
-            ("config", [command, ..]) => {
-                self.client.lacks(&[b"config", command]);
-                return Err(Error::fixed(Code::Err, "there are no settings to change here"));
-            }
-            ("info", sections) => Info::new(sections).reply(&self.client, None),
-            ("time", []) => Reply::time(self.client.store.ring.location().ring_time().clock_ms()),
-            ("wait", [wanted, timeout]) => self.wait(integer(wanted)?, integer(timeout)?)?,
-            _ => return Err(wrong_number(name)),
-        })
-    }
-
-    fn hello(&mut self, arguments: &[Bytes]) -> Result<Reply, Error> {
-        let (version, mut options) = match arguments {
-            [] => (self.version, arguments),
-            [version, options @ ..] => match &version[..] {
-                b"2" => (Version::Two, options),
-                b"3" => (Version::Three, options),
-                _ => return Err(Error::fixed(Code::NoProto, "unsupported protocol version")),
-            },
-        };
-        while let [option, rest @ ..] = options {
-            options = match (option.to_ascii_lowercase().as_slice(), rest) {
-                (b"auth", [user, bearer, rest @ ..]) => {
-                    self.log_in(user, bearer)?;
-                    rest
-                }
-                (b"setname", [name, rest @ ..]) => {
-                    self.set_name(name)?;
-                    rest
-                }
-                _ => return Err(Error::fixed(Code::Err, "Syntax error in HELLO")),
-            };
-        }
-        if !self.is_known() {
-            return Err(NO_AUTH);
-        }
-        self.version = version;
-        let about = [
-            ("server", Reply::text("thrifty")),
-            ("version", Reply::text(LIKE_REDIS)),
-            ("proto", Reply::Integer(if version == Version::Two { 2 } else { 3 })),
-            ("id", Reply::Integer(self.id)),
-            ("mode", Reply::text("standalone")),
-            ("role", Reply::text("master")),
-            ("modules", Reply::List(Vec::new())),
-        ];
-        Ok(Reply::Map(about.map(|(name, value)| (Reply::text(name), value)).into()))
-    }
-
-    /// Takes in the token of a user. Its name is part of the token, so clients that send no name can leave it out.
-    fn log_in(&mut self, user: &[u8], bearer: &[u8]) -> Result<Reply, Error> {
-        let location = self.client.store.ring.location();
-        let has_passwords = location.certificate().is_some() || Access::gates_need_tokens(location);
-        let Some(login) = self.client.login.as_ref().filter(|_| has_passwords) else {
-            return match user {
-                // Redis accepts any password for a user that needs none.
-                b"default" => Ok(Reply::OK),
-                _ => Err(Error::fixed(
-                    Code::Err,
-                    "AUTH called without any password configured: without TLS, a ring has no users",
-                )),
-            };
-        };
-        if self.subscriptions != (0, 0) {
-            return Err(Error::fixed(Code::Err, "a subscriber can't change its user: unsubscribe first"));
-        }
-        let bearer = std::str::from_utf8(bearer).ok().and_then(BearerToken::parse);
-        let bearer = bearer.filter(|bearer| [b"", &b"default"[..], bearer.user.as_bytes()].contains(&user));
-        let bearer =
-            bearer.ok_or(Error::fixed(Code::WrongPass, "the password must be the token of this user"))?;
-        let access = login(Some(bearer)).map_err(|status| {
-            // Clients give up after `WRONGPASS`, but a node that is starting can't know that.
-            let code =
-                if status.code() == tonic::Code::Unavailable { Code::Loading } else { Code::WrongPass };
-            Error::new(code, status.message())
-        })?;
-        self.access = Some(access.at(self.client.address));
-        self.new_access.clone_from(&self.access);
-        Ok(Reply::OK)
-    }
-
-    fn set_name(&mut self, name: &[u8]) -> Result<Reply, Error> {
-        if !is_one_word(name) {
-            return Err(Error::fixed(
-                Code::Err,
-                "Client names cannot contain spaces, newlines or special characters.",
-            ));
-        }
-        self.name = Bytes::copy_from_slice(name);
-        Ok(Reply::OK)
-    }
-
-    /// Carries out `CLIENT SETINFO`. As in Redis, `RESET` doesn't undo it.
-    fn set_info(&self, field: &[u8], value: &[u8]) -> Result<Reply, Error> {
-        let mut facts = self.facts.lock();
-        let field = names::shown(field);
-        let place = match &*field {
-            "lib-name" => &mut facts.library,
-            "lib-ver" => &mut facts.library_version,
-            _ => return Err(Error::new(Code::Err, format!("Unrecognized option '{field}'"))),
-        };
-        if !is_one_word(value) {
-            return Err(Error::new(
-                Code::Err,
-                format!("{field} cannot contain spaces, newlines or special characters."),
-            ));
-        }
-        *place = String::from_utf8_lossy(value).into_owned();
-        Ok(Reply::OK)
-    }
-
-    fn client_command(&mut self, command: &[u8], arguments: &[Bytes]) -> Result<Reply, Error> {
-        Ok(match (command.to_ascii_lowercase().as_slice(), arguments) {
-            (b"id", []) => Reply::Integer(self.id),
-            (b"getname", []) if self.name.is_empty() => Reply::Null,
-            (b"getname", []) => Reply::Text(self.name.clone()),
-            (b"setname", [name]) => self.set_name(name)?,
-            (b"info", []) => {
-                self.last_command = "client|info";
-                self.show();
-                Reply::text(self.facts.lock().line())
-            }
-            (b"list", arguments) => {
-                self.last_command = "client|list";
-                self.show();
-                self.client.memory.clients.list(arguments, self.access.as_ref().ok_or(NO_AUTH)?)?
-            }
-            (b"setinfo", [field, value]) => self.set_info(field, value)?,
-            // A node evicts neither clients nor keys to get memory.
-            (b"no-evict" | b"no-touch", [switch]) => match &*switch.to_ascii_lowercase() {
-                b"on" | b"off" => Reply::OK,
-                _ => return Err(SYNTAX),
-            },
-            (b"tracking" | b"caching", _) => {
-                self.client.lacks(&[b"client", command]);
-                return Err(Error::fixed(
-                    Code::Err,
-                    "CLIENT TRACKING is not supported: turn off the client's own cache",
-                ));
-            }
-            _ => return Err(self.client.lacks_subcommand("client", command)),
-        })
-    }
-
-    /// Answers `WAIT` at once, with the number of owners besides the coordinator that have each acknowledged write.
-    fn wait(&self, wanted: i64, timeout_ms: i64) -> Result<Reply, Error> {
-        if timeout_ms < 0 {
-            return Err(Error::fixed(Code::Err, "timeout is negative"));
-        }
-        let layout = self.client.store.ring.location().layout();
-        let owners = layout.map_or(0, |layout| layout.current_owners(Segment(0)).count());
-        let confirmed = majority(owners).saturating_sub(1) as i64;
-        // Without a timeout, Redis replies only on success. So callers need not look at the number.
-        if timeout_ms == 0 && wanted > confirmed {
-            return Err(Error::new(
-                Code::Err,
-                format!(
-                    "a write is acknowledged when a majority of its owners has it, so WAIT can confirm {confirmed} \
-                 replicas and not {wanted}: ask for fewer, or give a timeout and check the reply"
-                ),
-            ));
-        }
-        Ok(Reply::Integer(confirmed))
-    }
-}
-
-/// Whether this can be a field of `CLIENT LIST`. A space or a line break would begin another field or client there.
-fn is_one_word(text: &[u8]) -> bool {
-    text.len() <= MAX_NAME_BYTES && text.iter().all(u8::is_ascii_graphic)
 }
 
 /// The access of a client that has sent no token, if it needs none.
@@ -634,13 +379,3 @@ fn without_token(client: &Client) -> Option<Access> {
     let access = client.login.as_ref().map_or(Some(Access::FULL), |login| login(None).ok());
     access.map(|access| access.at(client.address))
 }
-
-pub(super) const NO_AUTH: Error = Error::fixed(
-    Code::NoAuth,
-    "Authentication required: the password is the token of a user; nothing was done",
-);
-
-const WATCHED: Error = Error::fixed(
-    Code::ExecAbort,
-    "Transaction discarded because the WATCH before it was refused; nothing was done",
-);

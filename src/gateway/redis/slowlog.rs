@@ -5,54 +5,17 @@
 
 use crate::core::coordinator::SLOW;
 use crate::core::record::database::Database;
-use crate::core::ring::users::Level;
 use crate::location::access::Access;
 use crate::store::traffic::{Traffic, visible};
 use crate::wire::store::SlowRequest;
-use bytes::Bytes;
-use thrifty_redis::error::{Code, Error};
 use thrifty_redis::reply::Reply;
 use thrifty_report::words;
 
-/// How many entries a client gets if it names no number.
-const COUNT: usize = 10;
-
-const HELP: [&str; 4] = [
-    "SLOWLOG GET [count]: the newest slow requests of this node, or all with -1",
-    "SLOWLOG LEN: their number",
-    "SLOWLOG RESET: forgets them, and the failed ones",
-    "`storectl slow` shows those of all nodes, and where their time has gone",
-];
-
-pub(super) fn reply(
-    traffic: &Traffic,
-    command: &[u8],
-    arguments: &[Bytes],
-    access: &Access,
-) -> Result<Reply, Error> {
-    let is_slow = |it: &SlowRequest| !it.forwarded && u128::from(it.took_us) >= SLOW.as_micros();
-    let slow = || visible(traffic.own(), access).slow.into_iter().filter(is_slow);
-    let newest = |count| Reply::List(slow().take(count).map(entry).collect());
-    Ok(match (command.to_ascii_lowercase().as_slice(), arguments) {
-        (b"get", []) => newest(COUNT),
-        (b"get", [count]) => match str::from_utf8(count).ok().and_then(|count| count.parse::<i64>().ok()) {
-            Some(count @ -1..) => newest(usize::try_from(count).unwrap_or(usize::MAX)),
-            _ => return Err(Error::fixed(Code::Err, "count should be greater than or equal to -1")),
-        },
-        (b"len", []) => Reply::count(slow().count()),
-        (b"reset", []) => {
-            access.check_some(Level::Admin).map_err(|why| Error::new(Code::NoPerm, why.message()))?;
-            traffic.forget_slow();
-            Reply::OK
-        }
-        (b"help", []) => Reply::List(HELP.map(|line| Reply::Word(line.into())).into()),
-        _ => {
-            return Err(Error::fixed(
-                Code::Err,
-                "unknown subcommand or wrong number of arguments for 'slowlog'",
-            ));
-        }
-    })
+/// The entries that this user may see, from the newest on.
+pub(super) fn entries(traffic: &Traffic, access: &Access) -> Vec<Reply> {
+    let is_slow =
+        |request: &SlowRequest| !request.forwarded && u128::from(request.took_us) >= SLOW.as_micros();
+    visible(traffic.own(), access).slow.into_iter().filter(is_slow).map(entry).collect()
 }
 
 fn entry(slow: SlowRequest) -> Reply {

@@ -14,16 +14,15 @@ use crate::store::error::StoreError;
 use crate::store::redis::{Subscription, Unread};
 use crate::store::watches::{WatchRequest, Watching};
 use crate::wire::budget::Held;
-use bytes::Bytes;
 use futures_util::future::try_join_all;
 use futures_util::stream::{self, SelectAll};
 use futures_util::{StreamExt, TryStreamExt};
 use std::collections::{BTreeMap, VecDeque};
 use std::task::{Context, Poll};
 use std::time::Duration;
+use thrifty_redis::commands::{Change, Direction, TopicKind};
 use thrifty_redis::error::{Code, Error};
-use thrifty_redis::pattern::Pattern;
-use thrifty_redis::pubsub::channels::{check_name, is_of_sentinel, no_permission};
+use thrifty_redis::pubsub::channels::{is_of_sentinel, no_permission};
 use thrifty_redis::pubsub::keyspace;
 use thrifty_redis::pubsub::subscriptions::Topic;
 use thrifty_redis::reply::Reply;
@@ -42,13 +41,6 @@ const TOPIC_BYTES: usize = 96;
 
 /// How long the watches of a subscription may take to read their keys. Earlier ones end if they are unread for longer.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// A command that changes the subscriptions.
-pub(super) struct Change {
-    /// Its name, which its confirmations have.
-    name: &'static str,
-    topics: Vec<Topic>,
-}
 
 /// The replies to a change. Each is made when the output has room for it.
 type Confirmations = Box<dyn ExactSizeIterator<Item = Reply> + Send>;
@@ -70,22 +62,6 @@ pub(super) struct Subscriber {
     /// The memory of those, and a byte more. Otherwise the connection would count as idle, and could be closed for a new
     /// one.
     in_use: Held,
-}
-
-impl Change {
-    pub(super) fn read(name: &'static str, arguments: &[Bytes]) -> Result<Self, Error> {
-        let topic = |text: &Bytes| {
-            check_name(text)?;
-            // A part of a larger buffer would keep all of that.
-            let text = Bytes::copy_from_slice(text);
-            Ok(if name.starts_with('p') {
-                Topic::Pattern(Pattern::new(text, usize::MAX)?)
-            } else {
-                Topic::Channel(text)
-            })
-        };
-        Ok(Change { name, topics: arguments.iter().map(topic).collect::<Result<_, Error>>()? })
-    }
 }
 
 fn client_error(error: impl Into<StoreError>) -> Error {
@@ -110,9 +86,9 @@ impl Subscriber {
 
     /// Carries out a change, and returns the numbers of its channels and of its patterns then.
     pub(super) async fn change(&mut self, mut change: Change) -> Result<(usize, usize), Error> {
-        let counts = if change.name.contains("unsub") {
+        let counts = if change.direction == Direction::Unsubscribe {
             if change.topics.is_empty() {
-                change.topics = self.subscription.topics(change.name.starts_with('p'));
+                change.topics = self.subscription.topics(change.kind == TopicKind::Pattern);
             }
             change.topics.iter().for_each(|topic| drop(self.watches.remove(topic)));
             self.subscription.remove(&change.topics, &mut self.unsent)
@@ -123,7 +99,7 @@ impl Subscriber {
             .subscription
             .counts()
             .ok_or(Error::fixed(Code::TryAgain, "this connection may have missed messages: connect again"))?;
-        let Change { name, topics } = change;
+        let Change { name, topics, .. } = change;
         self.in_use.resize(1 + topics.iter().map(|it| TOPIC_BYTES + it.name().len()).sum::<usize>());
         let confirm =
             move |topic, count| Reply::Push(vec![Reply::Text(name.into()), topic, Reply::count(count)]);

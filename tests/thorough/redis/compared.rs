@@ -17,7 +17,7 @@ use crate::rig::{Rig, setting};
 use bytes::Bytes;
 use redis::{Value, pipe};
 use thrifty::core::record::database::Database;
-use thrifty_redis::commands::Known;
+use thrifty_redis::commands::{Runs, Spec};
 
 /// The steps of one seed.
 const STEPS: usize = 300;
@@ -147,7 +147,8 @@ fn replies(mut server: Connection, version: u64, commands: &[Command]) -> Vec<Va
 /// Why thrifty refuses the arguments of a command, whatever its keys have.
 fn refusal(command: &[String]) -> Option<String> {
     let words: Vec<Bytes> = unwrapped(command).iter().cloned().map(Bytes::from).collect();
-    let error = Known::named(&words[0])?.command(Database::default(), &words[1..], Bytes::new()).err()?;
+    let spec = Spec::named(&words[0]).filter(|spec| matches!(spec.runs, Runs::OnKeys(_)))?;
+    let error = spec.command(Database::default(), &words[1..], Bytes::new()).err()?;
     Some(error.to_string())
 }
 

@@ -6,7 +6,7 @@
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, IteratorRandom};
 use rand::{RngExt, SeedableRng};
-use thrifty_redis::commands::Known;
+use thrifty_redis::commands::{Access, Runs, Spec};
 
 /// A name and its arguments.
 pub(super) type Command = Vec<String>;
@@ -174,7 +174,8 @@ impl Generator {
 
 /// Leaves out the commands for which thrifty may refuse a `MULTI`.
 fn without_queries_between_writes(commands: Vec<Command>) -> Vec<Command> {
-    let writes = |command: &Command| Known::named(command[0].as_bytes()).is_some_and(|known| known.writes);
+    let writes_keys = |spec: &Spec| spec.access == Access::Writes && matches!(spec.runs, Runs::OnKeys(_));
+    let writes = |command: &Command| Spec::named(command[0].as_bytes()).is_some_and(writes_keys);
     let may_write = |command: &Command| command[0] == "EVAL" || writes(command);
     let first = commands.iter().position(may_write).unwrap_or(0);
     let last = commands.iter().rposition(may_write).unwrap_or(0);

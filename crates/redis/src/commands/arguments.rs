@@ -1,15 +1,19 @@
 //! Reads the arguments of a command, one after the other.
 
-use super::{Command, Gathered, Part, stored_key, wrong_number};
+use super::{Command, Gathered, Part, Spec, stored_key, wrong_number};
 use crate::action::Action;
 use crate::contents::Across;
 use crate::error::{Code, Error};
 use crate::number::integer;
+use crate::pipeline::Stage;
 use bytes::Bytes;
 use std::borrow::Cow;
 use thrifty_core::record::database::Database;
 
 pub const SYNTAX: Error = Error::fixed(Code::Err, "syntax error");
+
+pub(super) const NO_SUCH_DATABASE: Error =
+    Error::fixed(Code::Err, "DB index is out of range: there are 0 to 15");
 
 /// The usual options. They are read without a copy.
 const OPTIONS: [&str; 4] = ["EX", "PX", "NX", "XX"];
@@ -19,7 +23,9 @@ const MAX_OPTION_BYTES: usize = 64;
 
 /// The arguments of a command that were not read yet.
 pub struct Arguments<'a> {
-    name: &'a str,
+    name: &'static str,
+    /// That of the command's [`Spec`], unless its parser changes it.
+    pub(super) stage: Stage,
     database: Database,
     rest: &'a [Bytes],
     text: Bytes,
@@ -27,11 +33,12 @@ pub struct Arguments<'a> {
 
 impl<'a> Arguments<'a> {
     /// The arguments after the name. `text` is the whole command.
-    pub fn new(name: &'a str, database: Database, rest: &'a [Bytes], text: Bytes) -> Self {
-        Arguments { name, database, rest, text }
+    #[inline]
+    pub fn new(spec: &Spec, database: Database, rest: &'a [Bytes], text: Bytes) -> Self {
+        Arguments { name: spec.name, stage: spec.stage, database, rest, text }
     }
 
-    pub(super) fn name(&self) -> &'a str {
+    pub(super) fn name(&self) -> &'static str {
         self.name
     }
 
@@ -51,15 +58,15 @@ impl<'a> Arguments<'a> {
         self.rest.split_off_first().ok_or(SYNTAX)
     }
 
-    pub fn text(&mut self) -> Result<Bytes, Error> {
+    pub(super) fn text(&mut self) -> Result<Bytes, Error> {
         self.next().cloned()
     }
 
-    pub fn number(&mut self) -> Result<i64, Error> {
+    pub(super) fn number(&mut self) -> Result<i64, Error> {
         integer(self.next()?)
     }
 
-    pub fn cursor(&mut self) -> Result<u64, Error> {
+    pub(super) fn cursor(&mut self) -> Result<u64, Error> {
         let cursor = std::str::from_utf8(self.next()?).ok().and_then(|cursor| cursor.parse().ok());
         cursor.ok_or(Error::fixed(Code::Err, "invalid cursor"))
     }
@@ -70,13 +77,12 @@ impl<'a> Arguments<'a> {
     }
 
     /// The number of a database.
-    pub fn other_database(&mut self) -> Result<Database, Error> {
-        Database::new(self.number()?)
-            .ok_or(Error::fixed(Code::Err, "DB index is out of range: there are 0 to 15"))
+    pub(super) fn other_database(&mut self) -> Result<Database, Error> {
+        Database::new(self.number()?).ok_or(NO_SUCH_DATABASE)
     }
 
     /// The next option, in capitals.
-    pub fn option(&mut self) -> Option<Cow<'static, str>> {
+    pub(super) fn option(&mut self) -> Option<Cow<'static, str>> {
         let option = self.rest.split_off_first()?;
         let usual = OPTIONS.into_iter().find(|usual| usual.as_bytes().eq_ignore_ascii_case(option));
         let other =
@@ -92,8 +98,13 @@ impl<'a> Arguments<'a> {
     }
 
     /// All remaining arguments.
+    pub(super) fn rest(&mut self) -> &'a [Bytes] {
+        std::mem::take(&mut self.rest)
+    }
+
+    /// The same, as a list of their own.
     pub(super) fn texts(&mut self) -> Vec<Bytes> {
-        std::mem::take(&mut self.rest).to_vec()
+        self.rest().to_vec()
     }
 
     /// The same, two by two.
@@ -126,12 +137,13 @@ impl<'a> Arguments<'a> {
     #[inline]
     fn end(&mut self, key: Bytes, action: Action) -> Result<Command, Error> {
         let part = Part { key, action, text: std::mem::take(&mut self.text) };
-        if self.is_empty() { Ok(Command::single(part)) } else { Err(SYNTAX) }
+        if self.is_empty() { Ok(Command::single(part, self.stage)) } else { Err(SYNTAX) }
     }
 
     /// A command whose arguments are all keys.
     pub(super) fn each(&mut self, reply: Gathered, action: Action) -> Result<Command, Error> {
         let keys = (0..self.len()).map(|_| Ok((self.key()?, action.clone())));
-        Command::of_many(reply, keys.collect::<Result<_, Error>>()?)
+        let actions = keys.collect::<Result<_, Error>>()?;
+        Command::of_many(reply, self.stage, actions)
     }
 }

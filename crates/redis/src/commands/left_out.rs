@@ -14,7 +14,7 @@ const LEFT_OUT: [(&str, &str); 3] = [
 ];
 
 /// Why there is no command of this name, in lower case, if that is on purpose.
-pub fn left_out(name: &str) -> Option<String> {
+pub(crate) fn left_out(name: &str) -> Option<String> {
     let (what, _) = LEFT_OUT.iter().find(|(_, names)| names.split(' ').any(|one| one == name))?;
     Some(format!("thrifty keeps state, and is no queue, so it has no {what}"))
 }

@@ -1,16 +1,53 @@
-//! The commands for keys: their arguments, and what they do with which keys.
+//! The table of commands. Each command is declared once, as a [`Spec`] in the file of its family:
+//!
+//! ```text
+//! Spec::writes("append", 3, Stage::Store, |args| args.one(|args| Ok(Action::Append(args.text()?))))
+//! Spec::at_once("select", 2, select).in_multi(InMulti::Queued(select_effect))
+//! ```
+//!
+//! The session, the pipeline, scripts, programs and `COMMAND` look a name up once, and then follow its declaration. No
+//! other code knows a command by its name. A test keeps the manual's list equal to the table.
+//!
+//! | module | what it has |
+//! | --- | --- |
+//! | `spec` | what a declaration says, and its constructors. Read it first |
+//! | `data` | the families of commands for keys: strings, hashes, sets and so on |
+//! | `node` | the other families: the connection, transactions, scripts, pub/sub and so on |
+//! | `table` | the list of the families, and the lookup |
+//! | `arguments` | what all parsers share |
+//! | `context`, `query` | what commands can ask of their node |
+//! | `left_out` | the reasons for commands that are missing on purpose |
+//!
+//! A declaration is enough for a command that combines what exists. A new operation on a value also needs an
+//! [`Action`]. A command that needs something new from its node also needs a method of [`Context`], or a [`Query`].
 
 mod arguments;
+mod context;
+mod data;
 mod left_out;
-mod strings;
-mod structures;
+mod node;
+mod query;
+mod spec;
 mod table;
 
+use arguments::NO_SUCH_DATABASE;
 pub use arguments::{Arguments, SYNTAX};
-pub use left_out::left_out;
-pub use table::{COMMANDS, Known, check_count};
+pub use context::Context;
+pub(crate) use left_out::left_out;
+pub use node::all_keys::Scan;
+pub(crate) use node::pubsub::PUBLISH;
+pub use node::pubsub::{Change, ChannelsQuery, Direction, TopicKind};
+pub use node::scripts::Eval;
+pub use node::sentinel::SentinelQuery;
+pub(crate) use node::server::TIME;
+pub use node::server::{Info, LIKE_REDIS};
+pub use query::Query;
+pub use spec::{
+    Access, Answer, Call, Control, Effect, InMulti, InScript, Keys, Parse, Pick, Runs, Spec, WhileSubscribed,
+};
 
 use super::action::{Action, Watched};
+use super::pipeline::Stage;
 use super::reply::Reply;
 use crate::error::{Code, Error, Unsupported};
 use bytes::Bytes;
@@ -18,6 +55,14 @@ use thrifty_core::prefetch::boxed;
 use thrifty_core::record::database::Database;
 use thrifty_core::record::{MAX_KEY_BYTES, RESERVED_KEY, is_reserved};
 use thrifty_core::transaction::Usage;
+
+pub const NO_AUTH: Error = Error::fixed(
+    Code::NoAuth,
+    "Authentication required: the password is the token of a user; nothing was done",
+);
+
+/// So much of an unknown name is shown.
+const MAX_SHOWN_BYTES: usize = 64;
 
 /// A command for some keys, with valid arguments.
 #[derive(Clone, PartialEq, Debug)]
@@ -27,18 +72,19 @@ pub struct Command {
     /// The same for the other keys, in order.
     pub others: Vec<Part>,
     pub reply: Gathered,
+    pub stage: Stage,
 }
 
 impl Command {
     #[inline]
-    pub(super) fn single(first: Part) -> Self {
-        Command { first: boxed(first), others: Vec::new(), reply: Gathered::Single }
+    pub(super) fn single(first: Part, stage: Stage) -> Self {
+        Command { first: boxed(first), others: Vec::new(), reply: Gathered::Single, stage }
     }
 
     /// A command with any number of keys, which don't depend on each other.
-    fn of_many(reply: Gathered, actions: Vec<(Bytes, Action)>) -> Result<Self, Error> {
+    fn of_many(reply: Gathered, stage: Stage, actions: Vec<(Bytes, Action)>) -> Result<Self, Error> {
         let mut parts = actions.into_iter().map(|(key, action)| Part { key, action, text: Bytes::new() });
-        Ok(Command { first: Box::new(parts.next().ok_or(SYNTAX)?), others: parts.collect(), reply })
+        Ok(Command { first: Box::new(parts.next().ok_or(SYNTAX)?), others: parts.collect(), reply, stage })
     }
 
     /// `WATCH` of these keys, and what it will find for each.
@@ -46,7 +92,7 @@ impl Command {
         let watched = keys.iter().map(|key| Ok((stored_key(database, key)?, Watched::default())));
         let watched: Vec<_> = watched.collect::<Result<_, Error>>()?;
         let actions = watched.iter().cloned().map(|(key, it)| (key, Action::Watch(it)));
-        Ok((Command::of_many(Gathered::Ok, actions.collect())?, watched))
+        Ok((Command::of_many(Gathered::Ok, Stage::Read, actions.collect())?, watched))
     }
 
     pub fn parts(&self) -> impl Iterator<Item = &Part> + Clone {
@@ -164,24 +210,45 @@ pub(super) fn stored_key(database: Database, key: &Bytes) -> Result<Bytes, Error
     Ok(stored)
 }
 
-pub fn wrong_number(name: &str) -> Error {
+/// Whether this is the name of a command, in any case. One that is left out on purpose counts, so that it gets its
+/// error.
+pub fn is_name(name: &[u8]) -> bool {
+    Spec::named(name).is_some() || left_out(&shown(name)).is_some()
+}
+
+/// The beginning of an unknown name, in lower case.
+pub(crate) fn shown(name: &[u8]) -> String {
+    String::from_utf8_lossy(&name[..name.len().min(MAX_SHOWN_BYTES)]).to_ascii_lowercase()
+}
+
+pub fn unknown_command(name: &[u8]) -> Error {
+    let name = shown(name);
+    let why = left_out(&name)
+        .unwrap_or_else(|| "thrifty's manual lists those that it has, on the page for Redis".into());
+    Error::new(Code::Err, format!("unknown command '{name}': {why}"))
+}
+
+pub(crate) fn wrong_number(name: &str) -> Error {
     Error::new(Code::Err, format!("wrong number of arguments for '{name}' command"))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::strings::set;
     use super::*;
     use crate::action::{Expiry, If, IfExpiry, Says};
     use thrifty_core::record::ttl::Ttl;
 
     fn read(text: &str) -> Result<Command, Error> {
         let mut words = text.split(' ').map(|word| Bytes::from(word.to_owned()));
-        Known::named(&words.next().unwrap()).expect(text).command(
+        Spec::named(&words.next().unwrap()).expect(text).command(
             Database::default(),
             &words.collect::<Vec<_>>(),
             Bytes::new(),
         )
+    }
+
+    fn set(value: Bytes, expiry: Expiry, only: Option<If>, says: Says) -> Action {
+        Action::Set { value, expiry, only, says }
     }
 
     fn action(text: &str) -> Action {
@@ -252,15 +319,5 @@ mod tests {
         assert!(
             gather(true).contains("UNKNOWN 1 of 2 keys failed") && gather(false).contains("TRYAGAIN 1 of 2")
         );
-    }
-
-    #[test]
-    fn the_table_is_sorted_and_each_name_is_there_once() {
-        assert!(COMMANDS.is_sorted_by(|a, b| a.name < b.name));
-        for name in COMMANDS.iter().map(|known| known.name) {
-            assert!(name.len() <= size_of::<u128>());
-            assert_eq!(Known::named(name.to_uppercase().as_bytes()).map(|known| known.name), Some(name));
-            assert!(Known::named(format!("{name}\0").as_bytes()).is_none());
-        }
     }
 }

@@ -39,6 +39,7 @@ mod waves;
 pub use credits::{Credits, Loan};
 pub use limits::REQUESTS_AT_ONCE;
 pub use results::{Outcome, Replies};
+pub use stages::Stage;
 
 use super::action::{Action, Watched};
 use super::commands::{Command, Part};
@@ -399,7 +400,7 @@ impl<N: Node> Pipeline<N> {
                 let barrier = self.barrier_for(listing, bytes, version);
                 self.push_barrier(barrier);
             }
-            Task::Command(Command { first, others: rest, reply: gathered }) => {
+            Task::Command(Command { first, others: rest, reply: gathered, .. }) => {
                 let (others, bytes) = (rest.len() as u32, bytes / (1 + rest.len()));
                 let mut push = |part: Box<Part>| {
                     let writes = !part.action.only_reads();

@@ -73,7 +73,7 @@ impl<L> Task<L> {
     #[inline]
     fn stage(&self) -> Option<Stage> {
         let Task::Command(command) = self else { return None };
-        Some(Stage::of(&command.first.action))
+        Some(command.stage)
     }
 
     /// The memory that it needs, if its command takes so many bytes.

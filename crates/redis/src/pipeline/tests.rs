@@ -5,7 +5,7 @@ mod order;
 use super::limits::{FIRST_VALUES, VALUES_AT_ONCE};
 use super::*;
 use crate::action::{WRONG_TYPE, Workspace};
-use crate::commands::Known;
+use crate::commands::Spec;
 use crate::contents::Contents;
 use crate::error::Code;
 use crate::program::Running;
@@ -57,7 +57,7 @@ impl Sent {
             Sent::Command(text) => {
                 let (words, mut text) = (words(text), BytesMut::new());
                 encode_command(&[], &words, &mut text);
-                Known::named(&words[0]).unwrap().command(Database::default(), &words[1..], text.freeze())
+                Spec::named(&words[0]).unwrap().command(Database::default(), &words[1..], text.freeze())
             }
             Sent::Script { source, keys, declares } => {
                 let arguments = words(format!("{} {}", keys.len(), keys.join(" ")).trim_end());

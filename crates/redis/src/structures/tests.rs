@@ -1,7 +1,7 @@
 //! What `tests/thorough/redis/compared.rs` can't compare with Redis: limits, random replies, and damage.
 
 use crate::action::Workspace;
-use crate::commands::Known;
+use crate::commands::Spec;
 use crate::contents::Contents;
 use crate::error::{Code, Error};
 use crate::number::Random;
@@ -21,8 +21,7 @@ fn contents(record: Option<Record>) -> Contents {
 /// Carries out a command, of which each word is an argument.
 fn run(contents: &mut Contents, command: &str) -> Result<Reply, Error> {
     let words: Vec<Bytes> = command.split(' ').map(|word| word.to_owned().into()).collect();
-    let part =
-        Known::named(&words[0]).unwrap().command(Database::default(), &words[1..], Bytes::new())?.first;
+    let part = Spec::named(&words[0]).unwrap().command(Database::default(), &words[1..], Bytes::new())?.first;
     contents.act(&part.key, &part.action)
 }
 

@@ -12,19 +12,15 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use std::time::{Duration, Instant};
-use thrifty_redis::commands::{Command, wrong_number};
+use thrifty_redis::commands::{Command, Eval, SYNTAX};
 use thrifty_redis::error::{Code, Error};
-use thrifty_redis::reply::Reply;
-use thrifty_redis::script::Script;
+use thrifty_redis::script::{Script, may_find_keys};
 
 /// `SCRIPT LOAD` compiles on the task of its connection, and one of this many parts of the time may go to that.
 const COMPILING_SHARE: u32 = 20;
 
 /// How far it may be ahead of that share. So a burst compiles for 50 ms.
 const COMPILING_AHEAD: Duration = Duration::from_secs(1);
-
-/// Sets often hold the names of keys, as the tags of a cache do. So a run with an empty set proves nothing.
-const READS_OF_SETS: [&str; 7] = ["smembers", "sscan", "spop", "srandmember", "sunion", "sinter", "sdiff"];
 
 /// One command looks for at most so many scripts at other nodes.
 const MOST_SOUGHT: usize = 16;
@@ -47,24 +43,15 @@ fn hash(text: &[u8]) -> Option<String> {
 impl Scripts<'_> {
     /// Notes whether a run of a script has used only the keys that it declares.
     pub(in crate::gateway::redis) fn has_run(&self, source: &[u8], declares: bool) {
-        let (name, text) = (sha1_hex(source), String::from_utf8_lossy(source).to_ascii_lowercase());
-        let declares = declares && !READS_OF_SETS.iter().any(|command| text.contains(command));
-        self.known.has_run(&name, declares);
+        // Sets often hold the names of keys, as the tags of a cache do. So a run with an empty set proves nothing.
+        let declares = declares && !may_find_keys(source);
+        self.known.has_run(&sha1_hex(source), declares);
     }
 
-    /// The hashes in a command whose scripts this node lacks.
-    pub(in crate::gateway::redis) fn unknown(&self, name: &str, arguments: &[Bytes]) -> Vec<String> {
-        let named = match (name, arguments) {
-            ("evalsha" | "evalsha_ro", [_, ..]) => &arguments[..1],
-            ("script", [what, all @ ..]) if what.eq_ignore_ascii_case(b"exists") => all,
-            _ => return Vec::new(),
-        };
-        named
-            .iter()
-            .filter_map(|it| hash(it))
-            .filter(|it| self.known.get(it).is_none())
-            .take(MOST_SOUGHT)
-            .collect()
+    /// Those of these hashes whose scripts this node doesn't have.
+    pub(in crate::gateway::redis) fn unknown(&self, hashes: &[Bytes]) -> Vec<String> {
+        let valid = hashes.iter().filter_map(|text| hash(text));
+        valid.filter(|hash| self.known.get(hash).is_none()).take(MOST_SOUGHT).collect()
     }
 
     /// Asks the other members for these.
@@ -73,7 +60,7 @@ impl Scripts<'_> {
     }
 
     /// Carries out `SCRIPT LOAD`. If there is no time to compile a script, its errors show when it runs.
-    fn load(&self, source: &Bytes) -> Result<String, Error> {
+    pub(in crate::gateway::redis) fn load(&self, source: &Bytes) -> Result<String, Error> {
         shebang::flags(source)?;
         let (now, compiling) = (Instant::now(), || self.compiling.lock());
         if compiling().is_none_or(|until| until < now + COMPILING_AHEAD) {
@@ -89,25 +76,24 @@ impl Scripts<'_> {
         Ok(name)
     }
 
-    fn named(&self, name: &[u8]) -> Option<Remembered> {
+    pub(in crate::gateway::redis) fn named(&self, name: &[u8]) -> Option<Remembered> {
         self.known.get(&hash(name)?)
     }
 
     /// Reads the arguments of `EVAL` or `EVALSHA`.
     pub(in crate::gateway::redis) fn command(
         &self,
-        name: &str,
+        eval: Eval,
         database: Database,
         arguments: &[Bytes],
     ) -> Result<Command, Error> {
-        let [script, _, ..] = arguments else { return Err(wrong_number(name)) };
-        let is_hash = name.starts_with("evalsha");
-        let named = is_hash.then(|| {
+        let (script, rest) = arguments.split_first().ok_or(SYNTAX)?;
+        let named = eval.by_hash.then(|| {
             self.named(script).ok_or(Error::fixed(Code::NoScript, "No matching script. Please use EVAL."))
         });
         let named = named.transpose()?;
         let source = named.as_ref().map_or(script, |it| &it.source).clone();
-        let read_only = match (shebang::flags(&source)?, name.ends_with("_ro")) {
+        let read_only = match (shebang::flags(&source)?, eval.read_only) {
             (Some(Flags { no_writes: false }), true) => {
                 return Err(Error::fixed(
                     Code::Err,
@@ -119,22 +105,6 @@ impl Scripts<'_> {
         };
         let declares =
             named.unwrap_or_else(|| self.known.add(&sha1_hex(&source), &source)).declares == Some(true);
-        Script::command(source, database, &arguments[1..], read_only, declares)
-    }
-
-    /// Carries out `SCRIPT LOAD` or `SCRIPT EXISTS`; `None` for any other subcommand.
-    pub(in crate::gateway::redis) fn manage(
-        &self,
-        what: &[u8],
-        rest: &[Bytes],
-    ) -> Option<Result<Reply, Error>> {
-        Some(match (what.to_ascii_lowercase().as_slice(), rest) {
-            (b"load", [source]) => self.load(source).map(Reply::text),
-            (b"exists", [_, ..]) => {
-                let exists = |name: &Bytes| Reply::Integer(self.named(name).is_some().into());
-                Ok(Reply::List(rest.iter().map(exists).collect()))
-            }
-            _ => return None,
-        })
+        Script::command(source, database, rest, read_only, declares)
     }
 }

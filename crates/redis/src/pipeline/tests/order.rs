@@ -165,7 +165,7 @@ fn each_write_has_the_stage_that_the_manual_names() {
     ] {
         for sent in parsed(texts) {
             let Task::Command(command) = sent.task() else { panic!("{sent:?}") };
-            assert_eq!(Stage::of(&command.first.action), stage, "{sent:?}");
+            assert_eq!(command.stage, stage, "{sent:?}");
         }
     }
 }

@@ -3,9 +3,9 @@
 use super::super::failure::Failure;
 use super::super::{Run, sha1_hex, values};
 use super::log;
-use crate::gateway::redis::info::LIKE_REDIS;
 use crate::wire::MAX_MESSAGE_BYTES;
 use mlua::{Lua, MultiValue, Table, Value};
+use thrifty_redis::commands::LIKE_REDIS;
 use thrifty_redis::error::{Code, Error};
 use thrifty_redis::reply::Reply;
 

@@ -1,0 +1,115 @@
+//! Reads the arguments that the commands for hashes, sets and sorted sets have in common.
+
+use crate::action::Action;
+use crate::commands::{Arguments, Command, SYNTAX};
+use crate::contents::Across;
+use crate::error::{Code, Error};
+use crate::number::float;
+use crate::pattern::Pattern;
+use crate::structures::{Aggregate, Combination, Operation, Output, Read, Shown, Write};
+use thrifty_core::record::structure::Kind;
+
+/// The longest pattern for the entries of a structure. Matching takes up to so many steps for each of its bytes.
+const MAX_PATTERN_BYTES: usize = 256;
+
+/// What a command does with the result of a combination.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Then {
+    Reply,
+    Count,
+    Store,
+}
+
+impl Arguments<'_> {
+    /// A command that reads the structure whose key is the first argument.
+    pub(super) fn reads(
+        &mut self,
+        kind: Kind,
+        read: impl FnOnce(&mut Self) -> Result<Read, Error>,
+    ) -> Result<Command, Error> {
+        self.one(|args| Ok(Action::Read(kind, Box::new(read(args)?))))
+    }
+
+    /// A command that changes it.
+    pub(super) fn writes(
+        &mut self,
+        kind: Kind,
+        read: impl FnOnce(&mut Self) -> Result<Write, Error>,
+    ) -> Result<Command, Error> {
+        self.one(|args| Ok(Action::Write(kind, Box::new(read(args)?))))
+    }
+
+    /// `SRANDMEMBER` and its relatives. With the option `with`, they show pairs.
+    pub(super) fn random(&mut self, with: Option<(&str, Shown)>) -> Result<Read, Error> {
+        let count = (!self.is_empty()).then(|| self.number()).transpose()?;
+        let pairs = with.filter(|(option, _)| self.flag(option));
+        Ok(Read::Random(count, pairs.map_or(Shown::Name, |(_, shown)| shown)))
+    }
+
+    /// The number of members that are popped.
+    pub(super) fn count(&mut self) -> Result<Option<usize>, Error> {
+        let count = (!self.is_empty()).then(|| self.number()).transpose()?;
+        let positive = count.map(usize::try_from).transpose();
+        positive.map_err(|_negative| Error::fixed(Code::Err, "value is out of range, must be positive"))
+    }
+
+    pub(super) fn scan(&mut self, mut shown: Shown) -> Result<Read, Error> {
+        let has_values = shown == Shown::NameAndValue;
+        self.cursor()?;
+        let mut pattern = Pattern::ANY;
+        while let Some(option) = self.option() {
+            match &*option {
+                "MATCH" => pattern = Pattern::new(self.text()?, MAX_PATTERN_BYTES)?,
+                "COUNT" if self.number()? > 0 => {}
+                "NOVALUES" if has_values => shown = Shown::Name,
+                _ => return Err(SYNTAX),
+            }
+        }
+        Ok(Read::Scan(pattern, shown))
+    }
+
+    /// `SUNION`, `ZINTERSTORE` and all their relatives.
+    pub(super) fn combine(&mut self, kind: Kind, operation: Operation, then: Then) -> Result<Command, Error> {
+        let mut output = match then {
+            Then::Reply => Output::Reply(if kind == Kind::Set { Shown::Member } else { Shown::Name }),
+            Then::Count => Output::Count(usize::MAX),
+            Then::Store => Output::Store(self.key()?),
+        };
+        let count = if kind == Kind::Set && then != Then::Count { self.len() as i64 } else { self.number()? };
+        if count < 1 {
+            return Err(Error::new(
+                Code::Err,
+                format!("at least 1 input key is needed for '{}' command", self.name()),
+            ));
+        }
+        let mut sources = (0..count).map(|_| Ok((self.key()?, 1.0))).collect::<Result<Vec<_>, Error>>()?;
+        let (mut aggregate, has_scores) =
+            (Aggregate::Sum, operation != Operation::Difference && then != Then::Count);
+        while let Some(option) = self.option() {
+            match &*option {
+                "WEIGHTS" if has_scores => {
+                    for (_, weight) in &mut sources {
+                        *weight = float(&self.text()?)
+                            .ok_or(Error::fixed(Code::Err, "weight value is not a float"))?;
+                    }
+                }
+                "AGGREGATE" if has_scores => {
+                    aggregate = match self.option().as_deref() {
+                        Some("SUM") => Aggregate::Sum,
+                        Some("MIN") => Aggregate::Min,
+                        Some("MAX") => Aggregate::Max,
+                        _ => return Err(SYNTAX),
+                    };
+                }
+                "WITHSCORES" if then == Then::Reply => output = Output::Reply(Shown::NameAndScore),
+                "LIMIT" if then == Then::Count => {
+                    let most = usize::try_from(self.number()?)
+                        .map_err(|_negative| Error::fixed(Code::Err, "LIMIT can't be negative"))?;
+                    output = Output::Count(if most == 0 { usize::MAX } else { most });
+                }
+                _ => return Err(SYNTAX),
+            }
+        }
+        self.across(|_| Ok(Across::Combine(Combination { kind, operation, sources, aggregate, output })))
+    }
+}

@@ -1,0 +1,49 @@
+//! The commands with which clients find their master.
+
+use super::{subcommand, unknown_subcommand};
+use crate::commands::{Arguments, Context, Query, Spec, wrong_number};
+use crate::error::{Code, Error};
+use crate::reply::Reply;
+use crate::sentinel::{MAX_NAME_BYTES, is_name};
+use bytes::Bytes;
+
+pub(in crate::commands) const COMMANDS: &[Spec] =
+    &[Spec::at_once("role", 1, role), Spec::query("sentinel", -2, sentinel)];
+
+/// A subcommand of `SENTINEL`, with the name of its master.
+#[derive(Clone, Debug)]
+pub enum SentinelQuery {
+    Address(Bytes),
+    Master(Bytes),
+    Masters,
+    Sentinels,
+    Replicas,
+}
+
+/// Every node is a master without replicas.
+fn role(_: &mut dyn Context, _: &[Bytes]) -> Result<Reply, Error> {
+    Ok(Reply::List(vec![Reply::text("master"), Reply::Integer(0), Reply::List(Vec::new())]))
+}
+
+fn sentinel(args: &mut Arguments<'_>) -> Result<Query, Error> {
+    let (subcommand, rest) = subcommand(args.rest());
+    let query = match &subcommand[..] {
+        b"get-master-addr-by-name" => SentinelQuery::Address(master_name(rest)?),
+        b"master" => SentinelQuery::Master(master_name(rest)?),
+        b"masters" if rest.is_empty() => SentinelQuery::Masters,
+        b"masters" => return Err(wrong_number("sentinel")),
+        b"sentinels" => master_name(rest).map(|_| SentinelQuery::Sentinels)?,
+        b"replicas" | b"slaves" => master_name(rest).map(|_| SentinelQuery::Replicas)?,
+        other => return Err(unknown_subcommand("sentinel", other)),
+    };
+    Ok(Query::Sentinel(query))
+}
+
+fn master_name(arguments: &[Bytes]) -> Result<Bytes, Error> {
+    let [name] = arguments else { return Err(wrong_number("sentinel")) };
+    if !is_name(name) {
+        let message = format!("the name of a master is a text of 1 to {MAX_NAME_BYTES} bytes without spaces");
+        return Err(Error::new(Code::Err, message));
+    }
+    Ok(name.clone())
+}
