@@ -1,6 +1,10 @@
 //! Compares pipelines, whose requests run and end in any order, with their commands one at a time.
 
+mod memory;
+mod messages;
 mod order;
+mod requests;
+mod reruns;
 
 use super::limits::{FIRST_VALUES, VALUES_AT_ONCE};
 use super::*;
@@ -506,104 +510,6 @@ fn commands(template: &str, count: usize) -> impl Iterator<Item = Sent> {
     (0..count).map(move |at| Sent::Command(template.replace('#', &at.to_string())))
 }
 
-#[test]
-fn commands_of_one_read_for_one_key_share_a_request_as_far_as_they_fit() {
-    let requests = |template: &str, reads: usize, count: usize| {
-        let mut connection = Connection::new();
-        (0..reads).for_each(|_| connection.read(commands(template, count)));
-        connection.begin(false);
-        connection.requests()
-    };
-    assert_eq!(requests("INCR a", 1, 128), 1);
-    assert_eq!(requests("INCR a", 1, 129), 2);
-    assert_eq!(requests("INCR a", 2, 5), 2);
-    assert_eq!(requests("INCR #", 1, 5), 5);
-    assert_eq!(requests("SET a # GET", 1, 4), 2, "three values fit into a message");
-    assert_eq!(requests("INCR #", 1, 1000), REQUESTS_AT_ONCE);
-}
-
-#[test]
-fn commands_share_a_request_across_scripts_that_declare_other_keys() {
-    let requests = |command: &str, key, declares| {
-        let mut connection = Connection::new();
-        let script = Sent::Script { source: format!("INCR {key}"), keys: vec![key], declares };
-        connection.read((0..10).flat_map(|_| [Sent::Command(command.into()), script.clone()]));
-        connection.pipeline.new_requests()
-    };
-    assert_eq!(requests("INCR a", "b", true), 11);
-    assert_eq!([requests("INCR a", "a", true), requests("INCR a", "b", false)], [20, 20]);
-    assert_eq!(requests("GET a", "b", true), 12, "a value is not read long before it can leave");
-}
-
-#[test]
-fn beside_busy_connections_a_pipeline_begins_few_requests_until_there_are_credits() {
-    let mut connection = Connection::new();
-    let others = connection.pipeline.node.lend_all_credits();
-    connection.read(commands("INCR #", 1000));
-    connection.begin(false);
-    assert_eq!((connection.requests(), connection.pipeline.is_behind()), (OWN_CREDITS, true));
-    for mut loan in others {
-        connection.pipeline.node.credits.take_back(&mut loan);
-    }
-    connection.begin(false);
-    assert_eq!(connection.requests(), REQUESTS_AT_ONCE);
-}
-
-#[test]
-fn credits_for_the_commands_after_a_login_are_borrowed_after_it() {
-    let mut connection = Connection::new();
-    connection.read([Sent::LogIn("first")].into_iter().chain(commands("INCR #", 100)));
-    connection.begin(false);
-    assert_eq!(connection.requests(), 100);
-}
-
-#[test]
-fn reads_share_no_request_with_a_write_that_will_be_refused() {
-    let mixed = || ["GET a", "STRLEN a", "SET a 1", "GET a"].map(|text| Sent::Command(text.into()));
-    let requests_read = |reads: Vec<Vec<Sent>>| {
-        let mut connection = Connection::new();
-        for read in reads {
-            connection.read(read);
-            connection.begin(false);
-        }
-        let work = connection.pipeline.node.work.iter();
-        Vec::from_iter(work.map(|it| matches!(it, Work::Request(_, request) if request.reads())))
-    };
-    let log_in = || vec![Sent::LogIn(READER)];
-    assert_eq!(requests_read(vec![mixed().into()]), [false]);
-    assert_eq!(requests_read(vec![log_in(), mixed().into()]), [true, false, true]);
-    assert_eq!(requests_read(vec![[log_in(), mixed().into()].concat()]), [true, false, true]);
-}
-
-#[test]
-fn beside_a_full_node_a_write_shares_a_request_only_with_the_same_command() {
-    let sizes = |is_full| {
-        let mut pipeline = Pipeline::new(Simulated { is_full, ..Simulated::default() }, 1);
-        for text in ["GET a", "STRLEN a", "INCR a", "INCR a", "GET a", "DEL a", "HSET a f 1", "HDEL a f"] {
-            let name = text.split(' ').next().unwrap();
-            pipeline.add(Sent::Command(text.into()).task(), name, COMMAND_BYTES, Version::Two);
-        }
-        pipeline.end_read();
-        let groups = &pipeline.grouping.groups;
-        Vec::from_iter((0..groups.end()).map(|at| groups[at].parts.len()))
-    };
-    assert_eq!((sizes(false), sizes(true)), (vec![8], vec![2, 2, 1, 1, 1, 1]));
-}
-
-#[test]
-fn reads_wait_until_the_size_of_their_values_is_known_and_there_is_memory_for_them() {
-    let mut connection = Connection::new();
-    connection.read(commands("GET #", 1000));
-    connection.begin(false);
-    assert_eq!(connection.requests(), FIRST_VALUES);
-    connection.work(0);
-    connection.work(FIRST_VALUES - 1);
-    connection.begin(true);
-    assert_eq!(connection.requests(), FIRST_VALUES - 1);
-    connection.begin(false);
-    assert_eq!(connection.requests(), VALUES_AT_ONCE);
-}
-
 /// Which of these reads get their values from a connection with 32 MiB, if later requests always end first.
 fn served(sizes: &[usize], reads: impl Iterator<Item = Sent>) -> Vec<bool> {
     let mut connection = Connection::new();
@@ -625,44 +531,6 @@ fn served(sizes: &[usize], reads: impl Iterator<Item = Sent>) -> Vec<bool> {
 }
 
 #[test]
-fn later_reads_leave_memory_to_those_that_began_before_the_size_was_known() {
-    assert_eq!(served(&[500_000; 120], commands("GET #", 120)), [true; 120]);
-}
-
-#[test]
-fn values_that_are_read_twice_do_not_wait_in_memory_for_their_second_turn() {
-    let twice = commands("GET #", 40).chain(commands("GET #", 40));
-    assert_eq!(served(&[1_000_000; 40], twice), [true; 80]);
-}
-
-#[test]
-fn later_replies_give_way_to_older_ones_that_are_larger_than_expected() {
-    // The first ones to arrive are small, so all the others begin. Then the last ones arrive.
-    let sizes = [[1_000_000; FIRST_VALUES - 1].as_slice(), &[1], &[1_000_000; 60]].concat();
-    let served = served(&sizes, commands("GET #", sizes.len()));
-    assert!(served[..32].iter().all(|it| *it) && served.contains(&false), "{served:?}");
-}
-
-#[test]
-fn later_replies_do_not_give_way_in_vain() {
-    assert_eq!(served(&[33 << 20, 5_000, 5_000], commands("GET #", 3)), [false, true, true]);
-}
-
-#[test]
-fn without_memory_a_read_fails_and_a_change_still_gets_its_reply() {
-    let mut connection = Connection::new();
-    for (text, is_refused) in [("SETRANGE a 1500 x", false), ("GET a", true), ("SET a b GET", false)] {
-        connection.read([Sent::Command(text.into())]);
-        connection.begin(true);
-        connection.pipeline.node.lacks_memory = true;
-        (0..2).for_each(|_| connection.work(0));
-        connection.begin(true);
-        let reply = connection.replies.pop_front().unwrap();
-        assert_eq!(reply == Reply::Error(Error::parse("OOM no memory")), is_refused, "{text}");
-    }
-}
-
-#[test]
 fn a_read_with_an_unknown_outcome_may_be_repeated() {
     for (text, word) in [("GET a", "TRYAGAIN"), ("SET a b", "UNKNOWN"), ("APPEND a b", "UNKNOWN")] {
         let mut connection = Connection::new();
@@ -671,90 +539,5 @@ fn a_read_with_an_unknown_outcome_may_be_repeated() {
         connection.pipeline.ended(0, Outcome::Unknown(Error::parse("UNKNOWN timeout")));
         connection.begin(false);
         assert_eq!(connection.replies, [Reply::Error(Error::parse(&format!("{word} timeout")))]);
-    }
-}
-
-/// The replies if a script that has always declared its keys misses one. All later requests end before its first run,
-/// because further reads make the pipeline a long one.
-fn replies_after_a_late_miss(watched: &'static str, all: Vec<Sent>) -> Vec<Reply> {
-    let mut connection = Connection::new();
-    let finish = |connection: &mut Connection| {
-        connection.begin(false);
-        while connection.pipeline.is_running() {
-            connection.work(connection.requests() - 1);
-            connection.begin(false);
-        }
-    };
-    connection.read([Sent::Watch(watched)]);
-    finish(&mut connection);
-    connection.read(all.into_iter().chain(commands("GET #", 4)));
-    finish(&mut connection);
-    connection.replies.into_iter().skip(1).collect()
-}
-
-#[test]
-fn a_script_runs_again_unless_that_would_change_what_a_later_request_has_done() {
-    let script = || Sent::Script { source: "SET a 1".into(), keys: vec!["b"], declares: true };
-    let command = |text: &str| Sent::Command(text.into());
-    let is_overtaken = |watched, all| {
-        let replies = replies_after_a_late_miss(watched, all);
-        replies.iter().any(|reply| matches!(reply, Reply::Error(why) if why.code() == Code::TryAgain))
-    };
-    assert!(is_overtaken("d", vec![script(), command("GET a")]));
-    assert!(is_overtaken("a", vec![script(), Sent::Multi(vec![command("SET c 1")])]));
-    assert!(is_overtaken("d", vec![Sent::Multi(vec![script()]), command("SET d 1")]));
-    assert!(!is_overtaken("d", vec![Sent::Multi(vec![script()]), command("GET d")]));
-    assert!(!is_overtaken("d", vec![script(), command("SET c 1")]));
-    assert!(is_overtaken("d", vec![command("INCR a"), script(), command("INCR a")]));
-    assert!(!is_overtaken("d", vec![command("INCR a"), command("INCR a"), script()]));
-}
-
-/// The messages of these commands, each with the number of keys that had values then. Later requests end first.
-fn messages_of(connection: &mut Connection, all: Vec<Sent>) -> Vec<(u8, usize)> {
-    connection.read(all);
-    connection.begin(false);
-    while connection.pipeline.is_running() {
-        connection.work(connection.requests() - 1);
-        connection.begin(false);
-    }
-    connection.pipeline.node.messages.drain(..).map(|(it, keys)| (it.payload[0], keys.len())).collect()
-}
-
-#[test]
-fn a_message_follows_the_writes_before_it_and_the_rest_of_its_multi() {
-    let set = |key: &str| Sent::Command(format!("SET {key} 1"));
-    let all = vec![set("a"), set("b"), Sent::Publish(1), Sent::Publish(2)];
-    assert_eq!(messages_of(&mut Connection::new(), all), [(1, 2), (2, 2)]);
-    let all =
-        vec![Sent::Publish(1), Sent::Multi(vec![Sent::Publish(2), set("a"), set("b")]), Sent::Publish(3)];
-    assert_eq!(messages_of(&mut Connection::new(), all), [(1, 0), (2, 2), (3, 2)]);
-}
-
-#[test]
-fn a_script_that_runs_again_publishes_once() {
-    let script =
-        Sent::Script { source: "PUBLISH news x;SET a 1;SET b 1".into(), keys: vec![], declares: false };
-    let mut connection = Connection::new();
-    assert_eq!(messages_of(&mut connection, vec![script, Sent::Publish(1)]), [(b'x', 2), (1, 2)]);
-    assert_eq!(connection.replies[0], Reply::List(vec![Reply::Null, Reply::OK, Reply::OK]));
-}
-
-#[test]
-fn a_multi_that_has_done_nothing_publishes_nothing() {
-    let set = || Sent::Command("SET a 1".into());
-    let all = vec![Sent::Watch("a"), set(), Sent::Multi(vec![Sent::Publish(1)])];
-    assert_eq!(messages_of(&mut Connection::new(), all), []);
-    for (watched, inside) in
-        [(vec![], vec![Sent::Publish(1), set()]), (vec![Sent::Watch("a")], vec![Sent::Publish(1)])]
-    {
-        let mut connection = Connection::new();
-        messages_of(&mut connection, watched);
-        connection.replies.clear();
-        connection.read([Sent::Multi(inside)]);
-        connection.begin(false);
-        let Some(Work::Request(number, _)) = connection.pipeline.node.work.pop() else { panic!() };
-        connection.pipeline.ended(number, Outcome::Failed(Error::fixed(Code::TryAgain, "no quorum")));
-        assert_eq!(messages_of(&mut connection, vec![]), []);
-        assert_eq!(connection.replies[1], Reply::Error(Error::fixed(Code::TryAgain, "no quorum")));
     }
 }
