@@ -11,8 +11,7 @@ use thrifty_core::transaction::Usage;
 /// The most bytes of all undeclared keys of a program, as they are encoded. They have to fit into a message.
 pub const MAX_UNDECLARED_BYTES: usize = 2 << 20;
 
-/// How an output with undeclared keys begins. Older nodes give this error to their client. No reply begins with a zero,
-/// so no script can forge it.
+/// How an output with undeclared keys begins. No reply begins with a zero, so no script can forge it.
 const OUTPUT: &[u8] =
     b"-ERR a script can only use the keys that it declares: EVAL script numkeys key...\r\n\0";
 
@@ -102,6 +101,7 @@ impl Undeclared {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::error::Error;
     use crate::reply::{Reply, Version};
 
     const READ: Usage = Usage { writes: false, needs_value: true };
@@ -122,7 +122,8 @@ mod tests {
     #[test]
     fn no_reply_looks_like_such_an_output() {
         let mut output = bytes::BytesMut::new();
-        Reply::Error(String::from_utf8_lossy(&OUTPUT[1..]).into()).encode(Version::Internal, &mut output);
+        Reply::Error(Error::parse(&String::from_utf8_lossy(&OUTPUT[1..])))
+            .encode(Version::Internal, &mut output);
         assert_eq!(Undeclared::of_output(&output.freeze()), None);
     }
 

@@ -1,7 +1,7 @@
 //! The store for clients of Redis. They connect to the same port as all others.
 //!
-//! This front end only translates. The core's module `redis` decides which requests the commands become, and
-//! what they do with a value.
+//! This front end only translates. The crate [`thrifty_redis`] declares the commands, and decides which requests they
+//! become and what they do with a value.
 //!
 //! | module | what it does |
 //! | --- | --- |
@@ -9,9 +9,8 @@
 //! | `input` | says what that loop waits for |
 //! | `reservation` | holds the memory of the connection |
 //! | `inline` | tells Redis from HTTP |
-//! | `names` | knows which commands there are |
-//! | `session` | knows the user, and answers commands that concern no key |
-//! | `host` | carries out what the core's pipeline of the connection asks for |
+//! | `session` | knows the user, and takes each command as it is declared |
+//! | `host` | carries out what the pipeline of the connection asks for |
 //! | `program` | carries out the commands of one change while their keys are locked |
 //! | `script` | runs Lua scripts |
 //! | `subscriber`, `channels` | send a subscriber its messages, and count the subscribers of channels |
@@ -32,7 +31,6 @@ mod input;
 mod keyspace;
 mod lacking;
 mod listing;
-mod names;
 mod output;
 mod program;
 mod reservation;
@@ -46,7 +44,6 @@ pub(crate) use connection::serve;
 pub(crate) use inline::is_redis;
 pub(crate) use program::interpreter;
 
-use crate::core::ring::protocol::TRANSACTIONS;
 use crate::location::access::Access;
 use crate::location::interruptions::Period;
 use crate::store::Store;
@@ -60,6 +57,7 @@ use script::{Compiling, Scripts};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
+use thrifty_redis::error::Error;
 use thrifty_redis::pipeline::Credits;
 use thrifty_redis::program::MAX_PROGRAM_BYTES;
 use thrifty_redis::resp::MAX_COMMAND_BYTES;
@@ -94,27 +92,13 @@ impl Client {
         lacking::command(words).inspect(|name| self.store.count_unsupported(name, self.address));
     }
 
-    /// The same for a subcommand. Returns the error.
-    fn lacks_subcommand(&self, command: &str, subcommand: &[u8]) -> String {
-        self.lacks(&[command.as_bytes(), subcommand]);
-        format!(
-            "ERR unknown subcommand '{}' or wrong number of arguments for '{command}'",
-            names::shown(subcommand)
-        )
-    }
-
     /// It gets this error.
-    fn fails(&self, error: &str) {
+    fn fails(&self, error: &Error) {
         lacking::of_error(error).inspect(|what| self.store.count_unsupported(what, self.address));
     }
 
     fn scripts(&self) -> Scripts<'_> {
         Scripts { known: &self.store.redis.scripts, compiling: &self.memory.compiling }
-    }
-
-    /// Whether commands for several keys are atomic. Otherwise each key changes by itself.
-    fn has_transactions(&self) -> bool {
-        self.store.ring.location().layout().is_some_and(|layout| layout.speaks(TRANSACTIONS))
     }
 }
 

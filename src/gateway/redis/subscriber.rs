@@ -4,7 +4,7 @@
 //! arrived before it, and precede the later ones. Keyspace notifications come from watches, which the connection reads
 //! only as fast as its client does.
 
-use super::{Client, sentinel};
+use super::{Client, host, sentinel};
 use crate::core::accounts::Purpose;
 use crate::core::ring::users::Level;
 use crate::core::watch::Event;
@@ -14,15 +14,15 @@ use crate::store::error::StoreError;
 use crate::store::redis::{Subscription, Unread};
 use crate::store::watches::{WatchRequest, Watching};
 use crate::wire::budget::Held;
-use bytes::Bytes;
 use futures_util::future::try_join_all;
 use futures_util::stream::{self, SelectAll};
 use futures_util::{StreamExt, TryStreamExt};
 use std::collections::{BTreeMap, VecDeque};
 use std::task::{Context, Poll};
 use std::time::Duration;
-use thrifty_redis::pattern::Pattern;
-use thrifty_redis::pubsub::channels::{check_name, is_of_sentinel, no_permission};
+use thrifty_redis::commands::{Change, Direction, TopicKind};
+use thrifty_redis::error::{Code, Error};
+use thrifty_redis::pubsub::channels::{is_of_sentinel, no_permission};
 use thrifty_redis::pubsub::keyspace;
 use thrifty_redis::pubsub::subscriptions::Topic;
 use thrifty_redis::reply::Reply;
@@ -41,13 +41,6 @@ const TOPIC_BYTES: usize = 96;
 
 /// How long the watches of a subscription may take to read their keys. Earlier ones end if they are unread for longer.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// A command that changes the subscriptions.
-pub(super) struct Change {
-    /// Its name, which its confirmations have.
-    name: &'static str,
-    topics: Vec<Topic>,
-}
 
 /// The replies to a change. Each is made when the output has room for it.
 type Confirmations = Box<dyn ExactSizeIterator<Item = Reply> + Send>;
@@ -71,33 +64,16 @@ pub(super) struct Subscriber {
     in_use: Held,
 }
 
-impl Change {
-    pub(super) fn read(name: &'static str, arguments: &[Bytes]) -> Result<Self, String> {
-        let topic = |text: &Bytes| {
-            check_name(text)?;
-            // A part of a larger buffer would keep all of that.
-            let text = Bytes::copy_from_slice(text);
-            Ok(if name.starts_with('p') {
-                Topic::Pattern(Pattern::new(text, usize::MAX)?)
-            } else {
-                Topic::Channel(text)
-            })
-        };
-        Ok(Change { name, topics: arguments.iter().map(topic).collect::<Result<_, String>>()? })
-    }
-}
-
-fn text(error: impl Into<StoreError>) -> String {
-    let error = error.into();
-    format!("{} {error}", error.class().redis)
+fn client_error(error: impl Into<StoreError>) -> Error {
+    host::client_error(&error.into())
 }
 
 impl Subscriber {
-    pub(super) fn new(client: Client, access: Access) -> Result<Self, String> {
+    pub(super) fn new(client: Client, access: Access) -> Result<Self, Error> {
         let in_use = client.budget.nothing();
         in_use.grow_beyond(1);
         Ok(Subscriber {
-            subscription: client.store.redis.pubsub.open(access.clone()).map_err(text)?,
+            subscription: client.store.redis.pubsub.open(access.clone()).map_err(client_error)?,
             watches: StreamMap::new(),
             held: client.store.requests.budget.charged_to(access.account(Purpose::Watches)),
             unsent: VecDeque::new(),
@@ -109,10 +85,10 @@ impl Subscriber {
     }
 
     /// Carries out a change, and returns the numbers of its channels and of its patterns then.
-    pub(super) async fn change(&mut self, mut change: Change) -> Result<(usize, usize), String> {
-        let counts = if change.name.contains("unsub") {
+    pub(super) async fn change(&mut self, mut change: Change) -> Result<(usize, usize), Error> {
+        let counts = if change.direction == Direction::Unsubscribe {
             if change.topics.is_empty() {
-                change.topics = self.subscription.topics(change.name.starts_with('p'));
+                change.topics = self.subscription.topics(change.kind == TopicKind::Pattern);
             }
             change.topics.iter().for_each(|topic| drop(self.watches.remove(topic)));
             self.subscription.remove(&change.topics, &mut self.unsent)
@@ -122,8 +98,8 @@ impl Subscriber {
         let (channels, patterns) = self
             .subscription
             .counts()
-            .ok_or("TRYAGAIN this connection may have missed messages: connect again")?;
-        let Change { name, topics } = change;
+            .ok_or(Error::fixed(Code::TryAgain, "this connection may have missed messages: connect again"))?;
+        let Change { name, topics, .. } = change;
         self.in_use.resize(1 + topics.iter().map(|it| TOPIC_BYTES + it.name().len()).sum::<usize>());
         let confirm =
             move |topic, count| Reply::Push(vec![Reply::Text(name.into()), topic, Reply::count(count)]);
@@ -139,8 +115,8 @@ impl Subscriber {
         Ok((channels, patterns))
     }
 
-    async fn subscribe(&mut self, topics: &[Topic]) -> Result<Vec<usize>, String> {
-        let readable = self.access.channels(Level::Read).map_err(text)?;
+    async fn subscribe(&mut self, topics: &[Topic]) -> Result<Vec<usize>, Error> {
+        let readable = self.access.channels(Level::Read).map_err(client_error)?;
         let is_denied =
             |topic: &Topic| !topic.is_pattern() && topic.is_of_ring() && !readable.show(topic.name());
         if topics.iter().any(is_denied) {
@@ -152,24 +128,27 @@ impl Subscriber {
         }
         let all = watches.values_mut().flatten();
         let slow = |_elapsed| {
-            format!(
-                "TRYAGAIN these keys were not read within {SYNC_TIMEOUT:?}: try again, or use a longer prefix"
+            Error::new(
+                Code::TryAgain,
+                format!(
+                    "these keys were not read within {SYNC_TIMEOUT:?}: try again, or use a longer prefix"
+                ),
             )
         };
-        timeout(SYNC_TIMEOUT, try_join_all(all.map(sync))).await.map_err(slow)?.map_err(text)?;
+        timeout(SYNC_TIMEOUT, try_join_all(all.map(sync))).await.map_err(slow)?.map_err(client_error)?;
         // After a restart of this node, such a client may subscribe again without asking for its master.
         if topics.iter().any(|topic| is_of_sentinel(topic.name())) {
             sentinel::listed_names(&self.client)
                 .iter()
                 .for_each(|name| drop(self.client.store.redis.sentinel.follow(name)));
         }
-        let counts = self.subscription.add(topics, &mut self.unsent).await.map_err(text)?;
+        let counts = self.subscription.add(topics, &mut self.unsent).await.map_err(client_error)?;
         self.watches.extend(watches.into_iter().map(|(topic, all)| (topic, stream::select_all(all))));
         Ok(counts)
     }
 
     /// Starts the watches for a topic of keyspace notifications, in the databases that the user may read.
-    fn watch(&self, topic: &Topic) -> Result<Vec<Watching>, String> {
+    fn watch(&self, topic: &Topic) -> Result<Vec<Watching>, Error> {
         let mut scopes = keyspace::scopes(topic)?;
         if scopes.iter().any(|scope| self.access.may_read(scope.bytes())) {
             scopes.retain(|scope| self.access.may_read(scope.bytes()));
@@ -178,7 +157,7 @@ impl Subscriber {
             let request = WatchRequest { scope, marker: String::new(), keys_only: true };
             self.client.store.watches.start(request, Some(&self.held), self.access.clone())
         };
-        scopes.into_iter().map(start).collect::<Result<_, _>>().map_err(text)
+        scopes.into_iter().map(start).collect::<Result<_, _>>().map_err(client_error)
     }
 
     /// Whether something waits for the output.

@@ -1,22 +1,68 @@
-//! The commands for keys: their arguments, and what they do with which keys.
+//! The table of commands. Each command is declared once, as a [`Spec`] in the file of its family:
+//!
+//! ```text
+//! Spec::writes("append", 3, Stage::Store, |args| args.one(|args| Ok(Action::Append(args.text()?))))
+//! Spec::at_once("select", 2, select).in_multi(InMulti::Queued(select_effect))
+//! ```
+//!
+//! The session, the pipeline, scripts, programs and `COMMAND` look a name up once, and then follow its declaration. No
+//! other code knows a command by its name. A test keeps the manual's list equal to the table.
+//!
+//! | module | what it has |
+//! | --- | --- |
+//! | `spec` | what a declaration says, and its constructors. Read it first |
+//! | `data` | the families of commands for keys: strings, hashes, sets and so on |
+//! | `node` | the other families: the connection, transactions, scripts, pub/sub and so on |
+//! | `table` | the list of the families, and the lookup |
+//! | `arguments` | what all parsers share |
+//! | `context`, `query` | what commands can ask of their node |
+//! | `left_out` | the reasons for commands that are missing on purpose |
+//!
+//! A declaration is enough for a command that combines what exists. A new operation on a value also needs an
+//! [`Action`]. A command that needs something new from its node also needs a method of [`Context`], or a [`Query`].
 
 mod arguments;
+mod context;
+mod data;
 mod left_out;
-mod strings;
-mod structures;
+mod node;
+mod query;
+mod spec;
 mod table;
 
+use arguments::NO_SUCH_DATABASE;
 pub use arguments::{Arguments, SYNTAX};
-pub use left_out::left_out;
-pub use table::{COMMANDS, Known, check_count};
+pub use context::Context;
+pub(crate) use left_out::left_out;
+pub use node::all_keys::Scan;
+pub(crate) use node::pubsub::PUBLISH;
+pub use node::pubsub::{Change, ChannelsQuery, Direction, TopicKind};
+pub use node::scripts::Eval;
+pub use node::sentinel::SentinelQuery;
+pub(crate) use node::server::TIME;
+pub use node::server::{Info, LIKE_REDIS};
+pub use query::Query;
+pub use spec::{
+    Access, Answer, Call, Control, Effect, InMulti, InScript, Keys, Parse, Pick, Runs, Spec, WhileSubscribed,
+};
 
 use super::action::{Action, Watched};
+use super::pipeline::Stage;
 use super::reply::Reply;
+use crate::error::{Code, Error, Unsupported};
 use bytes::Bytes;
 use thrifty_core::prefetch::boxed;
 use thrifty_core::record::database::Database;
 use thrifty_core::record::{MAX_KEY_BYTES, RESERVED_KEY, is_reserved};
 use thrifty_core::transaction::Usage;
+
+pub const NO_AUTH: Error = Error::fixed(
+    Code::NoAuth,
+    "Authentication required: the password is the token of a user; nothing was done",
+);
+
+/// So much of an unknown name is shown.
+const MAX_SHOWN_BYTES: usize = 64;
 
 /// A command for some keys, with valid arguments.
 #[derive(Clone, PartialEq, Debug)]
@@ -26,26 +72,27 @@ pub struct Command {
     /// The same for the other keys, in order.
     pub others: Vec<Part>,
     pub reply: Gathered,
+    pub stage: Stage,
 }
 
 impl Command {
     #[inline]
-    pub(super) fn single(first: Part) -> Self {
-        Command { first: boxed(first), others: Vec::new(), reply: Gathered::Single }
+    pub(super) fn single(first: Part, stage: Stage) -> Self {
+        Command { first: boxed(first), others: Vec::new(), reply: Gathered::Single, stage }
     }
 
     /// A command with any number of keys, which don't depend on each other.
-    fn of_many(reply: Gathered, actions: Vec<(Bytes, Action)>) -> Result<Self, String> {
+    fn of_many(reply: Gathered, stage: Stage, actions: Vec<(Bytes, Action)>) -> Result<Self, Error> {
         let mut parts = actions.into_iter().map(|(key, action)| Part { key, action, text: Bytes::new() });
-        Ok(Command { first: Box::new(parts.next().ok_or(SYNTAX)?), others: parts.collect(), reply })
+        Ok(Command { first: Box::new(parts.next().ok_or(SYNTAX)?), others: parts.collect(), reply, stage })
     }
 
     /// `WATCH` of these keys, and what it will find for each.
-    pub fn watch(database: Database, keys: &[Bytes]) -> Result<(Command, Vec<(Bytes, Watched)>), String> {
+    pub fn watch(database: Database, keys: &[Bytes]) -> Result<(Command, Vec<(Bytes, Watched)>), Error> {
         let watched = keys.iter().map(|key| Ok((stored_key(database, key)?, Watched::default())));
-        let watched: Vec<_> = watched.collect::<Result<_, String>>()?;
+        let watched: Vec<_> = watched.collect::<Result<_, Error>>()?;
         let actions = watched.iter().cloned().map(|(key, it)| (key, Action::Watch(it)));
-        Ok((Command::of_many(Gathered::Ok, actions.collect())?, watched))
+        Ok((Command::of_many(Gathered::Ok, Stage::Read, actions.collect())?, watched))
     }
 
     pub fn parts(&self) -> impl Iterator<Item = &Part> + Clone {
@@ -108,10 +155,10 @@ impl Gathered {
         let (count, mut all, mut sum) = (replies.len(), Vec::new(), 0);
         let (mut failed, mut first_error, mut may_have_changed, mut differ) = (0, None, false, false);
         for (reply, writes) in replies {
-            may_have_changed |= writes && !matches!(&reply, Reply::Error(why) if !why.starts_with("UNKNOWN"));
+            may_have_changed |= writes && !matches!(&reply, Reply::Error(why) if why.code() != Code::Unknown);
             match reply {
                 Reply::Error(why) => {
-                    differ |= first_error.as_ref().is_some_and(|first| *first != why);
+                    differ |= first_error.as_ref().is_some_and(|first: &Error| *first != why);
                     (failed, first_error) = (failed + 1, first_error.or(Some(why)));
                 }
                 Reply::Integer(number) => sum = number.saturating_add(sum),
@@ -124,13 +171,18 @@ impl Gathered {
             (None, Gathered::Sum) => Reply::Integer(sum),
             (None, Gathered::Ok) => Reply::OK,
             (Some(why), _) if failed == count && !differ => Reply::Error(why),
-            (Some(why), _) if may_have_changed => Reply::Error(format!(
-                "UNKNOWN {failed} of {count} keys failed, and others may have changed. For the first one: {why}"
-            )),
-            // The first word stays, because clients look for it.
+            (Some(why), _) if may_have_changed => {
+                let message = format!(
+                    "{failed} of {count} keys failed, and others may have changed. For the first one: {why}"
+                );
+                Reply::Error(why.reworded(Code::Unknown, message))
+            }
+            // The code stays, because clients look for it.
             (Some(why), _) => {
-                let (word, why) = why.split_once(' ').unwrap_or(("ERR", &why));
-                Reply::Error(format!("{word} {failed} of {count} keys failed, the first because: {why}"))
+                let code = if why.code() == Code::Other { Code::Err } else { why.code() };
+                let message =
+                    format!("{failed} of {count} keys failed, the first because: {}", why.message());
+                Reply::Error(why.reworded(code, message))
             }
         }
     }
@@ -138,38 +190,65 @@ impl Gathered {
 
 /// The key under which the ring stores a key of a command.
 #[inline]
-pub(super) fn stored_key(database: Database, key: &Bytes) -> Result<Bytes, String> {
+pub(super) fn stored_key(database: Database, key: &Bytes) -> Result<Bytes, Error> {
     let stored = database.stored(key.clone());
     let most = MAX_KEY_BYTES - (stored.len() - key.len());
     if database == Database::default() && is_reserved(key) {
-        return Err(format!("ERR keys that begin with {RESERVED_KEY} are reserved: choose another one"));
+        return Err(Error::new(
+            Code::Err,
+            format!("keys that begin with {RESERVED_KEY} are reserved: choose another one"),
+        ));
     }
     if !(1..=most).contains(&key.len()) {
         let length = key.len();
-        return Err(format!("ERR a key of database {database} has 1 to {most} bytes, this one has {length}"));
+        return Err(Error::new(
+            Code::Err,
+            format!("a key of database {database} has 1 to {most} bytes, this one has {length}"),
+        )
+        .because(Unsupported::KeyLength));
     }
     Ok(stored)
 }
 
-pub fn wrong_number(name: &str) -> String {
-    format!("ERR wrong number of arguments for '{name}' command")
+/// Whether this is the name of a command, in any case. One that is left out on purpose counts, so that it gets its
+/// error.
+pub fn is_name(name: &[u8]) -> bool {
+    Spec::named(name).is_some() || left_out(&shown(name)).is_some()
+}
+
+/// The beginning of an unknown name, in lower case.
+pub(crate) fn shown(name: &[u8]) -> String {
+    String::from_utf8_lossy(&name[..name.len().min(MAX_SHOWN_BYTES)]).to_ascii_lowercase()
+}
+
+pub fn unknown_command(name: &[u8]) -> Error {
+    let name = shown(name);
+    let why = left_out(&name)
+        .unwrap_or_else(|| "thrifty's manual lists those that it has, on the page for Redis".into());
+    Error::new(Code::Err, format!("unknown command '{name}': {why}"))
+}
+
+pub(crate) fn wrong_number(name: &str) -> Error {
+    Error::new(Code::Err, format!("wrong number of arguments for '{name}' command"))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::strings::set;
     use super::*;
     use crate::action::{Expiry, If, IfExpiry, Says};
-    use crate::number::NOT_AN_INTEGER;
     use thrifty_core::record::ttl::Ttl;
 
-    fn read(text: &str) -> Result<Command, String> {
+    fn read(text: &str) -> Result<Command, Error> {
         let mut words = text.split(' ').map(|word| Bytes::from(word.to_owned()));
-        Known::named(&words.next().unwrap()).expect(text).command(
+        Spec::named(&words.next().unwrap()).expect(text).command(
             Database::default(),
             &words.collect::<Vec<_>>(),
             Bytes::new(),
         )
+    }
+
+    fn set(value: Bytes, expiry: Expiry, only: Option<If>, says: Says) -> Action {
+        Action::Set { value, expiry, only, says }
     }
 
     fn action(text: &str) -> Action {
@@ -200,8 +279,8 @@ mod tests {
             ("get", "ERR wrong number of arguments for 'get' command"),
             ("GET a b", "ERR wrong number of arguments for 'get' command"),
             ("MSET a 1 b", "ERR wrong number of arguments for 'mset' command"),
-            ("INCRBY a x", NOT_AN_INTEGER),
-            ("INCRBY a +1", NOT_AN_INTEGER),
+            ("INCRBY a x", "ERR value is not an integer or out of range"),
+            ("INCRBY a +1", "ERR value is not an integer or out of range"),
             ("DECRBY a -9223372036854775808", "ERR decrement would overflow"),
             ("SET a b EX 0", "ERR invalid expire time in 'set' command"),
             (
@@ -209,12 +288,12 @@ mod tests {
                 "ERR invalid expire time in 'setex' command: it is at most 100 years",
             ),
             ("PEXPIREAT a 9223372036854775807 XY", "ERR Unsupported option XY"),
-            ("SET a b NX XX", SYNTAX),
-            ("SET a b EX", SYNTAX),
-            ("SET a b EX 1 PX 1", SYNTAX),
+            ("SET a b NX XX", "ERR syntax error"),
+            ("SET a b EX", "ERR syntax error"),
+            ("SET a b EX 1 PX 1", "ERR syntax error"),
             ("SETRANGE a -1 b", "ERR offset is out of range"),
         ] {
-            assert_eq!(read(text), Err(error.into()), "{text}");
+            assert_eq!(read(text), Err(Error::parse(error)), "{text}");
         }
     }
 
@@ -233,21 +312,12 @@ mod tests {
     #[test]
     fn a_command_that_has_changed_some_of_its_keys_does_not_say_that_nothing_was_done() {
         let gather = |writes| {
-            let replies = [(Reply::OK, writes), (Reply::Error("TRYAGAIN nothing was done".into()), writes)];
+            let replies =
+                [(Reply::OK, writes), (Reply::Error(Error::parse("TRYAGAIN nothing was done")), writes)];
             format!("{:?}", Gathered::Ok.gather(replies.into_iter()))
         };
         assert!(
             gather(true).contains("UNKNOWN 1 of 2 keys failed") && gather(false).contains("TRYAGAIN 1 of 2")
         );
-    }
-
-    #[test]
-    fn the_table_is_sorted_and_each_name_is_there_once() {
-        assert!(COMMANDS.is_sorted_by(|a, b| a.name < b.name));
-        for name in COMMANDS.iter().map(|known| known.name) {
-            assert!(name.len() <= size_of::<u128>());
-            assert_eq!(Known::named(name.to_uppercase().as_bytes()).map(|known| known.name), Some(name));
-            assert!(Known::named(format!("{name}\0").as_bytes()).is_none());
-        }
     }
 }

@@ -39,6 +39,7 @@ mod waves;
 pub use credits::{Credits, Loan};
 pub use limits::REQUESTS_AT_ONCE;
 pub use results::{Outcome, Replies};
+pub use stages::Stage;
 
 use super::action::{Action, Watched};
 use super::commands::{Command, Part};
@@ -46,6 +47,8 @@ use super::number::Random;
 use super::pubsub::Message;
 use super::pubsub::channels::Channels;
 use super::reply::{Reply, Version};
+use super::script::READ_ONLY;
+use crate::error::Error;
 use bytes::Bytes;
 use credits::OWN_CREDITS;
 use group::{Exec, State};
@@ -67,7 +70,7 @@ use waiting::{MAX_WAITING, OUTDATED, Waiting};
 /// A command or a `MULTI` with more keys is *large*: it is too much work for a thread that serves other connections.
 pub const MANY_KEYS: usize = 2048;
 
-/// What a pipeline needs from its node. An error is a text for the client.
+/// What a pipeline needs from its node.
 pub trait Node {
     /// A command that concerns all keys.
     type Listing;
@@ -77,7 +80,7 @@ pub trait Node {
     fn now(&self) -> Moment;
 
     /// Lets the pipeline use so much memory in all.
-    fn reserve(&self, bytes: usize) -> Result<(), String>;
+    fn reserve(&self, bytes: usize) -> Result<(), Error>;
 
     /// Changes the connection's [`Loan`]. See [`Credits::resize`].
     fn borrow_credits(&mut self, wanted: usize) -> usize;
@@ -85,11 +88,8 @@ pub trait Node {
     /// Whether half of the connection's memory is free. The reply to a listing may need that.
     fn has_room_for_listing(&self) -> bool;
 
-    /// Whether commands for several keys are atomic. Otherwise each key changes by itself.
-    fn has_transactions(&self) -> bool;
-
     /// Fails if the user may not write this key.
-    fn check_write(&self, key: &[u8]) -> Result<(), String>;
+    fn check_write(&self, key: &[u8]) -> Result<(), Error>;
 
     /// The channels on which the user may publish.
     fn channels(&self) -> Channels;
@@ -141,7 +141,6 @@ pub enum Task<L> {
 }
 
 /// A program that needs no lock, because it has no keys or must not write.
-#[derive(Default)]
 pub struct LocalProgram {
     pub name: &'static str,
     pub text: Bytes,
@@ -149,7 +148,7 @@ pub struct LocalProgram {
     /// The record of the key if it has a value, and when that was read.
     pub found: Option<(Record, Time)>,
     /// The error for its commands if they change the key.
-    pub denied: String,
+    pub denied: Error,
 }
 
 /// Work that runs alone: after all earlier requests have ended, and before any later one begins.
@@ -259,7 +258,7 @@ impl<N: Node> Pipeline<N> {
     }
 
     /// Reserves memory for `more` bytes.
-    pub fn reserve(&self, more: usize) -> Result<(), String> {
+    pub fn reserve(&self, more: usize) -> Result<(), Error> {
         self.node.reserve(self.bytes() + more)
     }
 
@@ -318,7 +317,7 @@ impl<N: Node> Pipeline<N> {
             Task::Command(it)
                 if matches!(it.first.action, Action::Run(_) | Action::Across(_)) || !it.others.is_empty() =>
             {
-                self.sharing(it.parts(), Sharing::IfTheyFit)
+                Self::sharing(it.parts(), Sharing::IfTheyFit)
             }
             _ => return self.push(task, name, bytes, version),
         };
@@ -341,7 +340,7 @@ impl<N: Node> Pipeline<N> {
         let first_group = self.grouping.groups.end();
         if watched.is_empty() {
             self.replies.fill(header, Reply::ListOf(tasks.len()));
-            self.grouping.begin(self.sharing(commands.flat_map(Command::parts), Sharing::ByKey));
+            self.grouping.begin(Self::sharing(commands.flat_map(Command::parts), Sharing::ByKey));
         } else {
             let item_slots = (tasks.len() + commands.map(|it| it.others.len()).sum::<usize>()) as u64;
             self.grouping.begin_watched(Exec { watched, header, items: tasks.len(), item_slots });
@@ -370,13 +369,13 @@ impl<N: Node> Pipeline<N> {
     }
 
     /// How the parts of one change share requests. Those for one key need no transaction.
-    fn sharing<'a>(&self, mut parts: impl Iterator<Item = &'a Part> + Clone, otherwise: Sharing) -> Sharing {
+    fn sharing<'a>(mut parts: impl Iterator<Item = &'a Part> + Clone, otherwise: Sharing) -> Sharing {
         let first = parts.clone().next().map(|part| &part.key);
         let needs_one = parts.clone().any(Part::needs_transaction);
-        match needs_one || (parts.any(|part| Some(&part.key) != first) && self.node.has_transactions()) {
-            true => Sharing::Transaction(None),
-            false => otherwise,
+        if needs_one || parts.any(|part| Some(&part.key) != first) {
+            return Sharing::Transaction(None);
         }
+        otherwise
     }
 
     /// The slots from this one on are one change.
@@ -401,7 +400,7 @@ impl<N: Node> Pipeline<N> {
                 let barrier = self.barrier_for(listing, bytes, version);
                 self.push_barrier(barrier);
             }
-            Task::Command(Command { first, others: rest, reply: gathered }) => {
+            Task::Command(Command { first, others: rest, reply: gathered, .. }) => {
                 let (others, bytes) = (rest.len() as u32, bytes / (1 + rest.len()));
                 let mut push = |part: Box<Part>| {
                     let writes = !part.action.only_reads();
@@ -537,7 +536,7 @@ impl<N: Node> Pipeline<N> {
         group.reserved = reserved;
         group.began = self.node.now();
         if number < self.outdated {
-            self.answer(number, &mut Replies::Same(Reply::Error(OUTDATED.into())));
+            self.answer(number, &mut Replies::Same(Reply::Error(OUTDATED)));
             return true;
         }
         if group.sum.blocks {
@@ -553,13 +552,15 @@ impl<N: Node> Pipeline<N> {
         }
     }
 
-    fn try_request(&mut self, number: u64) -> Result<(), String> {
+    fn try_request(&mut self, number: u64) -> Result<(), Error> {
         let group = &mut self.grouping.groups[number];
         if !group.has_keys() {
             let program = LocalProgram {
                 name: group.name,
                 text: group.program(self.id, &self.node)?,
-                ..LocalProgram::default()
+                key: Bytes::new(),
+                found: None,
+                denied: READ_ONLY,
             };
             group.state = State::Running;
             self.node.run(number, program);
