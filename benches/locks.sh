@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Measures how fast callers take turns at one lock, with three nodes on disk, and the same for etcd if it is installed.
-# Prints a table for docs/reference/performance.md.
+# Prints a table for benches/README.md.
 #
 #   bash benches/locks.sh [SECONDS]
 set -euo pipefail

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Compares thrifty with etcd, with Redis, with a server that does nothing and with an earlier build, side by side on
-# this machine. Prints the figures for docs/reference/performance.md, and says which rows it has left out for lack
-# of a program.
+# this machine. Prints the figures for docs/reference/performance.md and benches/README.md, and says which rows it
+# has left out for lack of a program.
 #
 #   [PROGRAMS=FOLDER] [AGE=SECONDS] [EARLIER=STORESERVER] [TUNED=STORESERVER] \
 #     bash benches/peers.sh [SECONDS] [ROUNDS] [ROW...]
@@ -9,8 +9,8 @@
 # Without names of rows, it measures all. For PROGRAMS, see servers.sh. Servers run only from the first row that needs
 # them to the last, because dozens of idle ones would take a part of the processor.
 #
-# The page's section on prefixes has the rows prefix-*, *-in-gets-huge and bitmaps. Its times of one request at a time
-# are the rows alone-*, which need a second build, such as EARLIER=target/release/storeserver.
+# The README's section on prefixes has the rows prefix-*, *-in-gets-huge and bitmaps. Its times of one request at a
+# time are the rows alone-*, which need a second build, such as EARLIER=target/release/storeserver.
 #
 # The rings that are compared with Redis and etcd first serve for AGE seconds, 120 by default, and are then scrubbed.
 #

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Measures transactions on three nodes on disk: beside etcd, beside a conditional write, and beside a plain pipeline of
-# Redis commands. Prints the figures for docs/reference/performance.md.
+# Redis commands. Prints the figures for docs/reference/performance.md and benches/README.md.
 #
 #   [PROGRAMS=FOLDER] [KEYS=100000] bash benches/transactions.sh [SECONDS] [ROUNDS]
 #

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Measures how soon watches report writes, with three nodes on disk, and the same for etcd if it is installed. Prints a
-# table for docs/reference/performance.md.
+# table for benches/README.md.
 #
 #   bash benches/watch.sh [SECONDS]
 set -euo pipefail

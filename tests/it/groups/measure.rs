@@ -1,5 +1,5 @@
 //! The benchmark of groups, `just groups`: three nodes on disk. It prints a table for
-//! docs/reference/performance.md.
+//! benches/README.md.
 
 use super::{client, table_with};
 use crate::rig::{Node, Rig, Signal, addresses, files, setting};
