@@ -127,7 +127,7 @@ pub(crate) struct Unlock {
     key: Key,
 
     /// Also break a lock without the content type of locks, as clients up to version 0.7.0 take it. This overwrites
-    /// any value that expires and begins with 32 hex digits
+    /// any value that expires and is 32 hex digits, alone or followed by a space and a text
     #[arg(long)]
     force: bool,
 }
