@@ -36,8 +36,8 @@ METRICS_INTRODUCTION = """# Metrics
 Each node serves these at `/metrics`. A metric is absent while it has no value, such as the time of a backup before the
 first one. [Monitoring](../operate/monitoring.md#metrics) has the setup and the alerts."""
 
-# A command that shares more options than this with an earlier one links to their descriptions.
-MOST_REPEATED = 4
+# A description of more characters than this stands once, and later commands with that option link to it.
+MAX_REPEATED_LENGTH = 40
 # `--help` shows the values of variables, and these would also change the ring.
 ENVIRONMENT = {"PATH": os.defpath}
 # Each step takes about a second. This is for a machine under load.
@@ -81,6 +81,12 @@ class Option:
     syntax: str
     description: str
 
+    def is_named(self) -> bool:
+        return self.syntax.startswith("-")
+
+    def stands_once(self) -> bool:
+        return self.is_named() and len(self.description) > MAX_REPEATED_LENGTH
+
     def row(self) -> list[str]:
         meaning = escaped(DEFAULT.sub("", VARIABLE.sub("", self.description))).replace("\n", "<br>")
         names = "<br>".join(f"`{name}`" for name in [self.syntax, *VARIABLE.findall(self.description)])
@@ -99,22 +105,40 @@ def options_page(thrifty: Path) -> Iterator[str]:
     programs = PROGRAM.findall(run(thrifty, "--help"))
     yield OPTIONS_INTRODUCTION
     yield "\n".join(f"- {link(program)}" for program in programs)
-    described_at: dict[Option, str] = {}
-    for command in (command for program in programs for command in commands(thrifty, program, [], [])):
-        yield f"{'###' if ' ' in command.name else '##'} {command.name}"
-        yield wrapped(command.about)
-        yield f"```text\n{command.usage}\n```"
-        by_place: dict[str, list[Option]] = {}
-        for option in command.options:
-            place = described_at.setdefault(option, command.name) if option.syntax[0] == "-" else command.name
-            by_place.setdefault(place, []).append(option)
-        linked = {place: it for place, it in by_place.items() if place != command.name and len(it) > MOST_REPEATED}
-        described = (option for option in command.options if not any(option in it for it in linked.values()))
-        for heading, section in groupby(described, lambda option: option.heading):
-            yield table([heading, "default", "meaning"], (option.row() for option in section))
-        for place, shared in linked.items():
+    earlier: list[Command] = []
+    for program in programs:
+        for command in commands(thrifty, program, [], []):
+            yield f"{'###' if ' ' in command.name else '##'} {command.name}"
+            yield wrapped(command.about)
+            if command.usage != f"{command.name} [OPTIONS]":
+                yield f"```text\n{command.usage}\n```"
+            yield from described_options(command, earlier)
+            earlier.append(command)
+
+
+def described_options(command: Command, earlier: list[Command]) -> Iterator[str]:
+    """Tables of the options that are new, and links to the earlier commands that have the others."""
+    remaining = command.options
+    links: list[str] = []
+    for other in earlier:
+        if len(other.options) > 1 and all(option.is_named() and option in remaining for option in other.options):
+            links.append(f"It has all options of {link(other.name)}.")
+            remaining = [option for option in remaining if option not in other.options]
+            break
+    for other in earlier:
+        shared = [option for option in remaining if option.stands_once() and option in other.options]
+        if shared:
             names = ", ".join(f"`{option.syntax.partition(' <')[0]}`" for option in shared)
-            yield wrapped(f"As for {link(place)}: {names}.")
+            links.append(f"As for {link(other.name)}: {names}.")
+            remaining = [option for option in remaining if option not in shared]
+    for heading, section in groupby(remaining, lambda option: option.heading):
+        rows = [option.row() for option in section]
+        if any(default for _, default, _ in rows):
+            yield table([heading, "default", "meaning"], rows)
+        else:
+            yield table([heading, "meaning"], ([names, meaning] for names, _, meaning in rows))
+    if links:
+        yield wrapped(" ".join(links))
 
 
 def commands(thrifty: Path, name: str, aliases: list[str], inherited: list[Option]) -> Iterator[Command]:
