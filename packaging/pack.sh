@@ -56,8 +56,8 @@ documents() {
   for program in "${programs[@]}"; do "$native" "$program" --generate "$stage/share"; done
   gzip -9n "$stage"/share/man/*/*
   mkdir -p "$stage/share/doc/thrifty"
-  git ls-files -z ':(glob)*.md' 'LICENSE-*' 'clients/*/README.md' crates/README.md deploy docs examples proto/thrifty testdata \
-    ':!*.gitignore' | xargs -0 cp --parents --target-directory "$stage/share/doc/thrifty"
+  git ls-files -z ':(glob)*.md' 'LICENSE-*' 'clients/*/README.md' {benches,crates}/README.md deploy docs examples \
+    proto/thrifty testdata ':!*.gitignore' | xargs -0 cp --parents --target-directory "$stage/share/doc/thrifty"
   python3 packaging/components.py "$out/thrifty-$version.cdx.json" "$licences" "$rust_version"
 }
 
