@@ -9,7 +9,7 @@ use crate::core::record::Version;
 use crate::core::ring::token::Epoch;
 use crate::wire::convert::Malformed;
 use crate::wire::status;
-use crate::wire::texts::{IS_STRUCTURE, OVERLOADED, SUM_OUT_OF_RANGE};
+use crate::wire::texts::OVERLOADED;
 use axum::http::StatusCode;
 use bytes::Bytes;
 use tonic::Code;
@@ -73,10 +73,10 @@ pub enum StoreError {
     #[error("{0}")]
     Impossible(String),
     /// An increment has found a structure of Redis. Nothing was done.
-    #[error("{IS_STRUCTURE}")]
+    #[error("the value is a hash, a set or a sorted set, so it can't be incremented; nothing was done")]
     IsStructure,
     /// The sum of an increment would overflow. Nothing was done.
-    #[error("{SUM_OUT_OF_RANGE}")]
+    #[error("the sum would be above 2^63-1 or below -2^63; nothing was done")]
     SumOutOfRange,
     /// It is possible later, perhaps at once. Nothing was done.
     #[error("{0}")]

@@ -183,7 +183,7 @@ impl From<StoreError> for Failure {
 
 impl From<Failure> for StoreError {
     fn from(failure: Failure) -> Self {
-        match texts::reason(&failure) {
+        match failure.reason() {
             Reason::Overloaded => return StoreError::Overloaded,
             Reason::NoMemory => return StoreError::NoMemory,
             Reason::IsStructure => return StoreError::IsStructure,

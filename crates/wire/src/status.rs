@@ -14,14 +14,13 @@
 use super::convert;
 use super::pipe::Unanswered;
 use super::store::{Failure, Reason};
-use super::texts::{self, LOST_VALUE, MAYBE};
+use super::texts::{LOST_VALUE, MAYBE};
 use std::collections::HashMap;
 use std::error::Error;
 use std::io;
 use std::time::Duration;
 use thrifty_core::record::Version;
 use thrifty_core::ring::layout::Layout;
-use thrifty_core::ring::protocol::CONDITIONAL_WRITES;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
@@ -86,16 +85,6 @@ fn window_refused(message: String) -> Status {
 pub fn unknown(code: Code, message: impl Into<String>) -> Status {
     let details = ErrorDetails::with_error_info(OUTCOME_UNKNOWN, "thrifty", HashMap::new());
     Status::with_error_details(code, message, details)
-}
-
-/// The text for members whose program doesn't know conditional writes. It would ignore the condition.
-pub fn too_old(layout: &Layout) -> String {
-    let old = layout.members.iter().filter(|member| member.protocols.newest < CONDITIONAL_WRITES);
-    let old: Vec<String> = old.map(|member| member.address.to_string()).collect();
-    format!(
-        "conditional writes need a newer version of thrifty on all nodes: upgrade {}; nothing was done",
-        old.join(", ")
-    )
 }
 
 /// The condition of a write did not hold, so nothing was done. `current` is the version of the key's value; `None` if
@@ -170,9 +159,7 @@ pub fn of_failure(failure: Failure) -> Status {
         _ if failure.outcome_unknown => unknown(code, failure.message),
         Code::Unavailable if failure.reason() == Reason::WindowRefused => window_refused(failure.message),
         Code::Unavailable => unavailable(failure.message),
-        Code::ResourceExhausted if texts::reason(&failure) == Reason::Overloaded => {
-            overloaded(failure.message)
-        }
+        Code::ResourceExhausted if failure.reason() == Reason::Overloaded => overloaded(failure.message),
         Code::ResourceExhausted => exhausted(failure.message),
         _ => Status::new(code, failure.message),
     }
@@ -228,8 +215,8 @@ pub fn never_sent(status: &Status) -> bool {
     })
 }
 
-/// Whether the request was not sent, because the node is too old for it.
-pub fn not_understood(status: &Status) -> bool {
+/// Whether the request was not sent, because the node is too old.
+pub fn is_too_old(status: &Status) -> bool {
     caused_by(status, |error| error.downcast_ref() == Some(&Unanswered::TooOld))
 }
 

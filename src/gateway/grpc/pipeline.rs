@@ -20,7 +20,6 @@ use crate::wire::pipe::NO_MORE;
 use crate::wire::store::pipelined_request::Request as Pipelined;
 use crate::wire::store::pipelined_response::Response;
 use crate::wire::store::{Failure, PipelineRequest, PipelineResponse, PipelinedRequest, PipelinedResponse};
-use crate::wire::texts::EMPTY;
 use crate::wire::{PIPELINED_BYTES, REQUEST_BYTES, convert};
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -226,7 +225,7 @@ async fn checked(request: Option<Pipelined>) -> Result<Request, StoreError> {
         Some(Pipelined::Increment(increment)) => increment.into_request(),
         Some(Pipelined::Touch(touch)) => touch.into_request(),
         Some(Pipelined::Transact(it)) => offload::run(super::work_of(&it), || it.into_request()).await,
-        None => Err(StoreError::Invalid(format!("{EMPTY}; nothing was done"))),
+        None => Err(StoreError::Invalid("the request is empty; nothing was done".into())),
     }?;
     // The key and the value are parts of the buffer in which a whole message arrived. Without a copy, a small request
     // that waits would keep up to 4 MiB in memory.

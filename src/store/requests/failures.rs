@@ -16,10 +16,6 @@ use crate::wire::texts::{LOST_VALUE, NOT_A_NUMBER};
 use crate::wire::{status, store as pb};
 use bytes::Bytes;
 
-/// Why a ring has no transactions, and what to do.
-pub(crate) const NO_TRANSACTIONS: &str = "this needs transactions, which are off until the ring's upgrade is \
-    finished: upgrade all nodes, and run `storectl finish-upgrade`; nothing was done";
-
 fn too_large(excess: Excess) -> StoreError {
     let limit = match excess {
         Excess::Keys => format!("a transaction has at most {MAX_KEYS} keys"),

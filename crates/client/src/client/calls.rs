@@ -580,7 +580,7 @@ impl Client {
                 }
                 Ok(answer)
             }
-            Err(status) if status::not_understood(&status) => {
+            Err(status) if status::is_too_old(&status) => {
                 self.ring.failed(node, &status);
                 let status = status::unavailable(too_old::message(&node.address));
                 Err(Failure { status, next: Next::Newer, silent: false, is_unsent: true })
