@@ -400,7 +400,7 @@ const LOCATION_HELP: [(&str, &str); 9] = [
         "remove_after",
         "How long a member may be down before the others remove it and take over its segments: at least 5s, since a \
          busy node may not answer for that long. Give all nodes the same value, since any of them may make the \
-         decision [default: 5s, or 5m if a member runs version 0.2.0 or older, or is a program with data of its own]",
+         decision [default: 5s, or 5m if a member is a program with data of its own]",
     ),
     (
         "pull_timeout",

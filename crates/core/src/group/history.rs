@@ -1,6 +1,6 @@
 //! What a group remembers of its past: work that has failed, drained workers without a lease, and its last removal.
 //!
-//! It has a key of its own, because nodes of version 0.3.0 refuse a table with further fields. They leave it as it is.
+//! It has a key of its own, because the stored format of the table has no space for further fields.
 //! Nothing in it protects a claim, so a history that is out of date only costs time.
 //!
 //! **Failed work.** After its first failure, a shard stays with its worker. From the second one on it is *failing*, and

@@ -377,7 +377,7 @@ pub fn report_to(report: Report) -> pb::Report {
     }
 }
 
-/// How a node uses TLS; `None` from an older version.
+/// How a node uses TLS; `None` if it has not said.
 pub fn tls_mode(mode: pb::TlsMode) -> Option<TlsMode> {
     match mode {
         pb::TlsMode::Unspecified => None,

@@ -190,7 +190,7 @@ pub struct FinishUpgradeRequest {}
 /// See LocationService.FinishUpgrade.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FinishUpgradeResponse {
-    /// False if there was nothing to do: the ring had transactions already, or it is of the kind KIND_LOCATION.
+    /// False if there was nothing to wait for: the ring had transactions already, or it is of the kind KIND_LOCATION.
     #[prost(bool, tag = "1")]
     pub changed: bool,
 }
@@ -259,7 +259,7 @@ pub struct LocateResponse {
     #[prost(uint64, tag = "4")]
     pub epoch: u64,
     /// What each owner announces, in the order of `owners`. An entry is empty if that owner announces nothing, or has not
-    /// answered the called node yet. Nodes of version 0.2.0 and older send no entries.
+    /// answered the called node yet.
     #[prost(message, repeated, tag = "5")]
     pub announcements: ::prost::alloc::vec::Vec<Announcement>,
 }
@@ -374,7 +374,7 @@ pub struct NodeStatus {
     /// What it announces; absent if that is not known.
     #[prost(message, optional, tag = "22")]
     pub announcement: ::core::option::Option<Announcement>,
-    /// The state of its copies; absent if it did not answer, or runs version 0.3.0 or older.
+    /// The state of its copies; absent if it did not answer.
     #[prost(message, optional, tag = "23")]
     pub vitals: ::core::option::Option<Vitals>,
     /// How far its handoff is; absent unless it is leaving.
@@ -383,8 +383,7 @@ pub struct NodeStatus {
     /// The name that its operator has given it; empty if none is known.
     #[prost(string, tag = "25")]
     pub name: ::prost::alloc::string::String,
-    /// Like `last_heard_ms`, but if the called node has never heard from it, the time for which it has tried. Absent if the
-    /// called node runs version 0.5.0 or older.
+    /// Like `last_heard_ms`, but if the called node has never heard from it, the time for which it has tried.
     #[prost(uint64, optional, tag = "26")]
     pub silent_ms: ::core::option::Option<u64>,
 }
@@ -406,7 +405,7 @@ pub struct Vitals {
     /// Grows while it copies, sends, checks or heals segments.
     #[prost(uint64, tag = "5")]
     pub steps: u64,
-    /// Its free space beyond the reserve, or 0 while it is full; absent if it has no limit, or runs version 0.4.0 or older.
+    /// Its free space beyond the reserve, or 0 while it is full; absent if it has no limit.
     #[prost(uint64, optional, tag = "6")]
     pub room_bytes: ::core::option::Option<u64>,
     /// An estimate of the space that one of its segments takes on average; absent if that is not known.
@@ -418,7 +417,7 @@ pub struct Vitals {
     /// The ids of the members that it can't reach, although they are not down. At most 256.
     #[prost(bytes = "bytes", repeated, tag = "9")]
     pub unreachable: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
-    /// What the probes of its links have found; absent if it sends none, as versions up to 0.5.0.
+    /// What the probes of its links have found; absent if it sends none.
     #[prost(message, optional, tag = "10")]
     pub links: ::core::option::Option<Links>,
 }
@@ -496,7 +495,7 @@ pub struct Health {
     /// Damage on its disk; absent if it keeps no keys on a disk.
     #[prost(message, optional, tag = "7")]
     pub disk: ::core::option::Option<Disk>,
-    /// The newest version of the protocol between nodes that the program speaks; 0 from version 0.2.0 and older. The layout
+    /// The newest version of the protocol between nodes that the program speaks. The layout
     /// lists only the versions that the ring uses.
     #[prost(uint32, tag = "8")]
     pub newest_protocol: u32,
@@ -726,10 +725,10 @@ pub struct ProbeResponse {
     /// With `member_id`: the last known value of that node's GossipRequest.written; 0 if unknown.
     #[prost(uint64, tag = "14")]
     pub known_written: u64,
-    /// The node's wall clock, in milliseconds since 1970; absent if the node runs an older version.
+    /// The node's wall clock, in milliseconds since 1970.
     #[prost(uint64, optional, tag = "15")]
     pub clock_ms: ::core::option::Option<u64>,
-    /// What the node announces; absent if it runs an older version.
+    /// What the node announces.
     #[prost(message, optional, tag = "16")]
     pub announcement: ::core::option::Option<Announcement>,
     /// See GossipRequest.time_bound_ms.
@@ -738,7 +737,7 @@ pub struct ProbeResponse {
     /// How the node uses TLS.
     #[prost(enumeration = "TlsMode", tag = "18")]
     pub tls_mode: i32,
-    /// The name that its operator has given the node; empty if it has none, or runs version 0.5.0 or older.
+    /// The name that its operator has given the node; empty if it has none.
     #[prost(string, tag = "19")]
     pub name: ::prost::alloc::string::String,
     /// With ProbeRequest.name: the ids of the other members that last had that name, 16 bytes each.
@@ -771,7 +770,7 @@ pub struct JoinRequest {
     #[prost(message, repeated, tag = "7")]
     pub former_data: ::prost::alloc::vec::Vec<FormerData>,
     /// The id of the member that the caller replaces: 16 bytes, or empty. The request has no effect until that member is
-    /// down or has proved alive. Versions up to 0.6.0 ignore this.
+    /// down or has proved alive.
     #[prost(bytes = "bytes", tag = "8")]
     pub predecessor: ::prost::bytes::Bytes,
 }
@@ -905,10 +904,10 @@ pub struct GossipRequest {
     #[prost(message, optional, tag = "13")]
     pub users: ::core::option::Option<Users>,
     /// With `clock_ms`: the ring's time is at least this, in milliseconds since 1970. Absent if the sender knows only its
-    /// own clock, or runs version 0.3.0 or older.
+    /// own clock.
     #[prost(uint64, optional, tag = "14")]
     pub time_bound_ms: ::core::option::Option<u64>,
-    /// The state of the sender's copies; absent if it runs version 0.3.0 or older.
+    /// The state of the sender's copies.
     #[prost(message, optional, tag = "15")]
     pub vitals: ::core::option::Option<Vitals>,
     /// With `join`: see JoinRequest.predecessor.
@@ -1246,7 +1245,7 @@ impl NodeState {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum TlsMode {
-    /// The node runs an older version, which either requires TLS or has none.
+    /// The node has not said.
     Unspecified = 0,
     /// It has no certificate.
     Off = 1,
@@ -1674,7 +1673,7 @@ pub mod location_service_client {
             self.inner.unary(req, path, codec).await
         }
         /// Changes the number of replicas. FAILED_PRECONDITION, with the reason in its message, unless the ring has enough
-        /// members, and all of them answer and know this call. Returns when the members have agreed on the number. The ring
+        /// members, and all of them answer. Returns when the members have agreed on the number. The ring
         /// then adds or deletes copies by itself, until each row of its table has so many owners. It can be repeated.
         pub async fn set_replicas(
             &mut self,
@@ -1702,9 +1701,8 @@ pub mod location_service_client {
                 );
             self.inner.unary(req, path, codec).await
         }
-        /// Turns transactions on in a ring that an earlier version has founded. Earlier versions can't run in the ring from
-        /// then on. FAILED_PRECONDITION, with the nodes in its message, unless all members answer and know transactions.
-        /// Returns when the members have agreed on it. It can be repeated.
+        /// Waits until the ring has transactions. A ring that version 0.2.0 or older has founded gets them by itself, as soon
+        /// as a majority of its members is up. It can be repeated.
         pub async fn finish_upgrade(
             &mut self,
             request: impl tonic::IntoRequest<super::FinishUpgradeRequest>,
@@ -1815,7 +1813,7 @@ pub mod location_service_server {
             tonic::Status,
         >;
         /// Changes the number of replicas. FAILED_PRECONDITION, with the reason in its message, unless the ring has enough
-        /// members, and all of them answer and know this call. Returns when the members have agreed on the number. The ring
+        /// members, and all of them answer. Returns when the members have agreed on the number. The ring
         /// then adds or deletes copies by itself, until each row of its table has so many owners. It can be repeated.
         async fn set_replicas(
             &self,
@@ -1824,9 +1822,8 @@ pub mod location_service_server {
             tonic::Response<super::SetReplicasResponse>,
             tonic::Status,
         >;
-        /// Turns transactions on in a ring that an earlier version has founded. Earlier versions can't run in the ring from
-        /// then on. FAILED_PRECONDITION, with the nodes in its message, unless all members answer and know transactions.
-        /// Returns when the members have agreed on it. It can be repeated.
+        /// Waits until the ring has transactions. A ring that version 0.2.0 or older has founded gets them by itself, as soon
+        /// as a majority of its members is up. It can be repeated.
         async fn finish_upgrade(
             &self,
             request: tonic::Request<super::FinishUpgradeRequest>,

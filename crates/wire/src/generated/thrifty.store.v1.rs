@@ -453,8 +453,8 @@ pub struct PipelinedRequest {
     /// from the arrival.
     #[prost(uint64, tag = "8")]
     pub deadline_us: u64,
-    /// Lets the client repeat a put, delete, increment or touch at QUORUM without fallback. Only if the node has sent the
-    /// header `thrifty-windows` when it accepted the stream: the others ignore it, and would carry out a repeat again.
+    /// Lets the client repeat a put, delete, increment or touch at QUORUM without fallback. Check that the node has sent
+    /// the header `thrifty-windows` when it accepted the stream: one that is too old would carry out a repeat again.
     #[prost(message, optional, tag = "10")]
     pub window: ::core::option::Option<Window>,
     /// The request, with its own options.

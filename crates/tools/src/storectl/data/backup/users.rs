@@ -104,7 +104,7 @@ async fn read(client: &Client) -> Result<Result<Users, String>, Failure> {
     };
     let status = client.status().await?;
     let reports = status.nodes.iter().filter_map(|node| node.health.as_ref());
-    // Versions up to 0.4.0 report neither their mode nor their users.
+    // A report without a mode doesn't count the users either.
     let counts =
         reports.filter(|health| health.tls_mode() != TlsMode::Unspecified).map(|health| health.users);
     Ok(if counts.max() == Some(0) { Ok(Users::default()) } else { Err(denied) })

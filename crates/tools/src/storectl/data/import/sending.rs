@@ -232,7 +232,7 @@ fn put(line: &Line, condition: Option<Condition>, now_ms: u64) -> Option<Item> {
     let ttl = match line.expires_at_ms {
         None => None,
         Some(at) => {
-            // Only nodes of version 0.1.0 use the time that is left. All others take the expiry, however far it is.
+            // A node demands the time that is left, but takes the expiry, however far it is.
             let left = at.saturating_sub(now_ms).min(Ttl::MOST.as_millis() as u64);
             Some(Ttl::from_ms(left).ok()?.ending_at(Some(at)))
         }
