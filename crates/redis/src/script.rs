@@ -120,7 +120,7 @@ pub fn may_read_time(text: &[u8]) -> bool {
     text.windows(NAME.len()).any(|word| word.eq_ignore_ascii_case(NAME))
 }
 
-/// Whether a script names a command that [may return keys](Spec::may_return_keys).
+/// Whether a script names a command whose [declaration](Spec) says that it may return keys.
 pub fn may_find_keys(source: &[u8]) -> bool {
     let source = String::from_utf8_lossy(source).to_ascii_lowercase();
     Spec::all().any(|spec| spec.may_return_keys && source.contains(spec.name))

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! The session, the pipeline, scripts, programs and `COMMAND` look a name up once, and then follow its declaration. No
-//! other code knows a command by its name. A test keeps the manual's list equal to the table.
+//! other code matches a command's name. A test keeps the manual's list equal to the table.
 //!
 //! | module | what it has |
 //! | --- | --- |
