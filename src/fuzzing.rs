@@ -542,7 +542,8 @@ fn in_no_ring() -> Vec<Router> {
     let address = Address::from(std::net::SocketAddr::from(([127, 0, 0, 1], 1)));
     let config = LocationConfig::default();
     let sources = crate::location::Sources::default();
-    let (location, _never_runs) = agent::start(address, config, state, false, Arc::new(store.clone()), sources);
+    let (location, _never_runs) =
+        agent::start(address, config, state, false, Arc::new(store.clone()), sources);
     store.attach(location.clone());
     let gate = Gate::new(Wanted {
         peers: Vec::new(),

@@ -330,7 +330,9 @@ impl Cluster {
                 if let Packet::Hints { ask_id, hints } = *packet {
                     return self.poll_ended(sender, ask_id, Some(hints));
                 }
-                if matches!(*packet, Packet::Answer { .. } | Packet::Done { .. }) {
+                if self.env.replies_have_time
+                    && matches!(*packet, Packet::Answer { .. } | Packet::Done { .. })
+                {
                     self.tell_bound(from, to);
                 }
                 let Some(seat) = self.seats.get_mut(to).filter(|seat| seat.alive) else { return };

@@ -254,6 +254,9 @@ pub(crate) struct Env {
     pub(crate) now: Micros,
     /// How long all machines were suspended. Their wall clocks show that time, and their steady clocks have missed it.
     pub(crate) suspended_ms: u64,
+    /// Whether replies have their sender's bound of the ring's time. Only the runs that pause machines need it,
+    /// and the seeds in `first_seed_of` were found without it.
+    pub(crate) replies_have_time: bool,
     /// The random numbers of the network, the disks and the nodes.
     pub(crate) rng: Rng,
     /// The random numbers that decide when which fault strikes. They are separate, so that the rest of a run stays the
@@ -333,6 +336,7 @@ impl Env {
             setup: None,
             now: 0,
             suspended_ms: 0,
+            replies_have_time: false,
             gossip: Gossip::new(plan.detect, plan.suspicion),
             checker: Checker::new(plan.keys.len(), plan.lasting),
             results: Results::default(),

@@ -134,6 +134,7 @@ impl Cluster {
     /// is at another node. Another client wants the key, during the put if it `races`. Fails if the value was
     /// acknowledged, and is gone early.
     fn put_after_a_pause(&mut self, dies: bool, races: bool, luck: &mut Rng) -> Result<(), String> {
+        self.env.replies_have_time = true;
         self.pass(2 * SECOND)?;
         let paused = luck.below(self.env.plan.nodes as u64) as Index;
         self.pause_machine(paused, 600_000);
@@ -218,7 +219,7 @@ impl Cluster {
         let mut holds_end_at = None;
         if trouble == Trouble::Pauses {
             // The members have to know each other's clocks.
-            next_fault = 3 * SECOND;
+            (self.env.replies_have_time, next_fault) = (true, 3 * SECOND);
         }
         if trouble == Trouble::Suspensions {
             self.pass(SECOND / 2)?;

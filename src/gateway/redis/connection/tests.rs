@@ -25,7 +25,8 @@ async fn store() -> Store {
     let store = Store::new(&state, Arc::new(MemoryEngine::new()), None, Default::default(), interpreter());
     let config = LocationConfig { kind: Kind::Store, ..LocationConfig::default() };
     let address = "127.0.0.1:1".parse().unwrap();
-    let (location, agent) = agent::start(address, config, state, false, Arc::new(store.clone()));
+    let sources = crate::location::Sources::default();
+    let (location, agent) = agent::start(address, config, state, false, Arc::new(store.clone()), sources);
     store.attach(location.clone());
     tokio::spawn(agent);
     tokio::spawn(store.clone().housekeeping());

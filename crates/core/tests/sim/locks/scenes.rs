@@ -34,6 +34,7 @@ fn ring(seed: u64, nodes: usize, replicas: u16) -> Result<Cluster, String> {
         repeats: Repeats { notes: 1000, breaks: 0, by_clients: 0, older: 0 },
         ..plan
     });
+    ring.env.replies_have_time = true;
     ring.pass(2 * SECOND)?;
     Ok(ring)
 }
