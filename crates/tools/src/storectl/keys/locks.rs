@@ -24,8 +24,7 @@ Examples:
   storectl locks --json | jq .waiters       JSON lines: key, holder, expires_at_ms, left_ms, waiters
 
 Locks have no index, so it scans PREFIX, and reads each value that expires. A lock has the content type
-application/vnd.thrifty.lock, so those of clients up to version 0.7.0 are not listed. Waiters of version 0.6.0 and
-before are not counted, and such nodes show `?`.")]
+application/vnd.thrifty.lock, so those of clients up to version 0.7.0 are not listed.")]
 pub(crate) struct Locks {
     /// List only locks whose keys begin with PREFIX
     #[arg(default_value = "", hide_default_value = true, allow_negative_numbers = true)]
