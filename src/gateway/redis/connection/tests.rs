@@ -18,7 +18,7 @@ use std::sync::Arc;
 use thrifty_redis::pipeline::{Loan, REQUESTS_AT_ONCE};
 use tokio::task::JoinSet;
 
-/// The only member of a ring without transactions. It runs programs.
+/// The only member of a ring. It runs programs.
 async fn store() -> Store {
     let mut state = NodeState::open(Arc::new(MemoryVault::new())).unwrap();
     (state.id, state.layout) = (NodeId(1), Some(Arc::new(ring_of(1, 1, 4))));
@@ -248,16 +248,19 @@ async fn a_transaction_after_a_refused_watch_is_not_carried_out() {
         assert!(all.ends_with(&format!("{end}+OK\r\n")), "{before:?}: {all}");
         assert_eq!(all.contains("QUEUED"), is_carried_out, "{before:?}: {all}");
     };
-    check(&["WATCH n", "GET n", "MULTI"], false).await;
-    check(&["WATCH other", "MULTI"], false).await;
-    check(&["WATCH n", "MULTI", "UNWATCH"], false).await;
-    check(&["WATCH n", "EXEC", "DISCARD", "MULTI"], false).await;
-    // The watch ends where it would in Redis, so a connection in a pool stays usable.
-    check(&["WATCH n", "UNWATCH", "MULTI"], true).await;
-    check(&["WATCH n", "RESET", "MULTI"], true).await;
-    check(&["WATCH n", "MULTI", "RESET", "MULTI"], true).await;
-    check(&["WATCH n", "MULTI", "DISCARD", "MULTI"], true).await;
-    check(&["WATCH n", "MULTI", "EXEC", "MULTI"], true).await;
+    // One has no key, and the other an empty one.
+    for refused in ["WATCH", "WATCH "] {
+        check(&[refused, "GET n", "MULTI"], false).await;
+        check(&[refused, "WATCH other", "MULTI"], false).await;
+        check(&[refused, "MULTI", "UNWATCH"], false).await;
+        check(&[refused, "EXEC", "DISCARD", "MULTI"], false).await;
+        // The watch ends where it would in Redis, so a connection in a pool stays usable.
+        check(&[refused, "UNWATCH", "MULTI"], true).await;
+        check(&[refused, "RESET", "MULTI"], true).await;
+        check(&[refused, "MULTI", "RESET", "MULTI"], true).await;
+        check(&[refused, "MULTI", "DISCARD", "MULTI"], true).await;
+        check(&[refused, "MULTI", "EXEC", "MULTI"], true).await;
+    }
     check(&["MULTI", "WATCH n", "EXEC", "MULTI"], true).await;
 }
 
