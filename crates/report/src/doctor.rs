@@ -485,6 +485,7 @@ mod tests {
         check("--salvage", &|status| {
             for node in &mut status.nodes[1..] {
                 node.health.as_mut().unwrap().disk = Some(Disk { lost_segments: 3, ..Disk::default() });
+                node.vitals = Some(Vitals { lost: vec![0b111].into(), ..Vitals::default() });
             }
         });
         check("2 damaged values without", &disk(Disk { damaged_values: 2, ..Disk::default() }));
