@@ -10,13 +10,13 @@ use crate::core::coordinator::{Declined, Operation, Request, Wait};
 use crate::core::request::change::{Change, Edit};
 use crate::wire::budget::Held;
 use crate::wire::convert;
+use crate::wire::status;
 use crate::wire::store::Reason;
 use crate::wire::store::forwarded_request::Request as Forwarded;
 use crate::wire::store::{
     DeleteRequest, Failure, GetRequest, IncrementRequest, Options, PutRequest, TouchRequest,
 };
 use crate::wire::trace::Trace;
-use crate::wire::{status, texts};
 use bytes::Bytes;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -219,6 +219,9 @@ impl From<Status> for StoreError {
         if status.code() == Code::Unavailable && !status::nothing_done(&status) {
             return StoreError::Aborted(status.message().to_owned());
         }
+        if status::is_overloaded(&status) {
+            return StoreError::Overloaded;
+        }
         let not_met = status::not_met(&status);
         Failure {
             code: status.code().into(),
@@ -278,11 +281,11 @@ mod tests {
     }
 
     #[test]
-    fn a_reason_crosses_a_link_with_any_text_and_its_text_alone_does_too() {
+    fn a_reason_crosses_a_link_with_any_text() {
         for error in [StoreError::Overloaded, StoreError::IsStructure, StoreError::SumOutOfRange] {
             let sent = Failure::from(error.clone());
-            assert_eq!(StoreError::from(Failure { message: "reworded".into(), ..sent.clone() }), error);
-            assert_eq!(StoreError::from(Failure { reason: 0, ..sent }), error);
+            assert_eq!(StoreError::from(Failure { message: "reworded".into(), ..sent }), error);
         }
+        assert_eq!(StoreError::from(Status::from(StoreError::Overloaded)), StoreError::Overloaded);
     }
 }

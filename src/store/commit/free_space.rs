@@ -15,7 +15,7 @@
 //! space exceeds the reserve by a tenth. Otherwise a nearly full disk would switch between accepting and refusing at
 //! each compaction.
 
-use crate::replica::Replica;
+use crate::core::replica::Replica;
 use crate::storage::StorageError;
 use crate::storage::engine::memory::MemoryEngine;
 use crate::store::commit::committer::AnyEngine;

@@ -4,6 +4,7 @@
 //! so all requests for that node count as unsent.
 
 use crate::core::ring::node::{NodeId, RingId};
+use crate::core::ring::protocol::OLDEST_RELEASE;
 use crate::store::error::StoreError;
 use crate::wire::convert::id_bytes;
 use crate::wire::pipe::TAKES_WINDOWS;
@@ -34,7 +35,9 @@ pub(in crate::store) fn check_hello(hello: &LinkHello) -> Result<(), StoreError>
     if hello.admits {
         return Ok(());
     }
-    Err(StoreError::Impossible("this ring needs thrifty 0.7.0 or newer: upgrade this node".into()))
+    Err(StoreError::Impossible(format!(
+        "this ring needs thrifty {OLDEST_RELEASE} or newer: upgrade this node"
+    )))
 }
 
 /// Adds the headers with which this node accepts a link.

@@ -34,6 +34,7 @@ use crate::core::request::judge::MOST_SENT;
 use crate::core::request::question::{Answer, Question, ScanPage, Stretch};
 use crate::core::ring::node::{Address, Liveness, NodeId, RingId};
 use crate::core::ring::probes::Prober;
+use crate::core::ring::protocol::OLDEST_RELEASE;
 use crate::core::ring::segment_set::SegmentSet;
 use crate::core::ring::token::{Epoch, Segment};
 use crate::location::tasks;
@@ -530,7 +531,7 @@ impl Links {
         let was_too_old = std::mem::replace(&mut peer.is_too_old, !greeting::is_supported(headers));
         if peer.is_too_old && !was_too_old {
             tracing::warn!(
-                "node {node:.8} at {} is older than thrifty 0.7.0, so this node sends it no requests: upgrade it",
+                "node {node:.8} at {} is older than thrifty {OLDEST_RELEASE}, so this node sends it no requests: upgrade it",
                 peer.address
             );
         }

@@ -214,9 +214,9 @@ fn size(record: &KeyedRecord) -> usize {
 mod tests {
     use super::*;
     use crate::core::record::{MAX_CONTENT_TYPE_BYTES, MAX_KEY_BYTES, MAX_VALUE_BYTES, Record, Version};
+    use crate::core::replica::SnapshotPage;
     use crate::core::ring::node::NodeId;
     use crate::core::testing::ring_of;
-    use crate::replica::SnapshotPage;
     use crate::storage::engine::hooked::FaultyEngine;
     use crate::store::tests::{member_of, member_with};
     use crate::wire::MAX_MESSAGE_BYTES;

@@ -2,8 +2,8 @@
 
 use super::Owner;
 use super::scans::busy;
+use crate::core::replica::Refusal;
 use crate::core::replica::snapshots::{SnapshotAnswer, SnapshotAsk, SnapshotId};
-use crate::replica::Refusal;
 use crate::storage::StorageError;
 use crate::store::error::StoreError;
 use std::sync::Arc;

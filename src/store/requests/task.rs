@@ -11,12 +11,12 @@ use crate::core::coordinator::{
     RequestKind, Ticket, Traced, Waiter,
 };
 use crate::core::record::database::is_internal;
+use crate::core::replica::Replica;
 use crate::core::request::machine::Outcome;
 use crate::core::request::sketch::Sampler;
 use crate::core::ring::layout::Layout;
 use crate::core::ring::node::Moment;
 use crate::core::ring::token::Epoch;
-use crate::replica::Replica;
 use crate::storage::memory_limit::shares;
 use crate::store::blocking;
 use crate::store::calls::{Caller, Event};

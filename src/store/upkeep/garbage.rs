@@ -1,9 +1,9 @@
 //! Serves a node that [collects garbage](crate::core::upkeep::collection), which may be this one.
 
 use super::Upkeep;
+use crate::core::replica::Replica;
 use crate::core::replica::collection::{DeadKeys, unless_written};
 use crate::core::ring::token::{Epoch, Segment};
-use crate::replica::Replica;
 use crate::store::error::StoreError;
 
 impl Upkeep {
@@ -49,6 +49,7 @@ mod tests {
     use crate::core::coordinator::{Operation, Request};
     use crate::core::record::clock::{Clock, at_ms};
     use crate::core::record::{Record, Version};
+    use crate::core::replica::SnapshotPage;
     use crate::core::replica::collection::Found;
     use crate::core::request::change::{Change, Edit};
     use crate::core::request::quorum::Consistency;
@@ -57,7 +58,6 @@ mod tests {
     use crate::core::upkeep::collection;
     use crate::location::access::Access;
     use crate::location::state::NodeState;
-    use crate::replica::SnapshotPage;
     use crate::store::tests::member_of;
     use bytes::Bytes;
     use std::sync::Arc;

@@ -6,7 +6,7 @@
 use crate::client::{self, Command, Reply};
 use crate::cluster::Cluster;
 use crate::coordinator::{Caller, Outcome};
-use crate::env::{Env, Event, Index, MS, SECOND};
+use crate::env::{Env, Event, MS, SECOND};
 use crate::faults::{Fault, Plan, Theme};
 use crate::node::Process;
 use check::rng::Rng;
