@@ -249,7 +249,6 @@ pub struct Found {
 
 /// The result of removing a member.
 #[derive(Clone, Debug)]
-#[doc(hidden)]
 pub struct Removed {
     /// The epoch at the time of the request.
     pub epoch: u64,
@@ -357,7 +356,6 @@ impl Client {
     }
 
     /// The layout that this client routes by.
-    #[doc(hidden)]
     pub fn layout(&self) -> Arc<Layout> {
         self.ring.layout()
     }
@@ -459,7 +457,6 @@ impl Client {
     }
 
     /// Stops a member. It keeps its data and stays a member.
-    #[doc(hidden)]
     pub async fn shutdown(&self, id: NodeId) -> Result<(), ClientError> {
         let mut client = self.member(id)?;
         client
@@ -469,7 +466,6 @@ impl Client {
     }
 
     /// Makes a member hand its keys over and leave the ring.
-    #[doc(hidden)]
     pub async fn leave(&self, id: NodeId) -> Result<(), ClientError> {
         let mut client = self.member(id)?;
         client
@@ -480,7 +476,6 @@ impl Client {
 
     /// Removes a member that is down, through any node that can be reached. With `force` the member is removed even if
     /// data is lost that can't be copied from other owners.
-    #[doc(hidden)]
     pub async fn remove(&self, id: NodeId, force: bool) -> Result<Removed, ClientError> {
         let request =
             || self.request(pb::RemoveRequest { id: convert::id_bytes(id.0), force }, self.config.timeout);
