@@ -61,7 +61,7 @@ fn publish_by_scripts(at: &str, to: &str) {
 
 /// A ring of a release before 0.7.0 gets no node of this version, until all its nodes are stopped for the upgrade.
 #[test]
-#[ignore = "it needs the build of an outdated version: `.ci/long upgrade`"]
+#[ignore = "it needs the build of an outdated version: `just upgrade`"]
 fn outdated_ring_is_refused_until_all_its_nodes_are_stopped() {
     let outdated = outdated_program();
     let rig = Rig::new();
@@ -116,7 +116,7 @@ fn outdated_ring_is_refused_until_all_its_nodes_are_stopped() {
 }
 
 #[test]
-#[ignore = "it needs the build of an outdated version: `.ci/long upgrade`"]
+#[ignore = "it needs the build of an outdated version: `just upgrade`"]
 fn outdated_node_cannot_join() {
     let rig = Rig::new();
     let nodes = rig.ring_of(1);
