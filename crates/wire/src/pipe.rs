@@ -76,6 +76,11 @@ pub const NO_MORE: u64 = u64::MAX;
 /// writes, so that no repeat takes effect twice.
 pub const TAKES_WINDOWS: &str = "thrifty-windows";
 
+/// Whether these headers come from a node, and not from the error page of a proxy before it.
+pub fn is_grpc(headers: &MetadataMap) -> bool {
+    headers.get("content-type").is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
+}
+
 /// The messages of a pipe.
 pub trait Protocol: Send + 'static {
     /// A question without its number, or a batch of questions. These get consecutive numbers.
@@ -401,7 +406,8 @@ impl<P: Protocol> State<P> {
     /// The other end has accepted the pipe. A node sends no header `server`.
     fn accepted(&mut self, headers: MetadataMap) {
         if !P::is_supported(&headers) {
-            return self.stop_sending(Unanswered::TooOld);
+            let why = if is_grpc(&headers) { Unanswered::TooOld } else { Unanswered::NeverSent };
+            return self.stop_sending(why);
         }
         let server = headers.get("server").and_then(|name| name.to_str().ok()).unwrap_or_default();
         self.proxied_bytes = (server.contains("nginx") || server.contains("openresty")).then_some(0);

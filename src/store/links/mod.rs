@@ -41,7 +41,7 @@ use crate::location::tasks;
 use crate::wire::MAX_MESSAGE_BYTES;
 use crate::wire::channel::{self, Channel};
 use crate::wire::convert::{self, Malformed, id_bytes};
-use crate::wire::pipe::{FRAME_BYTES, Frames, Outcomes, Pipe, PipePair, Protocol, Unanswered};
+use crate::wire::pipe::{FRAME_BYTES, Frames, Outcomes, Pipe, PipePair, Protocol, Unanswered, is_grpc};
 use crate::wire::progress::Received;
 use crate::wire::reset::Connections;
 use crate::wire::store::question::Ask;
@@ -528,7 +528,8 @@ impl Links {
     fn note_version(&self, node: NodeId, headers: &MetadataMap) {
         let mut peers = self.peers.lock();
         let Some(peer) = peers.get_mut(&node) else { return };
-        let was_too_old = std::mem::replace(&mut peer.is_too_old, !greeting::is_supported(headers));
+        let was_too_old = peer.is_too_old;
+        peer.is_too_old = is_grpc(headers) && !greeting::is_supported(headers);
         if peer.is_too_old && !was_too_old {
             tracing::warn!(
                 "node {node:.8} at {} is older than thrifty {OLDEST_RELEASE}, so this node sends it no requests: upgrade it",

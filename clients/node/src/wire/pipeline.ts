@@ -200,6 +200,8 @@ export class Pipeline {
     this.#retire();
     const stream: Stream = (this.#stream = { call: this.connection.pipeline(), waiting: 0 });
     stream.call.on("metadata", (metadata) => {
+      // The error page of a proxy opens no stream. Its status follows.
+      if (!String(metadata.get("content-type")).startsWith("application/grpc")) return;
       stream.age = { us: 0, heardAt: performance.now() };
       stream.isTooOld = metadata.get(WINDOWS_HEADER).length === 0;
       if (NGINX.test(String(metadata.get("server")))) stream.writtenBytes = 0;

@@ -75,15 +75,20 @@ fn nothing_but_the_hello_is_sent_before_the_other_end_accepts() {
 }
 
 #[test]
-fn other_end_that_is_too_old_gets_no_question() {
-    let (pipe, mut frames) = Pipe::<Sizes>::new(None);
-    let asked = pipe.ask((1, LONG));
-    let mut headers = MetadataMap::new();
-    headers.insert("old", 1.into());
-    pipe.0.change(|state| state.accepted(headers));
-    assert_eq!(asked.now_or_never(), Some(Err(Unanswered::TooOld)));
-    assert_eq!(frames.next().now_or_never(), Some(None));
-    assert!(pipe.is_broken());
+fn neither_an_old_node_nor_the_error_page_of_a_proxy_gets_a_question() {
+    for (content_type, why) in
+        [("application/grpc", Unanswered::TooOld), ("text/html", Unanswered::NeverSent)]
+    {
+        let (pipe, mut frames) = Pipe::<Sizes>::new(None);
+        let asked = pipe.ask((1, LONG));
+        let mut headers = MetadataMap::new();
+        headers.insert("old", 1.into());
+        headers.insert("content-type", content_type.parse().unwrap());
+        pipe.0.change(|state| state.accepted(headers));
+        assert_eq!(asked.now_or_never(), Some(Err(why)));
+        assert_eq!(frames.next().now_or_never(), Some(None));
+        assert!(pipe.is_broken());
+    }
 }
 
 #[tokio::test(start_paused = true)]
