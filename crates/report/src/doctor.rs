@@ -200,8 +200,8 @@ pub fn examine(status: &StatusResponse, layout: &Layout, now_ms: u64) -> Vec<Fin
     all.found
 }
 
-/// The problem of a member whose release is too old. It counts as up, although it gets no writes.
-fn outdated(node: &NodeStatus) -> Option<String> {
+/// The problem of a member whose release is too old. It is up, but gets no writes.
+pub fn outdated(node: &NodeStatus) -> Option<String> {
     let version = &node.health.as_ref()?.version;
     is_outdated_release(version).then(|| {
         format!(

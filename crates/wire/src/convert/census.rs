@@ -7,6 +7,7 @@ use std::time::Duration;
 use thrifty_core::ring::census::{Census, Vitals};
 use thrifty_core::ring::leave::Sent;
 use thrifty_core::ring::probes::{LONGEST, LinkReport, MOST_SLOW};
+use thrifty_core::ring::protocol::is_outdated_release;
 use thrifty_core::ring::reachability::MOST_UNREACHABLE;
 use thrifty_core::ring::room::Limit;
 use thrifty_core::ring::token::Segment;
@@ -107,7 +108,9 @@ pub fn census(nodes: &[pb::NodeStatus]) -> Census {
     for (id, node) in nodes.iter().filter_map(|node| Some((node_id(&node.id).ok()?, node))) {
         // A joining node can't answer before it has the layout.
         let is_unknown = node.clock_ms.is_none() && node.state() != pb::NodeState::Joining;
-        if node.state() == pb::NodeState::Down {
+        // It is up, but the others send it no requests.
+        let is_outdated = node.health.as_ref().is_some_and(|health| is_outdated_release(&health.version));
+        if node.state() == pb::NodeState::Down || is_outdated {
             census.down.insert(id);
         } else if is_unknown {
             census.silent.insert(id);
@@ -120,6 +123,15 @@ pub fn census(nodes: &[pb::NodeStatus]) -> Census {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn outdated_member_counts_as_down() {
+        for (version, is_down) in [("0.6.0", true), ("0.7.0", false)] {
+            let health = pb::Health { version: version.into(), ..Default::default() };
+            let node = pb::NodeStatus { id: vec![1; 16].into(), health: Some(health), ..Default::default() };
+            assert_eq!(!census(&[node]).down.is_empty(), is_down, "{version}");
+        }
+    }
 
     #[test]
     fn lost_segments_arrive_as_they_were_sent() {
