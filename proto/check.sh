@@ -29,6 +29,8 @@ removed=(
     'field "3" with name "read" on message "Question" was deleted'
     'field "5" with name "page" on message "Question" was deleted'
     'field "6" with name "prepare" on message "Question" was deleted'
+    'field "7" with name "trace_high" on message "Question" was deleted'
+    'field "8" with name "trace_low" on message "Question" was deleted'
     'message "WriteQuestion" was deleted'
     'message "ReadQuestion" was deleted'
     'message "PrepareQuestion" was deleted'

@@ -250,7 +250,7 @@ fn store_seeds() -> Vec<Seed> {
         let (epoch, items, large_value) = Batch::from(&Question::new(5, key(), ask)).into_parts();
         question::Ask::Batch(sp::BatchQuestion { epoch, items, large_value })
     };
-    let ask = |number, ask| sp::Question { number, ask: Some(ask), ..Default::default() };
+    let ask = |number, ask| sp::Question { number, ask: Some(ask) };
     let forwarded = |request| {
         question::Ask::Forward(Box::new(sp::ForwardedRequest {
             turn: None,

@@ -342,7 +342,7 @@ fn samples(layout: &thrifty::core::ring::layout::Layout, rng: &mut StdRng) -> Ve
     let batch = |number, ask| {
         let (epoch, items, large_value) = Batch::from(&Question::new(1, "k", ask)).into_parts();
         let ask = sp::question::Ask::Batch(sp::BatchQuestion { epoch, items, large_value });
-        sp::Question { number, ask: Some(ask), ..Default::default() }
+        sp::Question { number, ask: Some(ask) }
     };
     let questions = vec![
         batch(1, Ask::Read),
@@ -354,7 +354,6 @@ fn samples(layout: &thrifty::core::ring::layout::Layout, rng: &mut StdRng) -> Ve
                 timeout_ms: 9,
                 ..Default::default()
             }))),
-            ..Default::default()
         },
     ];
     let hello = Some(sp::LinkHello {

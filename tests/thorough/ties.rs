@@ -26,7 +26,7 @@ pub(crate) async fn keep(layout: &Layout, to: NodeId, key: &str, version: Versio
     let (epoch, items, large_value) =
         Batch::from(&Question::new(layout.epoch, key.to_owned(), write)).into_parts();
     let ask = question::Ask::Batch(BatchQuestion { epoch, items, large_value });
-    let question = thrifty::wire::store::Question { number: 1, ask: Some(ask), ..Default::default() };
+    let question = thrifty::wire::store::Question { number: 1, ask: Some(ask) };
     // The stream must stay open until the reply arrives.
     let (frames, sent) = tokio::sync::mpsc::channel(2);
     frames.send(LinkRequest { hello: Some(hello), ..LinkRequest::default() }).await.unwrap();

@@ -25,7 +25,6 @@ use super::error::StoreError;
 use super::ring::Ring;
 use crate::core::coordinator::{
     Declined, Failure, Forwarded, Frame, Input, Operation, Reply, Request, RequestId, RequestKind, Ticket,
-    TraceId,
 };
 use crate::core::repeat::Window;
 use crate::core::replica::batch::{Batch, LARGE};
@@ -47,7 +46,6 @@ use crate::wire::reset::Connections;
 use crate::wire::store::question::Ask;
 use crate::wire::store::store_peer_service_client::StorePeerServiceClient;
 use crate::wire::store::{self as pb, LinkRequest, LinkResponse, answer};
-use crate::wire::trace::Trace;
 use bytes::Bytes;
 use futures_util::TryFutureExt;
 use parking_lot::Mutex;
@@ -170,16 +168,16 @@ impl Protocol for Link {
                 Asking::Batch(batch) => {
                     let (epoch, items, large_value) = batch.into_parts();
                     let ask = Ask::Batch(pb::BatchQuestion { epoch, items, large_value });
-                    questions.push(numbered(number, ask, None));
+                    questions.push(numbered(number, ask));
                 }
                 Asking::Forward(forward) => {
                     if !flat::put_request(number, &forward, &mut flat) {
                         let ask = Ask::Forward(Box::new(messages::forward_to(&forward)));
-                        questions.push(numbered(number, ask, forward.request.trace));
+                        questions.push(numbered(number, ask));
                     }
                 }
-                Asking::Poll(poll) => questions.push(numbered(number, Ask::Poll(*poll), None)),
-                Asking::Redis(question) => questions.push(numbered(number, Ask::Redis(question), None)),
+                Asking::Poll(poll) => questions.push(numbered(number, Ask::Poll(*poll))),
+                Asking::Redis(question) => questions.push(numbered(number, Ask::Redis(question))),
             }
         }
         LinkRequest { hello: None, questions, flat: flat.into() }
@@ -199,9 +197,8 @@ impl Protocol for Link {
     }
 }
 
-fn numbered(number: u64, ask: Ask, trace: Option<TraceId>) -> pb::Question {
-    let (trace_high, trace_low) = Trace::halves(trace.map(Trace::from));
-    pb::Question { number, ask: Some(ask), trace_high, trace_low }
+fn numbered(number: u64, ask: Ask) -> pb::Question {
+    pb::Question { number, ask: Some(ask) }
 }
 
 /// The links of one node to all others.

@@ -146,7 +146,7 @@ impl Peers {
                 item.filter(|_| at < FRAME_ITEMS).ok_or(Malformed::Range("a flat buffer"))?;
             take(number, item.request());
         }
-        for pb::Question { number, ask, .. } in frame.questions {
+        for pb::Question { number, ask } in frame.questions {
             match ask.ok_or(Malformed::Missing("a question"))? {
                 question::Ask::Batch(pb::BatchQuestion { epoch, items, large_value }) => {
                     let batch =
@@ -279,7 +279,7 @@ mod tests {
         let write = Ask::Write(convert::record(record.clone(), Stamp::MAX).unwrap().into());
         let (epoch, items, large_value) = Batch::from(&Question::new(layout.epoch, "k", write)).into_parts();
         let ask = question::Ask::Batch(pb::BatchQuestion { epoch, items, large_value });
-        let question = pb::Question { number: 1, ask: Some(ask), ..Default::default() };
+        let question = pb::Question { number: 1, ask: Some(ask) };
         let frame = pb::LinkRequest { questions: vec![question], ..Default::default() };
         store.peers.answer_all(NodeId(2), frame, &AnswerSender { queue }).await.unwrap();
         let answer = answers.next().await.unwrap().unwrap().answers.remove(0).answer;

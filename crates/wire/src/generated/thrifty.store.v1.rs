@@ -1227,12 +1227,6 @@ pub struct Question {
     /// The number of the question, unique on the link. The answer has the same number.
     #[prost(uint64, tag = "1")]
     pub number: u64,
-    /// See Options.trace_high.
-    #[prost(fixed64, tag = "7")]
-    pub trace_high: u64,
-    /// See Options.trace_low.
-    #[prost(fixed64, tag = "8")]
-    pub trace_low: u64,
     /// The question.
     #[prost(oneof = "question::Ask", tags = "4, 9, 10, 11")]
     pub ask: ::core::option::Option<question::Ask>,
