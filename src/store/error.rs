@@ -12,6 +12,7 @@ use crate::wire::status;
 use crate::wire::texts::OVERLOADED;
 use axum::http::StatusCode;
 use bytes::Bytes;
+use thrifty_redis::error::Code as RedisCode;
 use tonic::Code;
 
 /// See the module's documentation. The texts are for users.
@@ -135,8 +136,7 @@ fn why_declined(why: Declined) -> &'static str {
 pub(crate) struct Class {
     pub(crate) grpc: Code,
     pub(crate) http: StatusCode,
-    /// The first word of the reply.
-    pub(crate) redis: &'static str,
+    pub(crate) redis: RedisCode,
     pub(crate) retry: Retry,
 }
 
@@ -155,31 +155,31 @@ impl StoreError {
     pub(crate) fn class(&self) -> Class {
         use {Retry::*, StatusCode as Http, StoreError::*};
         let (grpc, http, redis, retry) = match self {
-            Invalid(_) => (Code::InvalidArgument, Http::BAD_REQUEST, "ERR", Useless),
-            Unauthenticated(_) => (Code::Unauthenticated, Http::UNAUTHORIZED, "NOAUTH", Useless),
-            Denied(_) => (Code::PermissionDenied, Http::FORBIDDEN, "NOPERM", Useless),
-            NotFound | Missing(_) => (Code::NotFound, Http::NOT_FOUND, "ERR", Useless),
-            ValueLost(_) => (Code::DataLoss, Http::CONFLICT, "LOST", Useless),
+            Invalid(_) => (Code::InvalidArgument, Http::BAD_REQUEST, RedisCode::Err, Useless),
+            Unauthenticated(_) => (Code::Unauthenticated, Http::UNAUTHORIZED, RedisCode::NoAuth, Useless),
+            Denied(_) => (Code::PermissionDenied, Http::FORBIDDEN, RedisCode::NoPerm, Useless),
+            NotFound | Missing(_) => (Code::NotFound, Http::NOT_FOUND, RedisCode::Err, Useless),
+            ValueLost(_) => (Code::DataLoss, Http::CONFLICT, RedisCode::Lost, Useless),
             ConditionNotMet(_) | ConditionNotMetAt { .. } | NotYet { .. } => {
-                (Code::FailedPrecondition, Http::PRECONDITION_FAILED, "ERR", Useless)
+                (Code::FailedPrecondition, Http::PRECONDITION_FAILED, RedisCode::Err, Useless)
             }
             Impossible(_) | IsStructure | SumOutOfRange => {
-                (Code::FailedPrecondition, Http::CONFLICT, "ERR", Useless)
+                (Code::FailedPrecondition, Http::CONFLICT, RedisCode::Err, Useless)
             }
-            Unsupported(_) => (Code::Unimplemented, Http::NOT_IMPLEMENTED, "ERR", Useless),
-            TooLarge(_) => (Code::OutOfRange, Http::PAYLOAD_TOO_LARGE, "ERR", Useless),
-            Internal(_) => (Code::Internal, Http::INTERNAL_SERVER_ERROR, "ERR", Useless),
+            Unsupported(_) => (Code::Unimplemented, Http::NOT_IMPLEMENTED, RedisCode::Err, Useless),
+            TooLarge(_) => (Code::OutOfRange, Http::PAYLOAD_TOO_LARGE, RedisCode::Err, Useless),
+            Internal(_) => (Code::Internal, Http::INTERNAL_SERVER_ERROR, RedisCode::Err, Useless),
             // No client of Redis repeats a command by itself after this word.
             Aborted(_) | Declined(self::Declined::Unfinished) => {
-                (Code::Aborted, Http::GATEWAY_TIMEOUT, "UNKNOWN", Unsafe)
+                (Code::Aborted, Http::GATEWAY_TIMEOUT, RedisCode::Unknown, Unsafe)
             }
             Unavailable(_) | PassedBack(_) | Declined(_) | PutOff | NotHeld | OverAllowance(_) => {
-                (Code::Unavailable, Http::SERVICE_UNAVAILABLE, "TRYAGAIN", Safe)
+                (Code::Unavailable, Http::SERVICE_UNAVAILABLE, RedisCode::TryAgain, Safe)
             }
             Exhausted(_) | Overloaded | NoMemory => {
-                (Code::ResourceExhausted, Http::TOO_MANY_REQUESTS, "OOM", Safe)
+                (Code::ResourceExhausted, Http::TOO_MANY_REQUESTS, RedisCode::Oom, Safe)
             }
-            TimedOut(_) => (Code::DeadlineExceeded, Http::GATEWAY_TIMEOUT, "UNKNOWN", Unsafe),
+            TimedOut(_) => (Code::DeadlineExceeded, Http::GATEWAY_TIMEOUT, RedisCode::Unknown, Unsafe),
         };
         Class { grpc, http, redis, retry }
     }

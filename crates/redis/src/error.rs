@@ -1,8 +1,8 @@
 //! The errors that clients get.
 //!
 //! On the wire an error is one line, whose first word tells the client what to do. Here that word is a [`Code`], and no
-//! code looks at the rest. Errors arrive as text only from Lua ([`Error::parse`]), and from the store or another node
-//! ([`Error::from_node`]).
+//! code looks at the rest. Errors arrive as text only from Lua ([`Error::parse`]), and from another node
+//! ([`Error::from_node`]). For those of other nodes, the hints of `storectl doctor` have to rely on phrases.
 
 use std::fmt;
 
@@ -111,7 +111,7 @@ const PHRASES: [(&str, Unsupported); 12] = [
     ("a message has at most", Unsupported::LargeMessage),
     ("the messages of a script have at most", Unsupported::LargeMessagesOfScript),
     ("that one command combines have at most", Unsupported::LargeCombination),
-    ("ERR a key of database", Unsupported::KeyLength),
+    ("a key of database", Unsupported::KeyLength),
     ("the script takes too long", Unsupported::ScriptTime),
     ("the script needs too much memory", Unsupported::ScriptMemory),
     ("a script can publish only", Unsupported::UnnamedPublish),
@@ -149,10 +149,14 @@ impl Error {
 
     /// Reads a line that may come from another node, and finds what was [unsupported](Unsupported).
     pub fn from_node(line: &str) -> Self {
-        let error = Error::parse(line);
-        match PHRASES.iter().find(|(phrase, _)| line.contains(phrase)) {
-            Some((_, what)) => error.because(*what),
-            None => error,
+        Error::parse(line).with_cause_from_text()
+    }
+
+    /// Finds what was [unsupported](Unsupported), for an error of which only the text has crossed a link.
+    pub fn with_cause_from_text(self) -> Self {
+        match PHRASES.iter().find(|(phrase, _)| self.message().contains(phrase)) {
+            Some((_, what)) => self.because(*what),
+            None => self,
         }
     }
 

@@ -58,8 +58,10 @@ pub fn run_first(items: &[Item], is_watched: bool) -> Result<BTreeSet<usize>, Er
 }
 
 fn refusal(why: &str, advice: &str) -> Error {
-    Error::new(Code::ExecAbort, format!("this MULTI would not be atomic, because {why}; nothing was done: {advice}, or use a pipeline without MULTI"
-    )).because(Unsupported::SplitMulti)
+    let message = format!(
+        "this MULTI would not be atomic, because {why}; nothing was done: {advice}, or use a pipeline without MULTI"
+    );
+    Error::new(Code::ExecAbort, message).because(Unsupported::SplitMulti)
 }
 
 /// The positions of the queries and flushes that can't change places with all items before them.

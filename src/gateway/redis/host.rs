@@ -368,5 +368,5 @@ pub(super) fn outcome(error: &StoreError) -> Outcome {
 
 /// An error of the store as a client gets it. Its text may come from another node.
 pub(super) fn client_error(error: &StoreError) -> Error {
-    Error::from_node(&format!("{} {error}", error.class().redis))
+    Error::new(error.class().redis, error.to_string()).with_cause_from_text()
 }
