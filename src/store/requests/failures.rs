@@ -96,8 +96,9 @@ impl Requests {
                  client's requests"
             )),
             Failure::NoTransactions => nothing_done(
-"the data of this ring is from a version without transactions. They are turned on as soon as a majority of \
-                 its members is up: try again"),
+                "the data of this ring is from a version without transactions, and gets them as soon as a majority of \
+                 its members is up: try again",
+            ),
             Failure::Overloaded | Failure::CoordinatorOverloaded => StoreError::Overloaded,
             Failure::Crowded => nothing_done("too many requests for this key are waiting"),
             Failure::KeyBusy => nothing_done("timed out while waiting for other requests for this key"),
