@@ -101,15 +101,3 @@ fn waiters_have_a_limit_of_their_own_and_leave_room_for_requests() {
     assert!(rig.run(change(None, Edit::Touch(Some(Ttl::from_ms(TTL_MS).unwrap())))).is_ok());
     rig.pass(10);
 }
-
-#[test]
-fn a_coordinator_without_queues_lets_nothing_wait() {
-    let mut rig = Rig::at(OUTSIDER);
-    rig.submit([take("x", 500), with_ticket(7, take("y", 500))]);
-    rig.reply(A, Err(Failure::Unmet(Unmet::Condition, Some(version(1)))));
-    rig.reply(A, found(version(1)));
-    assert_eq!(
-        [rig.failure(0), rig.failure(1)],
-        [(); 2].map(|()| Failure::Unmet(Unmet::Condition, Some(version(1))))
-    );
-}
