@@ -3,8 +3,9 @@
 use super::*;
 use crate::core::ring::ballot::Vote;
 use crate::core::ring::joins::Call;
-use crate::core::ring::layout::Phase;
+use crate::core::ring::layout::{self, Layout, Phase};
 use crate::core::ring::membership::{self, Membership, Output};
+use crate::core::ring::protocol::{Protocols, TRANSACTIONS};
 use crate::core::ring::transition::Patience;
 use crate::core::testing::{member, ring_of};
 use std::collections::{BTreeSet, VecDeque};
@@ -56,15 +57,20 @@ fn all_members_hear_of_a_death_within_seconds() {
     }
 }
 
-#[test]
-fn a_join_takes_a_few_messages_for_each_member() {
-    let (ring, joiner) = (Arc::new(ring_of(members().into(), 3, 1024)), member(u128::from(members()) + 1));
+/// Runs the agreement until the layouts of all nodes are done. Returns the number of messages for each node.
+fn agree(ring: Layout, joiner: Option<layout::Member>, is_done: impl Fn(&Layout) -> bool) -> usize {
+    let ring = Arc::new(ring);
     let new = |id| Membership::new(id, ring.clone(), Vote::default(), Patience::default());
-    let mut nodes: BTreeMap<_, _> = ring.ids().chain([joiner.id]).map(|id| (id, new(id))).collect();
-    let (mut messages, up) = (0, &|_| Liveness::Up);
+    let ids = ring.ids().chain(joiner.as_ref().map(|joiner| joiner.id));
+    let mut nodes: BTreeMap<_, _> = ids.map(|id| (id, new(id))).collect();
+    let mut messages = 0;
+    let up = &|_| Liveness::Up;
     for now in (0..30).map(|ticks| Duration::from_millis(200 * ticks)) {
-        let mut outputs =
-            VecDeque::from([(joiner.id, Output::Send(NodeId(1), membership::Message::Join(joiner.clone())))]);
+        let mut outputs = VecDeque::new();
+        if let Some(joiner) = &joiner {
+            outputs
+                .push_back((joiner.id, Output::Send(NodeId(1), membership::Message::Join(joiner.clone()))));
+        }
         for (id, node) in &mut nodes {
             for (voter, joiner) in node.due_calls(now, up) {
                 messages += 2;
@@ -87,17 +93,25 @@ fn a_join_takes_a_few_messages_for_each_member() {
                 _ => {}
             }
         }
-        if nodes
-            .values()
-            .map(Membership::layout)
-            .all(|it| it.phase == Phase::Stable && it.is_member(joiner.id))
-        {
-            assert!(messages < 30 * nodes.len(), "{messages}");
-            return eprintln!(
-                "it has joined after {now:.1?}, with {} messages for each member",
-                messages / nodes.len()
-            );
+        if nodes.values().all(|node| is_done(node.layout())) {
+            let for_each = messages / nodes.len();
+            eprintln!("agreed after {now:.1?}, with {for_each} messages for each member");
+            return for_each;
         }
     }
-    panic!("it has not joined");
+    panic!("the nodes have not agreed");
+}
+
+#[test]
+fn a_join_takes_a_few_messages_for_each_member() {
+    let ring = ring_of(members().into(), 3, 1024).speaking(TRANSACTIONS);
+    let joiner = layout::Member { protocols: Protocols::OWN, ..member(u128::from(members()) + 1) };
+    let id = joiner.id;
+    let messages = agree(ring, Some(joiner), |layout| layout.phase == Phase::Stable && layout.is_member(id));
+    assert!(messages < 30, "{messages}");
+}
+
+#[test]
+fn an_old_ring_whose_members_start_together_gets_transactions() {
+    agree(ring_of(members().into(), 3, 1024), None, |layout| !layout.lacks_transactions());
 }
