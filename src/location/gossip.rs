@@ -23,7 +23,7 @@ use foca::{
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::num::{NonZeroU8, NonZeroUsize};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -147,6 +147,8 @@ pub(super) enum Believed {
 pub struct Gossip {
     foca: Foca<Identity, PostcardCodec, StdRng, NoCustomBroadcast>,
     runtime: AccumulatingRuntime<Identity>,
+    /// The members that have answered a probe of this node through a third one.
+    answered_indirectly: BTreeSet<NodeId>,
 }
 
 impl std::fmt::Debug for Gossip {
@@ -159,7 +161,7 @@ impl Gossip {
     /// A failure detector that knows no other node yet.
     pub fn new(identity: Identity, seed: u64) -> Self {
         let foca = Foca::new(identity, config(1), StdRng::seed_from_u64(seed), PostcardCodec);
-        Gossip { foca, runtime: AccumulatingRuntime::new() }
+        Gossip { foca, runtime: AccumulatingRuntime::new(), answered_indirectly: BTreeSet::new() }
     }
 
     /// Handles a packet from a call of `from`. Updates about nodes that aren't members, or with an impossible
@@ -176,23 +178,32 @@ impl Gossip {
         is_member: impl Fn(NodeId) -> bool,
         verdicts: Believed,
     ) {
-        let Some(packet) = self.sifted(from, packet, is_member, verdicts) else {
+        let Some((message, packet)) = self.sifted(from, packet, is_member, verdicts) else {
             return tracing::debug!(%from, "ignored a gossip packet that is malformed or not from a member");
         };
+        if let Message::ForwardedAck { origin, .. } = message {
+            self.answered_indirectly.insert(NodeId(origin.id));
+        }
         if let Err(error) = self.foca.handle_data(&packet, &mut self.runtime) {
             tracing::debug!(%error, "ignored a gossip packet");
         }
     }
 
-    /// The packet without the updates to ignore; `None` if all of it is to be ignored. A packet is a header, the number
-    /// of updates in two bytes, and the updates.
+    /// Whether a member has ever answered this node through a third one. That it is up says less: gossip may not have
+    /// noticed its death yet.
+    pub(super) fn has_answered_indirectly(&self, id: NodeId) -> bool {
+        self.answered_indirectly.contains(&id)
+    }
+
+    /// The packet's message, and the packet without the updates to ignore; `None` if all of it is to be ignored. A
+    /// packet is a header, the number of updates in two bytes, and the updates.
     fn sifted(
         &self,
         from: NodeId,
         packet: &[u8],
         is_member: impl Fn(NodeId) -> bool,
         verdicts: Believed,
-    ) -> Option<Vec<u8>> {
+    ) -> Option<(Message<Identity>, Vec<u8>)> {
         let believed = |identity: &Identity| is_member(NodeId(identity.id)) && self.is_possible(identity);
         let mut rest = packet;
         let header: Header<Identity> = PostcardCodec.decode_header(&mut rest).ok()?;
@@ -210,7 +221,7 @@ impl Gossip {
         let mut sifted = packet[..packet.len() - rest.len()].to_vec();
         if rest.len() < 2 {
             sifted.extend_from_slice(rest);
-            return Some(sifted);
+            return Some((header.message, sifted));
         }
         let (mut kept, mut updates) = (0u16, Vec::new());
         for _ in 0..rest.get_u16() {
@@ -233,7 +244,7 @@ impl Gossip {
         sifted.extend_from_slice(&kept.to_be_bytes());
         sifted.extend_from_slice(&updates);
         sifted.extend_from_slice(rest);
-        Some(sifted)
+        Some((header.message, sifted))
     }
 
     /// Whether a node can be at this generation. A forged packet with a huge generation would otherwise override all
@@ -253,6 +264,7 @@ impl Gossip {
 
     /// Removes all nodes that are no longer members.
     pub fn forget_strangers(&mut self, is_member: impl Fn(NodeId) -> bool) {
+        self.answered_indirectly.retain(|id| is_member(*id));
         let known = self.foca.iter_membership_state().map(Member::id);
         let strangers: Vec<Identity> = known.filter(|id| !is_member(NodeId(id.id))).cloned().collect();
         for stranger in strangers {
@@ -568,6 +580,38 @@ mod tests {
             far.foca.gossip(&mut far.runtime).unwrap();
             one.hear(NodeId(2), &far.errands().packets[0].bytes, ANYBODY, verdicts);
             assert_eq!(liveness(&one, 3), expected);
+        }
+    }
+
+    #[test]
+    fn only_a_live_member_answers_through_a_third_one() {
+        for is_alive in [true, false] {
+            let mut nodes = [1, 2, 3].map(|id| Gossip::new(identity(id), id.into()));
+            for node in &mut nodes {
+                let all = [1, 2, 3].map(|id| Member::alive(identity(id)));
+                node.foca.apply_many(all.into_iter(), false, &mut node.runtime).unwrap();
+            }
+            // The first node never reaches the third one, and only its timers run.
+            let arrives = |from: u128, to: u128| (from != 3 && to != 3) || (is_alive && from + to == 5);
+            let mut timers = Vec::new();
+            for _ in 0..8 {
+                for from in [1, 2, 3, 2, 1] {
+                    let errands = nodes[from as usize - 1].errands();
+                    if from == 1 {
+                        timers.extend(errands.timers);
+                    }
+                    for packet in errands.packets.iter().filter(|packet| arrives(from, packet.to.0)) {
+                        nodes[packet.to.0 as usize - 1].receive(NodeId(from), &packet.bytes, ANYBODY);
+                    }
+                }
+                // A probe has two timers, and the shorter one asks the others.
+                timers.retain(|(_, timer)| {
+                    matches!(timer, Timer::ProbeRandomMember(_) | Timer::SendIndirectProbe { .. })
+                });
+                timers.sort_by_key(|(delay, _)| *delay);
+                nodes[0].timer(timers.remove(0).1);
+            }
+            assert_eq!(nodes[0].has_answered_indirectly(NodeId(3)), is_alive);
         }
     }
 

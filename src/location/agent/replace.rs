@@ -67,10 +67,11 @@ impl Agent {
     }
 
     fn contact(&self, id: NodeId) -> Contact {
+        let calls_fail = self.location.shared.unreachable.load().contains(&id);
         Contact {
             was_heard: self.members.last_heard(id).is_some(),
             is_down: self.members.liveness(id) == Liveness::Down,
-            is_unreachable: self.location.shared.unreachable.load().contains(&id),
+            is_unreachable: calls_fail && self.gossip.has_answered_indirectly(id),
         }
     }
 

@@ -54,7 +54,8 @@ pub struct Contact {
     pub was_heard: bool,
     /// Whether the member is down now.
     pub is_down: bool,
-    /// Whether this node can't reach it now, although it is not down.
+    /// Whether this node can't reach it now, although it has answered through another member. Without that answer, it
+    /// may have died before gossip has noticed.
     pub is_unreachable: bool,
 }
 
@@ -176,7 +177,6 @@ impl Successor<'_> {
         if self.expect < 2 || planted(Mutant::MissingMembersIgnored) {
             return Step::Gone;
         }
-        // The others vouch for a member that is unreachable.
         let is_known = |it: Contact| it.was_heard || it.is_down || it.is_unreachable;
         if let Some(id) = others.iter().find(|id| !is_known(contact(**id))) {
             return Step::Await(*id);
