@@ -61,6 +61,11 @@ impl Expiries {
         self.first_ms.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Whether a value of this slot may have expired.
+    fn may_be_due(&self, slot: Slot, now_ms: u64) -> bool {
+        self.first_ms().get(&slot).is_none_or(|first_ms| now_ms >= *first_ms)
+    }
+
     /// Notes entries that were merged already.
     pub(super) fn note(&self, entries: &[Entry]) {
         let mut first_ms = None;
@@ -102,8 +107,8 @@ impl<E: Engine> Replica<E> {
 
     fn keys(&self, slot: Slot, now_ms: u64) -> Result<Option<u64>, Refusal> {
         let _one_at_a_time = self.expiries.counting.lock().unwrap_or_else(PoisonError::into_inner);
-        if self.expiries.first_ms().get(&slot).is_some_and(|first_ms| now_ms < *first_ms) {
-            return Ok(Some(self.engine.stats(slot).keys.saturating_sub(self.reserved_keys(slot)?)));
+        if let Some(keys) = self.keys_by_stats(slot, now_ms)? {
+            return Ok(Some(keys));
         }
         // Writes from now on lower it.
         self.expiries.first_ms().insert(slot, u64::MAX);
@@ -111,6 +116,25 @@ impl<E: Engine> Replica<E> {
         let found_ms = read.as_ref().map_or(0, |(_, first_ms)| *first_ms);
         self.expiries.first_ms().entry(slot).and_modify(|first_ms| *first_ms = found_ms.min(*first_ms));
         Ok(read?.0)
+    }
+
+    /// The engine's count without the reserved keys; `None` if the slot has to be read instead.
+    fn keys_by_stats(&self, slot: Slot, now_ms: u64) -> Result<Option<u64>, Refusal> {
+        if self.expiries.may_be_due(slot, now_ms) {
+            return Ok(None);
+        }
+        let stats = self.engine.stats(slot);
+        let reserved = self.reserved_keys(slot)?;
+        // A reserved key may have come or gone meanwhile: a transaction deletes its decision after its reply.
+        if self.engine.stats(slot) != stats {
+            return Ok(None);
+        }
+        // The stats may have an intent whose merge has not ended yet.
+        let _all_are_noted = self.noting.write().unwrap_or_else(PoisonError::into_inner);
+        if self.expiries.may_be_due(slot, now_ms) {
+            return Ok(None);
+        }
+        Ok(Some(stats.keys.saturating_sub(reserved)))
     }
 
     /// How many reserved keys of a slot have a value.
@@ -152,6 +176,8 @@ mod tests {
     use crate::record::clock::Clock;
     use crate::record::{Record, Version};
     use crate::replica::SnapshotPage;
+    use crate::replica::engine::StorageError;
+    use crate::replica::engine::hooked::{Call, Hook, Hooked};
     use crate::replica::engine::memory::MemoryEngine;
     use crate::testing::ring_of;
     use std::sync::Arc;
@@ -176,6 +202,49 @@ mod tests {
         assert_eq!([0, 10].map(keys), [2, 2]);
         store("early", until(20));
         assert_eq!([19, 20, 29, 30, 40].map(keys), [3, 2, 2, 1, 1]);
+    }
+
+    /// Runs something once, before the next scan.
+    #[derive(Default)]
+    struct BeforeScan(Mutex<Option<Box<dyn FnOnce() + Send>>>);
+
+    impl Hook for Arc<BeforeScan> {
+        fn around<T>(
+            &self,
+            call: Call<'_>,
+            run: impl FnOnce() -> Result<T, StorageError>,
+        ) -> Result<T, StorageError> {
+            let due = self.0.lock().unwrap().take_if(|_| matches!(call, Call::Scan(_)));
+            if let Some(due) = due {
+                due();
+            }
+            run()
+        }
+    }
+
+    #[test]
+    fn a_reserved_key_that_comes_or_goes_during_a_count_does_not_change_it() {
+        let layout = Arc::new(ring_of(1, 1, 1));
+        let epoch = layout.epoch;
+        let slot = layout.slots(NodeId(1))[0];
+        let hook = Arc::new(BeforeScan::default());
+        let engine = Hooked { engine: MemoryEngine::new(), hook: hook.clone() };
+        let replica = Arc::new(Replica::new(NodeId(1), engine, layout, Clock::resume(0)).unwrap());
+        let page = |key: &str, record| SnapshotPage {
+            records: vec![(key.to_owned().into(), record)],
+            next: None,
+            clock: 0,
+        };
+        let at = |hlc| Version { hlc, node: 1 };
+        let keys = || replica.count(epoch, &[Segment(0)], 0).unwrap()[0].1.keys;
+        replica.absorb(epoch, slot, page("stays", Record::value(at(1), "v"))).unwrap();
+        assert_eq!(keys(), 1);
+        for record in [Record::value(at(2), "v"), Record::tombstone(at(3))] {
+            let change = page(&format!("{RESERVED_KEY}a"), record);
+            let writer = replica.clone();
+            *hook.0.lock().unwrap() = Some(Box::new(move || _ = writer.absorb(epoch, slot, change).unwrap()));
+            assert_eq!(keys(), 1);
+        }
     }
 
     #[test]

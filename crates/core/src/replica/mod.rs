@@ -158,7 +158,8 @@ pub struct Replica<E> {
     clock: Mutex<Clock>,
     unsynced: Mutex<Unsynced>,
     notes: Mutex<Notes>,
-    /// Taken shared from a merge to its notes, and exclusively to read the notes. So they lack no visible record.
+    /// Taken shared from a merge to its notes, and exclusively to read the notes or the expiries. So these lack no
+    /// visible record.
     noting: RwLock<()>,
     change_log: Mutex<Option<ChangeLog>>,
     bitmaps: Mutex<bitmaps::Bitmaps>,
@@ -598,11 +599,11 @@ impl<E: Engine> Replica<E> {
             // Some of them may have been stored.
             Err(_) => self.notes().raise_horizon(newest),
         }
+        self.expiries.note(entries);
         drop(noting);
         if let Some(number) = number {
             self.unsynced().merging.remove(&number);
         }
-        self.expiries.note(entries);
         let stored =
             entries.iter().zip(merged.iter().flatten()).filter(|(_, merged)| **merged == Merged::Newer);
         self.log(stored.map(|(entry, _)| Hint::of(entry.key.clone(), &entry.record)));
