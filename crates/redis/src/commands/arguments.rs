@@ -66,9 +66,15 @@ impl<'a> Arguments<'a> {
         integer(self.next()?)
     }
 
+    /// As in Redis 7.0, an empty cursor is 0, and a negative one has wrapped around in a client without unsigned numbers.
     pub(super) fn cursor(&mut self) -> Result<u64, Error> {
-        let cursor = std::str::from_utf8(self.next()?).ok().and_then(|cursor| cursor.parse().ok());
-        cursor.ok_or(Error::fixed(Code::Err, "invalid cursor"))
+        let text = self.next()?;
+        if text.is_empty() {
+            return Ok(0);
+        }
+        let number = str::from_utf8(text).ok().and_then(|text| text.parse::<i128>().ok());
+        let cursor = number.filter(|number| number.unsigned_abs() <= u64::MAX.into());
+        cursor.map(|cursor| cursor as u64).ok_or(Error::fixed(Code::Err, "invalid cursor"))
     }
 
     /// A key, as it is stored.

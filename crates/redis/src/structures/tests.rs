@@ -56,6 +56,19 @@ fn a_short_command_can_not_ask_for_endless_work() {
 }
 
 #[test]
+fn a_cursor_may_be_empty_or_negative() {
+    let mut contents = contents(None);
+    run(&mut contents, "SADD a 1").unwrap();
+    let all = run(&mut contents, "SSCAN a 0").unwrap();
+    for cursor in ["", "-1", "-9223372036854775808"] {
+        assert_eq!(run(&mut contents, &format!("SSCAN a {cursor}")).as_ref(), Ok(&all));
+    }
+    for cursor in ["x", "1.5", "18446744073709551616"] {
+        assert_eq!(run(&mut contents, &format!("SSCAN a {cursor}")).unwrap_err().message(), "invalid cursor");
+    }
+}
+
+#[test]
 fn random_commands_reach_each_member_and_pop_each_once() {
     let mut contents = contents(None);
     run(&mut contents, "SADD a 1 2 3 4 5").unwrap();
