@@ -52,12 +52,18 @@ pub(super) struct Step {
 /// What a connection remembers of its earlier steps.
 #[derive(Default)]
 pub(super) struct Steps {
-    /// The hash of the last step's key, if further commands can join that step. The key itself would keep the whole
-    /// buffer of its read.
+    /// The hash of the last step's key, if commands of the next read can join that step. The key itself would keep the
+    /// whole buffer of its read.
     open_key: Option<u64>,
     hasher: Quick,
     /// The connection is crowded before the step with this number.
     crowded_until: u64,
+}
+
+impl Steps {
+    fn hash(&self, key: &[u8]) -> u64 {
+        self.hasher.hash_one(key)
+    }
 }
 
 /// The first step of what has arrived, or else one item that concerns no key.
@@ -162,7 +168,12 @@ impl<N: Node> Pipeline<N> {
         let mut rest = arrived.drain(..);
         while let Some(Span { items, stage, key }) = first_span(rest.as_slice()) {
             match stage {
-                Some(stage) => self.begin_step(stage, key, chain),
+                Some(stage) => {
+                    self.begin_step(stage, key, chain);
+                    if items == rest.len() {
+                        self.steps.open_key = key.map(|key| self.steps.hash(key));
+                    }
+                }
                 None if rest.as_slice()[0].is_done() => {}
                 None => self.steps.open_key = None,
             }
@@ -182,11 +193,11 @@ impl<N: Node> Pipeline<N> {
     /// The next commands are a step of this stage, or go on with the last one. It follows all from the slot `chain` on.
     #[inline]
     fn begin_step(&mut self, stage: Stage, key: Option<&Bytes>, chain: Option<u64>) {
-        let key = key.map(|key| self.steps.hasher.hash_one(&key[..]));
-        if key.is_some() && key == self.steps.open_key {
+        if let Some(open_key) = self.steps.open_key.take()
+            && key.is_some_and(|key| self.steps.hash(key) == open_key)
+        {
             return self.continue_step(stage);
         }
-        self.steps.open_key = key;
         let number = self.grouping.step.number + 1;
         let start = self.replies.slots.end();
         self.grouping.step = Step { number, stage, start, follows: chain.unwrap_or(start) };
