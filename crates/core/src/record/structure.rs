@@ -29,6 +29,7 @@ impl Kind {
     pub const ALL: [Kind; 3] = [Kind::Hash, Kind::Set, Kind::SortedSet];
 
     /// The kind of a value with this content type; `None` for a string.
+    #[inline]
     pub fn of(content_type: &str) -> Option<Kind> {
         Kind::ALL.into_iter().find(|kind| kind.content_type() == content_type)
     }

@@ -32,6 +32,11 @@ impl<T> Numbered<T> {
         self.items.get((number - self.first) as usize)
     }
 
+    /// Makes space for so many further items at once, instead of copying the queue each time that it doubles.
+    pub(super) fn reserve(&mut self, items: usize) {
+        self.items.reserve(items);
+    }
+
     #[inline]
     pub(super) fn push(&mut self, item: T) -> u64 {
         self.items.push_back(item);

@@ -162,6 +162,8 @@ impl<N: Node> Pipeline<N> {
     pub(super) fn add_steps(&mut self) {
         let mut arrived = std::mem::take(&mut self.arrived);
         self.arrived_bytes = 0;
+        self.replies.slots.reserve(arrived.len());
+        self.grouping.groups.reserve(arrived.len());
         let is_short = has_few_steps(&arrived);
         let is_crowded = self.grouping.step.number < self.steps.crowded_until;
         let chain = (is_short && !is_crowded).then_some(self.replies.slots.end());
