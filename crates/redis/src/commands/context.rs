@@ -52,6 +52,9 @@ pub trait Context {
     /// The number of owners of a key.
     fn owners(&self) -> usize;
 
+    /// Whether this node fails, so that Sentinels name another master.
+    fn is_failing(&self) -> bool;
+
     /// Remembers a script, and returns its hash.
     fn load_script(&mut self, source: &Bytes) -> Result<String, Error>;
 
