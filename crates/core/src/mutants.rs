@@ -584,6 +584,18 @@ mutants! {
         LateMemberAwaited,
         /// A node with subscribers skips the messages that are under way.
         SkippedBesideSubscribers,
+        /// Publishers run ahead of a member until the memory for its messages is used up.
+        BurstUnpaced,
+        /// Publishers also wait for a late member that has no subscribers.
+        PacedByEveryMember,
+        /// A burst stops until the push to a member that hangs has timed out.
+        HangingMemberStopsBurst,
+        /// A push has the same size for a busy member as for any other one.
+        PushesOfOneSize,
+        /// A member that still answers gets no messages that are older than the timeout.
+        BacklogDropped,
+        /// A node disconnects its subscribers while the messages of its gap still arrive.
+        ArrivingGapOverdue,
     }
     /// The bugs that the simulated Sentinels have to find.
     SENTINELS {
@@ -591,6 +603,16 @@ mutants! {
         FailuresNotShared,
         /// A Sentinel that is cut off notes failures of all others.
         CutOffSentinelBlamesOthers,
+        /// A Sentinel announces only the names that it was asked for itself.
+        NamesNotShared,
+        /// A member fails although a majority reaches it.
+        BrokenLinkSwitches,
+        /// A member fails as soon as it is a little further away than the others.
+        AnyDistanceSwitches,
+        /// A node that is cut off closes its connections only once.
+        ClientsSentAwayOnce,
+        /// Sentinels send heartbeats for ever, although the ring has no clients.
+        IdleSentinelGoesOn,
     }
     _ {
         /// A subscriber gets the result of a read that began before it joined.

@@ -17,6 +17,8 @@
 //! | [`undeclared`] | collects the keys that a script uses without declaring them |
 //! | [`pubsub`] | sends messages to their subscribers at all nodes |
 //! | [`sentinel`] | names the node that clients should use |
+//! | [`heartbeat`] | tells both of these which members answer |
+//! | [`peering`] | joins those three into the one state machine that a node drives |
 //! | [`number`] | reads and writes numbers |
 //! | [`pattern`] | tells which keys match |
 //! | [`reply`] | has the replies, and their form in the protocol |
@@ -32,9 +34,12 @@ pub mod action;
 pub mod commands;
 pub mod contents;
 pub mod error;
+pub mod heartbeat;
+mod members;
 pub mod multi;
 pub mod number;
 pub mod pattern;
+pub mod peering;
 pub mod pipeline;
 pub mod program;
 pub mod pubsub;

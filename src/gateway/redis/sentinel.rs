@@ -8,25 +8,32 @@ use crate::core::ring::node::{Address, NodeId};
 use crate::store::error::StoreError;
 use crate::store::redis::place;
 use bytes::Bytes;
-use futures_util::future::try_join_all;
+use futures_util::future::join_all;
 use std::collections::BTreeSet;
 use thrifty_redis::commands::SentinelQuery;
+use thrifty_redis::error::{Code, Error};
 use thrifty_redis::reply::Reply;
-use thrifty_redis::sentinel::{DOWN_AFTER, is_name};
+use thrifty_redis::sentinel::{DOWN_AFTER, Master, is_name};
 
 /// The name in the examples of most clients.
 const USUAL_NAME: &str = "mymaster";
 
+/// Why a node names no master.
+const NO_MASTER: &str =
+    "no majority of the ring's members answers this node, so it doesn't know the master: ask another node";
+
 pub(super) async fn reply(query: SentinelQuery, client: &Client) -> Result<Reply, StoreError> {
     let (layout, sentinel) = (client.store.ring.layout()?, &client.store.redis.sentinel);
     Ok(match query {
-        SentinelQuery::Address(name) => {
-            Reply::List(place(&sentinel.master(&name).await?.1).map(Reply::text).into())
-        }
-        SentinelQuery::Master(name) => master(client, &layout, name).await?,
+        SentinelQuery::Address(name) => match sentinel.master(&name).await {
+            Some(master) => Reply::List(place(&master.address).map(Reply::text).into()),
+            // Predis asks the next Sentinel only after this word.
+            None => Reply::Error(Error::parse(&format!("IDONTKNOW {NO_MASTER}"))),
+        },
+        SentinelQuery::Master(name) => master(client, &layout, name).await.unwrap_or_else(no_master),
         SentinelQuery::Masters => {
             let all = listed_names(client).into_iter().map(|name| master(client, &layout, name));
-            Reply::List(try_join_all(all).await?)
+            join_all(all).await.into_iter().collect::<Option<_>>().map_or_else(no_master, Reply::List)
         }
         SentinelQuery::Sentinels => {
             let fellow = |id| {
@@ -38,6 +45,11 @@ pub(super) async fn reply(query: SentinelQuery, client: &Client) -> Result<Reply
         }
         SentinelQuery::Replicas => Reply::List(Vec::new()),
     })
+}
+
+/// redis-py asks the next Sentinel only after this error.
+fn no_master() -> Reply {
+    Reply::Error(Error::fixed(Code::Loading, NO_MASTER))
 }
 
 /// The names for clients that don't say which one they want.
@@ -52,8 +64,8 @@ fn fellows(client: &Client, layout: &Layout) -> impl Iterator<Item = NodeId> {
     staying.map(|member| member.id).filter(|id| *id != client.store.ring.location().me())
 }
 
-async fn master(client: &Client, layout: &Layout, name: Bytes) -> Result<Reply, StoreError> {
-    let (id, address) = client.store.redis.sentinel.master(&name).await?;
+async fn master(client: &Client, layout: &Layout, name: Bytes) -> Option<Reply> {
+    let Master { id, address } = client.store.redis.sentinel.master(&name).await?;
     let more = [
         ("role-reported", "master".into()),
         ("config-epoch", "0".into()),
@@ -61,7 +73,7 @@ async fn master(client: &Client, layout: &Layout, name: Bytes) -> Result<Reply, 
         ("num-other-sentinels", fellows(client, layout).count().to_string()),
         ("quorum", majority(layout.voters().len()).to_string()),
     ];
-    Ok(describe(name, (id, &address), "master", more))
+    Some(describe(name, (id, &address), "master", more))
 }
 
 fn describe<const N: usize>(

@@ -24,10 +24,13 @@ impl Links {
         ask: Ask,
         within: Duration,
     ) -> RedisOutcome {
-        // Behind the node's records, a check would measure their load.
-        let is_check = matches!(ask, Ask::Check(_));
+        // Behind the node's records, a heartbeat would measure their load.
+        let is_heartbeat = match &ask {
+            Ask::Push(push) => push.messages.is_empty() && push.gaps.is_empty(),
+            other => matches!(other, Ask::Check(_)),
+        };
         let asking = Asking::Redis(Box::new(pb::RedisQuestion { ask: Some(ask) }));
-        let send = |peer: &mut Peer, open: &dyn Fn() -> _| match is_check {
+        let send = |peer: &mut Peer, open: &dyn Fn() -> _| match is_heartbeat {
             true => self.ask_like_probe(to, peer, asking),
             false => peer.pipes.ask(asking, open),
         };

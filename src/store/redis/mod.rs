@@ -1,20 +1,23 @@
 //! What the nodes do together for their clients of Redis, beside keys.
 //!
-//! - `pubsub`: drives the core's broadcast of messages
+//! - `driver`: the one task that drives pub/sub, Sentinel and their heartbeat
+//! - `pubsub`: takes the messages and subscriptions of this node's clients
 //! - `subscribers`: the subscribers of this node, and their unread messages
-//! - `sentinel`: drives the core's Sentinel, and announces what that finds
+//! - `sentinel`, `announcements`: tell clients their master, and its switches
 //! - `scripts`: the scripts that this node remembers, and finds at the others
 //! - `messages`: the questions of these parts as protobuf messages
 
+mod announcements;
+mod driver;
 mod messages;
 mod pubsub;
 mod scripts;
 mod sentinel;
 mod subscribers;
 
+pub(crate) use announcements::place;
 pub(crate) use pubsub::Subscription;
 pub(crate) use scripts::{Remembered, Scripts};
-pub(crate) use sentinel::place;
 pub(crate) use subscribers::Unread;
 
 use super::links::Links;
@@ -25,6 +28,7 @@ use crate::wire::budget::Budget;
 use crate::wire::convert::Malformed;
 use crate::wire::store::redis_answer::Answer;
 use crate::wire::store::redis_question::Ask;
+use driver::Driver;
 use pubsub::PubSub;
 use sentinel::Sentinel;
 use std::sync::Arc;
@@ -32,6 +36,7 @@ use thrifty_redis::pubsub::subscriptions::Wanted;
 
 /// See the module's documentation.
 pub(crate) struct Redis {
+    driver: Arc<Driver>,
     pub(crate) pubsub: Arc<PubSub>,
     pub(crate) sentinel: Sentinel,
     pub(crate) scripts: Scripts,
@@ -39,14 +44,15 @@ pub(crate) struct Redis {
 
 impl Redis {
     pub(super) fn new(ring: Arc<Ring>, owner: Arc<Owner>, links: Arc<Links>, budget: Arc<Budget>) -> Self {
-        let pubsub = Arc::new(PubSub::new(ring.clone(), links.clone(), budget));
-        let sentinel = Sentinel::new(ring.clone(), owner, links.clone(), pubsub.clone());
-        Redis { pubsub, sentinel, scripts: Scripts::new(ring, links) }
+        let driver = Arc::new(Driver::new(ring.clone(), owner, links.clone(), budget));
+        let pubsub = Arc::new(PubSub::new(ring.clone(), links.clone(), driver.clone()));
+        let sentinel = Sentinel::new(ring.clone(), links.clone(), driver.clone());
+        Redis { driver, pubsub, sentinel, scripts: Scripts::new(ring, links) }
     }
 
     /// Runs for as long as the node runs.
     pub(super) async fn run(&self) {
-        tokio::join!(self.pubsub.run(), self.sentinel.run());
+        self.driver.run().await;
     }
 
     /// Answers the question of another node.
@@ -54,10 +60,11 @@ impl Redis {
         let topics = |wanted| Some(Answer::Topics(self.pubsub.topics(&wanted)));
         Ok(match ask {
             Ask::Push(push) => {
-                Some(Answer::Ack(messages::ack_to(self.pubsub.receive(from, messages::push(push)?))))
+                let response = self.driver.on_request(from, &messages::request(push)?);
+                Some(Answer::Ack(messages::response_to(response)))
             }
             Ask::Check(check) => {
-                let health = self.sentinel.check(&messages::health(check)?.failures);
+                let health = self.driver.on_check(&messages::check(check)?);
                 Some(Answer::Fitness(messages::health_to(health)))
             }
             Ask::ChannelsWith(prefix) => topics(Wanted::Channels(prefix)),

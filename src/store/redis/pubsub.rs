@@ -1,32 +1,27 @@
-//! Drives the core's [`Broadcast`]: sends its pushes, and gives publishers their results.
+//! What the connections of Redis ask of pub/sub: they publish, subscribe, and count subscribers.
 
+use super::driver::{Driver, Publisher, State};
 use super::messages;
-use super::subscribers::{Subscribers, Unread};
+use super::subscribers::Unread;
 use crate::core::request::quorum::majority;
-use crate::core::ring::node::{Moment, NodeId};
 use crate::location::access::Access;
-use crate::location::tasks;
 use crate::store::error::StoreError;
-use crate::store::links::{Links, RedisOutcome};
+use crate::store::links::Links;
 use crate::store::ring::Ring;
-use crate::wire::budget::Budget;
 use crate::wire::store as pb;
 use crate::wire::store::redis_answer::Answer;
-use crate::wire::store::redis_question::Ask;
 use bytes::Bytes;
 use futures_util::StreamExt;
-use futures_util::stream::FuturesUnordered;
-use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
+use parking_lot::MappedMutexGuard;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 use thrifty_redis::pubsub::Message;
-use thrifty_redis::pubsub::broadcast::{Ack, Broadcast, Failure, Push, Subscribers as _, TIMEOUT};
+use thrifty_redis::pubsub::broadcast::TIMEOUT;
 use thrifty_redis::pubsub::subscriptions::{Topic, Wanted};
-use tokio::sync::Notify;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
 /// How long `PUBSUB` waits for the members that are not down.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -35,27 +30,13 @@ const COUNT_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_LISTED_BYTES: usize = 1 << 20;
 const LISTED_BYTES: usize = 32;
 
-/// Takes the result of a publisher's messages.
-type Publisher = Box<dyn FnOnce(Result<u64, Failure>) + Send>;
-
 /// See the module's documentation.
 pub(crate) struct PubSub {
     ring: Arc<Ring>,
     links: Arc<Links>,
-    budget: Arc<Budget>,
-    /// It is made when it is first used, because it needs a random number of the location service.
-    state: Mutex<Option<State>>,
-    /// Asks for a step.
-    wake: Notify,
-    /// Tells those who wait to subscribe that a step was made.
-    stepped: Notify,
+    driver: Arc<Driver>,
     /// How many messages the clients of this node have published.
     pub(crate) published: AtomicU64,
-}
-
-struct State {
-    broadcast: Broadcast<Publisher>,
-    subscribers: Subscribers,
 }
 
 /// The subscriptions of one connection. They end when this is dropped.
@@ -65,90 +46,24 @@ pub(crate) struct Subscription {
 }
 
 impl PubSub {
-    pub(super) fn new(ring: Arc<Ring>, links: Arc<Links>, budget: Arc<Budget>) -> Self {
-        let (state, wake, stepped, published) = Default::default();
-        PubSub { ring, links, budget, state, wake, stepped, published }
+    pub(super) fn new(ring: Arc<Ring>, links: Arc<Links>, driver: Arc<Driver>) -> Self {
+        PubSub { ring, links, driver, published: AtomicU64::new(0) }
     }
 
     fn state(&self) -> MappedMutexGuard<'_, State> {
-        let new = || {
-            let mut broadcast = Broadcast::new(self.ring.me, self.ring.location().sources().random());
-            self.ring.location().layout().inspect(|layout| broadcast.install(layout));
-            State { broadcast, subscribers: Subscribers::new(self.budget.clone()) }
-        };
-        MutexGuard::map(self.state.lock(), |state| state.get_or_insert_with(new))
+        self.driver.state()
     }
 
     /// Sends messages of a client to their subscribers at all nodes.
     pub(crate) fn publish(&self, client: u64, messages: Vec<Message>, publisher: Publisher) {
         self.published.fetch_add(messages.len() as u64, Ordering::Relaxed);
-        self.state().broadcast.publish(client, messages, publisher);
-        self.wake.notify_one();
-    }
-
-    /// Sends a message to the subscribers of this node only.
-    pub(super) fn announce(&self, channel: &'static str, payload: Vec<u8>) {
-        self.state().subscribers.deliver(&Message { channel: channel.into(), payload: payload.into() });
-    }
-
-    pub(super) fn receive(&self, from: NodeId, push: Push) -> Ack {
-        let State { broadcast, subscribers } = &mut *self.state();
-        self.wake.notify_one();
-        broadcast.receive(from, push, self.ring.now(), subscribers)
+        self.state().peering.publish(client, messages, publisher);
+        self.driver.wake();
     }
 
     /// The number of subscribers, and of those that were disconnected because they may have missed a message.
     pub(crate) fn counts(&self) -> (usize, u64) {
-        self.state.lock().as_ref().map_or((0, 0), |it| (it.subscribers.count(), it.subscribers.cut_off))
-    }
-
-    pub(super) async fn run(&self) {
-        let (mut layouts, mut answers, mut pause) =
-            (self.ring.location().watch(), FuturesUnordered::new(), None);
-        loop {
-            tokio::select! {
-                biased;
-                Ok(()) = layouts.changed() => {
-                    let (layout, state) = (layouts.borrow_and_update().clone(), &mut *self.state.lock());
-                    let Some((layout, State { broadcast, subscribers })) = layout.zip(state.as_mut()) else { continue };
-                    broadcast.install(&layout);
-                    subscribers.check_permissions();
-                }
-                Some((push, ack)) = answers.next() => {
-                    let State { broadcast, subscribers } = &mut *self.state();
-                    broadcast.answered(push, ack, self.ring.now(), subscribers);
-                }
-                () = self.wake.notified() => {}
-                () = sleep(pause.unwrap_or_default()), if pause.is_some() => {}
-            }
-            let now = self.ring.now();
-            let output = {
-                let State { broadcast, subscribers } = &mut *self.state();
-                broadcast.step(now, subscribers)
-            };
-            answers.extend(output.pushes.into_iter().map(|(to, push)| self.push((to, now), push)));
-            output.ended.into_iter().for_each(|(publisher, result)| publisher(result));
-            pause = output.pause;
-            self.stepped.notify_waiters();
-            // The subscribers take their messages before the next ones come.
-            if pause == Some(Duration::ZERO) {
-                self.wake.notify_one();
-                tokio::task::yield_now().await;
-            }
-        }
-    }
-
-    async fn push(&self, (to, at): (NodeId, Moment), push: Push) -> ((NodeId, Moment), Option<Ack>) {
-        let ack = match self.links.ask_redis(to, Ask::Push(messages::push_to(push)), TIMEOUT).await {
-            RedisOutcome::Answer(Some(Answer::Ack(ack))) => messages::ack(ack).ok(),
-            RedisOutcome::Answer(_) | RedisOutcome::Silence => None,
-        };
-        let is_newer = |epoch: &u64| self.ring.layout().is_ok_and(|layout| layout.epoch < *epoch);
-        if let Some(epoch) = ack.as_ref().map(|ack| ack.epoch).filter(is_newer) {
-            let ring = self.ring.clone();
-            tasks::spawn(async move { ring.reach(to, epoch).await });
-        }
-        ((to, at), ack)
+        self.driver.peek(|state| (state.subscribers.count(), state.subscribers.cut_off))
     }
 
     /// The wanted topics of this node.
@@ -216,14 +131,12 @@ impl Subscription {
         let (pubsub, deadline) = (&self.pubsub, Instant::now() + TIMEOUT);
         let is_of_ring = topics.iter().any(Topic::is_of_ring);
         loop {
-            let stepped = pubsub.stepped.notified();
+            let stepped = pubsub.driver.next_step();
             {
-                let State { broadcast, subscribers } = &mut *pubsub.state();
-                let (was_polling, now) = (broadcast.polls(pubsub.ring.now(), subscribers), pubsub.ring.now());
-                if !was_polling {
-                    pubsub.wake.notify_one();
-                }
-                if !is_of_ring || broadcast.may_confirm(now) {
+                let State { peering, subscribers } = &mut *pubsub.state();
+                let may_confirm = !is_of_ring || peering.may_confirm(pubsub.ring.now(), subscribers);
+                pubsub.driver.wake_if_needed(peering);
+                if may_confirm {
                     subscribers.take(self.id, usize::MAX, into);
                     return Ok(subscribers.subscribe(self.id, topics)?);
                 }

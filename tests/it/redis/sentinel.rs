@@ -66,6 +66,64 @@ fn a_name_that_would_be_several_words_of_an_announcement_is_refused() {
 }
 
 #[test]
+fn a_pipeline_gets_more_masters_than_a_node_remembers() {
+    let rig = Rig::new();
+    let node = rig.ring_of(1).remove(0);
+    let mut clients: Vec<_> = (0..8).map(|_| connect(&node)).collect();
+    for (client, redis) in clients.iter_mut().enumerate() {
+        let ask = |number| format!("SENTINEL get-master-addr-by-name app-{client}-{number}\r\n");
+        redis.send_packed_command((0..50).map(ask).collect::<String>().as_bytes()).unwrap();
+    }
+    for redis in &mut clients {
+        for _ in 0..50 {
+            assert_eq!(redis.next(), place(&node));
+        }
+    }
+}
+
+#[test]
+#[ignore = "gate"]
+fn a_pattern_hears_the_switch_of_a_name_that_another_node_was_asked_for() {
+    let rig = Rig::new();
+    let mut nodes = rig.ring_in_memory(&[]);
+    let mut listener = connect(&nodes[1]);
+    assert_eq!(listener.say("PSUBSCRIBE +s*"), "psubscribe +s* 1");
+    let old = place(&nodes[2]);
+    let mut names = (0..).map(|number| format!("app{number}"));
+    let name = until("a name whose master is the last node", || {
+        let name = names.next()?;
+        (connect(&nodes[0]).say(&format!("SENTINEL get-master-addr-by-name {name}")) == old).then_some(name)
+    });
+    let reason = format!("because {} doesn't answer", nodes[2].address());
+    nodes[2].kill();
+    let switch = format!("pmessage +s* +switch-master {name} {old} ");
+    until("the switch", || listener.next().starts_with(&switch).then_some(()));
+    nodes[1].says(&reason);
+}
+
+#[test]
+#[ignore = "gate"]
+fn a_node_without_a_majority_sends_away_every_client_that_comes_back() {
+    let rig = Rig::new();
+    let mut nodes = rig.ring_in_memory(&[]);
+    master(&nodes, &[0]);
+    nodes[1].kill();
+    nodes[2].kill();
+    for (command, start) in [
+        ("SENTINEL masters", "LOADING"),
+        ("SENTINEL get-master-addr-by-name app", "IDONTKNOW"),
+        ("ROLE", "slave"),
+    ] {
+        until(command, || connect(&nodes[0]).say(command).starts_with(start).then_some(()));
+    }
+    for _ in 0..2 {
+        let mut redis = connect(&nodes[0]);
+        until("it closes the connection", || (redis.say("PING") == "closed").then_some(()));
+    }
+    nodes[0].says("closes its connections of Redis, because it has lost contact");
+}
+
+#[test]
 #[ignore = "gate"]
 fn clients_are_sent_away_from_a_node_that_hangs_and_not_back() {
     let rig = Rig::new();

@@ -111,6 +111,10 @@ impl Context for Session {
         Ok(())
     }
 
+    fn is_failing(&self) -> bool {
+        self.client.store.redis.sentinel.is_failing()
+    }
+
     fn owners(&self) -> usize {
         let layout = self.client.store.ring.location().layout();
         layout.map_or(0, |layout| layout.current_owners(Segment(0)).count())

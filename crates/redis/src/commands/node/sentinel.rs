@@ -21,7 +21,10 @@ pub enum SentinelQuery {
 }
 
 /// Every node is a master without replicas.
-fn role(_: &mut dyn Context, _: &[Bytes]) -> Result<Reply, Error> {
+fn role(context: &mut dyn Context, _: &[Bytes]) -> Result<Reply, Error> {
+    if context.is_failing() {
+        return Ok(Reply::List(replica_without_master()));
+    }
     Ok(Reply::List(vec![Reply::text("master"), Reply::Integer(0), Reply::List(Vec::new())]))
 }
 
@@ -37,6 +40,17 @@ fn sentinel(args: &mut Arguments<'_>) -> Result<Query, Error> {
         other => return Err(unknown_subcommand("sentinel", other)),
     };
     Ok(Query::Sentinel(query))
+}
+
+/// The role of a node that fails. Clients that remember its address then ask the Sentinels again.
+fn replica_without_master() -> Vec<Reply> {
+    vec![
+        Reply::text("slave"),
+        Reply::text("?"),
+        Reply::Integer(0),
+        Reply::text("connect"),
+        Reply::Integer(-1),
+    ]
 }
 
 fn master_name(arguments: &[Bytes]) -> Result<Bytes, Error> {
