@@ -31,7 +31,7 @@ compare-redis seeds="2000" first="0":
 
 # Simulate publishers, subscribers and Sentinels: `just simulate-pubsub 20000`.
 simulate-pubsub seeds="2000":
-    THRIFTY_PUBSUB_SEEDS={{seeds}} cargo test --profile simulation --package thrifty-redis --test pubsub -- --include-ignored
+    THRIFTY_SIM_SEEDS={{seeds}} cargo test --profile simulation --package thrifty-core --test sim redis:: -- --include-ignored
 
 # Measure what a message of pub/sub costs rings of 3 and of 12 nodes. Needs redis-cli and redis-benchmark.
 pubsub:

@@ -10,6 +10,7 @@ use crate::disk::Disk;
 use crate::env::{Env, Event, Index, MS, Micros, Packet, SECOND, Timer, index_of, node_id};
 use crate::faults::{Fault, Plan, Theme};
 use crate::node::{Ended, Process};
+use crate::redis::Redis;
 use crate::rest::AFTERGLOW;
 use crate::schedule::{Schedule, Strike};
 use crate::watches::{Served, Watcher};
@@ -60,6 +61,8 @@ pub(crate) struct Cluster {
     pub(crate) watchers: Vec<Watcher>,
     /// The watches that nodes run for them.
     pub(crate) watches: Vec<Served>,
+    /// `None` in a run without pub/sub and Sentinel.
+    pub(crate) redis: Option<Redis>,
     pub(crate) ended: BTreeMap<u64, Reply>,
     /// The given schedule, and the faults that have struck so far.
     pub(crate) schedule: Schedule,
@@ -87,6 +90,7 @@ impl Cluster {
             clients,
             watchers: Vec::new(),
             watches: Vec::new(),
+            redis: None,
             ended,
             schedule: schedule.clone(),
             struck,
@@ -330,6 +334,9 @@ impl Cluster {
                 if let Packet::Hints { ask_id, hints } = *packet {
                     return self.poll_ended(sender, ask_id, Some(hints));
                 }
+                if let Packet::Redis(packet) = *packet {
+                    return self.deliver_to_redis(from, to, *packet);
+                }
                 if self.env.replies_have_time
                     && matches!(*packet, Packet::Answer { .. } | Packet::Done { .. })
                 {
@@ -353,6 +360,9 @@ impl Cluster {
                 let seat = &self.seats[node];
                 if life != seat.life || !seat.alive {
                     return;
+                }
+                if let Timer::Redis(timer) = timer {
+                    return self.wake_redis(node, timer);
                 }
                 if matches!(timer, Timer::Provide(Need::Time)) {
                     self.ask_clocks(node);
@@ -379,6 +389,7 @@ impl Cluster {
                 }
             }
             Event::Watcher(watcher) => self.wake_watcher(watcher),
+            Event::RedisClients => self.step_redis_clients(),
             Event::PollFailed(owner, ask_id) => self.poll_ended(owner, ask_id, None),
             Event::Client(client) => self.send_request(client),
             Event::Repeat(write) => self.repeat(*write),

@@ -13,6 +13,7 @@ use crate::faults::Plan;
 use crate::gossip::Gossip;
 use crate::links::Links;
 use crate::newcomer::Setup;
+use crate::redis::{RedisPacket, RedisTimer};
 use crate::results::Results;
 use crate::schedule::{Schedule, Strike};
 use crate::transactions::Deals;
@@ -117,6 +118,8 @@ pub(crate) enum Packet {
     Forward(Forward),
     /// The outcome of a forwarded request.
     Done { ask_id: u64, result: Outcome },
+    /// A request or a response of pub/sub and Sentinel.
+    Redis(Box<RedisPacket>),
 }
 
 /// Why a node wakes up.
@@ -142,6 +145,8 @@ pub(crate) enum Timer {
     Judged(RoundId),
     /// The program of a transaction has run.
     Ran(LeadId),
+    /// A timer of pub/sub and Sentinel.
+    Redis(RedisTimer),
 }
 
 /// Something that happens at a point in time.
@@ -169,6 +174,8 @@ pub(crate) enum Event {
     Repeat(Box<(Command, Request)>),
     /// A client that watches keys takes its next step.
     Watcher(usize),
+    /// The clients of Redis at all nodes take their next step.
+    RedisClients,
     /// The poll with this id fails, unless its owner has answered it.
     PollFailed(NodeId, u64),
     /// A client's request ended.

@@ -126,6 +126,7 @@ impl Links {
     fn size(&self, packet: &Packet) -> u64 {
         let has_value = match packet {
             Packet::Probe { parts, .. } => return (parts * PROBE_BYTES) as u64,
+            Packet::Redis(packet) => return SMALL_BYTES + packet.message_bytes(),
             Packet::Layout(_)
             | Packet::Membership(
                 Message::Accept { .. } | Message::Install(_) | Message::Promise { accepted: Some(_), .. },

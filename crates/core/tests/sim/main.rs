@@ -33,6 +33,7 @@
 //! | `contenders`, `waiters` | clients that wait for a lock, and their order |
 //! | `renewals` | values that are renewed and read in their last moment |
 //! | `watches` | clients that watch keys, and what they must get |
+//! | `redis` | publishers, subscribers and Sentinels, and what their clients must get |
 //! | `transactions`, `serial` | transactions beside plain requests, and the one order that they must have |
 //! | `stragglers` | transactions whose steps are slower than collection |
 //! | `repeats`, `unnoticed` | writes that are sent again; one node fails, and no client of the others gets an error |
@@ -68,6 +69,7 @@ mod one_fault;
 mod operator;
 mod overload;
 mod programs;
+mod redis;
 mod renewals;
 mod repeats;
 mod rest;

@@ -248,6 +248,7 @@ impl Process {
             Timer::Provide(need) => self.provide(need, env),
             Timer::Judged(round) => self.requests.judged(round),
             Timer::Ran(lead) => self.requests.ran(lead),
+            Timer::Redis(_) => unreachable!("the cluster gives it to the part for Redis"),
             Timer::Deadlines => {
                 self.deadline_check_due = false;
                 self.requests.tick(env.now);
@@ -407,6 +408,7 @@ impl Process {
             Packet::Empty { ask_id, empty } => self.surveyed(ask_id, sender, empty, env),
             Packet::Poll { ask_id, poll } => self.serve_poll(from, ask_id, poll, env),
             Packet::Hints { .. } => unreachable!("the cluster gives them to the watch"),
+            Packet::Redis(_) => unreachable!("the cluster gives it to the part for Redis"),
             Packet::Probe { ask_id, .. } => env.send(self.index, from, Packet::Probed { ask_id }),
             Packet::Probed { ask_id } => self.probe_ended(ask_id, true, env),
             Packet::Forward(forward) => self.forwarded(from, forward, env),
