@@ -60,7 +60,7 @@ pub use group::{
     CleanupError, Group, GroupOptions, GroupSummary, GroupTable, Hold, NotMine, Owner, Router, Shard,
     WorkError, Worker, WorkerState,
 };
-pub use lock::{Lock, LockHolder, LockOptions};
+pub use lock::{Lock, LockHolder, LockMarker, LockOptions};
 pub use scan::{Scan, ScanOptions, Scanned};
 pub use thrifty_core::request::ordered::Order;
 pub use thrifty_core::watch::hint::Scope;

@@ -27,6 +27,8 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until, timeout};
 
+pub use value::LockMarker;
+
 /// The shortest time to live of a lock. A holder needs some time to renew it.
 const LEAST_TTL: Duration = Duration::from_millis(500);
 
@@ -219,7 +221,8 @@ impl Client {
         let (deadline, mut meant) = (Instant::now() + self.config.timeout, None);
         loop {
             let Some(found) = self.newest(key.clone()).await? else { return Ok(None) };
-            let (holder, marker) = LockHolder::of(&found).zip(value::marker(&found.value)).ok_or_else(|| {
+            let marker = LockMarker::of(&found.value, found.expires_at_ms, now_ms);
+            let (holder, marker) = LockHolder::of(&found).zip(marker).ok_or_else(|| {
                 let key = key.escape_ascii();
                 ClientError::Refused(format!(
                     "\"{key}\" is no lock, whose value would expire and begin with 32 hex digits; nothing was done"
@@ -228,21 +231,17 @@ impl Client {
             if found.content_type != value::CONTENT_TYPE && !force {
                 return Err(lacks_content_type(&key));
             }
-            if *meant.get_or_insert_with(|| marker.clone()) != marker {
+            if *meant.get_or_insert_with(|| marker.value.clone()) != marker.value {
                 let why = "the lock has just gone to another holder: look at it again; nothing was done";
                 return Err(ClientError::Refused(why.into()));
             }
-            let left = Ttl::from_ms(
-                holder.expires_at_ms.saturating_sub(now_ms).clamp(1, Ttl::MOST.as_millis() as u64),
-            );
-            let ttl = left.ok().map(|left| left.ending_at(found.expires_at_ms));
             let options = PutOptions {
-                ttl,
+                ttl: Some(marker.ttl),
                 content_type: value::CONTENT_TYPE.into(),
                 condition: Some(Condition::Version(found.version)),
                 ..PutOptions::default()
             };
-            match self.put_with(key.clone(), marker, options).await {
+            match self.put_with(key.clone(), marker.value, options).await {
                 // Its holder has renewed it.
                 Err(ClientError::ConditionNotMet(_)) if Instant::now() < deadline => {}
                 ended => return ended.map(|_| Some(holder)),

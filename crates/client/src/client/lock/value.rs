@@ -3,6 +3,7 @@
 //! A broken lock has a *marker* instead, whose id has the first half of its holder's id and then zeros.
 
 use bytes::Bytes;
+use thrifty_core::record::ttl::Ttl;
 
 /// Tells a lock from other values of this form, such as a hash that expires. Only those who list or break locks look at
 /// it: any value that expires excludes other holders.
@@ -13,6 +14,28 @@ const MARKER_ZEROS: &[u8; ID_DIGITS / 2] = b"0000000000000000";
 
 /// The most bytes of a holder's text that its marker keeps.
 const MARKER_TEXT_BYTES: usize = 1024;
+
+/// What `storectl unlock` and the web page put in place of a lock to break it.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct LockMarker {
+    /// It names the holder, which removes it when it releases the lock.
+    pub value: Bytes,
+    /// It ends when the lock would have, so nobody gets the lock while its holder may still run.
+    pub ttl: Ttl,
+}
+
+impl LockMarker {
+    /// The content type of locks and of their markers.
+    pub const CONTENT_TYPE: &str = CONTENT_TYPE;
+
+    /// The marker for a value with this expiry; `None` if that is no lock. `now_ms` is the ring's time.
+    pub fn of(value: &Bytes, expires_at_ms: Option<u64>, now_ms: u64) -> Option<Self> {
+        let left_ms = expires_at_ms?.saturating_sub(now_ms).clamp(1, Ttl::MOST.as_millis() as u64);
+        let ttl = Ttl::from_ms(left_ms).ok()?.ending_at(expires_at_ms);
+        Some(LockMarker { value: marker(value)?, ttl })
+    }
+}
 
 /// A new value. Each put has an id of its own, so a late copy of an earlier one is never taken for it.
 pub(super) fn new(text: &str) -> Bytes {
