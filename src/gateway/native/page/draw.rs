@@ -1,4 +1,6 @@
 //! The parts of the page as HTML.
+//!
+//! The script recognises a row by its `data-key`, so a selection in it survives when other rows come and go.
 
 use super::can_be_typed;
 use super::sampler::{Group, HISTORY, Point, Sample};
@@ -7,7 +9,7 @@ use crate::core::ring::node::NodeId;
 use crate::core::ring::token::{Segment, Token};
 use crate::gateway::activity::Activity;
 use crate::gateway::json::{id, state};
-use crate::wire::location::NodeStatus;
+use crate::wire::location::{NodeState, NodeStatus};
 use maud::{Markup, html};
 use std::f64::consts::TAU;
 use std::fmt::Write;
@@ -126,6 +128,14 @@ fn clock(node: &NodeStatus) -> String {
     }
 }
 
+/// Gossip calls a node up for some seconds after it has stopped answering.
+fn shown_state(node: &NodeStatus) -> &'static str {
+    if node.state() == NodeState::Up && node.clock_ms.is_none() {
+        return "unreachable";
+    }
+    state(node)
+}
+
 /// The segments that a node still has to copy, with the time left.
 fn moving(node: &NodeStatus, activity: Option<&Activity>) -> Markup {
     let left = f64::from(node.to_pull.saturating_sub(node.pulled));
@@ -145,7 +155,7 @@ pub(super) fn groups(groups: &[&Group]) -> Markup {
             th scope="col" { "workers" } th scope="col" { "shards" }
             th scope="col" { "without a holder" } th scope="col" { "failing" }
         } }
-        tbody { @for Group { summary: group, holders, more_holders, last_error } in groups { tr {
+        tbody { @for Group { summary: group, holders, more_holders, last_error } in groups { tr data-key=(group.name) {
             th scope="row" { a href={ "group?name=" (group.name) } { (group.name) } }
             td data-label="holders" class="text wraps" {
                 @for (at, (name, shards)) in holders.iter().enumerate() {
@@ -197,7 +207,7 @@ pub(super) fn nodes(sample: &Sample, me: NodeId) -> Markup {
             } }
             tbody { @for node in all {
                 @let activity = sample.nodes.get(&id(node));
-                tr {
+                tr data-key=(id(node)) {
                     th scope="row" {
                         svg class="dot" viewBox="0 0 10 10" aria-hidden="true" {
                             circle cx="5" cy="5" r="5" fill=(colour(sample, id(node))) {}
@@ -206,8 +216,8 @@ pub(super) fn nodes(sample: &Sample, me: NodeId) -> Markup {
                         " " small { (format!("{:.8}", id(node))) @if id(node) == me { ", this node" } }
                     }
                     @if has_zones { td data-label="zone" class="text" { bdi { (node.zone) } } }
-                    td data-label="state" class={ "text " (state(node)) } {
-                        (state(node))
+                    td data-label="state" class={ "text " (shown_state(node)) } {
+                        (shown_state(node))
                         @if node.full { ", full" }
                         @if node.to_pull > node.pulled { " " (moving(node, activity)) }
                     }
@@ -293,7 +303,7 @@ pub(super) fn history(sample: &Sample) -> Markup {
 pub(super) fn events(sample: &Sample) -> Markup {
     html! {
         @if sample.events.is_empty() { p { small { "This node has seen no member come, go or fail." } } }
-        ol { @for (at, what) in &sample.events { li { time { (ago(at.elapsed())) } " " (what) } } }
+        ol { @for (at, what) in &sample.events { li data-key=(what) { time { (ago(at.elapsed())) } " " (what) } } }
     }
 }
 
