@@ -90,19 +90,17 @@ const CALLS: [(&str, Needs); 43] = [
 ];
 
 /// The HTTP paths. Load balancers and service managers, which have no certificate, ask the first two.
-const PATHS: [(&str, Needs); 19] = [
+const PATHS: [(&str, Needs); 16] = [
     ("/livez", Needs::Nothing),
     ("/readyz", Needs::Nothing),
     ("/metrics", READ),
     ("/", READ),
     ("/events", READ),
-    ("/page.js", READ),
     ("/page.css", READ),
+    ("/scripts", READ),
+    // The store checks the key of `/keys/unlock`.
     ("/keys", READ),
-    ("/keys.js", READ),
     ("/group", READ),
-    ("/group.js", READ),
-    ("/common.js", READ),
     ("/v1/status", READ),
     ("/v1/ring", READ),
     ("/v1/locate", READ),
@@ -295,7 +293,7 @@ mod tests {
         }
         let http = |path| needs(false, path).1;
         assert_eq!([http("/new"), http("/v1/kvx")], [Needs::NoSuchPath; 2]);
-        assert_eq!(["/", "/keys", "/keys.js", "/v1/kv/a/b"].map(http), [READ; 4]);
+        assert_eq!(["/", "/keys", "/scripts/keys/main.js", "/v1/kv/a/b"].map(http), [READ; 4]);
     }
 
     #[test]

@@ -1,17 +1,19 @@
-//! The ring on a web page: `GET /`. The page changes nothing.
+//! The ring on a web page: `GET /`. That page changes nothing.
 //!
 //! The server renders the page. Once a second it sends the parts that have changed, as [server-sent events][sse]. The
 //! page loads nothing from elsewhere.
 //!
 //! A store also has pages for its keys, `GET /keys`, and for each group, `GET /group?name=N`. These are static, and
-//! their scripts are clients of the HTTP API.
+//! their scripts are clients of the HTTP API. Only `unlock` is a request of their own.
 //!
 //! [sse]: https://html.spec.whatwg.org/multipage/server-sent-events.html
 
 mod draw;
+mod files;
 mod health;
 mod sampler;
 mod traffic;
+mod unlock;
 
 use super::super::failed::Failed;
 use super::query::Query;
@@ -27,7 +29,7 @@ use axum::extract::State;
 use axum::http::{HeaderName, HeaderValue, Uri, header};
 use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
-use axum::routing::get;
+use axum::routing::{get, post};
 use axum::{Extension, Router};
 use futures_util::{Stream, StreamExt};
 use health::Health;
@@ -55,27 +57,14 @@ const HEARTBEAT: Duration = Duration::from_secs(2);
 
 /// The routes of the page.
 pub(super) fn routes(location: &Location, store: Option<&Store>) -> Router {
-    let file = |kind: &'static str, text: &'static str| {
-        get(move || async move {
-            let kind = (header::CONTENT_TYPE, HeaderValue::from_static(kind));
-            ([kind, (header::CACHE_CONTROL, HeaderValue::from_static("no-cache")), POLICY], text)
-        })
-    };
     let ring = Router::new()
         .route("/", get(page))
         .route("/events", get(events))
         .with_state(Sampler::start(location.clone(), store))
-        .route("/page.js", file("text/javascript", include_str!("page.js")))
-        .route("/page.css", file("text/css", include_str!("page.css")));
-    match store {
-        Some(_) => ring
-            .route("/keys", file("text/html; charset=utf-8", include_str!("keys.html")))
-            .route("/keys.js", file("text/javascript", include_str!("keys.js")))
-            .route("/group", file("text/html; charset=utf-8", include_str!("group.html")))
-            .route("/group.js", file("text/javascript", include_str!("group.js")))
-            .route("/common.js", file("text/javascript", include_str!("common.js"))),
-        None => ring,
-    }
+        .merge(files::routes(files::OF_RING));
+    let Some(store) = store else { return ring };
+    ring.route("/keys/unlock", post(unlock::unlock).with_state(store.clone()))
+        .merge(files::routes(files::OF_STORE))
 }
 
 /// The key to look up.
@@ -153,7 +142,7 @@ async fn page(
                 meta name="viewport" content="width=device-width, initial-scale=1";
                 title { "Ring " (ring) }
                 link rel="stylesheet" href="page.css";
-                script src="page.js" defer {}
+                script src="scripts/ring.js" type="module" {}
             }
             body { main {
                 h1 {

@@ -1,4 +1,4 @@
-// What the pages of keys and of a group share. Both are clients of the HTTP API, so they have their user's rights.
+// Requests and watches of the HTTP API. The pages of keys and of a group are its clients, with their user's rights.
 
 const NO_ANSWER = "This node does not answer.";
 const WATCH_AGAIN_MS = 2000;
@@ -6,30 +6,6 @@ const WATCH_AGAIN_MS = 2000;
 export const CHECK_EVERY_MS = 2000;
 // A node that takes longer for a check counts as hanging. Its own timeout for a request is shorter.
 export const CHECK_TIMEOUT_MS = 4000;
-
-export const $ = (id) => document.getElementById(id);
-
-export function element(name, text, properties = {}) {
-  return Object.assign(document.createElement(name), { textContent: text }, properties);
-}
-
-export const counted = (count, noun) => `${count.toLocaleString("en")} ${noun}${count === 1 ? "" : "s"}`;
-
-// An element with these texts and elements in it.
-export function parent(name, children, properties = {}) {
-  const made = element(name, "", properties);
-  made.append(...children);
-  return made;
-}
-
-// Text of others within a sentence. No mark in it can change the direction of what follows.
-export const isolated = (text) => element("bdi", text);
-
-// Fills a description list with texts or elements. It leaves out the facts that are empty.
-export function describe(list, facts) {
-  const known = Object.entries(facts).filter(([, fact]) => fact);
-  list.replaceChildren(...known.flatMap(([name, fact]) => [element("dt", name), parent("dd", [fact])]));
-}
 
 // Fails with the node's own words and the `status`. An error without a status means that no answer came.
 export async function ask(path, options) {

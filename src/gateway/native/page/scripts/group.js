@@ -1,6 +1,7 @@
 // Shows the workers of a group and their shards, and follows each change. The address names it: group?name=N.
 
-import { $, counted, describe, element, isolated, parent, watch } from "./common.js";
+import { watch } from "./api.js";
+import { $, counted, describe, element, isolated, keyed, parent, update } from "./dom.js";
 
 const name = new URLSearchParams(location.search).get("name") ?? "";
 
@@ -23,7 +24,7 @@ function row({ name, state, address, labels, weight, shards }) {
   for (const [label, text] of Object.entries(cells)) {
     tr.appendChild(element("td", text, { className: label === "weight" ? "" : "text wraps" })).dataset.label = label;
   }
-  return tr;
+  return keyed(name, tr);
 }
 
 function lastError({ shard, worker, text }) {
@@ -39,7 +40,7 @@ function draw({ shards, workers, failing, last_error: error }) {
     Failing: shards && shardsText(failing),
     "Last error": error && lastError(error),
   });
-  $("workers").replaceChildren(...workers.map(row));
+  update($("workers"), workers.map(row));
 }
 
 // The leases of the last workers may have ended.

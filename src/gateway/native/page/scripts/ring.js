@@ -1,11 +1,11 @@
-// Replaces the parts of the page that have changed. The server sends each part as an event with the part's id.
+// Keeps the page of the ring up to date. The server sends each part that has changed as an event with the part's id.
+
+import { element, update } from "./dom.js";
 
 // After three missed heartbeats, the node counts as hanging.
 const SILENCE_MS = 6000;
 
 let events, silence;
-// The new HTML of the parts that have not been replaced yet.
-const pending = new Map();
 
 function watch() {
   events?.close();
@@ -18,8 +18,7 @@ function watch() {
   for (const part of document.querySelectorAll("[data-live]")) {
     events.addEventListener(part.id, (event) => {
       expectEvent();
-      pending.set(part, event.data);
-      replaceParts();
+      updatePart(part, event.data);
     });
   }
   events.onopen = () => show(true);
@@ -38,31 +37,30 @@ function expectEvent() {
   }, SILENCE_MS);
 }
 
-function replaceParts() {
-  const selected = getSelection();
-  for (const [part, html] of pending) {
-    // Somebody may be about to copy an address.
-    if (!selected.isCollapsed && part.contains(selected.anchorNode)) continue;
-    part.innerHTML = html;
-    pending.delete(part);
-  }
+// The server has escaped all text of users in this HTML.
+function updatePart(part, html) {
+  const parsed = element("template", "", { innerHTML: html });
+  update(part, [...parsed.content.childNodes]);
 }
 
 function show(connected) {
   document.getElementById("connection").hidden = connected;
   document.body.classList.toggle("silent", !connected);
-  // The leases of the holders may end meanwhile.
-  if (!connected) for (const cell of document.querySelectorAll("#groups td")) cell.textContent = "unknown";
+  if (connected) return;
+  // Nodes may fail meanwhile, and the leases of holders may end.
+  for (const cell of document.querySelectorAll("#groups td, #nodes td[data-label=state]")) {
+    cell.textContent = "unknown";
+    cell.classList.add("unknown");
+  }
 }
 
 // If this page may not see the ring any more, the node says why.
 async function again() {
-  const answer = await fetch("page.js", { cache: "no-store" }).catch(() => null);
+  const answer = await fetch("page.css", { cache: "no-store" }).catch(() => null);
   if (answer && !answer.ok) location.reload();
   else if (events.readyState === EventSource.CLOSED) watch();
 }
 
 document.addEventListener("visibilitychange", watch);
-document.addEventListener("selectionchange", replaceParts);
 
 watch();
