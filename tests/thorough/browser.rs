@@ -13,6 +13,13 @@ pub(crate) struct Browser {
     session: Value,
 }
 
+/// A point in the window, in pixels.
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub(crate) struct Point {
+    x: f64,
+    y: f64,
+}
+
 impl Rig {
     /// Surroundings for a story with a browser: this thread and all that it starts get a network of their own.
     ///
@@ -72,18 +79,7 @@ fn enter_own_network() {
 impl Browser {
     /// Runs JavaScript in the page, and returns its value or its exception.
     pub(crate) fn run(&mut self, script: &str) -> Value {
-        if self.session.is_null() {
-            let page = until("the browser has a page", || {
-                let all = self.call("Target.getTargets", json!({}));
-                Some(
-                    all["targetInfos"].as_array()?.iter().find(|it| it["type"] == "page")?["targetId"]
-                        .clone(),
-                )
-            });
-            self.session =
-                self.call("Target.attachToTarget", json!({ "targetId": page, "flatten": true }))["sessionId"]
-                    .take();
-        }
+        self.attach();
         let ran = self.call("Runtime.evaluate", json!({ "expression": script, "returnByValue": true }));
         ran["result"].get("value").cloned().unwrap_or(ran)
     }
@@ -95,6 +91,69 @@ impl Browser {
             value if value == expected => Ok(()),
             value => Err(value),
         });
+    }
+
+    /// Gives the window this size, in pixels.
+    pub(crate) fn resize(&mut self, width: u32, height: u32) {
+        self.attach();
+        let metrics = json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": false });
+        self.call("Emulation.setDeviceMetricsOverride", metrics);
+        self.until("[innerWidth, innerHeight]", json!([width, height]));
+    }
+
+    /// Loads the page again, and waits until the old one is gone.
+    pub(crate) fn reload(&mut self) {
+        self.run("window.isOldPage = true; location.reload()");
+        self.until("!window.isOldPage && document.readyState", json!("complete"));
+    }
+
+    /// Waits until nothing hides or covers the middle of an element, and returns that point of the window.
+    #[track_caller]
+    pub(crate) fn sees(&mut self, element: &str) -> Point {
+        let script = format!(
+            "{{
+                const element = {element};
+                const box = element.getBoundingClientRect();
+                const middle = [box.x + box.width / 2, box.y + box.height / 2];
+                element.contains(document.elementFromPoint(...middle)) ? middle : box.toJSON()
+            }}"
+        );
+        until(format_args!("{element} is in view"), || {
+            let found = self.run(&script);
+            let point = found[0].as_f64().zip(found[1].as_f64());
+            point.map(|(x, y)| Point { x, y }).ok_or(found)
+        })
+    }
+
+    /// Clicks with the mouse, on whatever is at this point now.
+    pub(crate) fn click_at(&mut self, Point { x, y }: Point) {
+        for kind in ["mousePressed", "mouseReleased"] {
+            let event = json!({ "type": kind, "x": x, "y": y, "button": "left", "clickCount": 1 });
+            self.call("Input.dispatchMouseEvent", event);
+        }
+    }
+
+    /// Scrolls to an element as soon as it is shown, and clicks it with the mouse.
+    #[track_caller]
+    pub(crate) fn click(&mut self, element: &str) {
+        self.until(&format!("{element}.checkVisibility()"), json!(true));
+        self.run(&format!("{element}.scrollIntoView({{ block: 'nearest' }})"));
+        let point = self.sees(element);
+        self.click_at(point);
+    }
+
+    /// Makes further calls go to the page.
+    fn attach(&mut self) {
+        if !self.session.is_null() {
+            return;
+        }
+        let page = until("the browser has a page", || {
+            let all = self.call("Target.getTargets", json!({}));
+            let page = all["targetInfos"].as_array()?.iter().find(|target| target["type"] == "page")?;
+            Some(page["targetId"].clone())
+        });
+        let mut attached = self.call("Target.attachToTarget", json!({ "targetId": page, "flatten": true }));
+        self.session = attached["sessionId"].take();
     }
 
     fn call(&mut self, method: &str, parameters: Value) -> Value {

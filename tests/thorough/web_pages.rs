@@ -1,5 +1,10 @@
 //! A web page in a browser on a node's machine must not reach the node. The node's own page of keys works there.
 
+mod lists;
+mod locks;
+mod status;
+mod values;
+
 use crate::browser::Browser;
 use crate::rig::http::{ask, connect};
 use crate::rig::{Node, Rig, until};
@@ -163,10 +168,14 @@ fn web_page_in_a_real_browser_reaches_no_rpc() {
 /// The names in the list of keys.
 const LISTED: &str = "[...keys.querySelectorAll('a')].map(link => link.textContent)";
 
+/// An expression for the link with this text.
+fn link(name: &str) -> String {
+    format!("[...document.links].find(link => link.textContent == {})", json!(name))
+}
+
 /// Clicks a link as soon as it is there.
 fn follow(browser: &mut Browser, name: &str) {
-    let link = format!("[...document.links].find(link => link.textContent == {})", json!(name));
-    browser.until(&format!("{link}.click() ?? true"), json!(true));
+    browser.until(&format!("{}.click() ?? true", link(name)), json!(true));
 }
 
 #[test]
@@ -202,7 +211,7 @@ fn the_page_of_keys_follows_a_value_changes_it_conditionally_and_runs_nothing_st
     browser.until("window.asked && location.hash", json!("#prefix=a/&key=a/%3cb%3e"));
     let expiry = get().header("thrifty-expires-at-ms").unwrap().to_owned();
     // A wrong clock must not change the expiry.
-    browser.run("Date.now = () => 2 ** 42; editor.value = 'theirs and ' + editor.value; save.click()");
+    browser.run("Date.now = () => 2 ** 42; editor.value = 'theirs and ' + editor.value; overwrite.click()");
     browser.until("editor.hidden && value.textContent", json!("theirs and mine"));
     let changed = get();
     assert_eq!(changed.header("content-type"), Some("text/html"));

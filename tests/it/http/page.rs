@@ -31,7 +31,7 @@ fn page_follows_a_join_a_crash_and_a_lost_quorum() {
     assert!(page.text().contains("2 nodes, 2 replicas, no further node may fail"), "{}", page.text());
     let policy = page.header("content-security-policy").unwrap();
     assert!(policy.starts_with("default-src 'none'; script-src 'self';"), "{policy}");
-    for file in ["/page.js", "/page.css"] {
+    for file in ["/scripts/ring.js", "/scripts/dom.js", "/page.css"] {
         ends(&nodes[0], &format!("GET {file}"), &[], "", 200);
     }
     let events = open(&nodes[0]);
@@ -43,6 +43,7 @@ fn page_follows_a_join_a_crash_and_a_lost_quorum() {
     nodes[1].kill();
     shows(&nodes[0], "all keys can be used, but 64 of 64 segments have fewer than 3 good copies");
     shows(&nodes[0], &format!("{killed} does not answer"));
+    shows(&nodes[0], "1 node down");
     let address = third.address();
     drop(third);
     shows(&nodes[0], "segments have no quorum");
@@ -100,6 +101,36 @@ fn failing_shards_and_hints_stand_under_the_headline() {
 fn page_names_the_zones_of_nodes() {
     let rig = Rig::new();
     shows(&rig.node("1", &rig.any_port(), &["--bootstrap", "--zone", "west"]), "<bdi>west</bdi>");
+}
+
+#[test]
+fn page_unlocks_only_the_lock_that_its_user_has_seen() {
+    let rig = Rig::new();
+    let node = &rig.ring_of(1)[0];
+    let id = "0123456789abcdef0123456789abcdef";
+    let of_lock = ["content-type: application/vnd.thrifty.lock"];
+    let unlock = |query: &str, status| ends(node, &format!("POST /keys/unlock?{query}"), &[], "", status);
+    let get = |key: &str| ends(node, &format!("GET /v1/kv/{key}"), &[], "", 200);
+    ends(node, "PUT /v1/kv/session?ttl=1h", &[], id, 204);
+    ends(node, "PUT /v1/kv/endless", &of_lock, id, 204);
+    for key in ["session", "endless"] {
+        unlock(&format!("key={key}&id={id}"), 412);
+        assert_eq!(get(key).text(), id);
+    }
+    unlock(&format!("key=free&id={id}"), 412);
+
+    ends(node, "PUT /v1/kv/job?ttl=1h", &of_lock, format!("{id} Ann"), 204);
+    unlock("key=job", 400);
+    unlock(&format!("key=job&id={}", &id[..16]), 412);
+    unlock(&format!("key=job&id={}", "f".repeat(32)), 412);
+    ends(node, "POST /v1/kv/job?touch=2h", &[], "", 204);
+    let renewed = get("job");
+    unlock(&format!("key=job&id={id}"), 204);
+    let broken = get("job");
+    assert_eq!(broken.text(), "0123456789abcdef0000000000000000 broken: Ann");
+    for kept in ["thrifty-expires-at-ms", "content-type"] {
+        assert_eq!(broken.header(kept), renewed.header(kept));
+    }
 }
 
 #[test]
