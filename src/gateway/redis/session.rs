@@ -8,6 +8,7 @@ mod multi;
 
 use super::clients::Facts;
 use super::listing::Listing;
+use super::script::Misses;
 use super::{Client, info};
 use crate::core::record::database::Database;
 use crate::core::ring::users::Level;
@@ -75,8 +76,7 @@ pub(super) struct Session {
     facts: Arc<Mutex<Facts>>,
     pub(super) last_command: &'static str,
     pub(super) awaited: Option<Box<Awaited>>,
-    /// The scripts that it has asked the other nodes for since its commands have arrived.
-    pub(super) sought: Vec<String>,
+    pub(super) misses: Misses,
     /// The numbers of its channels and of its patterns.
     pub(super) subscriptions: (usize, usize),
     name: Bytes,
@@ -120,7 +120,7 @@ impl Session {
             id,
             facts: client.memory.clients.open(id, client.address, user, client.budget.clone()),
             awaited: None,
-            sought: Vec::new(),
+            misses: Misses::default(),
             subscriptions: (0, 0),
             last_command: "NULL",
             client,
@@ -274,8 +274,7 @@ impl Session {
     #[inline]
     fn scripts_to_fetch(&self, spec: &Spec, arguments: &[Bytes]) -> Option<Vec<String>> {
         let pick = spec.script_hashes?;
-        let mut hashes = self.client.scripts().unknown(pick(arguments));
-        hashes.retain(|hash| !self.sought.contains(hash));
+        let hashes = self.client.scripts().to_fetch(pick(arguments), &self.misses);
         (!hashes.is_empty()).then_some(hashes)
     }
 
