@@ -6,6 +6,7 @@ mod keyspace;
 mod lacking;
 mod logins;
 mod moving;
+mod notifications;
 mod pubsub;
 mod scripts;
 mod sentinel;
