@@ -80,8 +80,10 @@ upgrade +commits=released:
 # Compare ordinary work with a release. Needs root: `just against-release c70db95c --loads import`.
 against-release commit=released *flags:
     [ -n "${PROGRAMS:-}" ] || cargo build --quiet --release
-    earlier=$(.ci/earlier.sh {{commit}} release storeserver storectl storebench) && PYTHONPATH=benches python3 -B \
-        -m against_release --programs "${PROGRAMS:-${CARGO_TARGET_DIR:-target}/release}" --earlier "$earlier" {{flags}}
+    earlier=$(.ci/earlier.sh {{commit}} release storeserver storectl storebench) && \
+        earlier_python=$(.ci/python_client.sh {{commit}}) && python=$(.ci/python_client.sh) && \
+        PYTHONPATH=benches python3 -B -m against_release --earlier "$earlier" --earlier-python "$earlier_python" \
+        --programs "${PROGRAMS:-${CARGO_TARGET_DIR:-target}/release}" --python "$python" {{flags}}
 
 # Run the deterministic simulator with many seeds: `just simulate 20000 0`.
 simulate seeds="20000" first="0":
