@@ -22,7 +22,8 @@ pub(super) async fn reply(
     let access = access.clone();
     // The name of a notification's channel has that of a key, in any database.
     let may_see = move |topic: Topic| match keyspace::is_topic(&topic) {
-        true => keyspace::scopes(&topic).is_ok_and(|all| all.iter().any(|it| access.may_read(it.bytes()))),
+        true => keyspace::sources(&topic)
+            .is_ok_and(|sources| sources.iter().any(|source| access.may_read(source.scope.bytes()))),
         false => readable.show(topic.name()),
     };
     Ok(match query {
