@@ -71,6 +71,11 @@ impl Version {
         wall_ms(self.hlc)
     }
 
+    /// The lowest version with this [time](Version::wall_ms).
+    pub fn first_at(wall_ms: u64) -> Version {
+        Version { hlc: wall_ms.saturating_mul(1 << 16), node: 0 }
+    }
+
     /// The lowest version that is higher than this one.
     pub fn just_after(self) -> Version {
         match self.node.checked_add(1) {
@@ -118,7 +123,7 @@ pub struct Record {
     /// The version of the write.
     pub version: Version,
     /// The version that clients know. It differs from `version` if a later request has only renewed the record, without
-    /// a change.
+    /// a change. A [placeholder](Record::placeholder) has its own version here.
     pub renews: Option<Version>,
     /// When the value expires, in milliseconds since 1970. From then on the key reads as absent.
     pub expires_at_ms: Option<u64>,
@@ -147,6 +152,17 @@ impl Record {
             content_type: String::new(),
             promised: None,
         }
+    }
+
+    /// What replaces the lock of a key without a record, if its request has changed nothing. It acts as any tombstone,
+    /// but a watch can tell that it has deleted no value.
+    pub fn placeholder(version: Version) -> Self {
+        Record { renews: Some(version), ..Record::tombstone(version) }
+    }
+
+    /// Whether it is a [placeholder](Record::placeholder). A renewal of one is not.
+    pub fn is_placeholder(&self) -> bool {
+        self.value.is_none() && self.renews == Some(self.version)
     }
 
     /// A lock for a key without a record.

@@ -127,7 +127,7 @@ impl Change {
 pub fn renewed(record: Option<&Record>, version: Version) -> Record {
     match record {
         Some(record) => Record { version, renews: Some(record.shown_version()), ..record.clone() },
-        None => Record::tombstone(version),
+        None => Record::placeholder(version),
     }
 }
 
