@@ -187,7 +187,7 @@ impl Driver {
     fn replace_watch(&self, State { watch, values, .. }: &mut State) -> Result<(), StoreError> {
         for (&id, values) in values {
             let marker = watch.take_events(id, 0, self.watches.ring.now()).1.clone();
-            *watch = Watch::start(id, self.topic.scope.clone(), marker, self.watches.ring.layout()?);
+            *watch = self.topic.watch(id, marker, self.watches.ring.layout()?);
             values.held.resize(0);
         }
         self.keys.resize(0);

@@ -20,9 +20,10 @@ use super::owner::Owner;
 use super::requests::{Requests, check_unreserved};
 use super::ring::Ring;
 use super::weak_map::WeakMap;
+use crate::core::ring::layout::Layout;
 use crate::core::ring::token::Epoch;
 use crate::core::watch::hint::Scope;
-use crate::core::watch::{Event, Marker};
+use crate::core::watch::{Event, Marker, SubscriberId, Watch};
 use crate::location::access::Access;
 use crate::location::tasks;
 use crate::store::error::StoreError;
@@ -61,6 +62,16 @@ pub(crate) struct WatchRequest {
 struct Topic {
     scope: Scope,
     keys_only: bool,
+    /// See [`Watch::with_all_removals`].
+    all_removals: bool,
+}
+
+impl Topic {
+    /// A new state machine for one client.
+    fn watch(&self, subscriber: SubscriberId, marker: Marker, layout: Arc<Layout>) -> Watch {
+        let watch = Watch::start(subscriber, self.scope.clone(), marker, layout);
+        if self.all_removals { watch.with_all_removals() } else { watch }
+    }
 }
 
 /// A message to the client. One without events shows that the watch still works.
@@ -138,33 +149,49 @@ impl Watches {
         access: Access,
     ) -> Result<Watching, StoreError> {
         check_unreserved(request.scope.bytes())?;
-        self.start_any(request, held, access)
+        let scope = messages::checked(&request.scope)?;
+        let marker = marker(&request.marker, &scope)?;
+        self.start_any(
+            Topic { scope, keys_only: request.keys_only, all_removals: false },
+            marker,
+            held,
+            access,
+        )
+    }
+
+    /// Starts a watch for keyspace notifications. It has no values, and also reports a key that has come and gone before
+    /// it was read.
+    pub(crate) fn start_for_notifications(
+        self: &Arc<Self>,
+        scope: &Scope,
+        held: &Held,
+        access: Access,
+    ) -> Result<Watching, StoreError> {
+        check_unreserved(scope.bytes())?;
+        let topic = Topic { scope: messages::checked(scope)?, keys_only: true, all_removals: true };
+        self.start_any(topic, Marker::default(), Some(held), access)
     }
 
     /// Starts a watch of a reserved key without its values, for this node itself.
     pub(super) fn start_own(self: &Arc<Self>, key: Bytes) -> Result<Watching, StoreError> {
-        self.start_any(
-            WatchRequest { scope: Scope::Key(key), marker: String::new(), keys_only: true },
-            None,
-            Access::FULL,
-        )
+        let topic =
+            Topic { scope: messages::checked(&Scope::Key(key))?, keys_only: true, all_removals: false };
+        self.start_any(topic, Marker::default(), None, Access::FULL)
     }
 
     fn start_any(
         self: &Arc<Self>,
-        request: WatchRequest,
+        topic: Topic,
+        marker: Marker,
         held: Option<&Held>,
         access: Access,
     ) -> Result<Watching, StoreError> {
-        let scope = messages::checked(&request.scope)?;
-        let marker = marker(&request.marker, &scope)?;
         let counted = self.count.hold(1).map_err(|_none_left| {
             StoreError::Exhausted(format!(
                 "this node already serves {MAX_WATCHES} watches: use another node, or one prefix for many keys"
             ))
         })?;
         let values = held.map_or_else(|| self.requests.budget.hold(0), |held| held.another(0))?;
-        let topic = Topic { scope, keys_only: request.keys_only };
         let mut serving = Serving::new(self.clone(), topic, marker, access, values)?;
         let (sender, mut receiver) = mpsc::channel(1);
         let task = tasks::spawn(async move {

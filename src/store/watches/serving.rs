@@ -9,7 +9,7 @@ use super::{Message, Topic, Watches, marker_to};
 use crate::core::accounts::Purpose;
 use crate::core::ring::users::Level;
 use crate::core::watch::hint::Scope;
-use crate::core::watch::{Marker, SubscriberId, Watch};
+use crate::core::watch::{Marker, SubscriberId};
 use crate::location::access::Access;
 use crate::store::calls::Stage;
 use crate::store::error::StoreError;
@@ -59,7 +59,7 @@ impl Serving {
         let id = SubscriberId(watches.begun.fetch_add(1, Ordering::Relaxed));
         let missed = watches.requests.budget.charged_to(access.account(Purpose::Watches));
         let state = State {
-            watch: Watch::start(id, topic.scope.clone(), marker, watches.ring.layout()?),
+            watch: topic.watch(id, marker, watches.ring.layout()?),
             values: [(id, Values { client: access.client(), held: values, refused: None })].into(),
             start: Some(Start::new(watches.starts.get_or_insert_with(topic.clone(), Starts::default))),
             has_large_values: false,

@@ -39,6 +39,8 @@ pub(super) struct Feed {
     pub(super) is_resumed: bool,
     /// The owner's epoch when it last had no more hints to give.
     pub(super) complete_at: Option<Epoch>,
+    /// When the poll with that answer was sent. The owner has named all that it had then.
+    pub(super) complete_until: Option<Moment>,
     /// The number of the poll that is on its way.
     pub(super) asked: Option<u64>,
     /// When the last poll began or failed.
@@ -57,6 +59,7 @@ impl Feed {
             list_after: Some(RING_START),
             is_resumed: marked.is_some(),
             complete_at: None,
+            complete_until: None,
             asked: None,
             since: None,
             failures: 0,
@@ -103,6 +106,7 @@ impl Feed {
         }
         if hints.extent == Extent::All && self.list_after.is_none() {
             self.complete_at = Some(hints.epoch);
+            self.complete_until = self.since;
         }
         unreported
     }

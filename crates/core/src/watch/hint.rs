@@ -10,7 +10,7 @@ use std::time::Duration;
 pub const LONG_POLL: Duration = Duration::from_secs(5);
 
 /// The keys that a watch covers.
-#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Scope {
     /// One key.
     Key(Bytes),

@@ -42,6 +42,9 @@ pub(super) enum Reason {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Known {
     Nothing,
+    /// No value, and it needs no event for a removal up to this version. A watch with a [horizon](super::horizon) has
+    /// this instead of `Nothing`.
+    Removed(Version),
     /// It may have any value from before its marker.
     Unsure,
     /// The value of this version. `shown` is its version for clients, if this watch has reported it.
@@ -58,6 +61,9 @@ impl Known {
         let shown = record.value.as_ref().map(|_| record.shown_version());
         match self {
             Known::Nothing => shown.is_some(),
+            Known::Removed(known) => {
+                shown.is_some() || (record.shown_version() > known && !record.is_placeholder())
+            }
             Known::Unsure => true,
             // A value that expires is confirmed, because by the time of this node it may have expired already.
             Known::Value { version, shown: None, expires_at_ms } => {
@@ -124,6 +130,10 @@ pub(super) struct Keys {
     expiring: BTreeSet<(u64, RingKey)>,
     /// Those whose time has come, until they were read.
     expired: BTreeSet<(u64, RingKey)>,
+    /// See [`horizon`](super::horizon).
+    horizon: Option<Version>,
+    /// The keys whose removals are after the horizon, by their versions.
+    removed: BTreeSet<(Version, RingKey)>,
     awaited: usize,
     bytes: usize,
 }
@@ -143,24 +153,33 @@ impl Keys {
             (Some(Key { known: Known::Value { version, .. }, .. }), _) if (*version, false) >= rank => {}
             (None, HintKind::Collected) if !self.is_partial => {}
             (key, HintKind::Collected) => {
+                // All owners have had this removal, and the read will find no trace of it.
+                let is_unreported =
+                    matches!(key, Some(Key { known: Known::Removed(known), .. }) if *known < hint.version);
                 // No read can return this version any more.
                 let open = key.and_then(|key| key.pending.as_mut()).into_iter().flat_map(|it| &mut it.hints);
                 open.filter(|open| open.rank <= Some(rank))
                     .for_each(|open| (open.rank, open.tried) = (None, None));
                 self.open(at, None, answer, reason, due);
+                if is_unreported {
+                    self.know(at, Known::Unsure);
+                }
             }
             _ => self.open(at, Some(rank), answer, reason, due),
         }
     }
 
-    /// Forgets a key without reading it, if the client doesn't have it and all these feeds have listed one tombstone.
+    /// Forgets a key without reading it, if all these feeds have listed one tombstone that needs no event.
     pub(super) fn skip_if_deleted(&mut self, at: &RingKey, mut feeds: impl Iterator<Item = Option<u64>>) {
-        let Some(Key { known: Known::Nothing, pending: Some(pending) }) = self.all.get(at) else { return };
+        let Some(Key { known, pending: Some(pending) }) = self.all.get(at) else { return };
         let Pending { ref hints, queued: Some((Reason::Listing, due)), is_missed: false, .. } = **pending
         else {
             return;
         };
-        let Some(rank @ Some((_, true))) = hints.first().map(|hint| hint.rank) else { return };
+        let Some(rank @ Some((version, true))) = hints.first().map(|hint| hint.rank) else { return };
+        if known.lacks(&Record::tombstone(version)) {
+            return;
+        }
         let has_listed = |feed| hints.iter().any(|hint| Some(hint.answer.feed) == feed);
         let have_all_listed = feeds.all(has_listed) || planted(Mutant::TombstoneOfOneTrusted);
         if have_all_listed && hints.iter().all(|hint| hint.rank == rank) {
@@ -205,6 +224,16 @@ impl Keys {
         }
     }
 
+    /// Moves the horizon forward, and forgets the removals up to it.
+    pub(super) fn set_horizon(&mut self, horizon: Version) {
+        self.horizon = Some(horizon);
+        while self.removed.first().is_some_and(|(version, _)| *version <= horizon)
+            && let Some((_, at)) = self.removed.pop_first()
+        {
+            self.forget_if_unused(&at);
+        }
+    }
+
     /// Takes up to `most` keys that are due, for the read with this number.
     pub(super) fn take_due(&mut self, number: u64, most: usize, now: Moment) -> Vec<Bytes> {
         let mut keys = Vec::new();
@@ -246,15 +275,21 @@ impl Keys {
         pending.failing = None;
         let Record { version, expires_at_ms, .. } = *record;
         let shown = record.value.as_ref().map(|_| record.shown_version());
-        let before = Some(*known);
+        let before = *known;
         self.awaited -= usize::from(std::mem::take(&mut pending.is_awaited));
         let (given_up, again) = (pending.close((version, shown.is_none()), now), pending.next_read(now));
-        self.know(at, shown.map_or(Known::Nothing, |_| Known::Value { version, shown, expires_at_ms }));
+        let after = match (shown, before, self.horizon) {
+            (Some(_), _, _) => Known::Value { version, shown, expires_at_ms },
+            (None, _, None) => Known::Nothing,
+            (None, Known::Removed(known), Some(_)) => Known::Removed(version.max(known)),
+            (None, _, Some(horizon)) => Known::Removed(version.max(horizon)),
+        };
+        self.know(at, after);
         match again {
             Some(again) => self.queue(at, Reason::Change, again),
             None => self.finish(at),
         }
-        Finding { before, given_up, ..Finding::default() }
+        Finding { before: Some(before), given_up, ..Finding::default() }
     }
 
     /// Queues a key for a subscriber that has missed it, unless it is being read.
@@ -273,13 +308,21 @@ impl Keys {
         began_later: bool,
     ) -> impl Iterator<Item = (&'a RingKey, Known)> {
         let mut both = [self, other].map(|keys| keys.all.iter().peekable());
+        let horizon = self.horizon.max(other.horizon);
         let all = std::iter::from_fn(move || {
             let at = both.iter_mut().filter_map(|keys| Some(keys.peek()?.0)).min()?;
-            let keys = both.each_mut().map(|keys| keys.next_if(|(next, _)| *next == at));
-            Some((at, keys.map(|key| key.map_or(Known::Nothing, |(_, key)| key.known))))
+            let [ours, theirs] = both.each_mut().map(|keys| keys.next_if(|(next, _)| *next == at));
+            let ours = ours.map_or(self.absent(), |(_, key)| key.known);
+            let theirs = theirs.map_or(other.absent(), |(_, key)| key.known);
+            Some((at, [ours, theirs]))
         });
         all.filter_map(move |(at, known)| match known {
             [Known::Nothing, Known::Nothing] => None,
+            [Known::Removed(ours), Known::Removed(theirs)]
+                if ours == theirs || Some(ours.max(theirs)) <= horizon =>
+            {
+                None
+            }
             [Known::Value { version, shown, .. }, Known::Value { version: theirs, .. }]
                 if version == theirs && (shown.is_some() || began_later) =>
             {
@@ -361,21 +404,48 @@ impl Keys {
     fn know(&mut self, at: &RingKey, known: Known) {
         let expiry = |known| match known {
             Known::Value { expires_at_ms, .. } => expires_at_ms.map(|at_ms| (at_ms, at.clone())),
-            Known::Nothing | Known::Unsure => None,
+            Known::Nothing | Known::Removed(_) | Known::Unsure => None,
         };
-        if let Some(old) = expiry(std::mem::replace(&mut self.key(at).known, known)) {
+        let before = std::mem::replace(&mut self.key(at).known, known);
+        if let Some(old) = expiry(before) {
             self.expiring.remove(&old);
             self.expired.remove(&old);
         }
         self.expiring.extend(expiry(known));
+        if let Some(version) = self.recent_removal(before) {
+            self.removed.remove(&(version, at.clone()));
+        }
+        if let Some(version) = self.recent_removal(known) {
+            self.removed.insert((version, at.clone()));
+        }
     }
 
-    /// Ends the reads of a key. Without a value it is forgotten, so deleted keys take no memory.
+    /// The version of a removal that is after the horizon.
+    fn recent_removal(&self, known: Known) -> Option<Version> {
+        let Known::Removed(version) = known else { return None };
+        (Some(version) > self.horizon).then_some(version)
+    }
+
+    /// What a client with all its values has of a key that is not here.
+    fn absent(&self) -> Known {
+        self.horizon.map_or(Known::Nothing, Known::Removed)
+    }
+
+    /// Ends the reads of a key.
     fn finish(&mut self, at: &RingKey) {
         self.bytes -= PENDING_BYTES;
-        let key = self.key(at);
-        key.pending = None;
-        if key.known == Known::Nothing {
+        self.key(at).pending = None;
+        self.forget_if_unused(at);
+    }
+
+    /// Forgets a key that has no value, no recent removal and no read to come. So deleted keys take no memory.
+    fn forget_if_unused(&mut self, at: &RingKey) {
+        let Some(&Key { known: known @ (Known::Nothing | Known::Removed(_)), pending: None }) =
+            self.all.get(at)
+        else {
+            return;
+        };
+        if self.recent_removal(known).is_none() {
             self.all.remove(at);
             self.bytes -= KEY_BYTES + at.1.len();
         }
@@ -395,9 +465,10 @@ impl Keys {
 
     /// A key, which is added if it is new, and the count of the memory.
     fn key_and_bytes(&mut self, at: &RingKey) -> (&mut Key, &mut usize) {
+        let known = if self.is_partial { Known::Unsure } else { self.absent() };
         let key = self.all.entry(at.clone()).or_insert_with(|| {
             self.bytes += KEY_BYTES + at.1.len();
-            Key { known: if self.is_partial { Known::Unsure } else { Known::Nothing }, pending: None }
+            Key { known, pending: None }
         });
         (key, &mut self.bytes)
     }
@@ -431,11 +502,13 @@ impl Keys {
         use crate::testing::ensure;
         let (mut queues, mut expiries) = (<[BTreeSet<_>; 2]>::default(), BTreeSet::new());
         let (mut awaited, mut bytes) = (0, 0);
+        let mut removed = BTreeSet::new();
         for (at, Key { known, pending }) in &self.all {
             bytes += KEY_BYTES + at.1.len() + pending.as_ref().map_or(0, |_| PENDING_BYTES);
             if let Known::Value { expires_at_ms: Some(at_ms), .. } = known {
                 expiries.insert((*at_ms, at.clone()));
             }
+            removed.extend(self.recent_removal(*known).map(|version| (version, at.clone())));
             let Some(pending) = pending else { continue };
             ensure(
                 pending.queued.is_some() != pending.reading.is_some(),
@@ -446,6 +519,7 @@ impl Keys {
         }
         ensure(queues == self.queues, "the queues have the keys that know their places")?;
         ensure(expiries == &self.expiring | &self.expired, "each value that expires is listed")?;
+        ensure(removed == self.removed, "each removal after the horizon is listed")?;
         ensure((awaited, bytes) == (self.awaited, self.bytes), "the counts are those of the keys")
     }
 }

@@ -22,16 +22,21 @@
 //! after its start make it synced. Then it [joins](Watch::adopt) the node's watch of the same keys, which reads the keys
 //! again in which the two differ.
 //!
+//! **A key may come and go** before the watch reads it. A client that keeps the current values needs no event for that.
+//! One that waits for removals does, and gets it from a watch [with all removals](Watch::with_all_removals).
+//!
 //! | module | what it has |
 //! | --- | --- |
 //! | [`hint`] | the messages between a watch and an owner |
 //! | `feed` | the state of one owner |
 //! | `keys` | the state of each key |
+//! | `horizon` | which removals are too old for an event |
 //! | `subscriber` | the state of each client |
 //! | `marker` | what a client needs to continue |
 
 mod feed;
 pub mod hint;
+mod horizon;
 mod keys;
 mod marker;
 mod subscriber;
@@ -48,6 +53,7 @@ use crate::ring::token::Epoch;
 use bytes::Bytes;
 use feed::Feed;
 use hint::{Hint, HintKind, Hints, Poll, RING_START, RingKey, Scope};
+use horizon::Horizon;
 use keys::{Keys, Reason};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -96,7 +102,8 @@ pub enum Event {
 }
 
 impl Event {
-    fn bytes(&self) -> usize {
+    /// The memory that it takes.
+    pub fn bytes(&self) -> usize {
         match self {
             Event::Changed(key, record) => size_of::<Event>() + key.len() + record.value_bytes(),
             Event::Reset | Event::Synced => size_of::<Event>(),
@@ -141,6 +148,8 @@ pub struct Watch {
     read_sets: BTreeSet<Owners>,
     feeds: BTreeMap<NodeId, Feed>,
     keys: Keys,
+    /// Set if it reports [all removals](Watch::with_all_removals).
+    horizon: Option<Horizon>,
     progress: Progress,
     /// When it sent its first polls.
     began: Option<Moment>,
@@ -175,6 +184,7 @@ impl Watch {
             layout,
             read_sets,
             keys: Keys::default(),
+            horizon: None,
             progress: Progress::Listing,
             began: None,
             resumed_expiry_ms: Some(marker.first_expiry_ms),
@@ -188,6 +198,11 @@ impl Watch {
         };
         watch.keys.is_partial = true;
         watch
+    }
+
+    /// Lets a new watch also report the delete or expiry of a value that its client has never got.
+    pub fn with_all_removals(self) -> Self {
+        Watch { horizon: Some(Horizon::default()), ..self }
     }
 
     /// Does what is due. The driver is `reading` so many keys, and can read so many `at_once`. To be called after
@@ -205,6 +220,7 @@ impl Watch {
         self.may_have_expired = self.resumed_expiry_ms.is_some_and(|at_ms| at_ms <= latest_ms);
         self.keys.expire(now, now_ms);
         self.begin(now);
+        self.move_horizon(now, now_ms);
         let next_poll = self.poll(now, out);
         self.number += 1;
         let optimistic = self.keys.queued(Reason::Change) == 0;
@@ -325,6 +341,7 @@ impl Watch {
     /// if that one [may not join](Watch::may_join) yet, or if this one is too far behind.
     pub fn adopt(&mut self, other: &mut Watch, now: Moment) -> bool {
         assert_eq!(self.scope, other.scope, "only watches of the same keys are shared");
+        assert_eq!(self.horizon.is_some(), other.horizon.is_some(), "and only those with the same events");
         if !self.is_current() || !other.may_join() || self.layout.ring != other.layout.ring {
             return false;
         }
@@ -448,6 +465,14 @@ impl Watch {
                 subscriber.catch_up(&mut self.keys, self.reads_at_once, now);
             }
         }
+    }
+
+    fn move_horizon(&mut self, now: Moment, now_ms: u64) {
+        let Some(horizon) = self.horizon else { return };
+        let has_hints_until = |moment| self.are_enough(|feed| feed.complete_until >= Some(moment));
+        let horizon = horizon.moved(now, now_ms, has_hints_until);
+        self.keys.set_horizon(horizon.version());
+        self.horizon = Some(horizon);
     }
 
     /// Whether to go on from the marker. The watch waits for owners that fail only if a listing would need them, too.

@@ -90,15 +90,19 @@ impl Subscriber {
     pub(super) fn offer(&mut self, offer: &Offer<'_>, has_memory: impl FnOnce() -> bool) -> bool {
         let &Offer { at, record, before, number, highest, now } = offer;
         let missed = self.pass.keys.get(at).or_else(|| self.missed.get(at)).copied();
-        if missed.unwrap_or(before).lacks(record) {
-            let is_old = number <= self.joined_after && !planted(Mutant::ReadFromBeforeJoining);
+        let is_old = number <= self.joined_after && !planted(Mutant::ReadFromBeforeJoining);
+        // It may have got a later removal from its own watch, which this one has yet to read.
+        let may_be_ahead = is_old && matches!(missed, Some(Known::Removed(_)));
+        if may_be_ahead || missed.unwrap_or(before).lacks(record) {
             let is_requested = Some(at) <= self.pass.requested.as_ref() && self.pass.keys.contains_key(at);
             let is_full = self.events_bytes >= QUEUE_BYTES && number > self.busy_after && !is_requested;
             if is_old || is_full || !has_memory() {
                 if is_requested {
                     self.request_again(at, now);
                 } else if missed.is_none() {
-                    self.miss(at.clone(), before);
+                    // It needs an event even if the key is removed and collected before the next read.
+                    let has = if matches!(before, Known::Removed(_)) { Known::Unsure } else { before };
+                    self.miss(at.clone(), has);
                 }
                 return false;
             }

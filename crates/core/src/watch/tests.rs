@@ -1,5 +1,7 @@
 //! Schedules that random runs seldom find, or in which repair would hide a mistake.
 
+mod removals;
+
 use super::hint::{Extent, Listed, LogPosition};
 use super::*;
 use crate::record::Version;
