@@ -1,33 +1,25 @@
 //! The subscriptions of one connection, and the messages on their way to its output.
 //!
 //! A change of the subscriptions runs alone, after all earlier commands. Its confirmations follow the messages that have
-//! arrived before it, and precede the later ones. Keyspace notifications come from watches, which the connection reads
-//! only as fast as its client does.
+//! arrived before it, and precede the later ones. Keyspace notifications come from watches: see [`notifications`].
+
+mod notifications;
 
 use super::{Client, host, sentinel};
-use crate::core::accounts::Purpose;
 use crate::core::ring::users::Level;
-use crate::core::watch::Event;
-use crate::core::watch::hint::Scope;
 use crate::location::access::Access;
 use crate::store::error::StoreError;
 use crate::store::redis::{Subscription, Unread};
-use crate::store::watches::{WatchRequest, Watching};
 use crate::wire::budget::Held;
-use futures_util::future::try_join_all;
-use futures_util::stream::{self, SelectAll};
-use futures_util::{StreamExt, TryStreamExt};
-use std::collections::{BTreeMap, VecDeque};
+use notifications::Notifications;
+use std::collections::VecDeque;
 use std::task::{Context, Poll};
-use std::time::Duration;
 use thrifty_redis::commands::{Change, Direction, TopicKind};
 use thrifty_redis::error::{Code, Error};
 use thrifty_redis::pubsub::channels::{is_of_sentinel, no_permission};
 use thrifty_redis::pubsub::keyspace;
 use thrifty_redis::pubsub::subscriptions::Topic;
 use thrifty_redis::reply::Reply;
-use tokio::time::timeout;
-use tokio_stream::StreamMap;
 
 /// A connection takes messages of this size at a time, and only while its output has less.
 pub(super) const BATCH_BYTES: usize = 64 << 10;
@@ -38,9 +30,6 @@ const LARGE_BATCH_BYTES: usize = 2 * BATCH_BYTES;
 
 /// The memory of a topic until it is confirmed, beside its name.
 const TOPIC_BYTES: usize = 96;
-
-/// How long the watches of a subscription may take to read their keys. Earlier ones end if they are unread for longer.
-const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The replies to a change. Each is made when the output has room for it.
 type Confirmations = Box<dyn ExactSizeIterator<Item = Reply> + Send>;
@@ -53,9 +42,8 @@ pub(super) struct Subscriber {
     client: Client,
     access: Access,
     subscription: Subscription,
-    watches: StreamMap<Topic, SelectAll<Watching>>,
-    /// The account for their events.
-    held: Held,
+    /// `None` until it has asked for any.
+    notifications: Option<Box<Notifications>>,
     /// What the output gets next, in this order.
     unsent: VecDeque<Unread>,
     confirmations: Confirmations,
@@ -74,8 +62,7 @@ impl Subscriber {
         in_use.grow_beyond(1);
         Ok(Subscriber {
             subscription: client.store.redis.pubsub.open(access.clone()).map_err(client_error)?,
-            watches: StreamMap::new(),
-            held: client.store.requests.budget.charged_to(access.account(Purpose::Watches)),
+            notifications: None,
             unsent: VecDeque::new(),
             confirmations: Box::new(std::iter::empty()),
             in_use,
@@ -90,7 +77,7 @@ impl Subscriber {
             if change.topics.is_empty() {
                 change.topics = self.subscription.topics(change.kind == TopicKind::Pattern);
             }
-            change.topics.iter().for_each(|topic| drop(self.watches.remove(topic)));
+            self.unwatch(&change.topics);
             self.subscription.remove(&change.topics, &mut self.unsent)
         } else {
             self.subscribe(&change.topics).await?
@@ -122,42 +109,34 @@ impl Subscriber {
         if topics.iter().any(is_denied) {
             return Err(no_permission("read"));
         }
-        let mut watches = BTreeMap::new();
-        for topic in topics.iter().filter(|it| keyspace::is_topic(it) && !self.watches.contains_key(*it)) {
-            watches.insert(topic.clone(), self.watch(topic)?);
-        }
-        let all = watches.values_mut().flatten();
-        let slow = |_elapsed| {
-            Error::new(
-                Code::TryAgain,
-                format!(
-                    "these keys were not read within {SYNC_TIMEOUT:?}: try again, or use a longer prefix"
-                ),
-            )
-        };
-        timeout(SYNC_TIMEOUT, try_join_all(all.map(sync))).await.map_err(slow)?.map_err(client_error)?;
+        let watched = self.watch(topics).await?;
         // After a restart of this node, such a client may subscribe again without asking for its master.
         if topics.iter().any(|topic| is_of_sentinel(topic.name())) {
             sentinel::listed_names(&self.client)
                 .iter()
                 .for_each(|name| drop(self.client.store.redis.sentinel.follow(name)));
         }
-        let counts = self.subscription.add(topics, &mut self.unsent).await.map_err(client_error)?;
-        self.watches.extend(watches.into_iter().map(|(topic, all)| (topic, stream::select_all(all))));
-        Ok(counts)
+        let counts = self.subscription.add(topics, &mut self.unsent).await;
+        if counts.is_err() {
+            self.unwatch(&watched);
+        }
+        counts.map_err(client_error)
     }
 
-    /// Starts the watches for a topic of keyspace notifications, in the databases that the user may read.
-    fn watch(&self, topic: &Topic) -> Result<Vec<Watching>, Error> {
-        let mut scopes = keyspace::scopes(topic)?;
-        if scopes.iter().any(|scope| self.access.may_read(scope.bytes())) {
-            scopes.retain(|scope| self.access.may_read(scope.bytes()));
+    /// Starts the keyspace notifications among these topics, and returns those that are new.
+    async fn watch(&mut self, topics: &[Topic]) -> Result<Vec<Topic>, Error> {
+        let topics = Vec::from_iter(topics.iter().filter(|topic| keyspace::is_topic(topic)).cloned());
+        if topics.is_empty() {
+            return Ok(topics);
         }
-        let start = |scope: Scope| {
-            let request = WatchRequest { scope, marker: String::new(), keys_only: true };
-            self.client.store.watches.start(request, Some(&self.held), self.access.clone())
-        };
-        scopes.into_iter().map(start).collect::<Result<_, _>>().map_err(client_error)
+        let new = || Box::new(Notifications::new(&self.client.store, self.access.clone()));
+        self.notifications.get_or_insert_with(new).add(topics).await
+    }
+
+    fn unwatch(&mut self, topics: &[Topic]) {
+        if let Some(notifications) = &mut self.notifications {
+            notifications.remove(topics);
+        }
     }
 
     /// Whether something waits for the output.
@@ -179,16 +158,10 @@ impl Subscriber {
             return Poll::Pending;
         }
         self.subscription.take(BATCH_BYTES, &mut self.unsent);
-        if let Poll::Ready(Some((topic, message))) = self.watches.poll_next_unpin(context) {
-            let pattern = if let Topic::Pattern(pattern) = topic { Some(pattern) } else { None };
-            for event in message.map_err(|_why| Ended)?.events {
-                // After a reset, changes may be missing.
-                let Event::Changed(key, record) = event else { return Poll::Ready(Err(Ended)) };
-                let message = keyspace::message(&key, &record);
-                let held = self.held.another_beyond(message.bytes());
-                self.unsent.push_back(Unread::new(pattern.clone(), message, held));
-            }
-            return Poll::Ready(Ok(()));
+        if let Some(notifications) = &mut self.notifications
+            && let Poll::Ready(result) = notifications.poll(context, &mut self.unsent)
+        {
+            return Poll::Ready(result);
         }
         if self.unsent.is_empty() { Poll::Pending } else { Poll::Ready(Ok(())) }
     }
@@ -241,17 +214,4 @@ impl Subscriber {
         }
         Some(confirmation)
     }
-}
-
-/// Reads a watch until it has all that was written before it began.
-async fn sync(watch: &mut Watching) -> Result<(), StoreError> {
-    while let Some(mut message) = watch.try_next().await? {
-        if let Some(at) = message.events.iter().position(|event| *event == Event::Synced) {
-            message.events.drain(..=at);
-            let rest = std::mem::replace(watch, stream::empty().boxed());
-            *watch = stream::iter([Ok(message)]).chain(rest).boxed();
-            break;
-        }
-    }
-    Ok(())
 }

@@ -1,4 +1,11 @@
 //! Keyspace notifications: the watches that serve a subscription, and the messages for their events.
+//!
+//! Each change of a key has two messages, as in Redis. One is on the channel of the key, and names the event. The other
+//! is on the channel of the event, and names the key. [`Routes`] says which subscriptions of a connection get them.
+
+mod routes;
+
+pub use routes::{Notification, Routes, WatchId};
 
 use super::Message;
 use super::subscriptions::Topic;
@@ -10,28 +17,40 @@ use thrifty_core::record::structure::Kind;
 use thrifty_core::record::{MAX_KEY_BYTES, Record};
 use thrifty_core::watch::hint::Scope;
 
-/// The setting `notify-keyspace-events`: all kinds of events, on the channels of their keys.
-pub const SETTING: &str = "AK";
+/// The setting `notify-keyspace-events`: all kinds of events, on the channels of their keys and on their own.
+pub const SETTING: &str = "AKE";
 
-/// Checks a new value for [`SETTING`], which never changes. A value with `K` is accepted, because its client gets those
-/// notifications. If it also has `E`, the subscription to them is refused.
+/// All results of [`event`].
+const EVENTS: [&str; 4] = ["set", "changed", "del", "expired"];
+
+/// What the channel of a notification is named after.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum NamedBy {
+    /// `__keyspace@0__:KEY`
+    Key,
+    /// `__keyevent@0__:EVENT`
+    Event,
+}
+
+/// Keys that a topic needs a watch for, and the channels on which it gets their events.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Source {
+    pub scope: Scope,
+    pub named_by: NamedBy,
+}
+
+/// Checks a new value for [`SETTING`], which never changes. A value with `K` or `E` is accepted, because its client gets
+/// those notifications.
 pub fn check_setting(flags: &[u8]) -> Result<(), Error> {
     if !flags.iter().all(|flag| b"Ag$lshzxeKEtmdn".contains(flag)) {
         return Err(Error::fixed(Code::Err, "Invalid event class character. Use 'Ag$lshzxeKEtmdn'."));
     }
-    if !flags.contains(&b'K') {
+    if !flags.contains(&b'K') && !flags.contains(&b'E') {
         return Err(refusal(&format!(
-            "they are always on, and there are none by the name of an event: use the flags {SETTING}, and subscribe to \
-             __keyspace@0__:KEY"
+            "they are always on, and cost nothing without subscribers: use the flags {SETTING}"
         )));
     }
     Ok(())
-}
-
-/// The error for what no watch can serve.
-fn refusal(consequence: &str) -> Error {
-    Error::new(Code::Err, format!("keyspace notifications come from watches of keys, so {consequence}"))
-        .because(Unsupported::EventNotifications)
 }
 
 /// Whether Redis has notifications on this channel.
@@ -45,73 +64,120 @@ pub fn is_topic(topic: &Topic) -> bool {
     is_channel(topic.name()) || topic.is_pattern() && is_open(topic.name())
 }
 
-/// The scopes of the watches for such a topic: one, or one in each database.
-pub fn scopes(topic: &Topic) -> Result<Vec<Scope>, Error> {
-    let refused = || {
-        refusal(
-            "there are none by the name of an event: subscribe to __keyspace@0__:KEY, or to a pattern like \
-             __keyspace@0__:PREFIX* or __keyspace*:PREFIX*",
-        )
+/// The sources of such a topic, in all databases that it names. Fails if it would never get a message.
+pub fn sources(topic: &Topic) -> Result<Vec<Source>, Error> {
+    let key_scopes = match topic {
+        Topic::Channel(name) => Vec::from_iter(scope_of_channel(name)),
+        Topic::Pattern(pattern) => scopes_of_pattern(pattern.text())?,
     };
-    let name = topic.name();
-    let colon = name.iter().position(|byte| *byte == b':').ok_or_else(refused)?;
-    let (head, key) = (name.slice(..=colon), name.slice(colon + 1..));
-    let all = (0..Database::COUNT).filter_map(Database::new);
-    let scopes: Vec<_> = if topic.is_pattern() {
-        let (head, key) = (Pattern::new(head, MAX_KEY_BYTES)?, Pattern::new(key, MAX_KEY_BYTES)?);
-        let is_one = !key.text().is_empty() && key.prefix() == key.text();
-        let scope = if is_one { Scope::Key } else { Scope::Prefix };
-        let named = all.filter(|it| head.matches(channel(*it, b"").as_ref()));
-        named.map(|it| scope(it.stored(key.prefix()))).collect()
-    } else {
-        all.filter(|it| channel(*it, b"") == head).map(|it| Scope::Key(it.stored(key.clone()))).collect()
-    };
-    // A pattern that leaves the kind open asks for both.
-    if scopes.is_empty() || !name.starts_with(b"__keyspace") { Err(refused()) } else { Ok(scopes) }
+    let mut sources = Vec::new();
+    for scope in key_scopes {
+        sources.push(Source { scope, named_by: NamedBy::Key });
+    }
+    for database in databases() {
+        if names_an_event(topic, database) {
+            let scope = Scope::Prefix(database.stored(Bytes::new()));
+            sources.push(Source { scope, named_by: NamedBy::Event });
+        }
+    }
+    if sources.is_empty() {
+        return Err(refusal(&format!(
+            "this subscription would get none: use __keyspace@0__:KEY, a pattern like __keyspace@0__:PREFIX*, or \
+             __keyevent@0__:EVENT with one of the events {}",
+            EVENTS.join(", ")
+        )));
+    }
+    Ok(sources)
 }
 
-fn channel(database: Database, key: &[u8]) -> Bytes {
-    [format!("__keyspace@{database}__:").as_bytes(), key].concat().into()
+/// The error for what no watch can serve.
+fn refusal(consequence: &str) -> Error {
+    Error::new(Code::Err, format!("keyspace notifications come from watches of keys, so {consequence}"))
+        .because(Unsupported::EventNotifications)
 }
 
-/// The notification that a stored key has this record now. A record doesn't tell which command has written it.
-/// `set` is true of any string that was stored. But `sadd` for a set that has lost a member would mislead.
-pub fn message(stored: &[u8], record: &Record) -> Message {
-    let event = match (&record.value, Kind::of(&record.content_type)) {
+fn databases() -> impl Iterator<Item = Database> {
+    (0..Database::COUNT).filter_map(Database::new)
+}
+
+/// The key that a channel is named after, if any.
+fn scope_of_channel(name: &Bytes) -> Option<Scope> {
+    let colon = name.iter().position(|byte| *byte == b':')?;
+    let database = databases().find(|database| channel(NamedBy::Key, *database, b"") == name[..=colon])?;
+    Some(Scope::Key(database.stored(name.slice(colon + 1..))))
+}
+
+/// The keys whose channels a pattern asks for.
+fn scopes_of_pattern(text: &Bytes) -> Result<Vec<Scope>, Error> {
+    // The first colon stands for that of the channel. A star before it could also match a part of the key, but then
+    // `__keyspace*:app/*` would need all keys, and the permission to read them.
+    if let Some(colon) = text.iter().position(|byte| *byte == b':') {
+        let key = Pattern::new(text.slice(colon + 1..), MAX_KEY_BYTES)?;
+        let scopes = scopes_matching(text.slice(..=colon), &key)?;
+        if !scopes.is_empty() {
+            return Ok(scopes);
+        }
+    }
+    // Otherwise the first star has to match the colon, and any key may follow.
+    match text.iter().position(|byte| *byte == b'*') {
+        Some(star) => scopes_matching(text.slice(..=star), &Pattern::ANY),
+        None => Ok(Vec::new()),
+    }
+}
+
+/// The scope of `key` in each database whose channels begin with a match of `head`.
+fn scopes_matching(head: Bytes, key: &Pattern) -> Result<Vec<Scope>, Error> {
+    let head = Pattern::new(head, MAX_KEY_BYTES)?;
+    let prefix = key.prefix();
+    let is_one_key = !prefix.is_empty() && prefix == key.text();
+    let scope = if is_one_key { Scope::Key } else { Scope::Prefix };
+    let named = databases().filter(|database| head.matches(&channel(NamedBy::Key, *database, b"")));
+    Ok(named.map(|database| scope(database.stored(prefix.clone()))).collect())
+}
+
+/// Whether a topic has the channel of an event in this database.
+fn names_an_event(topic: &Topic, database: Database) -> bool {
+    if topic.name().starts_with(b"__keyspace") {
+        return false;
+    }
+    let mut channels = EVENTS.iter().map(|event| channel(NamedBy::Event, database, event.as_bytes()));
+    match topic {
+        Topic::Channel(name) => channels.any(|channel| channel == name),
+        Topic::Pattern(pattern) => channels.any(|channel| pattern.matches(&channel)),
+    }
+}
+
+fn channel(named_by: NamedBy, database: Database, name: &[u8]) -> Bytes {
+    let head = match named_by {
+        NamedBy::Key => format!("__keyspace@{database}__:"),
+        NamedBy::Event => format!("__keyevent@{database}__:"),
+    };
+    [head.as_bytes(), name].concat().into()
+}
+
+/// The event for a key that has this record now. A record doesn't tell which command has written it. `set` is true of any
+/// string that was stored. But `sadd` for a set that has lost a member would mislead.
+fn event(record: &Record) -> &'static str {
+    match (&record.value, Kind::of(&record.content_type)) {
         (None, _) if record.expires_at_ms.is_some() => "expired",
         (None, _) => "del",
         (Some(_), None) => "set",
         (Some(_), Some(_)) => "changed",
-    };
+    }
+}
+
+/// One of the two messages that say that a stored key has this record now.
+fn message(named_by: NamedBy, stored: &[u8], record: &Record) -> Message {
     let (database, key) = Database::of(stored);
-    Message { channel: channel(database, key), payload: event.into() }
+    let event = event(record);
+    match named_by {
+        NamedBy::Key => Message { channel: channel(named_by, database, key), payload: event.into() },
+        NamedBy::Event => Message {
+            channel: channel(named_by, database, event.as_bytes()),
+            payload: Bytes::copy_from_slice(key),
+        },
+    }
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_subscription_is_served_by_watches_or_refused() {
-        let channel = |name: &'static str| Topic::Channel(name.into());
-        let pattern = |text: &'static str| Topic::Pattern(Pattern::new(text.into(), 100).unwrap());
-        let third = |key: &'static str| Database::new(3).unwrap().stored(key.into());
-        assert_eq!(scopes(&channel("__keyspace@3__:a:*")), Ok(vec![Scope::Key(third("a:*"))]));
-        assert_eq!(scopes(&pattern("__keyspace@3__:a:*b")), Ok(vec![Scope::Prefix(third("a:"))]));
-        assert_eq!(scopes(&pattern("__keyspace@0__:a")), Ok(vec![Scope::Key("a".into())]));
-        for text in ["__keyspace*:traefik*", "__keyspace@*__:traefik*"] {
-            let all = scopes(&pattern(text)).unwrap();
-            assert_eq!((all.len(), &all[3]), (16, &Scope::Prefix(third("traefik"))));
-        }
-        let refused = ["__keyevent@0__:expired", "__keyspace@16__:a", "__keyspace"].map(channel);
-        for topic in refused.into_iter().chain(["__key*__:*", "__keyevent@*", "__keyspace*"].map(pattern)) {
-            assert!(
-                is_topic(&topic)
-                    && scopes(&topic)
-                        .is_err_and(|why| why.unsupported() == Some(Unsupported::EventNotifications)),
-                "{topic:?}"
-            );
-        }
-        assert!(!is_topic(&pattern("*")) && !is_topic(&pattern("__keys:*")));
-    }
-}
+mod tests;
