@@ -9,6 +9,7 @@ use super::host::Host;
 use super::input::{Arrival, Facts, Input, Timer, Wait};
 use super::output::Output;
 use super::reservation::Reservation;
+use super::script::SocketRead;
 use super::session::{Awaited, Session, Step, Task};
 use super::subscriber::{BATCH_BYTES, Subscriber};
 use crate::gateway::offload;
@@ -224,7 +225,7 @@ impl Connection {
             Awaited::Flush => return self.client.store.redis.scripts.flush_others().await,
             Awaited::Scripts(hashes, command) => {
                 self.client.scripts().find(&hashes).await;
-                self.session.sought = hashes;
+                self.session.misses.add(hashes, Instant::now());
                 let Some(command) = command else { return };
                 self.session.resume(command)
             }
@@ -277,7 +278,11 @@ impl Connection {
 
     fn has_received(&mut self, bytes: usize) {
         self.has_sent_all = bytes == 0;
-        self.session.sought.clear();
+        let read = SocketRead {
+            continues_input: self.received.len() > bytes,
+            fills_buffer: self.received.len() == self.received.capacity(),
+        };
+        self.session.misses.has_read(read, Instant::now);
         self.input.arrival().into_iter().for_each(|arrival| arrival.receive(bytes, Instant::now()));
     }
 

@@ -34,7 +34,7 @@ pub(super) fn of_error(error: &Error) -> Option<String> {
         Unsupported::Struct => "struct in scripts",
         Unsupported::SubscriptionInMulti => "subscriptions in a MULTI",
         Unsupported::SplitMulti => "MULTIs that can't be atomic",
-        Unsupported::EventNotifications => "notifications by the name of an event",
+        Unsupported::EventNotifications => "notifications that no watch can give",
     };
     Some(name.into())
 }

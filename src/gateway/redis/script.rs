@@ -18,11 +18,13 @@ mod cache;
 mod failure;
 mod library;
 mod limits;
+mod misses;
 mod runner;
 mod shebang;
 mod values;
 
 pub(super) use cache::{Compiling, Scripts};
+pub(super) use misses::{Misses, SocketRead};
 pub(super) use runner::RUNNER;
 
 use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};

@@ -3,14 +3,14 @@
 #![expect(clippy::disallowed_methods, reason = "compiling has a limit in real time")]
 
 use super::shebang::{self, Flags};
-use super::{check, sha1_hex};
+use super::{Misses, check, sha1_hex};
 use crate::core::record::database::Database;
 use crate::gateway::offload::processor_time;
 use crate::store;
 use crate::store::redis::Remembered;
 use bytes::Bytes;
-use futures_util::future::join_all;
 use parking_lot::Mutex;
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 use thrifty_redis::commands::{Command, Eval, SYNTAX};
 use thrifty_redis::error::{Code, Error};
@@ -21,9 +21,6 @@ const COMPILING_SHARE: u32 = 20;
 
 /// How far it may be ahead of that share. So a burst compiles for 50 ms.
 const COMPILING_AHEAD: Duration = Duration::from_secs(1);
-
-/// One command looks for at most so many scripts at other nodes.
-const MOST_SOUGHT: usize = 16;
 
 /// When the time that `SCRIPT LOAD` has compiled for is within its share again.
 pub(in crate::gateway::redis) type Compiling = Mutex<Option<Instant>>;
@@ -48,15 +45,23 @@ impl Scripts<'_> {
         self.known.has_run(&sha1_hex(source), declares);
     }
 
-    /// Those of these hashes whose scripts this node doesn't have.
-    pub(in crate::gateway::redis) fn unknown(&self, hashes: &[Bytes]) -> Vec<String> {
-        let valid = hashes.iter().filter_map(|text| hash(text));
-        valid.filter(|hash| self.known.get(hash).is_none()).take(MOST_SOUGHT).collect()
+    /// The first of these hashes for which the other members have to be asked: as many as a node can remember.
+    pub(in crate::gateway::redis) fn to_fetch(&self, hashes: &[Bytes], misses: &Misses) -> Vec<String> {
+        let mut unknown = BTreeSet::new();
+        for hash in hashes.iter().filter_map(|text| hash(text)) {
+            if self.known.get(&hash).is_none() && !misses.contains(&hash) {
+                unknown.insert(hash);
+            }
+            if unknown.len() == store::redis::Scripts::MAX_COUNT {
+                break;
+            }
+        }
+        unknown.into_iter().collect()
     }
 
     /// Asks the other members for these.
     pub(in crate::gateway::redis) async fn find(&self, hashes: &[String]) {
-        join_all(hashes.iter().map(|hash| self.known.find(hash, sha1_hex))).await;
+        self.known.find(hashes, sha1_hex).await;
     }
 
     /// Carries out `SCRIPT LOAD`. If there is no time to compile a script, its errors show when it runs.
