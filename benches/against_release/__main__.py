@@ -1,19 +1,22 @@
 """Runs ordinary work on this build and on an earlier one, in turns: `just against-release`.
 
 It fails if this build refuses what the earlier one serves, or takes a quarter more CPU time in the median. That is the
-time of the nodes and of thrifty's tools. For pipelines of Redis, whose commands may wait for each other, the time that
-passes counts, too. Some of these may take half as long again. It needs root, because each node has a network namespace.
+time of the nodes, of thrifty's tools and of its Python client. For pipelines of Redis, whose commands may wait for each
+other, the time that passes counts, too. Some of these may take half as long again. It needs root, because each node has
+a network namespace.
 """
 
 import argparse
 import asyncio
 import itertools
+import math
 import os
 import signal
 import statistics
 import sys
 import tempfile
 from contextlib import ExitStack, closing
+from dataclasses import dataclass
 from pathlib import Path
 
 from cluster.network import enter_own_network, machines, slowed
@@ -26,24 +29,32 @@ ADAPT = 10
 """Seconds until a ring has measured its links."""
 
 
-async def measure(load: Load, builds: tuple[Path, Path], rounds: int) -> list[list[Turn]]:
+@dataclass(frozen=True)
+class Build:
+    programs: Path
+    python: Path
+    """An interpreter that has its Python client."""
+
+
+async def measure(load: Load, builds: tuple[Build, Build], rounds: int) -> list[list[Turn]]:
     """The turns of each build. Each has a ring of its own."""
     with ExitStack() as stack:
         work = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="against-release-")))
         made, rings = stack.enter_context(machines([None] * load.nodes)), []
-        for programs in builds:
-            rings.append(stack.enter_context(closing(Ring(work, programs.resolve(), []))))
+        for build in builds:
+            rings.append(stack.enter_context(closing(Ring(work, build.programs.resolve(), []))))
             rings[-1].machines = made
         await asyncio.gather(*(ring.start(load.nodes) for ring in rings))
-        for ring, step in itertools.product(rings, load.before):
-            await step(filling := Turn(ring))
+        sides = list(zip(rings, builds, strict=True))
+        for (ring, build), step in itertools.product(sides, load.before):
+            await step(filling := Turn(ring, build.python))
             if filling.refused:
                 raise BenchmarkError(f"could not fill the ring of {ring.programs}: {filling.refused[0]}")
         if load.round_trip_ms:
             pairs = itertools.combinations(made, 2)
             stack.enter_context(slowed([Link([one.host], [other.host], load.round_trip_ms) for one, other in pairs]))
             await asyncio.sleep(ADAPT)
-        turns = [[Turn(ring) for _ in range(rounds)] for ring in rings]
+        turns = [[Turn(ring, build.python) for _ in range(rounds)] for ring, build in sides]
         for number, both in enumerate(zip(*turns, strict=True)):
             # Each build goes first in half of the rounds.
             for turn in reversed(both) if number % 2 else both:
@@ -54,8 +65,10 @@ async def measure(load: Load, builds: tuple[Path, Path], rounds: int) -> list[li
 def judge(name: str, earlier: list[Turn], now: list[Turn]) -> bool:
     """Prints the row of a load, and returns whether it holds."""
     then_ms, now_ms = (1e3 * statistics.median(turn.cpu_seconds for turn in it) for it in (earlier, now))
-    cpu_ratio = now_ms / then_ms
-    time_ratio = statistics.median(turn.seconds for turn in now) / statistics.median(turn.seconds for turn in earlier)
+    then_seconds, now_seconds = (statistics.median(turn.seconds for turn in turns) for turns in (earlier, now))
+    # A turn has no times if it was refused before they were measured.
+    cpu_ratio = now_ms / then_ms if then_ms else math.nan
+    time_ratio = now_seconds / then_seconds if then_seconds else math.nan
     load = LOADS[name]
     growth = max(cpu_ratio, time_ratio) if load.is_timed else cpu_ratio
     then_refused, now_refused = ([text for turn in it for text in turn.refused] for it in (earlier, now))
@@ -75,9 +88,10 @@ def judge(name: str, earlier: list[Turn], now: list[Turn]) -> bool:
 async def compare(options: argparse.Namespace) -> int:
     times = f"{'CPU ms then':>10}{'now':>9}{'ratio':>7}{'time ratio':>12}"
     print(f"{'load':22}{times}{'refused then':>15}{'now':>6}", flush=True)
+    builds = Build(options.earlier, options.earlier_python), Build(options.programs, options.python)
     worse = []
     for name in options.loads:
-        if not judge(name, *await measure(LOADS[name], (options.earlier, options.programs), options.rounds)):
+        if not judge(name, *await measure(LOADS[name], builds, options.rounds)):
             worse.append(name)
     print(f"worse than the earlier build: {', '.join(worse) or 'no load'}")
     return 1 if worse else 0
@@ -87,6 +101,8 @@ def main() -> int:
     parser = argparse.ArgumentParser("against_release", description=__doc__)
     parser.add_argument("--programs", type=Path, required=True, help="the folder with the programs of this build")
     parser.add_argument("--earlier", type=Path, required=True, help="that of the earlier build")
+    parser.add_argument("--python", type=Path, required=True, help="an interpreter with the client of this build")
+    parser.add_argument("--earlier-python", type=Path, required=True, help="one with that of the earlier build")
     parser.add_argument("--loads", nargs="+", choices=LOADS, default=LOADS, metavar="LOAD", help=" ".join(LOADS))
     parser.add_argument("--rounds", type=int, default=7, help="how often each build gets a load; default: 7")
     options = parser.parse_args()

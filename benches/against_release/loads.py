@@ -5,18 +5,22 @@ import json
 import random
 import resource
 import signal
+import subprocess
 import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
+from pathlib import Path
 
 from cluster.clients import TIMEOUT, VALUE, Http, Native, Redis, RequestError
-from cluster.servers import BenchmarkError, Ring, command, storebench
+from cluster.servers import BenchmarkError, Ring, command, cpu_seconds, environment, storebench
 
 LARGE = "x" * 500_000
 
 LIMITER = "return(redis.call('INCR',KEYS[1]))"
+
+UNKNOWN_SCRIPT = "5" * 40
 
 APPLICATION = (*["GET key/{}"] * 6, f"SET key/{{}} {VALUE}", f"SET page/{{}} {VALUE}", "INCR hits/{}", "DEL page/{}")
 """The commands of a cache, with some of each stage that a pipeline waits for."""
@@ -27,15 +31,27 @@ SIMILAR = 0.8
 RARE_PAUSE = 0.3
 """Seconds between two rare requests. A node has ended its idle threads by then."""
 
+IDLE = 4
+"""Seconds for which waiters are measured. Their clients do something every two seconds."""
+
 
 @dataclass
 class Turn:
     """One run of a load on a ring."""
 
     ring: Ring
+    python: Path
+    """An interpreter that has the Python client of the ring's build."""
     cpu_seconds: float = 0
     seconds: float = 0
     refused: list[str] = field(default_factory=list)
+
+    @contextmanager
+    def noting_refusals(self) -> Iterator[None]:
+        try:
+            yield
+        except (RequestError, BenchmarkError) as error:
+            self.refused.append(str(error))
 
     @contextmanager
     def measured(self) -> Iterator[None]:
@@ -47,10 +63,8 @@ class Turn:
 
         before = used()
         began = time.monotonic()
-        try:
+        with self.noting_refusals():
             yield
-        except (RequestError, BenchmarkError) as error:
-            self.refused.append(str(error))
         self.seconds += time.monotonic() - began
         self.cpu_seconds += used() - before
 
@@ -71,8 +85,11 @@ def numbered(count: int, *templates: str) -> Iterator[bytes]:
     return (Redis.encode(*it.format(number).split()) for number in range(count) for it in templates)
 
 
-def redis(count: int, *templates: str, depth: int, reads_late: bool = False) -> Step:
-    """Sends pipelines of `depth` commands. Unless it `reads_late`, it reads replies while it sends."""
+def redis(count: int, *templates: str, depth: int, reads_late: bool = False, expects: tuple[str, ...] = ()) -> Step:
+    """Sends pipelines of `depth` commands. Unless it `reads_late`, it reads replies while it sends.
+
+    An error is no refusal if the client `expects` its code.
+    """
 
     async def send(turn: Turn) -> None:
         client, commands = Redis(*turn.address), list(numbered(count, *templates))
@@ -88,7 +105,8 @@ def redis(count: int, *templates: str, depth: int, reads_late: bool = False) -> 
                             await writer.drain()
                             writer.transport.resume_reading()  # type: ignore[attr-defined]
                         replies = [await client.read_reply(reader) for _ in pipeline]
-                    turn.refused += [str(it) for it in replies if isinstance(it, RequestError)]
+                    errors = [str(reply) for reply in replies if isinstance(reply, RequestError)]
+                    turn.refused += [error for error in errors if not error.startswith(expects)]
             except (OSError, EOFError) as error:
                 raise RequestError(f"no reply: {type(error).__name__}") from error
 
@@ -119,6 +137,41 @@ def multiplexed(count: int, *templates: str, callers: int) -> Step:
                                 writer.write(commands[number + callers])
             except (OSError, EOFError) as error:
                 raise RequestError(f"no reply: {type(error).__name__}") from error
+
+    return send
+
+
+def subscribed(subscribe: str, topics: int, cause: str, *, messages: int, depth: int) -> Step:
+    """One connection has many topics. Another one sends the commands that `cause` a message, `depth` at a time.
+
+    In both templates, the number of a topic replaces `{}`.
+    """
+
+    async def send(turn: Turn) -> None:
+        client = Redis(*turn.address)
+        commands = [Redis.encode(*cause.format(number % topics).split()) for number in range(messages)]
+        subscriber_reader, subscriber = await asyncio.open_connection(client.host, client.port)
+        sender_reader, sender = await asyncio.open_connection(client.host, client.port)
+
+        async def read(reader: asyncio.StreamReader, count: int) -> None:
+            try:
+                async with asyncio.timeout(TIMEOUT):
+                    for _ in range(count):
+                        if isinstance(reply := await client.read_reply(reader), RequestError):
+                            raise reply
+            except (OSError, EOFError) as error:
+                raise RequestError(f"no reply or message: {type(error).__name__}") from error
+
+        with closing(subscriber), closing(sender), turn.noting_refusals():
+            name, topic = subscribe.split()
+            subscriber.write(Redis.encode(name, *(topic.format(number) for number in range(topics))))
+            await read(subscriber_reader, topics)
+            with turn.measured():
+                for first in range(0, messages, depth):
+                    pipeline = commands[first : first + depth]
+                    sender.write(b"".join(pipeline))
+                    await read(sender_reader, len(pipeline))
+                    await read(subscriber_reader, len(pipeline))
 
     return send
 
@@ -185,6 +238,22 @@ async def watch(turn: Turn) -> None:
             await watcher.wait()
 
 
+async def idle_waiters(turn: Turn) -> None:
+    """A thousand callers of one Python client wait for a lock, and nothing happens. The client's CPU time counts."""
+    port, host = turn.address
+    words = [str(turn.python), "-I", str(Path(__file__).with_name("waiters.py")), f"{host}:{port}", "1000"]
+    with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment()) as waiters:
+        assert waiters.stdout
+        if not await asyncio.to_thread(waiters.stdout.readline):
+            raise BenchmarkError(f"the waiters of {turn.python} have not started")
+        before = cpu_seconds(waiters)
+        with turn.measured():
+            await asyncio.sleep(IDLE)
+        turn.cpu_seconds += cpu_seconds(waiters) - before
+        stopped, _ = await asyncio.to_thread(waiters.communicate)
+        turn.refused += stopped.decode().splitlines()
+
+
 async def mixed_sizes(turn: Turn) -> None:
     """An application that mostly reads small values gets a batch of larger ones."""
     batch = {"items": [{"get": {"key": f"page/{it}"}} for it in range(30)]}
@@ -246,6 +315,9 @@ LOADS = {
     "hashes": Load(redis(3000, "HSET cart/{} apples 3", "HGETALL cart/{}", depth=100)),
     "scripts": Load(redis(2000, f"EVAL {LIMITER} 1 user/{{}}", depth=50)),
     "scripts-and-counters": Load(redis(300, f"EVAL {LIMITER} 1 user/{{}}", "INCR hits", "HINCRBY by a 1", depth=900)),
+    "unknown-scripts": timed(
+        redis(4000, f"EVALSHA {UNKNOWN_SCRIPT} 1 user/{{}} {VALUE * 10}", depth=4000, expects=("NOSCRIPT",))
+    ),
     "multi": Load(redis(300, "MULTI", "INCR from/{}", "INCR to/{}", "EXEC", depth=40)),
     "rare-command": Load(rare("INCR", "hits"), nodes=1),
     "rare-script": Load(rare("EVAL", LIMITER, "1", "hits"), nodes=1),
@@ -255,6 +327,13 @@ LOADS = {
     "small-scan": on_small_values(storectl("export")),
     "large-scan": on_large_values(storectl("export")),
     "watch": Load(watch),
+    "many-patterns": Load(
+        subscribed("PSUBSCRIBE *:shop:{}:orders:*", 1000, "PUBLISH eu:shop:{}:orders:paid 1", messages=3000, depth=100)
+    ),
+    "many-notifications": Load(
+        subscribed("SUBSCRIBE __keyspace@0__:flag/{}", 2000, "SET flag/{} 1", messages=1000, depth=1)
+    ),
+    "idle-waiters": Load(idle_waiters),
     "import": Load(bulk_import),
     "distant": Load(mixed_sizes, (filled(30, "page", "x" * 20_000), filled(10, "flag", VALUE)), round_trip_ms=150),
     "restart": on_small_values(restart),
