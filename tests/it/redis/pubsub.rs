@@ -165,7 +165,7 @@ fn keyspace_notifications_tell_what_has_changed_since_the_confirmation() {
     assert_eq!(by_key.next(), "message __keyspace@0__:app/a set");
     assert_eq!(["SELECT 0", "PEXPIRE app/a 1"].map(|it| redis.say(it)), ["OK", "1"]);
     until("it has expired", || by_key.next().ends_with("app/a expired").then_some(()));
-    assert!(redis.say("SUBSCRIBE __keyevent@0__:expired").contains("subscribe to __keyspace@0__:KEY"));
+    assert!(redis.say("SUBSCRIBE __keyevent@0__:sadd").contains("use __keyspace@0__:KEY"));
 }
 
 #[test]
