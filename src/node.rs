@@ -55,7 +55,9 @@ use crate::wire::DESCRIPTORS;
 use crate::wire::location::location_service_server;
 use access::Authorizer;
 pub use connection_limits::Listener;
-use connection_limits::Silent;
+#[cfg(feature = "bin")]
+pub(crate) use connection_limits::Port;
+use connection_limits::{RedisPort, Silent};
 use guard::STREAMS_PER_CONNECTION;
 use guard::{Budgets, Limits};
 use health::Health;
@@ -70,7 +72,6 @@ use std::time::Duration;
 pub use store::StoreSettings;
 #[cfg(feature = "bin")]
 pub(crate) use store::open_engine;
-use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tonic::service::Routes;
@@ -168,7 +169,7 @@ pub fn start_with(
     extras: Extras,
     commands: mpsc::Receiver<Command>,
 ) -> (Location, impl Future<Output = Result<Departure, NodeError>>) {
-    let Extras { announcement, host, sources, redis_gates, master_names } = extras;
+    let Extras { announcement, host, sources, redis_ports, master_names } = extras;
     assert!(host.is_none() || matches!(node.role, Role::Location), "a host needs the role `Role::Location`");
     let Node { address, state, durable, config, role, allow_hosts } = node;
     let config = LocationConfig { kind: role.kind(), ..config };
@@ -178,7 +179,7 @@ pub fn start_with(
     location.announce(announcement);
     extension.attach(&location);
     let serving = serve(
-        (listener, redis_gates),
+        (listener, redis_ports),
         location.clone(),
         Box::pin(agent),
         extension,
@@ -190,7 +191,7 @@ pub fn start_with(
 }
 
 async fn serve(
-    listeners: (impl Listener, Vec<Arc<TcpListener>>),
+    listeners: (impl Listener, Vec<RedisPort>),
     location: Location,
     mut agent: Boxed<Result<Departure, LocationError>>,
     extension: Box<dyn Extension>,

@@ -29,6 +29,8 @@ struct Sender {
     /// `None` if it may do everything.
     limited: Option<Limited>,
     origin: Option<SocketAddr>,
+    #[cfg(feature = "store")]
+    has_no_channels: bool,
 }
 
 /// A sender whose rights are limited.
@@ -69,7 +71,7 @@ impl Access {
     }
 
     fn limited_to(limited: Limited) -> Self {
-        Access(Some(Arc::new(Sender { limited: Some(limited), origin: None })))
+        Access(Some(Arc::new(Sender { limited: Some(limited), ..Sender::default() })))
     }
 
     fn limited(&self) -> Option<&Limited> {
@@ -80,6 +82,14 @@ impl Access {
     pub(crate) fn at(self, origin: Option<SocketAddr>) -> Self {
         let mut sender = self.0.unwrap_or_default();
         Arc::make_mut(&mut sender).origin = origin;
+        Access(Some(sender))
+    }
+
+    /// The same sender without any of the ring's channels. It still gets the events of Sentinel.
+    #[cfg(feature = "store")]
+    pub(crate) fn without_channels(self) -> Self {
+        let mut sender = self.0.unwrap_or_default();
+        Arc::make_mut(&mut sender).has_no_channels = true;
         Access(Some(sender))
     }
 
@@ -158,7 +168,11 @@ impl Access {
     /// The channels with which the sender may do this. Fails if the ring doesn't know it.
     #[cfg(feature = "store")]
     pub(crate) fn channels(&self, level: Level) -> Result<Channels, Status> {
-        Ok(self.with_user(|user| Channels::of(user, level))?.unwrap_or_else(Channels::all))
+        let of_user = self.with_user(|user| Channels::of(user, level))?;
+        if self.0.as_ref().is_some_and(|sender| sender.has_no_channels) {
+            return Ok(Channels::default());
+        }
+        Ok(of_user.unwrap_or_else(Channels::all))
     }
 
     /// Fails if the ring doesn't know the sender.

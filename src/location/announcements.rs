@@ -1,6 +1,6 @@
 //! Asks the other members what they announce, and for their names. The core's [`Announcements`] decides whom to ask, and when.
 
-use super::{Announcement, Location, NodeId};
+use super::{Address, Announcement, Location, NodeId};
 use crate::core::ring::announcement::{Announcements, Inquiry};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -20,6 +20,30 @@ impl Location {
             true => Some(self.shared.announcement.get().cloned().unwrap_or_default()),
             false => self.announcements().of(id),
         }
+    }
+
+    /// The address at which clients of Redis reach a member.
+    ///
+    /// Until the member has said that, this node assumes that it is set up like itself. So the address is unknown if
+    /// this node has a special one for clients, and otherwise it is the member's address in the ring.
+    pub(crate) fn redis_address_of(&self, id: NodeId) -> Option<Address> {
+        if let Some(announcement) = self.announcement_of(id) {
+            return announcement.redis().node.clone().or_else(|| self.address_of(id));
+        }
+        if self.announcement_of(self.me())?.redis().node.is_some() {
+            return None;
+        }
+        self.address_of(id)
+    }
+
+    /// The address at which they reach a member as a Sentinel: its port that is only that, or else its usual one.
+    pub(crate) fn sentinel_address_of(&self, id: NodeId) -> Option<Address> {
+        self.sentinel_port_of(id).or_else(|| self.redis_address_of(id))
+    }
+
+    /// The address of a member's port that is only a Sentinel, if it is known to have one.
+    pub(crate) fn sentinel_port_of(&self, id: NodeId) -> Option<Address> {
+        self.announcement_of(id)?.redis().sentinel.clone()
     }
 
     /// Sets what this node announces. This has to happen before it serves, because the others ask only once.

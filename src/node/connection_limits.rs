@@ -129,10 +129,29 @@ impl Silent {
     }
 }
 
-/// The connections of a listener and of the gates for Redis, at most `most` at a time. Each gets its share of the
+/// The kinds of ports of a node.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[cfg_attr(not(feature = "bin"), allow(dead_code, reason = "only the server opens further ports"))]
+pub(crate) enum Port {
+    /// The node's own port, for all protocols.
+    Main,
+    /// For clients of Redis, always without TLS.
+    Gate,
+    /// Only a Sentinel of Redis, with the encryption of the main port.
+    Sentinel,
+}
+
+/// A further port, which is only for clients of Redis.
+#[derive(Clone)]
+pub(super) struct RedisPort {
+    pub(super) port: Port,
+    pub(super) listener: Arc<TcpListener>,
+}
+
+/// The connections of a listener and of the ports for Redis, at most `most` at a time. Each gets its share of the
 /// budgets, and is counted in `silent` until it has sent its first bytes. `period` is the present one.
 pub(super) fn incoming<L: Listener>(
-    (listener, gates): (L, Vec<Arc<TcpListener>>),
+    (listener, redis_ports): (L, Vec<RedisPort>),
     tls: Option<Encryption>,
     budgets: Arc<Budgets>,
     most: usize,
@@ -140,7 +159,7 @@ pub(super) fn incoming<L: Listener>(
     period: Period,
 ) -> impl Stream<Item = io::Result<Connection<L::Stream>>> {
     let acceptor =
-        Acceptor { gates, silent, tls, period, ..Acceptor::new(listener, budgets, most, GREETING) };
+        Acceptor { redis_ports, silent, tls, period, ..Acceptor::new(listener, budgets, most, GREETING) };
     futures_util::stream::unfold(acceptor, |mut acceptor| async move {
         let connection = acceptor.next().await;
         Some((Ok(connection), acceptor))
@@ -149,22 +168,26 @@ pub(super) fn incoming<L: Listener>(
 
 /// A new connection.
 enum Arrived<S> {
-    AtPort(S),
-    AtGate(TcpStream),
+    AtMain(S),
+    ForRedis(Port, TcpStream),
 }
 
-/// Waits for a connection to any of these gates.
-async fn accept_any(gates: &[Arc<TcpListener>]) -> io::Result<TcpStream> {
-    let (stream, _) = poll_fn(|context| {
-        gates.iter().map(|gate| gate.poll_accept(context)).find(Poll::is_ready).unwrap_or(Poll::Pending)
+/// Waits for a connection to any of these ports.
+async fn accept_any<S>(ports: &[RedisPort]) -> io::Result<Arrived<S>> {
+    poll_fn(|context| {
+        for RedisPort { port, listener } in ports {
+            if let Poll::Ready(accepted) = listener.poll_accept(context) {
+                return Poll::Ready(accepted.map(|(stream, _)| Arrived::ForRedis(*port, configured(stream))));
+            }
+        }
+        Poll::Pending
     })
-    .await?;
-    Ok(configured(stream))
+    .await
 }
 
 struct Acceptor<L> {
     listener: L,
-    gates: Vec<Arc<TcpListener>>,
+    redis_ports: Vec<RedisPort>,
     tls: Option<Encryption>,
     budgets: Arc<Budgets>,
     slots: Arc<Semaphore>,
@@ -207,7 +230,7 @@ impl<L: Listener> Acceptor<L> {
         look_for_stalled.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Acceptor {
             listener,
-            gates: Vec::new(),
+            redis_ports: Vec::new(),
             tls: None,
             budgets,
             slots,
@@ -232,8 +255,8 @@ impl<L: Listener> Acceptor<L> {
                     Some(accepted) => accepted,
                     None => continue,
                 },
-                accepted = self.listener.accept() => accepted.map(Arrived::AtPort),
-                accepted = accept_any(&self.gates) => accepted.map(Arrived::AtGate),
+                accepted = self.listener.accept() => accepted.map(Arrived::AtMain),
+                accepted = accept_any(&self.redis_ports) => accepted,
                 _ = self.look_for_stalled.tick() => {
                     self.close_stalled();
                     continue;
@@ -260,10 +283,12 @@ impl<L: Listener> Acceptor<L> {
     /// ones belong to the present period.
     fn drain(&mut self) -> Option<io::Result<Arrived<L::Stream>>> {
         let present = self.period.interruptions.period();
-        let at_port = std::iter::once_with(|| self.listener.try_accept().map(Arrived::AtPort));
-        let at_gates = self.gates.iter().map(|gate| gate.try_accept().map(Arrived::AtGate));
+        let at_main = std::iter::once_with(|| self.listener.try_accept().map(Arrived::AtMain));
+        let for_redis = self.redis_ports.iter().map(|RedisPort { port, listener }| {
+            listener.try_accept().map(|stream| Arrived::ForRedis(*port, stream))
+        });
         let is_empty = |error: &io::Error| error.kind() == ErrorKind::WouldBlock;
-        let next = at_port.chain(at_gates).find(|accepted| !accepted.as_ref().is_err_and(is_empty));
+        let next = at_main.chain(for_redis).find(|accepted| !accepted.as_ref().is_err_and(is_empty));
         self.drained += 1;
         // Clients that connect again at once may never let the queues become empty.
         if next.is_none() || self.drained > MAX_QUEUED {
@@ -306,20 +331,25 @@ impl<L: Listener> Acceptor<L> {
         }
         let (budgets, (close, close_requested)) =
             (self.budgets.share(self.tls.is_some()), oneshot::channel());
-        let (origin, is_of_gate) = match &stream {
-            Arrived::AtPort(stream) => (L::origin(stream), false),
-            Arrived::AtGate(stream) => (TcpListener::origin(stream), true),
+        let (origin, port) = match &stream {
+            Arrived::AtMain(stream) => (L::origin(stream), Port::Main),
+            Arrived::ForRedis(port, stream) => (TcpListener::origin(stream), *port),
         };
         let (stream, caller) = match (stream, self.tls.clone()) {
-            (Arrived::AtPort(stream), Some(tls)) => {
+            (Arrived::AtMain(stream), Some(tls)) => {
                 let (stream, caller) = Secured::accept(tls, stream, origin);
                 (stream, Some(caller))
             }
-            (Arrived::AtPort(stream), None) => (Secured::Plain(stream), None),
+            (Arrived::AtMain(stream), None) => (Secured::Plain(stream), None),
             // A gate has no encryption, so its clients don't count as strangers. Their login is in `redis`.
-            (Arrived::AtGate(stream), tls) => {
+            (Arrived::ForRedis(Port::Gate, stream), tls) => {
                 (Secured::Open(Box::new(stream)), tls.map(|_| Caller::of(Some(Holder::Admin))))
             }
+            (Arrived::ForRedis(_, stream), Some(tls)) => {
+                let (stream, caller) = Secured::accept(tls, stream, origin);
+                (stream, Some(caller))
+            }
+            (Arrived::ForRedis(_, stream), None) => (Secured::Open(Box::new(stream)), None),
         };
         self.connections.push(Tracked { budgets: Arc::downgrade(&budgets), caller: caller.clone(), close });
         let first_bytes = FirstBytes {
@@ -335,7 +365,7 @@ impl<L: Listener> Acceptor<L> {
             intake: Intake::new(self.turns.clone(), begun.clone()),
             catching_up: CatchingUp::new(progress.clone()),
             peeked: Bytes::new(),
-            is_of_gate,
+            port,
             accepted: Accepted { budgets, caller, origin, begun, progress, listed: Arc::default() },
             first_bytes: Some(first_bytes),
             close_requested,
@@ -365,8 +395,8 @@ pub(super) struct Connection<S> {
     catching_up: CatchingUp,
     /// What was received and is read next.
     peeked: Bytes,
-    #[cfg_attr(not(feature = "store"), allow(dead_code, reason = "only a store has gates"))]
-    is_of_gate: bool,
+    #[cfg_attr(not(feature = "store"), allow(dead_code, reason = "only a store has further ports"))]
+    port: Port,
     accepted: Accepted,
     /// Set until the client has sent its first bytes.
     first_bytes: Option<FirstBytes>,
@@ -473,9 +503,9 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin + 'static> Connection<S> {
         Ok(verdict)
     }
 
-    /// Whether it came to a gate for Redis.
-    pub(super) fn is_of_gate(&self) -> bool {
-        self.is_of_gate
+    /// The port that it came to.
+    pub(super) fn port(&self) -> Port {
+        self.port
     }
 
     pub(super) fn accepted(&self) -> &Accepted {

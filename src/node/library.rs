@@ -1,5 +1,6 @@
 //! Nodes inside programs that use the ring as a library.
 
+use super::connection_limits::RedisPort;
 use super::{Node, NodeError, Role, start_with};
 use crate::location::lan::own_address;
 use crate::location::state::NodeState;
@@ -19,7 +20,7 @@ pub struct Extras {
     pub(super) announcement: Announcement,
     pub(super) host: Option<Arc<dyn SegmentHost>>,
     pub(super) sources: Sources,
-    pub(super) redis_gates: Vec<Arc<TcpListener>>,
+    pub(super) redis_ports: Vec<RedisPort>,
     pub(super) master_names: Vec<String>,
 }
 
@@ -46,10 +47,17 @@ impl Extras {
         Extras { sources: self.sources.with_seed(seed), ..self }
     }
 
-    /// Lets a node of the store also serve clients of Redis at these listeners, without TLS.
+    /// Lets a node of the store also serve clients of Redis at these listeners.
     #[cfg(feature = "bin")]
-    pub(crate) fn redis_gates(self, listeners: Vec<TcpListener>) -> Self {
-        Extras { redis_gates: listeners.into_iter().map(Arc::new).collect(), ..self }
+    pub(crate) fn redis_ports(
+        mut self,
+        port: super::Port,
+        listeners: impl IntoIterator<Item = TcpListener>,
+    ) -> Self {
+        for listener in listeners {
+            self.redis_ports.push(RedisPort { port, listener: Arc::new(listener) });
+        }
+        self
     }
 
     /// Further names that a node of the store lists as a Sentinel of Redis.

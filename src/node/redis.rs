@@ -1,7 +1,7 @@
 //! Tells clients of Redis from all others, by the first line that they send.
 
 use super::access::Authorizer;
-use super::connection_limits::{Accepted, Connection};
+use super::connection_limits::{Accepted, Connection, Port};
 use super::secured::Caller;
 use crate::core::accounts::Purpose;
 use crate::core::ring::users::Level;
@@ -16,7 +16,7 @@ use std::sync::Arc;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 /// Serves the clients of Redis among these connections, and returns the others. At most `most` connections come at the
-/// same time. Without a store, none is served. Those of a gate are never returned, because a gate is only for Redis.
+/// same time. Without a store, none is served. Only those of the main port are returned.
 pub(super) fn without_redis<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
     incoming: impl Stream<Item = io::Result<Connection<S>>>,
     store: Option<Store>,
@@ -34,7 +34,8 @@ pub(super) fn without_redis<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
         }
         (connection, _) => Either::Right(std::future::ready(Some(connection))),
     };
-    let is_returned = |other: &io::Result<Connection<S>>| !other.as_ref().is_ok_and(Connection::is_of_gate);
+    let is_returned =
+        |other: &io::Result<Connection<S>>| other.as_ref().map_or(true, |other| other.port() == Port::Main);
     // One more than the limit, so that `incoming` is still polled at the limit, and rejects or replaces connections.
     let others = incoming.map(sorted).buffer_unordered(most + 1);
     others.filter_map(move |other| std::future::ready(other.filter(is_returned)))
@@ -62,8 +63,9 @@ async fn other_than_redis<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
     budget.charge_to(Access::FULL.at(accepted.origin).account(Purpose::Requests));
     let address = accepted.origin;
     let period = accepted.progress.began_in().clone();
-    let login = login(authorizer, accepted, connection.is_of_gate());
-    let client = Client { store, budget, address, login, memory, period };
+    let login = login(authorizer, accepted, connection.port() == Port::Gate);
+    let is_at_sentinel_port = connection.port() == Port::Sentinel;
+    let client = Client { store, budget, address, login, memory, period, is_at_sentinel_port };
     serve(connection, client).await;
     None
 }

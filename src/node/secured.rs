@@ -82,7 +82,11 @@ pub(super) enum Secured<S> {
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin + 'static> Secured<S> {
     /// Encrypts a connection that comes from `origin`. Also returns its [`Caller`].
-    pub(super) fn accept(encryption: Encryption, stream: S, origin: Option<SocketAddr>) -> (Self, Caller) {
+    pub(super) fn accept(
+        encryption: Encryption,
+        stream: impl channel::Stream + 'static,
+        origin: Option<SocketAddr>,
+    ) -> (Self, Caller) {
         let caller = Caller::default();
         let known = caller.clone();
         let handshake = async move {

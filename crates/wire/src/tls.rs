@@ -354,6 +354,15 @@ impl Tls {
         self.0.loaded.load().certificate().map(|own| own.holder)
     }
 
+    /// Whether a client that connects to this host name or IP address finds it in this program's certificate.
+    #[doc(hidden)]
+    pub fn is_valid_for(&self, host: &str) -> bool {
+        let loaded = self.0.loaded.load();
+        let Some(own) = loaded.certificate().and_then(|own| own.chain.first()) else { return false };
+        let Ok(own) = webpki::EndEntityCert::try_from(own) else { return false };
+        ServerName::try_from(host).is_ok_and(|host| own.verify_is_valid_for_subject_name(&host).is_ok())
+    }
+
     /// The header that sends this program's token, if it has one. Needs an async runtime.
     #[doc(hidden)]
     pub fn authorization(&self) -> Option<HeaderValue> {
@@ -577,6 +586,19 @@ mod tests {
         for hosts in [&["localhost"][..], &["king.my.ring.internal"], &["node.ring.internal"]] {
             let error = open(hosts, now - DAY, now + DAY).unwrap_err();
             assert!(error.contains("tls.crt: it doesn't say what its holder is"), "{hosts:?}: {error}");
+        }
+    }
+
+    #[test]
+    fn a_certificate_is_valid_for_its_names_its_addresses_and_one_label_under_a_wildcard() {
+        let now = SystemTime::now();
+        let listed = ["node.a.ring.internal", "db.example", "10.0.0.7", "::1", "*.ring.default.svc"];
+        let tls = open(&listed, now - DAY, now + DAY).unwrap();
+        for host in ["DB.example", "10.0.0.7", "::1", "ring-0.ring.default.svc"] {
+            assert!(tls.is_valid_for(host), "{host}");
+        }
+        for host in ["db2.example", "10.0.0.8", "ring.default.svc", "a.b.ring.default.svc", ""] {
+            assert!(!tls.is_valid_for(host), "{host}");
         }
     }
 

@@ -31,6 +31,7 @@ fn known(cause: &(dyn std::error::Error + 'static)) -> Option<Exit> {
             PlaceError::Mistaken(_) => Exit::Usage,
             PlaceError::InUse(_)
             | PlaceError::GateInUse(_)
+            | PlaceError::SentinelInUse(_)
             | PlaceError::Unbound { .. }
             | PlaceError::NoPort => Exit::Unavailable,
             PlaceError::OtherKind { .. }

@@ -14,6 +14,7 @@ mod notify;
 mod options;
 mod place;
 mod protection;
+mod sentinel;
 
 use crate::cli::logging::program;
 use crate::cli::signals::Signals;
@@ -23,7 +24,7 @@ use crate::core::ring::leave::leaves_at_shutdown;
 use crate::gateway::cross_site::Hosts;
 use crate::location::state::{Memory, NodeState, peek, removed_from, save_departure, save_was_removed};
 use crate::location::{Departure, FormerData, Location, LocationConfig, LocationError};
-use crate::node::{self, Command, Extras, Node, NodeError, Role, StoreSettings};
+use crate::node::{self, Command, Extras, Node, NodeError, Port, Role, StoreSettings};
 use crate::storage::data_dir::{DataDir, DataDirError, MARKER};
 use crate::storage::disk::DiskEngine;
 use crate::storage::vault::{MemoryVault, Vault};
@@ -200,8 +201,9 @@ async fn run_node(
     inbox: &mut mpsc::Receiver<SignalKind>,
     manager: &Manager,
 ) -> anyhow::Result<Run> {
-    // The gates bind first, so that a start that fails because of a gate changes nothing.
+    // The further ports bind first, so that a start that fails because of one changes nothing.
     let mut gates = Gates::bind(&options.gate)?;
+    let sentinel_port = sentinel::bind(kind, options)?;
     let data_dir = options.data_dir.as_ref().filter(|_| !options.memory);
     let note = data_dir.and_then(|path| mistakes::of_new_directory(options.name_of("data_dir"), path));
     let Place { listener, address, directory, bootstrap, known } = match place::choose(kind, options, again) {
@@ -280,14 +282,18 @@ async fn run_node(
     let mut allow_hosts = options.allow_hosts.names();
     allow_hosts.push(address.host().to_owned());
     let redis_gates = gates.take_redis().context("a gate could not be opened")?;
+    let redis_addresses = sentinel::addresses(options, &address, sentinel_port.as_ref())?;
     let hosts = Hosts::new(allow_hosts.clone());
     let config = LocationConfig { bootstrap, known, ..options.location_config() };
     let mut checking = std::pin::pin!(address::follow(address.clone(), bound, options));
     let node = Node { address, state, durable: directory.is_some(), config, role, allow_hosts };
     // Each node gets its own channel, since `inbox` has to last for the next node.
     let (commands, own) = mpsc::channel(4);
-    let extras = Extras::default().announce(options.announcement.clone()).redis_gates(redis_gates);
-    let extras = extras.master_names(options.sentinel_name.clone());
+    let extras = Extras::default()
+        .announce(options.announcement.clone().with_redis(redis_addresses))
+        .redis_ports(Port::Gate, redis_gates)
+        .redis_ports(Port::Sentinel, sentinel_port)
+        .master_names(options.sentinel_name.clone());
     let (location, running) = node::start_with(listener, node, extras, own);
     if options.optional_tls().is_some() {
         news!(

@@ -89,6 +89,21 @@ pub(crate) struct Options {
     #[arg(long, value_name = "HOST:PORT", env = "THRIFTY_ADVERTISE", value_parser = hosts::address)]
     pub(crate) advertise: Option<Address>,
 
+    /// Address that Sentinel gives to clients of Redis for this node, if they don't reach it where other nodes do. That
+    /// is so behind a published port, or if they need a name that is in its certificate.
+    #[arg(long, value_name = "HOST:PORT", env = "THRIFTY_ADVERTISE_REDIS", value_parser = for_clients)]
+    pub(super) advertise_redis: Option<Address>,
+
+    /// Also listen on this port of the same host, only as a Sentinel of Redis. redis-rs and StackExchange.Redis need
+    /// that. It has the encryption and the users of the node's port.
+    #[arg(long, value_name = "PORT", env = "THRIFTY_SENTINEL_PORT", value_parser = listen::port)]
+    pub(super) sentinel_port: Option<u16>,
+
+    /// Address at which clients reach the --sentinel-port. [default: that port, at the host that clients of Redis get
+    /// for this node]
+    #[arg(long, value_name = "HOST:PORT", env = "THRIFTY_ADVERTISE_SENTINEL", value_parser = for_clients)]
+    pub(super) advertise_sentinel: Option<Address>,
+
     /// Encrypt all traffic, and serve only programs that have a certificate of the ring or a user's token. DIR has the
     /// certificate of this node, for example DIR/node of `storectl tls init DIR`. All nodes of a ring need this option,
     /// or none; see --tls-mode for the way from one to the other.
@@ -285,6 +300,17 @@ fn label(text: &str) -> Result<(String, String), String> {
     Ok((name.trim().to_owned(), value.trim().to_owned()))
 }
 
+fn for_clients(text: &str) -> Result<Address, String> {
+    let address = hosts::address(text).map_err(|error| error.to_string())?;
+    let ip = address.host().trim_matches(['[', ']']).parse::<IpAddr>();
+    if address.port() == 0 || ip.is_ok_and(|ip| ip.is_unspecified()) {
+        return Err(
+            "no client can connect to that: write the host and the port at which they reach this node".into(),
+        );
+    }
+    Ok(address)
+}
+
 fn master_name(text: &str) -> Result<String, String> {
     let (name, most) = (text.trim(), sentinel::MAX_NAME_BYTES);
     match (1..=most).contains(&name.len()) && !name.contains(char::is_whitespace) {
@@ -324,7 +350,8 @@ const HEADINGS: &Headings = &[
     ("Data", &["data_dir", "memory", "replace", "salvage", "disk_reserve", "max_memory"]),
     ("Leaving", &["leave_timeout", "drain_for", "on_term"]),
     ("Upkeep", &["remove_after", "pull_timeout", "collect_every", "scrub_every", "accept_ahead"]),
-    ("Requests", &["strict", "gate_fallback", "sentinel_name", "cache_ttl", "cache_size"]),
+    ("Requests", &["strict", "gate_fallback", "cache_ttl", "cache_size"]),
+    ("Sentinel", &["sentinel_name", "sentinel_port", "advertise_redis", "advertise_sentinel"]),
     ("Logging", &["log_level", "log_format"]),
 ];
 
@@ -414,9 +441,12 @@ const LOCATION_HELP: [(&str, &str); 9] = [
 ];
 
 /// Options that a location node ignores or refuses, because it stores no keys. Its `--help` hides them.
-pub(super) const OF_THE_STORE: [&str; 13] = [
+pub(super) const OF_THE_STORE: [&str; 16] = [
     "strict",
     "sentinel_name",
+    "sentinel_port",
+    "advertise_redis",
+    "advertise_sentinel",
     "gate",
     "gate_fallback",
     "gate_all_keys",
@@ -630,6 +660,17 @@ impl Parsed {
         if kind == Kind::Location && !options.gate.is_empty() {
             return Err(Usage(
                 "a --gate serves stored keys, and a location node stores none: start `storeserver`".into(),
+            ));
+        }
+        if options.advertise_sentinel.is_some() && options.sentinel_port.is_none() {
+            return Err(Usage(
+                "--advertise-sentinel names a port that is only a Sentinel: add --sentinel-port, or leave it out".into(),
+            ));
+        }
+        if options.sentinel_port.is_some_and(|port| port != 0 && listen.is_some_and(|own| own.port() == port))
+        {
+            return Err(Usage(
+                "--sentinel-port is the node's own port: choose another one, such as 26379".into(),
             ));
         }
         let name = |what, text: &str| match text.len() > MAX_NAME_BYTES {

@@ -69,6 +69,10 @@ pub(crate) enum PlaceError {
     #[error("{0} is in use: choose another port for --gate")]
     GateInUse(SocketAddr),
 
+    /// Another program listens on the port of the Sentinel.
+    #[error("{0} is in use: choose another --sentinel-port")]
+    SentinelInUse(SocketAddr),
+
     /// The operating system refuses to bind the address.
     #[error("can't listen on {address}")]
     Unbound {

@@ -3,8 +3,8 @@
 //! The section `keyspace` is about the ring, and the others are about this node. A number that thrifty doesn't have is
 //! left out.
 
-use super::Client;
 use super::keyspace::{KeyCounter, Keys};
+use super::{Client, sentinel};
 use crate::core::coordinator::SLOW;
 use crate::core::record::database::Database;
 use crate::location::access::Access;
@@ -60,7 +60,7 @@ pub(super) fn reply(info: &Info, client: &Client, keyspace: Option<Vec<String>>)
     let uptime = counted.started.elapsed().as_secs();
     let server = vec![
         format!("redis_version:{LIKE_REDIS}"),
-        "redis_mode:standalone".into(),
+        format!("redis_mode:{}", if client.is_at_sentinel_port { "sentinel" } else { "standalone" }),
         format!("thrifty_version:{}", env!("CARGO_PKG_VERSION")),
         format!("arch_bits:{}", usize::BITS),
         format!("process_id:{}", std::process::id()),
@@ -85,6 +85,13 @@ pub(super) fn reply(info: &Info, client: &Client, keyspace: Option<Vec<String>>)
         format!("total_commands_processed:{commands}"),
         "evicted_keys:0".into(),
     ];
+    if client.is_at_sentinel_port {
+        let masters = vec![format!("sentinel_masters:{}", sentinel::listed_names(client).len())];
+        return chosen(
+            info,
+            [("Server", server), ("Clients", clients), ("Stats", stats), ("Sentinel", masters)],
+        );
+    }
     let sections = [
         ("Server", server),
         ("Clients", clients),
@@ -94,11 +101,17 @@ pub(super) fn reply(info: &Info, client: &Client, keyspace: Option<Vec<String>>)
         ("Replication", vec!["role:master".into(), "connected_slaves:0".into()]),
         ("Cluster", vec!["cluster_enabled:0".into()]),
     ];
-    let sections = sections.into_iter().chain(keyspace.map(|lines| ("Keyspace", lines)));
+    chosen(info, sections.into_iter().chain(keyspace.map(|lines| ("Keyspace", lines))))
+}
+
+/// The reply with those of these sections that the client has asked for.
+fn chosen(info: &Info, sections: impl IntoIterator<Item = (&'static str, Vec<String>)>) -> Reply {
     let text = |(name, lines): (&str, Vec<String>)| {
         lines.iter().fold(format!("# {name}\r\n"), |text, line| text + line + "\r\n")
     };
-    Reply::text(sections.filter(|(name, _)| info.has(name)).map(text).collect::<Vec<_>>().join("\r\n"))
+    Reply::text(
+        sections.into_iter().filter(|(name, _)| info.has(name)).map(text).collect::<Vec<_>>().join("\r\n"),
+    )
 }
 
 /// The memory that this process uses. Only Linux tells it this way.

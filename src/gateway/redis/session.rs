@@ -24,7 +24,7 @@ use thrifty_redis::commands::{
 };
 use thrifty_redis::error::{Code, Error, Unsupported};
 use thrifty_redis::pipeline;
-use thrifty_redis::pubsub::Message;
+use thrifty_redis::pubsub::{Message, keyspace};
 use thrifty_redis::reply::{Reply, Version};
 use tokio::time::Instant;
 
@@ -258,6 +258,9 @@ impl Session {
             self.client.lacks(&[name]);
             return Err(unknown_command(name));
         };
+        if self.client.is_at_sentinel_port && !spec.is_allowed_at_sentinel {
+            return Err(only_for_master(&format!("unknown command '{}'", spec.name)));
+        }
         spec.check_arity(arguments)?;
         if self.only_subscribes() && matches!(spec.while_subscribed, WhileSubscribed::Refused) {
             let message = format!(
@@ -294,6 +297,9 @@ impl Session {
             Control::Watch => self.watch(arguments, bytes),
             Control::ChangeSubscriptions(parse) => {
                 let change = parse(&mut Arguments::new(spec, Database::default(), arguments, Bytes::new()))?;
+                if self.client.is_at_sentinel_port && change.topics.iter().any(keyspace::is_topic) {
+                    return Err(only_for_master("no keyspace notifications"));
+                }
                 Ok(self.await_first(Awaited::Change(change, bytes)))
             }
             Control::Reset if self.is_subscribed() => Ok(self.await_first(Awaited::Reset)),
@@ -333,7 +339,7 @@ impl Session {
     fn query(&mut self, spec: &Spec, parse: Parse<Query>, arguments: &[Bytes]) -> Result<Task, Error> {
         let database = self.database.unwrap_or_default();
         let query = match parse(&mut Arguments::new(spec, database, arguments, Bytes::new())) {
-            Ok(Query::Info(sections)) if !sections.counts_keys() => {
+            Ok(Query::Info(sections)) if !sections.counts_keys() || self.client.is_at_sentinel_port => {
                 return Ok(Task::Done(info::reply(&sections, &self.client, None)));
             }
             // These need no ring. Clients send `INFO` to learn whether the node is ready.
@@ -372,6 +378,15 @@ impl Session {
             )
         })
     }
+}
+
+/// The error for what a client has tried at a port that is only a Sentinel.
+#[cold]
+fn only_for_master(what: &str) -> Error {
+    let message = format!(
+        "{what}: this port is only a Sentinel. Turn on the client's mode for Sentinel, or use the node's own port"
+    );
+    Error::new(Code::Err, message)
 }
 
 /// The access of a client that has sent no token, if it needs none.

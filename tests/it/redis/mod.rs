@@ -1,5 +1,6 @@
 //! Clients of Redis, as their users write programs with them.
 
+mod addresses;
 mod connections;
 mod gate;
 mod keyspace;
@@ -9,6 +10,7 @@ mod moving;
 mod pubsub;
 mod scripts;
 mod sentinel;
+mod sentinel_port;
 mod stand_ins;
 mod transactions;
 mod undeclared;

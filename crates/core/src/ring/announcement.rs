@@ -1,4 +1,4 @@
-//! Announcements: the address of a member's own service, and its labels.
+//! Announcements: the address of a member's own service, its labels, and its addresses for clients of Redis.
 //!
 //! An announcement is no part of the layout. Nodes of 0.7.0 would drop it from the layouts that
 //! they propose. It also needs no vote, because only its member decides on it.
@@ -8,7 +8,7 @@
 //! decides whom to ask. Nothing is saved, so a restarted node doesn't know what members announce that are down.
 
 use super::layout::{Layout, MAX_NAME_BYTES};
-use super::node::{Generation, Liveness, Moment, NodeId};
+use super::node::{Address, Generation, Liveness, Moment, NodeId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,6 +28,16 @@ const ASK_AGAIN: Duration = Duration::from_secs(1);
 pub struct Announcement {
     service: String,
     labels: BTreeMap<String, String>,
+    redis: RedisAddresses,
+}
+
+/// Where clients of Redis reach a member.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct RedisAddresses {
+    /// Its usual port, if clients don't reach that at the member's address in the ring.
+    pub node: Option<Address>,
+    /// Its port that is only a Sentinel, if it has one.
+    pub sentinel: Option<Address>,
 }
 
 /// Why an announcement is invalid.
@@ -81,6 +91,18 @@ impl Announcement {
     /// The labels by their names.
     pub fn labels(&self) -> &BTreeMap<String, String> {
         &self.labels
+    }
+
+    /// Sets the addresses for clients of Redis.
+    #[doc(hidden)]
+    pub fn with_redis(self, redis: RedisAddresses) -> Self {
+        Announcement { redis, ..self }
+    }
+
+    /// The addresses for clients of Redis.
+    #[doc(hidden)]
+    pub fn redis(&self) -> &RedisAddresses {
+        &self.redis
     }
 
     fn checked(self) -> Result<Self, BadAnnouncement> {

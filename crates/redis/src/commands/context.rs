@@ -5,10 +5,21 @@ use crate::reply::{Reply, Version};
 use bytes::Bytes;
 use thrifty_core::record::database::Database;
 
+/// What a node is at the port of a connection.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Role {
+    /// A master without replicas. It also answers as a Sentinel.
+    Master,
+    /// Only a Sentinel, which lists these names of masters.
+    Sentinel(Vec<Bytes>),
+}
+
 /// The session of a connection implements this.
 pub trait Context {
     /// The number of the connection on its node.
     fn id(&self) -> i64;
+
+    fn role(&self) -> Role;
 
     fn version(&self) -> Version;
 

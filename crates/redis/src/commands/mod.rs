@@ -32,7 +32,7 @@ mod table;
 
 use arguments::NO_SUCH_DATABASE;
 pub use arguments::{Arguments, SYNTAX};
-pub use context::Context;
+pub use context::{Context, Role};
 pub(crate) use left_out::left_out;
 pub use node::all_keys::Scan;
 pub(crate) use node::pubsub::PUBLISH;

@@ -37,6 +37,8 @@ pub struct Spec {
     pub in_script: InScript,
     pub while_subscribed: WhileSubscribed,
     pub is_allowed_before_login: bool,
+    /// Whether a port that is only a Sentinel has it.
+    pub is_allowed_at_sentinel: bool,
     /// Picks the arguments that are hashes of scripts. The node first fetches those that it doesn't have.
     pub script_hashes: Option<Pick>,
     /// Whether its reply often has the names of other keys, which a script may go on to use.
@@ -153,6 +155,7 @@ impl Spec {
             in_script: InScript::Refused,
             while_subscribed: WhileSubscribed::Refused,
             is_allowed_before_login: false,
+            is_allowed_at_sentinel: false,
             script_hashes: None,
             may_return_keys: false,
         }
@@ -212,6 +215,10 @@ impl Spec {
 
     pub(super) const fn before_login(self) -> Self {
         Spec { is_allowed_before_login: true, ..self }
+    }
+
+    pub(super) const fn at_sentinel(self) -> Self {
+        Spec { is_allowed_at_sentinel: true, ..self }
     }
 
     pub(super) const fn script_hashes(self, pick: Pick) -> Self {

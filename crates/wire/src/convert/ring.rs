@@ -6,7 +6,7 @@ use prost::Message;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use thrifty_core::replica::collection::Found;
-use thrifty_core::ring::announcement::Announcement;
+use thrifty_core::ring::announcement::{Announcement, RedisAddresses};
 use thrifty_core::ring::ballot::{Ballot, Vote};
 use thrifty_core::ring::discovery::{Probed, Stage};
 use thrifty_core::ring::layout::{
@@ -126,18 +126,34 @@ pub fn member_to(member: &Member) -> pb::Member {
 
 /// What a member announces.
 pub fn announcement(announcement: pb::Announcement) -> Result<Announcement, Malformed> {
-    let pb::Announcement { service, labels } = announcement;
-    let labelled = labels
-        .into_iter()
-        .try_fold(Announcement::default(), |all, (name, value)| all.with_label(name, value));
+    let pb::Announcement { service, labels, redis_address, sentinel_address } = announcement;
+    let redis = RedisAddresses {
+        node: optional_address(&redis_address)?,
+        sentinel: optional_address(&sentinel_address)?,
+    };
+    let labelled =
+        labels.into_iter().try_fold(Announcement::default().with_redis(redis), |all, (name, value)| {
+            all.with_label(name, value)
+        });
     labelled.and_then(|all| all.with_service(service)).map_err(|_error| Malformed::Range("an announcement"))
+}
+
+/// An empty text stands for no address.
+fn optional_address(text: &str) -> Result<Option<Address>, Malformed> {
+    if text.is_empty() {
+        return Ok(None);
+    }
+    text.parse().map(Some).map_err(|_error| Malformed::Range("an announced address"))
 }
 
 /// The protobuf form.
 pub fn announcement_to(announcement: &Announcement) -> pb::Announcement {
+    let RedisAddresses { node, sentinel } = announcement.redis();
     pb::Announcement {
         service: announcement.service().unwrap_or_default().to_owned(),
         labels: announcement.labels().clone().into_iter().collect(),
+        redis_address: node.as_ref().map(Address::to_string).unwrap_or_default(),
+        sentinel_address: sentinel.as_ref().map(Address::to_string).unwrap_or_default(),
     }
 }
 

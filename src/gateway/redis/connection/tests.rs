@@ -38,7 +38,7 @@ async fn client(budget: usize) -> Client {
     let (budget, memory) = (Budget::new(budget), Arc::default());
     let store = store().await;
     let period = store.ring.interruptions().period();
-    Client { store, budget, login: None, memory, address: None, period }
+    Client { store, budget, login: None, memory, address: None, period, is_at_sentinel_port: false }
 }
 
 #[tokio::test(start_paused = true)]

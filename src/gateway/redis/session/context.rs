@@ -4,11 +4,11 @@ use super::{Awaited, Session};
 use crate::core::record::database::Database;
 use crate::core::ring::token::Segment;
 use crate::core::ring::users::Level;
-use crate::gateway::redis::{info, slowlog};
+use crate::gateway::redis::{info, sentinel, slowlog};
 use crate::location::access::Access;
 use crate::wire::bearer::BearerToken;
 use bytes::Bytes;
-use thrifty_redis::commands::{Context, NO_AUTH};
+use thrifty_redis::commands::{Context, NO_AUTH, Role};
 use thrifty_redis::error::{Code, Error};
 use thrifty_redis::reply::{Reply, Version};
 
@@ -18,6 +18,13 @@ const NO_USERS: Error =
 impl Context for Session {
     fn id(&self) -> i64 {
         self.id
+    }
+
+    fn role(&self) -> Role {
+        if self.client.is_at_sentinel_port {
+            return Role::Sentinel(sentinel::listed_names(&self.client).into_iter().collect());
+        }
+        Role::Master
     }
 
     fn version(&self) -> Version {

@@ -3,8 +3,8 @@
 use super::server::LIKE_REDIS;
 use super::{subcommand, unknown_subcommand};
 use crate::commands::{
-    Context, Control, Effect, InMulti, InScript, NO_AUTH, NO_SUCH_DATABASE, SYNTAX, Spec, WhileSubscribed,
-    shown, wrong_number,
+    Context, Control, Effect, InMulti, InScript, NO_AUTH, NO_SUCH_DATABASE, Role, SYNTAX, Spec,
+    WhileSubscribed, shown, wrong_number,
 };
 use crate::contents::Contents;
 use crate::error::{Code, Error, Unsupported};
@@ -15,15 +15,25 @@ use bytes::Bytes;
 use thrifty_core::record::database::Database;
 
 pub(in crate::commands) const COMMANDS: &[Spec] = &[
-    Spec::at_once("auth", -2, auth).in_multi(InMulti::Queued(|_| Effect::ChangesSettings)).before_login(),
-    Spec::at_once("client", -2, client).in_multi(InMulti::Queued(client_effect)),
-    Spec::at_once("echo", 2, echo).in_script(InScript::Instead(echo_in_script)),
-    Spec::at_once("hello", -1, hello).in_multi(InMulti::Queued(hello_effect)).before_login(),
+    Spec::at_once("auth", -2, auth)
+        .in_multi(InMulti::Queued(|_| Effect::ChangesSettings))
+        .before_login()
+        .at_sentinel(),
+    Spec::at_once("client", -2, client).in_multi(InMulti::Queued(client_effect)).at_sentinel(),
+    Spec::at_once("echo", 2, echo).in_script(InScript::Instead(echo_in_script)).at_sentinel(),
+    Spec::at_once("hello", -1, hello).in_multi(InMulti::Queued(hello_effect)).before_login().at_sentinel(),
     Spec::at_once("ping", -1, ping)
         .in_script(InScript::Instead(|_, _, arguments| pong(arguments).map(Ok)))
-        .while_subscribed(WhileSubscribed::Instead(ping_of_subscriber)),
-    Spec::control("quit", -1, Control::Quit).while_subscribed(WhileSubscribed::Allowed).before_login(),
-    Spec::control("reset", 1, Control::Reset).while_subscribed(WhileSubscribed::Allowed).before_login(),
+        .while_subscribed(WhileSubscribed::Instead(ping_of_subscriber))
+        .at_sentinel(),
+    Spec::control("quit", -1, Control::Quit)
+        .while_subscribed(WhileSubscribed::Allowed)
+        .before_login()
+        .at_sentinel(),
+    Spec::control("reset", 1, Control::Reset)
+        .while_subscribed(WhileSubscribed::Allowed)
+        .before_login()
+        .at_sentinel(),
     Spec::at_once("select", 2, select).in_multi(InMulti::Queued(select_effect)),
 ];
 
@@ -141,13 +151,17 @@ fn hello(context: &mut dyn Context, arguments: &[Bytes]) -> Result<Reply, Error>
         return Err(NO_AUTH);
     }
     context.set_version(version);
+    let (mode, role) = match context.role() {
+        Role::Master => ("standalone", "master"),
+        Role::Sentinel(_) => ("sentinel", "sentinel"),
+    };
     let about = [
         ("server", Reply::text("thrifty")),
         ("version", Reply::text(LIKE_REDIS)),
         ("proto", Reply::Integer(if version == Version::Two { 2 } else { 3 })),
         ("id", Reply::Integer(context.id())),
-        ("mode", Reply::text("standalone")),
-        ("role", Reply::text("master")),
+        ("mode", Reply::text(mode)),
+        ("role", Reply::text(role)),
         ("modules", Reply::List(Vec::new())),
     ];
     Ok(Reply::Map(about.map(|(name, value)| (Reply::text(name), value)).into()))

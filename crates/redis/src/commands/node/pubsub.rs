@@ -31,6 +31,7 @@ const fn subscription(name: &'static str, arity: i64, parse: Parse<Change>) -> S
     Spec::control(name, arity, Control::ChangeSubscriptions(parse))
         .in_multi(InMulti::Refused)
         .while_subscribed(WhileSubscribed::Allowed)
+        .at_sentinel()
 }
 
 /// A command that changes the subscriptions.

@@ -1,14 +1,14 @@
 //! The commands with which clients find their master.
 
 use super::{subcommand, unknown_subcommand};
-use crate::commands::{Arguments, Context, Query, Spec, wrong_number};
+use crate::commands::{Arguments, Context, Query, Role, Spec, wrong_number};
 use crate::error::{Code, Error};
 use crate::reply::Reply;
 use crate::sentinel::{MAX_NAME_BYTES, is_name};
 use bytes::Bytes;
 
 pub(in crate::commands) const COMMANDS: &[Spec] =
-    &[Spec::at_once("role", 1, role), Spec::query("sentinel", -2, sentinel)];
+    &[Spec::at_once("role", 1, role).at_sentinel(), Spec::query("sentinel", -2, sentinel).at_sentinel()];
 
 /// A subcommand of `SENTINEL`, with the name of its master.
 #[derive(Clone, Debug)]
@@ -20,9 +20,13 @@ pub enum SentinelQuery {
     Replicas,
 }
 
-/// Every node is a master without replicas.
-fn role(_: &mut dyn Context, _: &[Bytes]) -> Result<Reply, Error> {
-    Ok(Reply::List(vec![Reply::text("master"), Reply::Integer(0), Reply::List(Vec::new())]))
+fn role(context: &mut dyn Context, _: &[Bytes]) -> Result<Reply, Error> {
+    Ok(Reply::List(match context.role() {
+        Role::Master => vec![Reply::text("master"), Reply::Integer(0), Reply::List(Vec::new())],
+        Role::Sentinel(names) => {
+            vec![Reply::text("sentinel"), Reply::List(names.into_iter().map(Reply::Text).collect())]
+        }
+    }))
 }
 
 fn sentinel(args: &mut Arguments<'_>) -> Result<Query, Error> {

@@ -13,10 +13,11 @@ use bytes::Bytes;
 use thrifty_core::request::quorum::majority;
 
 pub(in crate::commands) const COMMANDS: &[Spec] = &[
-    Spec::at_once("command", -1, command).in_multi(InMulti::Queued(|_| Effect::Report)),
+    Spec::at_once("command", -1, command).in_multi(InMulti::Queued(|_| Effect::Report)).at_sentinel(),
     Spec::at_once("config", -2, config),
     Spec::query("info", -1, |args| Ok(Query::Info(Info(args.texts()))))
-        .in_multi(InMulti::Queued(|_| Effect::Report)),
+        .in_multi(InMulti::Queued(|_| Effect::Report))
+        .at_sentinel(),
     Spec::at_once("slowlog", -2, slowlog).in_multi(InMulti::Queued(|_| Effect::LongReport)),
     TIME,
     Spec::at_once("wait", 3, wait),
