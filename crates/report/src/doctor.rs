@@ -266,6 +266,7 @@ pub fn hints(status: &StatusResponse, layout: &Layout) -> Vec<String> {
         .into_iter()
         .chain(links::slow(status, layout))
         .chain(status.nodes.iter().filter_map(refused))
+        .chain(encryption::uncertified_hosts(status))
         .collect()
 }
 

@@ -1,9 +1,10 @@
 //! Says whether certificates and users protect the ring.
 
+use std::collections::BTreeSet;
 use thrifty_core::ring::tls_mode::TlsMode;
 use thrifty_wire::convert;
 use thrifty_wire::location::{NodeStatus, StatusResponse};
-use thrifty_wire::text::counted;
+use thrifty_wire::text::{counted, one_line};
 
 /// `None` if the node has not answered, or an older program was involved.
 pub fn tls_mode(node: &NodeStatus) -> Option<TlsMode> {
@@ -16,6 +17,22 @@ pub fn optional_tls(status: &StatusResponse) -> Option<&'static str> {
         "this ring is NOT SECURE, because not all nodes require TLS: a client without it may do everything, and users \
          don't count. `storectl tls status` names the next step",
     )
+}
+
+/// The hint for certificates that lack the hosts which Sentinel names. A ring may have no clients that ask it.
+pub(super) fn uncertified_hosts(status: &StatusResponse) -> Option<String> {
+    let healths = status.nodes.iter().filter_map(|node| node.health.as_ref());
+    let hosts = BTreeSet::from_iter(healths.flat_map(|health| &health.uncertified_hosts));
+    if hosts.is_empty() {
+        return None;
+    }
+    let options = Vec::from_iter(hosts.into_iter().map(|host| format!("--host {}", one_line(host))));
+    Some(format!(
+        "clients of Redis that use Sentinel can't connect, because it names hosts that the nodes' certificates lack: \
+         run `storectl tls init DIR {}` and copy the new files to the nodes, or give each node --advertise-redis with \
+         a host that its certificate has",
+        options.join(" ")
+    ))
 }
 
 /// The hint for a ring that has users, and runs without TLS.

@@ -43,9 +43,14 @@ pub(super) fn cause(whose: &str, error: &io::Error) -> String {
 /// Explains why the other side ended the handshake.
 fn rejected(alert: &str) -> String {
     match alert {
-        "UnknownCA" | "DecryptError" | "BadCertificate" => {
+        "UnknownCA" | "DecryptError" => {
             format!("it rejected this program's certificate, which is from another CA than its own ({alert})")
         }
+        // Libraries send this one for a wrong host, and some of them for any other fault, too.
+        "BadCertificate" => format!(
+            "it rejected this program's certificate ({alert}): that may lack the host which it has connected to, or it \
+             doesn't trust this ring's {AUTHORITY}"
+        ),
         _ => format!("it rejected this program's certificate ({alert})"),
     }
 }

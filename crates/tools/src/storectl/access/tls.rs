@@ -22,8 +22,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use thrifty_wire::text::{decode, utc};
 use thrifty_wire::tls::expiry::{EXPIRES_SOON, not_after};
 use thrifty_wire::tls::{self, AUTHORITY, AUTHORITY_KEY, CERTIFICATE, Holder, KEY, TOKEN};
-use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
+use tokio_rustls::rustls::pki_types::{CertificateDer, DnsName};
 use webpki::anchor_from_trusted_cert;
 
 /// How long the authority's certificate is valid, in days. A renewal keeps its key and its name, so the old and the
@@ -41,7 +41,8 @@ pub(crate) enum Tls {
     #[command(after_help = "\
 Examples:
   storectl tls init certs
-  storectl tls init certs --host db1.example --host 10.0.0.7     also for curl and browsers at these names
+  storectl tls init certs --host db1.example --host 10.0.0.7     also for curl, browsers and clients of Redis there
+  storectl tls init certs --host '*.db.example'                  for db1.db.example, db2.db.example and so on
 
 Then start each node with --tls certs/node, and each tool with --tls certs/client. The directory gets:
 
@@ -68,7 +69,8 @@ pub(crate) struct Init {
     folder: PathBuf,
 
     /// A host name or IP address at which curl, browsers and clients in other languages reach a node. localhost is
-    /// always included. May be given several times
+    /// always included. For Sentinel, give the host of each node. `*.db.example` stands for all names directly under
+    /// db.example. May be given several times
     #[arg(long, value_name = "HOST", value_parser = host)]
     host: Vec<String>,
 
@@ -81,8 +83,16 @@ pub(crate) struct Init {
 const HOSTS: &str = "hosts";
 
 fn host(text: &str) -> Result<String, String> {
-    let fits = tls::is_host(text);
-    fits.then(|| text.to_owned()).ok_or_else(|| "write a host name or an IP address, without a port".into())
+    if !is_host_or_wildcard(text) {
+        return Err("write a host name, an IP address or a wildcard like *.db.example, without a port".into());
+    }
+    Ok(text.to_owned())
+}
+
+/// Clients accept a wildcard only as the whole first label, and only before two more.
+fn is_host_or_wildcard(text: &str) -> bool {
+    let Some(domain) = text.strip_prefix("*.") else { return tls::is_host(text) };
+    domain.contains('.') && !domain.ends_with('.') && DnsName::try_from(domain).is_ok()
 }
 
 /// The ring's name, if `--ring` is not given. `storeserver` has the same default.
@@ -188,7 +198,7 @@ fn listed(text: &str) -> anyhow::Result<BTreeSet<&str>> {
     for (at, line) in text.lines().enumerate() {
         let line = line.split('#').next().unwrap_or_default();
         for name in line.split([',', ' ', '\t']).filter(|name| !name.is_empty()) {
-            if !tls::is_host(name) {
+            if !is_host_or_wildcard(name) {
                 bail!("line {}: {name:?} is no host name or IP address", at + 1);
             }
             names.insert(name);
@@ -284,6 +294,16 @@ fn valid(wanted: &mut CertificateParams, now: SystemTime, days: u32) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_wildcard_is_the_first_label_before_a_domain() {
+        assert_eq!(listed("*.db.example").unwrap(), BTreeSet::from(["*.db.example"]));
+        for wrong in
+            ["*", "*.", "*.example", "*.example.", "db*.db.example", "a.*.example", "*.*.a.b", "*.10.0.0.7"]
+        {
+            assert!(host(wrong).is_err(), "{wrong}");
+        }
+    }
 
     #[test]
     fn hosts_are_read_as_people_list_them() {
