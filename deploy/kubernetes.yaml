@@ -100,6 +100,9 @@ spec:
             - { name: NAMESPACE, valueFrom: { fieldRef: { fieldPath: metadata.namespace } } }
             - name: THRIFTY_ALLOW_HOST
               value: "thrifty,thrifty-client,thrifty-client.$(NAMESPACE),thrifty-client.$(NAMESPACE).svc,thrifty-client.$(NAMESPACE).svc.cluster.local"
+            # Sentinel gives this to clients of Redis. No certificate can have the pod's IP address.
+            - name: THRIFTY_ADVERTISE_REDIS
+              value: "$(THRIFTY_NAME).thrifty.$(NAMESPACE).svc:9900"
           # The other probes begin after this one has passed.
           startupProbe:
             httpGet: { path: /livez, port: thrifty, scheme: HTTPS }

@@ -81,6 +81,11 @@ spec:
         - { name: NAMESPACE, valueFrom: { fieldRef: { fieldPath: metadata.namespace } } }
         - name: THRIFTY_ALLOW_HOST
           value: {{ join "," $hosts | quote }}
+        {{- if and .Values.tls.enabled (not (hasKey .Values.env "THRIFTY_ADVERTISE_REDIS")) }}
+        # Sentinel gives this to clients of Redis. No certificate can have the pod's IP address.
+        - name: THRIFTY_ADVERTISE_REDIS
+          value: "$(THRIFTY_NAME).{{ $name }}.$(NAMESPACE).svc:9900"
+        {{- end }}
         {{- range $variable, $value := .Values.env }}
         - name: {{ quote $variable }}
           value: {{ ternary $value (toJson $value) (kindIs "string" $value) | quote }}
