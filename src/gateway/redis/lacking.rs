@@ -6,11 +6,30 @@ use thrifty_redis::script::lacked_command;
 /// Longer names are no commands, and may be a user's data.
 const MAX_NAME_BYTES: usize = 24;
 
-/// What `doctor` calls an unknown command with these words; `None` if they may be a user's data.
+/// What clients ask by default, to learn what kind of server they have. They go on after an error, so it breaks nothing.
+/// Only a client in cluster mode needs `CLUSTER`, and that doesn't even start.
+const PROBES: [&str; 5] = [
+    // redis-py, node-redis and go-redis.
+    "CLIENT MAINT_NOTIFICATIONS",
+    // The clients of Valkey.
+    "CLIENT CAPA",
+    // StackExchange.Redis and rueidis.
+    "CLUSTER",
+    // redis_exporter.
+    "LATENCY",
+    // Consoles and libraries that look for Redis' modules. The commands of a module still count.
+    "MODULE",
+];
+
+/// What `doctor` calls an unknown command with these words; `None` if they may be a user's data, or are a probe.
 pub(super) fn command(words: &[&[u8]]) -> Option<String> {
     let is_letter = |byte: &u8| byte.is_ascii_alphabetic() || b"._-".contains(byte);
     let is_word = |word: &&[u8]| (1..=MAX_NAME_BYTES).contains(&word.len()) && word.iter().all(is_letter);
-    words.iter().all(is_word).then(|| String::from_utf8_lossy(&words.join(&b' ')).to_ascii_uppercase())
+    if !words.iter().all(is_word) {
+        return None;
+    }
+    let name = String::from_utf8_lossy(&words.join(&b' ')).to_ascii_uppercase();
+    (!PROBES.contains(&name.as_str())).then_some(name)
 }
 
 /// What `doctor` calls the limit or the feature that has caused this error.

@@ -47,6 +47,25 @@ fn each_kind_of_refusal_reaches_the_doctor() {
 }
 
 #[test]
+fn the_greetings_of_stock_clients_do_not_reach_the_doctor() {
+    let rig = Rig::new();
+    let node = rig.ring_of(1).remove(0);
+    let mut redis = connect(&node);
+    for probe in [
+        "CLIENT MAINT_NOTIFICATIONS ON moving-endpoint-type internal-ip",
+        "client capa redirect",
+        "CLUSTER NODES",
+        "COMMAND DOCS",
+        "LATENCY LATEST",
+        "MODULE LIST",
+    ] {
+        assert!(redis.say(probe).starts_with("ERR "), "{probe}");
+    }
+    let said = doctor(&rig, &node, &[]);
+    assert!(said.contains("all nodes answer") && !said.contains("refused commands"), "{said}");
+}
+
+#[test]
 #[ignore = "gate"]
 fn a_hash_that_is_nearly_full_is_named_to_those_who_may_read_it() {
     let rig = Rig::new();
