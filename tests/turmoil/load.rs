@@ -1,6 +1,8 @@
 //! The client: some workers send requests of all kinds, and check every result.
 
+mod pubsub;
 mod redis;
+mod sentinel;
 mod tallies;
 mod values;
 mod watch;
@@ -51,7 +53,13 @@ const LAST_TRIES: usize = 10;
 /// The counters that a long run must raise.
 pub(crate) fn wanted() -> impl Iterator<Item = &'static str> {
     let failures = [Failure::Refused, Failure::Unknown, Failure::Unanswered].map(Failure::name);
-    values::WANTED.into_iter().chain(tallies::WANTED).chain(watch::WANTED).chain(failures)
+    values::WANTED
+        .into_iter()
+        .chain(tallies::WANTED)
+        .chain(watch::WANTED)
+        .chain(pubsub::WANTED)
+        .chain(sentinel::WANTED)
+        .chain(failures)
 }
 
 /// What an error says about a write.
@@ -226,6 +234,14 @@ pub(crate) async fn run(ring: Rc<Ring>, seed: u64) -> turmoil::Result {
     // A watch reads each key that changes. These reads repair copies and end locks, which could hide mistakes.
     let watches = seed.is_multiple_of(2);
     let watch = watches.then(|| tokio::task::spawn_local(load.clone().watch(rng(WORKERS))));
+    // Nodes do less while they have neither subscribers nor masters, so some runs leave these out.
+    let mut further = Vec::new();
+    if seed % 5 < 3 {
+        further.push(tokio::task::spawn_local(pubsub::run(ring.clone(), rng(WORKERS + 1))));
+    }
+    if seed % 3 < 2 {
+        further.push(tokio::task::spawn_local(sentinel::run(ring.clone())));
+    }
     let worker = |number| tokio::task::spawn_local(load.clone().work(SHARED + number, rng(number)));
     for worker in (0..WORKERS).map(worker).collect::<Vec<_>>() {
         worker.await?;
@@ -242,5 +258,8 @@ pub(crate) async fn run(ring: Rc<Ring>, seed: u64) -> turmoil::Result {
         load.read_last(&id.name(), watches, get).await;
     }
     watch.inspect(|watch| watch.abort());
+    for task in further {
+        task.await?;
+    }
     Ok(())
 }

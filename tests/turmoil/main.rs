@@ -14,6 +14,8 @@
 //! - The requests of a batch or a pipeline for one key take effect in their order.
 //! - No version names two values, and a write of which "nothing was done" never shows.
 //! - A watch reports only values that were written, never goes back, and ends with the last ones.
+//! - A subscriber of Redis gets each acknowledged message in order, or is disconnected.
+//! - All Sentinels of a settled ring name one master that serves, and their subscribers have heard of it.
 //! - The replicas of a settled ring become equal.
 //! - No request takes longer than its timeout.
 //! - Nothing panics.
@@ -28,9 +30,10 @@
 //! | --- | --- |
 //! | `ring` | the hosts, their disks, the network |
 //! | `life` | a disk that a dead node can no longer change |
-//! | `rig`, `stories`, `redis` | scripted runs, each of one behaviour |
+//! | `rig`, `stories` | scripted runs, each of one behaviour |
+//! | `redis` | a client of Redis |
 //! | `strikes` | the faults |
-//! | `load` | the client: requests for values, for counters and logs, commands of Redis, and a watch |
+//! | `load` | the client: requests for values, for counters and logs, commands of Redis, a watch, pub/sub and Sentinel |
 //! | `tally` | what is known about a counter or a log, and which results are allowed |
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests are tests")]

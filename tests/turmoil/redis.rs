@@ -2,8 +2,13 @@
 
 use crate::ring::{PORT, name};
 use std::io;
+use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::time::timeout;
 use turmoil::net::TcpStream;
+
+/// How long the functions that may fail wait for a node. It outlasts most faults, so that connections survive those.
+const TIMEOUT: Duration = Duration::from_secs(6);
 
 pub(crate) type Connection = BufReader<TcpStream>;
 
@@ -28,8 +33,70 @@ pub(crate) async fn connect(host: usize) -> Connection {
 }
 
 pub(crate) async fn ask(connection: &mut Connection, words: &[&str]) -> Reply {
+    send(connection, words).await.unwrap()
+}
+
+async fn send(connection: &mut Connection, words: &[&str]) -> io::Result<Reply> {
     let command = words.iter().map(|word| word.as_bytes().to_vec()).collect();
-    exchange(connection, &[vec![command]]).await.unwrap().remove(0)
+    Ok(exchange(connection, &[vec![command]]).await?.remove(0))
+}
+
+pub(crate) async fn try_connect(host: usize) -> io::Result<Connection> {
+    Ok(BufReader::new(timeout(TIMEOUT, TcpStream::connect((name(host), PORT))).await??))
+}
+
+/// After an error, the connection can't be used any more.
+pub(crate) async fn try_ask(connection: &mut Connection, words: &[&str]) -> io::Result<Reply> {
+    timeout(TIMEOUT, send(connection, words)).await?
+}
+
+/// The master that a host names, as `HOST PORT`.
+pub(crate) async fn master(host: usize, name: &str) -> io::Result<String> {
+    let reply =
+        try_ask(&mut try_connect(host).await?, &["SENTINEL", "get-master-addr-by-name", name]).await?;
+    Ok(texts(reply)?.join(" "))
+}
+
+/// A host as a Sentinel names it.
+pub(crate) fn as_master(host: usize) -> String {
+    format!("{} {PORT}", name(host))
+}
+
+/// The texts in a list. Fails for any other reply.
+fn texts(reply: Reply) -> io::Result<Vec<String>> {
+    let Reply::List(items) = reply else { return Err(io::Error::other(format!("{reply:?}"))) };
+    let mut texts = Vec::new();
+    for item in items {
+        if let Reply::Text(Some(text)) = item {
+            texts.push(String::from_utf8(text).unwrap());
+        }
+    }
+    Ok(texts)
+}
+
+/// A connection that has subscribed to one channel.
+pub(crate) struct Subscriber(Connection);
+
+impl Subscriber {
+    /// Returns after the confirmation.
+    pub(crate) async fn open(host: usize, channel: &str) -> io::Result<Self> {
+        let mut connection = try_connect(host).await?;
+        assert_eq!(texts(try_ask(&mut connection, &["SUBSCRIBE", channel]).await?)?, ["subscribe", channel]);
+        Ok(Subscriber(connection))
+    }
+
+    /// Sends a ping, and passes on the payloads that come before its answer. Fails if the connection has ended or hangs.
+    pub(crate) async fn catch_up(&mut self, mut receive: impl FnMut(&str)) -> io::Result<()> {
+        let mut next = try_ask(&mut self.0, &["PING"]).await?;
+        loop {
+            match &texts(next)?[..] {
+                [kind, _] if kind == "pong" => return Ok(()),
+                [kind, _, payload] if kind == "message" => receive(payload),
+                other => panic!("a subscriber got {other:?}"),
+            }
+            next = timeout(TIMEOUT, read(&mut self.0)).await??;
+        }
+    }
 }
 
 /// Returns the last reply of each part. A part with several commands is a transaction.

@@ -146,6 +146,8 @@ pub(crate) struct Ring {
     log: RefCell<Vec<String>>,
     wrong: RefCell<Option<String>>,
     counts: RefCell<Counts>,
+    /// How many nodes have crashed, stopped or left.
+    pub(crate) ended_nodes: Cell<usize>,
     /// Tells the client to finish its requests.
     pub(crate) over: Cell<bool>,
     /// All replicas are equal, so the client can read everything once more.
@@ -176,6 +178,7 @@ impl Ring {
             log: RefCell::default(),
             wrong: RefCell::default(),
             counts: RefCell::default(),
+            ended_nodes: Cell::new(0),
             over: Cell::new(false),
             agreed: Cell::new(false),
         }
@@ -350,6 +353,7 @@ impl Ring {
     pub(crate) fn crashed(&self, host: usize, disk_lost: bool) {
         let mut host = self.hosts[host].borrow_mut();
         host.life.end();
+        self.ended_nodes.set(self.ended_nodes.get() + 1);
         (host.location, host.commands) = (None, None);
         if disk_lost {
             *host = Host::default();

@@ -4,6 +4,7 @@ mod batch;
 mod changes;
 mod client;
 mod contention;
+mod failover;
 mod groups;
 mod late;
 mod no_data;
