@@ -45,6 +45,8 @@ pub(super) struct Machine<'r> {
     pub(super) is_used: bool,
     pub(super) told: Option<Told>,
     node: Option<Node<'r>>,
+    /// How often it has started a node.
+    starts: usize,
     /// The options of each start.
     options: Vec<String>,
     library: Option<PathBuf>,
@@ -85,6 +87,7 @@ impl<'r> Machine<'r> {
             is_used: false,
             told: None,
             node: None,
+            starts: 0,
             options,
             library,
             data,
@@ -127,11 +130,17 @@ impl<'r> Machine<'r> {
             "storeserver",
             &options,
         ));
+        self.starts += 1;
         self.is_used = true;
     }
 
     pub(super) fn runs(&self) -> bool {
         self.node.is_some()
+    }
+
+    /// How many of its nodes have ended.
+    pub(super) fn ended_nodes(&self) -> usize {
+        self.starts - usize::from(self.runs())
     }
 
     pub(super) fn signal(&self, signal: Signal) {

@@ -5,6 +5,8 @@
 //! between accounts (`bank.rs`), and work on shards (`group.rs`). `run.rs` carries a schedule out, and checks:
 //!
 //! - Each key is linearizable, and no acknowledged write is lost (`judge.rs`). No shard has two holders.
+//! - A subscriber of Redis gets each acknowledged message in order, or is disconnected (`pubsub.rs`).
+//! - A whole ring names one master that serves. So does a majority whose other nodes are dead or paused (`masters.rs`).
 //! - No node ends unless the test stops it.
 //! - "May lose N" is true: without N more nodes, all keys can be written and read.
 //! - Ten seconds after a link has become slow or broken, the other nodes fail no write, unless more is wrong.
@@ -31,6 +33,8 @@ mod group;
 pub(crate) mod history;
 pub(crate) mod judge;
 mod machine;
+mod masters;
+mod pubsub;
 mod ring;
 mod run;
 mod schedule;

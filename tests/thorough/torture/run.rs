@@ -5,12 +5,13 @@ use super::bank::Bank;
 use super::group::{GROUP, Workers};
 use super::history::History;
 use super::machine::{Machine, Told};
+use super::pubsub::PubSub;
 use super::ring::{Command, Ring};
 use super::schedule::{Act, BadLink, Condition, Disaster, HANGS_MS, Handover, Round, Schedule};
 use super::signals::{self, Witness};
 use super::truth::Truth;
 use super::work::Work;
-use super::{cold, flood};
+use super::{cold, flood, masters};
 use crate::rig::redis::connect_to;
 use crate::rig::{Network, Rig, Router, Signal, until};
 use futures_util::future::join_all;
@@ -78,6 +79,7 @@ pub(super) fn run(
         client,
         workers: has_group.then(|| Workers::start(rig, &ring)),
         backups: Backups::new(rig, history.clone()),
+        pubsub: Some(PubSub::start(&ring.addresses())),
         commands: Vec::new(),
         is_restored: false,
         floods: Vec::new(),
@@ -89,6 +91,8 @@ pub(super) fn run(
 
     run.note("the last backup under load");
     run.back_up();
+    let received = run.pubsub.take().unwrap().judge();
+    run.note(&format!("the subscribers have got {received} messages"));
     let mut conditions = schedule.rounds.iter().flat_map(|round| &round.conditions);
     let were_disks_full = conditions.any(|it| matches!(it, Condition::Full { .. }));
     run.workers.take().into_iter().for_each(|workers| workers.check(were_disks_full));
@@ -124,6 +128,7 @@ struct Run<'r> {
     client: Client,
     workers: Option<Workers<'r>>,
     backups: Backups<'r>,
+    pubsub: Option<PubSub>,
     /// The other commands that have not succeeded yet.
     commands: Vec<Command<'r>>,
     is_restored: bool,
@@ -159,6 +164,7 @@ impl<'r> Run<'r> {
         }
         if round.lasts_ms >= HELD_MS {
             self.check_signals(&round.conditions, &round.acts);
+            self.check_masters(&round.conditions, &round.acts);
         }
         self.relieve();
         let mut took = self.becomes_whole(Some(work));
@@ -168,6 +174,7 @@ impl<'r> Run<'r> {
             took += self.becomes_whole(Some(work));
         }
         self.check_signals(&[], &[]);
+        self.check_masters(&[], &[]);
         took
     }
 
@@ -386,6 +393,14 @@ impl Run<'_> {
         self.note(&format!("the signals of the nodes {witnesses:?} are true after {:.1?}", begun.elapsed()));
     }
 
+    /// Waits until the nodes that are well name one of them as each master, if the manual promises that now.
+    fn check_masters(&mut self, conditions: &[Condition], acts: &[Act]) {
+        let Some(well) = masters::well_majority(&self.ring, conditions, acts) else { return };
+        let named =
+            self.within(TRUE_WITHIN, "the nodes name one master that serves", |_| masters::look(&well));
+        self.note(&format!("the nodes {well:?} name the masters {named:?}"));
+    }
+
     /// Writes and reads keys of every set of owners, unless the ring withdraws its claim.
     fn use_all_keys(&mut self, claim: &str, value: &str, is_claimed: impl Fn(&Self) -> bool) {
         let mut keys: Vec<_> = (0..PROBES).map(|number| format!("p/{number}")).collect();
@@ -525,6 +540,9 @@ impl Run<'_> {
         let begun = Instant::now();
         loop {
             self.ring.machines.iter_mut().for_each(Machine::watch);
+            if let Some(pubsub) = &self.pubsub {
+                pubsub.nodes_ended(self.ring.machines.iter().map(Machine::ended_nodes).sum());
+            }
             self.commands.retain_mut(|command| !command.poll().is_some_and(|ended| ended.is_success));
             self.backups.poll();
             let Some(rest) = time.checked_sub(begun.elapsed()) else { return };
