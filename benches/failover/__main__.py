@@ -1,9 +1,9 @@
-"""Measures for how long stock clients of Redis can't write after a fault of their master, beside Redis with Sentinels.
+"""Measures for how long a fault of their master stops stock clients of Redis, beside Redis with Sentinels.
 
 redis-py, ioredis, node-redis and go-redis run in their mode for Sentinel, with timeouts of a second. Each sends one
-write after the other. Every run has a new cluster on three machines: a ring of thrifty, or a master of Redis with two
-replicas, and a Sentinel on each machine. The fault hits the master's machine. Its Sentinel comes first in the clients'
-lists, which is the worst case.
+write after the other, and a second program of each only subscribes. Every run has a new cluster on three machines: a
+ring of thrifty, or a master of Redis with two replicas, and a Sentinel on each machine. The fault hits the master's
+machine. Its Sentinel comes first in the clients' lists, which is the worst case.
 
   killed    SIGKILL
   hangs     SIGSTOP
@@ -34,6 +34,7 @@ from cluster.network import enter_own_network, machines
 from cluster.servers import LOOK_AGAIN, BenchmarkError, Cluster, Ring, Server, command
 
 from . import writers
+from .publishers import publishing
 from .servers import HAPROXY, RedisWithSentinels, haproxy
 from .writers import Writes, longest_gap
 
@@ -100,7 +101,8 @@ async def measure(cluster: Cluster, fault: str, clients: Path) -> dict[str, Writ
     host = await masters_host(sentinels[0])
     addresses = [f"{it.host}:{it.port}" for it in sorted(sentinels, key=lambda it: it.host != host)]
     commands = writers.with_sentinel(clients, addresses)
-    async with AsyncExitStack() as stack:
+    servers = cluster.servers if isinstance(cluster, RedisWithSentinels) else cluster.members
+    async with publishing(servers), AsyncExitStack() as stack:
         if isinstance(cluster, Ring):
             await stack.enter_async_context(haproxy(cluster.work, addresses))
             commands["redis-py through HAProxy"] = writers.plain(clients, HAPROXY)
@@ -110,7 +112,7 @@ async def measure(cluster: Cluster, fault: str, clients: Path) -> dict[str, Writ
         }
         if stuck := await unsteady(run):
             log = (cluster.work / f"{stuck[0]}.log").read_text().splitlines()
-            raise BenchmarkError(f"{stuck[0]} can't write before the fault: {run[stuck[0]].errors[-1:] or log[:5]}")
+            raise BenchmarkError(f"{stuck[0]} doesn't work before the fault: {run[stuck[0]].errors[-1:] or log[:5]}")
         for writes in run.values():
             del writes.successes[:-1], writes.errors[:]
         await cause(cluster, fault, host)
@@ -164,7 +166,7 @@ def report(results: Results, faults: list[str], notes: list[str]) -> None:
     print("| --- " * (len(faults) + 2) + "|")
     for (store, client), runs in results.items():
         print(f"| {store} | {client} |", " | ".join(summary(runs[it]) if it in runs else "" for it in faults), "|")
-    print("\nThe longest gap between two successful writes: median (maximum). Then the most failed writes in a run.")
+    print("\nThe longest gap between two writes that succeed, or messages: median (maximum). Then the most errors.")
     print(*notes, sep="\n")
 
 

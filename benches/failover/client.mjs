@@ -1,8 +1,8 @@
-// Writes with a client for Node, and prints `ok` or the error for each write:
-// node write.mjs ioredis|node-redis HOST:PORT...
+// Runs a client for Node. It prints `ok` or the error for each write, or `ok` for each message:
+// node client.mjs ioredis|node-redis write|subscribe HOST:PORT...
 import { setTimeout } from "node:timers/promises";
 
-const [library, ...addresses] = process.argv.slice(2);
+const [library, task, ...addresses] = process.argv.slice(2);
 const nodes = addresses.map((address) => address.split(":")).map(([host, port]) => ({ host, port: Number(port) }));
 
 async function ioredis() {
@@ -13,6 +13,9 @@ async function ioredis() {
     connectTimeout: 1000,
     socketTimeout: 1000,
     sentinelCommandTimeout: 1000,
+    // A subscriber waits for no reply, so no timeout would move it.
+    failoverDetector: true,
+    disconnectTimeout: 100,
   }).on("error", console.error);
 }
 
@@ -20,10 +23,12 @@ async function nodeRedis() {
   const { createSentinel } = await import("redis");
   // This socketTimeout also closes a healthy connection that is idle, so the client has to ping.
   const options = { socket: { connectTimeout: 1000, socketTimeout: 1000 }, pingInterval: 500 };
+  // By default, a subscriber's connection stays closed after that timeout, and a switch doesn't open it again.
+  const ofNodes = { ...options, socket: { ...options.socket, reconnectStrategy: 200 } };
   return createSentinel({
     name: "mymaster",
     sentinelRootNodes: nodes,
-    nodeClientOptions: options,
+    nodeClientOptions: ofNodes,
     sentinelClientOptions: options,
   })
     .on("error", console.error)
@@ -31,7 +36,14 @@ async function nodeRedis() {
 }
 
 const client = await (library === "ioredis" ? ioredis() : nodeRedis());
-for (;;) {
-  console.log(await client.set(library, "x").then(() => "ok", String));
-  await setTimeout(20);
+const received = () => console.log("ok");
+if (task === "write") {
+  for (;;) {
+    console.log(await client.set(library, "x").then(() => "ok", String));
+    await setTimeout(20);
+  }
+} else if (library === "ioredis") {
+  await client.on("message", received).subscribe("news");
+} else {
+  await client.subscribe("news", received);
 }

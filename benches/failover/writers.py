@@ -1,4 +1,4 @@
-"""The programs that write, and what they report."""
+"""The programs that write or subscribe, and what they report."""
 
 import asyncio
 import itertools
@@ -17,7 +17,7 @@ GAP = 0.5
 
 @dataclass
 class Writes:
-    """The outcomes of one client's writes."""
+    """The outcomes of one client's writes. For a subscriber, each message counts as a successful one."""
 
     successes: list[float] = field(default_factory=list)
     """The time of each."""
@@ -41,13 +41,16 @@ def with_sentinel(folder: Path, addresses: list[str]) -> dict[str, list[str]]:
     """The command of each client that `install.sh` has put into the folder."""
     commands = {
         "redis-py": [f"{folder}/python/bin/python", f"{folder}/write.py", "sentinel", *addresses],
-        "ioredis": ["node", f"{folder}/write.mjs", "ioredis", *addresses],
-        "node-redis": ["node", f"{folder}/write.mjs", "node-redis", *addresses],
+        "redis-py as a subscriber": [f"{folder}/python/bin/python", f"{folder}/subscribe.py", *addresses],
     }
-    if (folder / "write").exists():
-        commands["go-redis"] = [f"{folder}/write", *addresses]
+    for library in ["ioredis", "node-redis"]:
+        commands[library] = ["node", f"{folder}/client.mjs", library, "write", *addresses]
+        commands[f"{library} as a subscriber"] = ["node", f"{folder}/client.mjs", library, "subscribe", *addresses]
+    if (folder / "client").exists():
+        commands["go-redis"] = [f"{folder}/client", "write", *addresses]
+        commands["go-redis as a subscriber"] = [f"{folder}/client", "subscribe", *addresses]
         # It follows the Sentinel that answers first, whatever their order. This one has to discover the others.
-        commands["go-redis, given only the master's Sentinel"] = [f"{folder}/write", addresses[0]]
+        commands["go-redis, given only the master's Sentinel"] = [f"{folder}/client", "write", addresses[0]]
     return commands
 
 
