@@ -31,7 +31,7 @@ pub(super) async fn reply(query: SentinelQuery, client: &Client) -> Result<Reply
         SentinelQuery::Sentinels => {
             let fellow = |id| {
                 let flags = if sentinel.is_down(id) { "s_down,sentinel,disconnected" } else { "sentinel" };
-                let address = client.store.ring.location().address_of(id)?;
+                let address = client.store.ring.location().sentinel_address_of(id)?;
                 Some(describe(id.to_string().into(), (id, &address), flags, []))
             };
             Reply::List(fellows(client, &layout).filter_map(fellow).collect())
@@ -49,7 +49,10 @@ pub(super) fn listed_names(client: &Client) -> BTreeSet<Bytes> {
 
 fn fellows(client: &Client, layout: &Layout) -> impl Iterator<Item = NodeId> {
     let staying = layout.members.iter().filter(|member| member.standing == Standing::Staying);
-    staying.map(|member| member.id).filter(|id| *id != client.store.ring.location().me())
+    let location = client.store.ring.location();
+    let others = staying.map(|member| member.id).filter(|id| *id != location.me());
+    // The clients of a port that is only a Sentinel accept no other kind.
+    others.filter(|id| !client.is_at_sentinel_port || location.sentinel_port_of(*id).is_some())
 }
 
 async fn master(client: &Client, layout: &Layout, name: Bytes) -> Result<Reply, StoreError> {

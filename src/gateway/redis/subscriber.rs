@@ -72,8 +72,10 @@ impl Subscriber {
     pub(super) fn new(client: Client, access: Access) -> Result<Self, Error> {
         let in_use = client.budget.nothing();
         in_use.grow_beyond(1);
+        let listener =
+            if client.is_at_sentinel_port { access.clone().without_channels() } else { access.clone() };
         Ok(Subscriber {
-            subscription: client.store.redis.pubsub.open(access.clone()).map_err(client_error)?,
+            subscription: client.store.redis.pubsub.open(listener).map_err(client_error)?,
             watches: StreamMap::new(),
             held: client.store.requests.budget.charged_to(access.account(Purpose::Watches)),
             unsent: VecDeque::new(),

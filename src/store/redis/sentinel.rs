@@ -165,7 +165,7 @@ impl Sentinel {
         let (mut state, mut checks) = (self.state.lock(), Vec::new());
         let mut actions =
             state.core.step(&layout, fitness, |id| location.liveness(id) == Liveness::Down, now);
-        let addressed = |(_, id)| Some((id, location.address_of(id)?));
+        let addressed = |(_, id)| Some((id, location.redis_address_of(id)?));
         let masters = state.core.masters().filter_map(addressed).collect();
         let before = std::mem::replace(&mut state.masters, masters);
         // To its clients, a master at a new address is another one.
@@ -207,7 +207,8 @@ impl Sentinel {
 
     /// Each member is a Sentinel of each name.
     fn announce_down(&self, state: &State, layout: &Layout, id: NodeId, is_down: bool) {
-        let Some(address) = self.ring.location().address_of(id).filter(|_| layout.is_member(id)) else {
+        let Some(address) = self.ring.location().sentinel_address_of(id).filter(|_| layout.is_member(id))
+        else {
             return;
         };
         for (name, master) in
