@@ -115,7 +115,8 @@ async def measure(cluster: Cluster, fault: str, clients: Path) -> dict[str, Writ
             raise BenchmarkError(f"{stuck[0]} doesn't work before the fault: {run[stuck[0]].errors[-1:] or log[:5]}")
         for writes in run.values():
             del writes.successes[:-1], writes.errors[:]
-        await cause(cluster, fault, host)
+        # On a busy machine, the start of all these programs may have caused a switch.
+        await cause(cluster, fault, await masters_host(sentinels[0]))
         stuck = await unsteady(run)
     for name, writes in run.items():
         writes.has_recovered = name not in stuck
