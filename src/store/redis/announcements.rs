@@ -66,7 +66,7 @@ fn announce_down(id: NodeId, is_down: bool, state: &mut State, location: &Locati
     if !location.layout().is_some_and(|layout| layout.is_member(id)) {
         return;
     }
-    let Some(address) = location.address_of(id) else { return };
+    let Some(address) = location.sentinel_address_of(id) else { return };
     let channel = if is_down { "+sdown" } else { "-sdown" };
     for (name, master) in state.peering.sentinel().masters() {
         let name = String::from_utf8_lossy(name);

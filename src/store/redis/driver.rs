@@ -208,6 +208,6 @@ impl Host for Driver {
     }
 
     fn address_of(&self, id: NodeId) -> Option<Address> {
-        self.ring.location().address_of(id)
+        self.ring.location().redis_address_of(id)
     }
 }

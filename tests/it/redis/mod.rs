@@ -1,5 +1,6 @@
 //! Clients of Redis, as their users write programs with them.
 
+mod addresses;
 mod connections;
 mod gate;
 mod keyspace;
@@ -10,6 +11,7 @@ mod notifications;
 mod pubsub;
 mod scripts;
 mod sentinel;
+mod sentinel_port;
 mod stand_ins;
 mod transactions;
 mod undeclared;

@@ -5,10 +5,23 @@ use crate::reply::{Reply, Version};
 use bytes::Bytes;
 use thrifty_core::record::database::Database;
 
+/// What a node is at the port of a connection.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Role {
+    /// A master without replicas. It also answers as a Sentinel.
+    Master,
+    /// It fails, so Sentinels name another master.
+    Failing,
+    /// Only a Sentinel, which lists these names of masters.
+    Sentinel(Vec<Bytes>),
+}
+
 /// The session of a connection implements this.
 pub trait Context {
     /// The number of the connection on its node.
     fn id(&self) -> i64;
+
+    fn role(&self) -> Role;
 
     fn version(&self) -> Version;
 
@@ -51,9 +64,6 @@ pub trait Context {
 
     /// The number of owners of a key.
     fn owners(&self) -> usize;
-
-    /// Whether this node fails, so that Sentinels name another master.
-    fn is_failing(&self) -> bool;
 
     /// Remembers a script, and returns its hash.
     fn load_script(&mut self, source: &Bytes) -> Result<String, Error>;
