@@ -331,7 +331,7 @@ LOADS = {
         subscribed("PSUBSCRIBE *:shop:{}:orders:*", 1000, "PUBLISH eu:shop:{}:orders:paid 1", messages=3000, depth=100)
     ),
     "many-notifications": Load(
-        subscribed("SUBSCRIBE __keyspace@0__:flag/{}", 2000, "SET flag/{} 1", messages=1000, depth=1)
+        subscribed("SUBSCRIBE __keyspace@0__:flag/{}", 2000, "SET flag/{} 1", messages=500, depth=1)
     ),
     "idle-waiters": Load(idle_waiters),
     "import": Load(bulk_import),
