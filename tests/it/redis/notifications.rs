@@ -83,6 +83,21 @@ fn patterns_get_the_channels_that_they_match() {
 }
 
 #[test]
+fn costly_patterns_get_the_notifications_that_they_match() {
+    let rig = Rig::new();
+    let node = rig.ring_of(1).remove(0);
+    let patterns = ['x', 'y'].map(|end| format!("__keyspace@0__:*{}[{end}]*", "?".repeat(400)));
+    let mut subscriber = subscriber(&node, "psubscribe", &patterns);
+    let mut writer = connect(&node);
+    let long = "a".repeat(1000);
+    assert_eq!(writer.say(&format!("SET {long}z 1")), "OK");
+    for (pattern, end) in patterns.iter().zip(['x', 'y']) {
+        assert_eq!(writer.say(&format!("SET {long}{end} 1")), "OK");
+        assert_eq!(subscriber.next(), format!("pmessage {pattern} __keyspace@0__:{long}{end} set"));
+    }
+}
+
+#[test]
 fn subscriptions_with_the_same_keys_share_a_watch_that_ends_with_the_last() {
     let rig = Rig::new();
     let node = rig.ring_of(1).remove(0);
