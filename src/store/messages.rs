@@ -55,6 +55,7 @@ impl IntoRequest for PutRequest {
             time: Duration::from_millis(self.wait_ms),
             ticket: self.ticket,
             wants_ticket: self.wants_ticket,
+            ..Wait::default()
         };
         if wait == Wait::default() { Ok(put) } else { waiting(put, wait) }
     }

@@ -149,7 +149,7 @@ pub(super) async fn write(State(store): State<Store>, request: Request) -> Resul
     let wait = match (query.wait()?, query.number("ticket", 1..=u64::MAX)?) {
         (None, Some(_)) => return Err(Failed::bad("ticket needs wait; nothing was done")),
         (time, ticket) => time.map(|time| {
-            (Wait { time, ticket: ticket.unwrap_or(0), wants_ticket: false }, request.extensions().clone())
+            (Wait { time, ticket: ticket.unwrap_or(0), ..Wait::default() }, request.extensions().clone())
         }),
     };
     let is_bare_post = request.method() == Method::POST && request.body().is_end_stream();

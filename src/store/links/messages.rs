@@ -120,11 +120,11 @@ pub(super) fn forward_to(
         window: window.map(convert::window_to),
         allowance: *allowance,
         withdraw: request.operation == Operation::Cancel,
-        turn: request
-            .wait
-            .as_ref()
-            .filter(|_| request.reads())
-            .map(|wait| pb::Turn { ticket: wait.ticket, wait_us: wait.time.as_micros() as u64 }),
+        turn: request.wait.as_ref().filter(|_| request.reads()).map(|wait| pb::Turn {
+            ticket: wait.ticket,
+            wait_us: wait.time.as_micros() as u64,
+            client: wait.client,
+        }),
         request: Some(request_to(request)),
         whole_record: matches!(request.operation, Operation::GetRecord { .. }),
         program: if let Operation::Run(program) = &request.operation { Some(program.clone()) } else { None },
@@ -147,9 +147,9 @@ pub(in crate::store) fn forward(forward: pb::ForwardedRequest) -> Result<Forward
     } else if forward.whole_record {
         request.operation = Operation::GetRecord { optimistic: false };
     }
-    if let Some(pb::Turn { ticket, wait_us }) = forward.turn {
-        request.wait =
-            Some(Box::new(Wait { time: Duration::from_micros(wait_us), ticket, wants_ticket: false }));
+    if let Some(pb::Turn { ticket, wait_us, client }) = forward.turn {
+        let time = Duration::from_micros(wait_us);
+        request.wait = Some(Box::new(Wait { time, ticket, client, ..Wait::default() }));
     }
     let (window, timeout_ms, deadline_us) =
         (forward.window.map(convert::window), forward.timeout_ms, forward.deadline_us);

@@ -53,7 +53,7 @@ impl Requests {
             Failure::Unmet(Unmet::Condition, current) => StoreError::ConditionNotMet(current),
             Failure::NotYet { ticket, never_expires } => StoreError::NotYet { ticket, never_expires },
             Failure::TooManyWaiters => {
-                StoreError::exhausted("a node has as many waiting puts as it takes: let fewer wait; nothing was done")
+                StoreError::exhausted("this client has its whole share of the puts that may wait at a node: let fewer wait; nothing was done")
             }
             Failure::Unmet(Unmet::NotANumber, _) => StoreError::Impossible(NOT_A_NUMBER.into()),
             Failure::Unmet(Unmet::Structure, _) => StoreError::IsStructure,

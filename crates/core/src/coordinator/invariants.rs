@@ -11,7 +11,7 @@ impl<W> Coordinator<W> {
         ensure(!cx.has_events() && cx.due.is_empty(), "a step leaves nothing to do")?;
         ensure(cx.requests.values().all(|it| it.place != Place::Event), "each request waits in a role")?;
         let waits = cx.requests.values().filter(|it| it.is_wait);
-        ensure(waits.count() == cx.waits, "the waits are counted")?;
+        ensure(waits.count() == cx.waits.total(), "the waits are counted")?;
         self.router.check(cx)?;
         self.leader.check(cx)?;
         self.executor.check(cx)

@@ -130,7 +130,7 @@ impl<W: Waiter> Coordinator<W> {
 
     /// Whether it has more to do than to let puts wait, which may go on for days.
     fn is_busy(&self) -> bool {
-        self.in_flight() > self.context.waits || !self.executor.is_idle() || !self.leader.is_idle()
+        self.in_flight() > self.context.waits.total() || !self.executor.is_idle() || !self.leader.is_idle()
     }
 
     /// How many requests have been submitted and have not ended.

@@ -73,6 +73,8 @@ pub struct Wait {
     pub ticket: u64,
     /// Whether the call ends with its ticket instead of waiting.
     pub wants_ticket: bool,
+    /// For an [`Operation::Wait`]: the [id](super::Client::id) of the client in whose share it counts.
+    pub client: u64,
 }
 
 /// How an [`Operation::Wait`] has ended.

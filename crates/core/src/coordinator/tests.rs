@@ -1,7 +1,7 @@
 //! One coordinator with real replicas. A test decides which questions arrive, and plays the other coordinators.
 
-use super::context::MOST_REQUESTS;
-use super::router::{MOST_EXTRA, MOST_WAITS, PER_KEY, RESERVED};
+use super::context::{MAX_WAITS, MOST_REQUESTS};
+use super::router::{MOST_EXTRA, PER_KEY, RESERVED};
 use super::*;
 use crate::mutants::Mutant;
 use crate::record::clock::{Clock, at_ms};

@@ -88,10 +88,10 @@ impl Contender {
         let (time, ticket) = (Duration::from_secs(3600), self.ticket);
         let (wait, timeout) = match self.manner {
             Manner::Older => (None, TIMEOUT),
-            Manner::Plain => (Some(Wait { time, ticket, wants_ticket: false }), 3600 * SECOND + TIMEOUT),
-            Manner::Library if ticket > 0 => (Some(Wait { time, ticket, wants_ticket: false }), 2 * TIMEOUT),
+            Manner::Plain => (Some(Wait { time, ticket, ..Wait::default() }), 3600 * SECOND + TIMEOUT),
+            Manner::Library if ticket > 0 => (Some(Wait { time, ticket, ..Wait::default() }), 2 * TIMEOUT),
             Manner::Library | Manner::Forgetful => {
-                (Some(Wait { time, ticket: 0, wants_ticket: true }), TIMEOUT)
+                (Some(Wait { time, wants_ticket: true, ..Wait::default() }), TIMEOUT)
             }
         };
         let ttl = Ttl::from_ms(self.ttl / MS).ok();

@@ -9,6 +9,7 @@
 //! | `grace` | how much longer a silent node keeps its leases on a slow ring |
 //! | `rankings` | which coordinators are quick, while some link is slow |
 //! | `memory` | the limits for the values of requests and transactions |
+//! | `wait_shares` | how many puts of each client wait for their turn |
 //! | `prefetching` | which memory the next inputs of a batch will need |
 
 mod events;
@@ -19,12 +20,15 @@ mod pending;
 mod prefetching;
 mod rankings;
 mod stall;
+mod wait_shares;
 
 pub(crate) use events::{Decision, Due, Event, Written};
 pub(crate) use failure_detector::{LONGEST_SILENCE, PING_AFTER};
 pub use memory::{LEAST_ALLOWANCE, MemoryLimits};
 pub(crate) use pending::{Pending, Place, ReplyTo};
 pub(crate) use stall::STALL;
+#[cfg(test)]
+pub(crate) use wait_shares::MAX_WAITS;
 
 use super::{
     Failure, Frame, LeadId, Limit, Now, Operation, Outputs, Reply, Request, RequestId, RoundId, Waiter,
@@ -45,6 +49,7 @@ use slotmap::{SecondaryMap, SlotMap};
 use stall::Stall;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+use wait_shares::WaitShares;
 
 /// The most requests that a node accepts, apart from those that wait under backpressure.
 pub(crate) const MOST_REQUESTS: usize = 8192;
@@ -69,7 +74,7 @@ pub(crate) struct Context<W> {
     /// an overload.
     pub(crate) requests: SlotMap<RequestId, Box<Pending<W>>>,
     /// How many of them are waits for a turn. These have a limit of their own.
-    pub(crate) waits: usize,
+    pub(crate) waits: WaitShares,
     /// The writes that other nodes have cancelled, with their deadlines.
     pub(crate) cancelled: BTreeMap<WriteId, Moment>,
     pub(crate) detector: FailureDetector,
@@ -94,7 +99,7 @@ impl<W> Context<W> {
             me,
             layout,
             requests: SlotMap::with_key(),
-            waits: 0,
+            waits: WaitShares::default(),
             cancelled: BTreeMap::new(),
             detector: FailureDetector::default(),
             stall: Stall::default(),
@@ -190,7 +195,7 @@ impl<W> Context<W> {
 
     /// How many requests count towards [`MOST_REQUESTS`].
     pub(crate) fn in_progress(&self) -> usize {
-        self.requests.len() - self.waits
+        self.requests.len() - self.waits.total()
     }
 
     /// The ids of the requests that meet a condition.

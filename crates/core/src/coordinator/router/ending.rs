@@ -99,7 +99,9 @@ impl<W: Waiter> Router<W> {
             return self.renew(id, local.cx);
         };
         let Some(mut pending) = local.cx.requests.remove(id) else { return };
-        local.cx.waits -= usize::from(pending.is_wait);
+        if pending.is_wait {
+            local.cx.waits.remove(&pending.request);
+        }
         let other_node = pending.other_node();
         if let Some(permit) = &pending.router.permit {
             self.admission.end(permit, result.as_deref(), other_node.is_some(), now);

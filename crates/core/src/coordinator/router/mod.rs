@@ -31,7 +31,7 @@ mod waiting;
 
 pub(crate) use suspension::BEAT;
 #[cfg(test)]
-pub(crate) use {admission::MOST_EXTRA, admission::RESERVED, contention::PER_KEY, waiting::MOST_WAITS};
+pub(crate) use {admission::MOST_EXTRA, admission::RESERVED, contention::PER_KEY};
 
 use super::context::{Context, MOST_REQUESTS, Pending, Place, ReplyTo};
 use super::executor::Executor;
@@ -166,7 +166,7 @@ impl<W: Waiter> Router<W> {
         let Submitted { mut request, waiter, is_routed, sequence, mut limit } = submitted;
         let mut waiting = None;
         if request.wait.is_some() && !is_routed {
-            waiting = WaitingPut::of(&request, limit, now.moment);
+            waiting = WaitingPut::of(&request, &waiter, limit, now.moment);
             waiting.iter_mut().for_each(|waiting| (request, limit) = waiting.first(local.cx, now));
         }
         let mut pending = boxed(Pending::new(request, ReplyTo::Waiter(waiter), limit, now.moment));
@@ -184,10 +184,9 @@ impl<W: Waiter> Router<W> {
         now: &Now<'_>,
     ) {
         if pending.is_wait {
-            if local.cx.waits >= waiting::MOST_WAITS {
+            if !local.cx.waits.try_add(&pending.request) {
                 return refuse(*pending, Failure::TooManyWaiters, local.cx);
             }
-            local.cx.waits += 1;
             return self.accept(pending, None, local, now);
         }
         let (request, in_progress) = (&pending.request, local.cx.in_progress());

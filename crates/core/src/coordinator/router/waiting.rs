@@ -22,9 +22,6 @@ use crate::ring::node::{Moment, NodeId};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The most waits on one node: those of its clients, and those that other nodes have sent.
-pub(crate) const MOST_WAITS: usize = 8192;
-
 /// The longest [`Operation::Wait`]. So the waiters of a node that vanishes hold up the others no longer than this.
 const LONGEST_STEP: Duration = Duration::from_secs(2);
 
@@ -42,6 +39,8 @@ const LOOK_EVERY: Duration = Duration::from_millis(50);
 pub(super) struct WaitingPut {
     /// The request of its client.
     put: Arc<Request>,
+    /// The id of that client.
+    client: u64,
     arrived: Moment,
     /// When its wait ends.
     until: Moment,
@@ -70,7 +69,12 @@ enum Progress {
 
 impl WaitingPut {
     /// The state of a put that a client has just sent; `None` if it doesn't wait.
-    pub(super) fn of(put: &Arc<Request>, limit: Limit, now: Moment) -> Option<Box<Self>> {
+    pub(super) fn of(
+        put: &Arc<Request>,
+        waiter: &impl Waiter,
+        limit: Limit,
+        now: Moment,
+    ) -> Option<Box<Self>> {
         let (wait, Limit::Deadline(deadline)) = (put.wait.as_deref()?, limit) else { return None };
         let (left, longest) = (deadline.saturating_sub(now), put.longest_wait());
         let time = if longest.is_zero() || longest + LEAST_TIMEOUT <= left {
@@ -80,6 +84,7 @@ impl WaitingPut {
         };
         Some(Box::new(WaitingPut {
             put: put.clone(),
+            client: waiter.client().map_or(0, |client| client.id),
             arrived: now,
             until: now + time,
             timeout: left - time,
@@ -108,7 +113,7 @@ impl WaitingPut {
     }
 
     fn request(&self, operation: Operation, time: Duration) -> Request {
-        let wait = Some(Box::new(Wait { time, ticket: self.ticket, ..Wait::default() }));
+        let wait = Some(Box::new(Wait { time, ticket: self.ticket, client: self.client, ..Wait::default() }));
         Request {
             wait,
             ..Request::with_token(self.put.key.clone(), self.put.token, operation, Consistency::Quorum)
@@ -251,7 +256,7 @@ impl<W: Waiter> Router<W> {
 
     /// The waits that should end now: their client has gone, their key has another coordinator, or this node stops.
     pub(crate) fn outdated_waits(&mut self, cx: &Context<W>, now: &Now<'_>) -> Vec<RequestId> {
-        if cx.waits == 0 || now.moment < self.waits_checked_at + LOOK_EVERY {
+        if cx.waits.total() == 0 || now.moment < self.waits_checked_at + LOOK_EVERY {
             return Vec::new();
         }
         self.waits_checked_at = now.moment;

@@ -93,11 +93,41 @@ fn a_ticket_has_one_place_and_one_from_the_future_counts_as_none() {
     assert_eq!([ticket(&rig, 2), ticket(&rig, 3)], [7, START_MS * 1000]);
 }
 
+fn of_client(id: u64) -> impl Fn(&mut Submitted<Caller>) {
+    move |submitted| submitted.waiter.2 = Some(Client { id, connection: 0 })
+}
+
 #[test]
-fn waiters_have_a_limit_of_their_own_and_leave_room_for_requests() {
+fn a_client_leaves_as_many_waits_free_as_it_holds_and_leaves_room_for_requests() {
     let mut rig = held();
-    rig.submit((1..=MOST_WAITS as u64 + 1).map(|ticket| with_ticket(ticket, take("x", 10))));
-    assert_eq!(rig.failure(MOST_WAITS + 1), Failure::TooManyWaiters);
+    for (client, share) in [(1, MAX_WAITS / 2), (2, MAX_WAITS / 4)] {
+        let first = rig.results.len();
+        let waiters = (first..=first + share).map(|ticket| with_ticket(ticket as u64, take("x", 10)));
+        rig.submit_as(waiters, of_client(client));
+        assert_eq!(rig.results[first + share - 1], None);
+        assert_eq!(rig.failure(first + share), Failure::TooManyWaiters);
+    }
     assert!(rig.run(change(None, Edit::Touch(Some(Ttl::from_ms(TTL_MS).unwrap())))).is_ok());
     rig.pass(10);
+}
+
+#[test]
+fn a_forwarded_wait_counts_for_its_client() {
+    let mut origin = Rig::at(OUTSIDER);
+    origin.submit_as([with_ticket(1, take("x", 10))], of_client(7));
+    let (_, _, forwarded) = origin.forwards[0].clone();
+    assert_eq!(forwarded.wait.as_ref().unwrap().client, 7);
+    origin.reply(A, Ok(*Reply::of_wait(WaitResult::Superseded)));
+
+    let mut rig = held();
+    let wait_of = |client, ticket| {
+        let wait = Wait { time: Duration::from_millis(10), ticket, client, ..Wait::default() };
+        Request { wait: Some(Box::new(wait)), ..forwarded.clone() }
+    };
+    let share = MAX_WAITS / 2;
+    let greedy = (1..=share as u64 + 1).map(|ticket| wait_of(7, ticket));
+    rig.submit_as(greedy.chain([wait_of(8, 0)]), |submitted| submitted.is_routed = true);
+    assert_eq!(rig.failure(share + 1), Failure::TooManyWaiters);
+    assert_eq!(rig.results[share + 2], None);
+    rig.pass(300);
 }
