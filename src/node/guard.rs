@@ -18,6 +18,7 @@ use super::protocols::is_grpc;
 use crate::core::accounts::Purpose;
 use crate::storage::memory_limit::{OPEN_BYTES, PEER_BYTES};
 use crate::wire::budget::{Budget, Held, LongCalls};
+use crate::wire::keepalive;
 use crate::wire::trace::{TRACEPARENT, Trace};
 use crate::wire::{MAX_CONNECTION_BYTES, MAX_STREAMS, REQUEST_BYTES};
 use base64::Engine;
@@ -293,6 +294,12 @@ where
         };
         if may_wait && request.version() == Version::HTTP_2 {
             request.extensions_mut().insert(budgets.watches.clone());
+            if request.headers().contains_key(keepalive::HEADER)
+                && let Some(accepted) = request.extensions().get::<Accepted>()
+            {
+                let keepalive = accepted.begun.keepalive();
+                request.extensions_mut().insert(keepalive);
+            }
         }
         let old = received.as_ref().filter(|received| received.may_be_old()).cloned();
         arriving.check_at_end(received);

@@ -13,6 +13,7 @@
 //! with large values, streams and other protocols.
 
 use crate::location::tasks;
+use crate::wire::keepalive::Keepalive;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -66,6 +67,11 @@ pub(super) struct Begun(Arc<AtomicUsize>);
 impl Begun {
     pub(super) fn add(&self) {
         self.0.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// The same count, as the sign of life of a client whose puts wait.
+    pub(super) fn keepalive(&self) -> Keepalive {
+        Keepalive::new(self.0.clone())
     }
 
     fn get(&self) -> usize {

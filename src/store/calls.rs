@@ -11,6 +11,7 @@ use crate::location::access::Access;
 use crate::wire::answers::{Answering, Frame};
 use crate::wire::budget::Held;
 use crate::wire::convert;
+use crate::wire::keepalive::Keepalive;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
@@ -65,6 +66,11 @@ pub(crate) trait Recipient: Send + Sync {
 
     /// Whether the client no longer waits for this result.
     fn is_gone(&self, number: u64) -> bool;
+
+    /// See [`Waiter::calls_begun`].
+    fn calls_begun(&self) -> Option<usize> {
+        None
+    }
 }
 
 /// Queues the results of calls, with their numbers.
@@ -81,7 +87,9 @@ impl Recipient for ResultSender {
 }
 
 /// Takes one result. A queue would reserve kilobytes for each request.
-impl Recipient for Mutex<Option<oneshot::Sender<Result<Box<Reply>, StoreError>>>> {
+pub(super) type OneResult = Mutex<Option<oneshot::Sender<Result<Box<Reply>, StoreError>>>>;
+
+impl Recipient for OneResult {
     fn receive(&self, _: u64, result: Result<Box<Reply>, StoreError>) {
         let _client_is_gone = self.lock().take().map(|sender| sender.send(result));
     }
@@ -123,6 +131,31 @@ impl<R: Recipient> Recipient for Holding<R> {
     fn is_gone(&self, number: u64) -> bool {
         self.recipient.is_gone(number)
     }
+
+    fn calls_begun(&self) -> Option<usize> {
+        self.recipient.calls_begun()
+    }
+}
+
+/// The recipient of a waiting put that is a call of its own.
+pub(super) struct OfWaitingPut<R> {
+    pub(super) recipient: R,
+    /// Its connection, if its client keeps the call alive.
+    pub(super) keepalive: Option<Keepalive>,
+}
+
+impl<R: Recipient> Recipient for OfWaitingPut<R> {
+    fn receive(&self, number: u64, result: Result<Box<Reply>, StoreError>) {
+        self.recipient.receive(number, result);
+    }
+
+    fn is_gone(&self, number: u64) -> bool {
+        self.recipient.is_gone(number)
+    }
+
+    fn calls_begun(&self) -> Option<usize> {
+        self.keepalive.as_ref().map(Keepalive::calls_begun)
+    }
 }
 
 impl Recipient for Arc<dyn Recipient> {
@@ -132,6 +165,10 @@ impl Recipient for Arc<dyn Recipient> {
 
     fn is_gone(&self, number: u64) -> bool {
         (**self).is_gone(number)
+    }
+
+    fn calls_begun(&self) -> Option<usize> {
+        (**self).calls_begun()
     }
 }
 
@@ -157,6 +194,10 @@ impl Waiter for Caller {
 
     fn client(&self) -> Option<Client> {
         self.client
+    }
+
+    fn calls_begun(&self) -> Option<usize> {
+        self.to.calls_begun()
     }
 
     fn check(&self, put: &Request) -> Result<(), Failure> {

@@ -35,6 +35,7 @@ pub mod bounded;
 pub mod budget;
 pub mod channel;
 pub mod convert;
+pub mod keepalive;
 mod names;
 pub mod pipe;
 #[cfg(feature = "location")]

@@ -12,7 +12,10 @@ pub(crate) mod failures;
 pub(crate) mod scan;
 mod task;
 
-use super::calls::{self, Call, Caller, DEFAULT_TIMEOUT, Event, Holding, Inbox, Interpreter, Recipient};
+use super::calls::{
+    self, Call, Caller, DEFAULT_TIMEOUT, Event, Holding, Inbox, Interpreter, OfWaitingPut, OneResult,
+    Recipient,
+};
 use super::counters::Counters;
 use super::error::StoreError;
 use super::full_keys::FullKeys;
@@ -34,6 +37,7 @@ use crate::storage::memory_limit::shares;
 use crate::wire::REQUEST_BYTES;
 use crate::wire::budget::{Budget, Held, LongCalls};
 use crate::wire::convert;
+use crate::wire::keepalive::Keepalive;
 use crate::wire::trace::Trace;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -204,15 +208,20 @@ impl Requests {
     /// Carries out a put that may wait, and is a call of its own. `extensions` are those of that call.
     pub(crate) async fn wait_and_put(
         self: &Arc<Self>,
-        put: Request,
+        mut put: Request,
         timeout: Option<Duration>,
         extensions: &Extensions,
     ) -> Result<Reply, StoreError> {
         let _stream = extensions.get::<LongCalls>().map(LongCalls::take).transpose()?;
         // Its connection keeps a byte, because it is not idle.
         extensions.get::<Arc<Held>>().into_iter().for_each(|held| held.resize(1));
+        let keepalive = extensions.get::<Keepalive>().cloned();
+        if let Some(wait) = &mut put.wait {
+            wait.is_kept_alive = keepalive.is_some();
+        }
         let timeout = calls::time_limit_after(put.longest_wait(), timeout);
-        self.carry_out(put, timeout, &Access::of(extensions)?).await
+        let wrap = |recipient| OfWaitingPut { recipient, keepalive };
+        self.carry_out_for(put, timeout, &Access::of(extensions)?, wrap).await
     }
 
     /// Ends the waits of puts, because this node stops.
@@ -296,15 +305,26 @@ impl Requests {
     ///
     /// A refusal never comes before half of the timeout, not even when the queue is full. Callers that send their next
     /// request at once would otherwise use up the processor with refusals, each of which costs as much as an answer.
-    pub(crate) async fn carry_out(
+    pub(crate) fn carry_out(
         self: &Arc<Self>,
         request: Request,
         timeout: Duration,
         access: &Access,
+    ) -> impl Future<Output = Result<Reply, StoreError>> {
+        self.carry_out_for(request, timeout, access, std::convert::identity)
+    }
+
+    /// The same, with the recipient that `wrap` makes.
+    async fn carry_out_for<R: Recipient + 'static>(
+        self: &Arc<Self>,
+        request: Request,
+        timeout: Duration,
+        access: &Access,
+        wrap: impl FnOnce(OneResult) -> R,
     ) -> Result<Reply, StoreError> {
         let (arrived, waits) = (Instant::now(), request.longest_wait().min(timeout));
         let (sender, result) = oneshot::channel::<Result<Box<Reply>, StoreError>>();
-        let to = Holding::new(Mutex::new(Some(sender)));
+        let to = Holding::new(wrap(Mutex::new(Some(sender))));
         let awaiting = Awaiting { to, requests: self, access, bytes: REQUEST_BYTES + request.bytes() };
         awaiting.submit(vec![self.call(0, request, arrived + timeout)]);
         let result = result.await.map_err(|_dropped| stopped())?.map(|reply| *reply);

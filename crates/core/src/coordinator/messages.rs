@@ -37,6 +37,11 @@ pub trait Waiter {
     /// In whose name its request waits in the queue. `None` if it is upkeep, or another node has admitted it.
     fn client(&self) -> Option<Client>;
 
+    /// How many calls its connection has begun, if it [keeps its wait alive](super::Wait::is_kept_alive) with these.
+    fn calls_begun(&self) -> Option<usize> {
+        None
+    }
+
     /// Checks that it may still make a request that has waited.
     fn check(&self, _: &Request) -> Result<(), Failure> {
         Ok(())

@@ -63,6 +63,9 @@ pub enum Operation {
 /// gone.
 pub const LONGEST_WAIT: Duration = Duration::from_secs(3600);
 
+/// The same for a call that is [kept alive](Wait::is_kept_alive). Its client chooses a timeout above this.
+const LONGEST_KEPT_ALIVE: Duration = Duration::from_secs(120);
+
 /// Lets a put wait until its key has no value, in the order of arrival. Such a put has that condition, and a time to
 /// live.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -71,8 +74,11 @@ pub struct Wait {
     pub time: Duration,
     /// Its place in the queue, which an earlier call has got; 0 for the first call.
     pub ticket: u64,
-    /// Whether the call ends with its ticket instead of waiting.
+    /// Whether it is the first call for this key. Unless it brings the ticket of another key, it ends with a ticket
+    /// instead of waiting.
     pub wants_ticket: bool,
+    /// Whether its client shows by other calls that it is alive. The call may then outlast the time to live.
+    pub is_kept_alive: bool,
     /// For an [`Operation::Wait`]: the [id](super::Client::id) of the client in whose share it counts.
     pub client: u64,
 }
@@ -222,10 +228,13 @@ impl Request {
     /// How long a put waits in one call at most. Its time to live bounds that, so that dead waiters don't add up.
     pub fn longest_wait(&self) -> Duration {
         let (Some(wait), Operation::Change(Change { edit: Edit::Put { ttl: Some(ttl), .. }, .. })) =
-            (self.wait.as_deref().filter(|wait| !wait.wants_ticket), &self.operation)
+            (self.wait.as_deref().filter(|wait| !wait.wants_ticket || wait.ticket > 0), &self.operation)
         else {
             return Duration::ZERO;
         };
+        if wait.is_kept_alive {
+            return wait.time.min(LONGEST_KEPT_ALIVE);
+        }
         if planted(Mutant::WaitOutlastsTtl) {
             return wait.time;
         }

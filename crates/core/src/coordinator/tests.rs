@@ -39,8 +39,9 @@ const TIMED_OUT: Failure = Failure::Owners(Outcome::TimedOut, Vec::new());
 /// A client loses its permission while it waits to put this value.
 const REVOKED: &str = "revoked";
 
-/// The number of a request, whether all clients have gone away, and its client if it passes the queue.
-struct Caller(usize, Rc<Cell<bool>>, Option<Client>);
+/// The number of a request, whether all clients have gone away, its client if it passes the queue, and the calls of its
+/// connection if they keep it alive.
+struct Caller(usize, Rc<Cell<bool>>, Option<Client>, Option<Rc<Cell<usize>>>);
 
 impl Waiter for Caller {
     fn is_gone(&self) -> bool {
@@ -49,6 +50,10 @@ impl Waiter for Caller {
 
     fn client(&self) -> Option<Client> {
         self.2
+    }
+
+    fn calls_begun(&self) -> Option<usize> {
+        self.3.as_deref().map(Cell::get)
     }
 
     fn check(&self, request: &Request) -> Result<(), Failure> {
@@ -162,7 +167,7 @@ impl Rig {
             self.waits.push(None);
             let mut submitted = Submitted {
                 request: Request { trace: TraceId::new(self.results.len() as u128), ..request }.into(),
-                waiter: Caller(self.results.len() - 1, self.are_gone.clone(), None),
+                waiter: Caller(self.results.len() - 1, self.are_gone.clone(), None, None),
                 is_routed: false,
                 sequence: None,
                 limit: until(self.ms + TIMEOUT_MS),

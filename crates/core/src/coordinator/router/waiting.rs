@@ -7,6 +7,9 @@
 //! 3. At its turn, the put again. It is admitted like a new request, and gets a new window.
 //!
 //! So a put never waits while it is a write, and one that ends with [`Failure::NotYet`] can't take effect any more.
+//!
+//! A call that is [kept alive](Wait::is_kept_alive) is long. It ends early, with its ticket, if its client shows no sign
+//! of life, or if this node is cut off from the key's owners. The client then chooses its node again.
 
 use super::ending::Decided;
 use super::{Local, Router};
@@ -18,7 +21,7 @@ use crate::mutants::{Mutant, planted};
 use crate::prefetch::boxed;
 use crate::request::change::Unmet;
 use crate::request::quorum::Consistency;
-use crate::ring::node::{Moment, NodeId};
+use crate::ring::node::{Liveness, Moment, NodeId};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,6 +36,9 @@ const LEAST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How often a node looks whether its waiters are still there, and still have the same coordinator.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
+
+/// How long a call that is kept alive goes on without a sign of life. The node looks after each [`LONGEST_STEP`].
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// What a waiting put keeps from one of its requests to the next.
 #[derive(Debug)]
@@ -52,6 +58,15 @@ pub(super) struct WaitingPut {
     never_expires: bool,
     /// The first candidate for its key when its present wait began.
     coordinator: Option<NodeId>,
+    /// `None` unless its call is kept alive.
+    last_sign: Option<SignOfLife>,
+}
+
+/// When a client was last found to have begun another call.
+#[derive(Clone, Copy, Debug)]
+struct SignOfLife {
+    calls_begun: usize,
+    at: Moment,
 }
 
 /// The request of a client, and its result.
@@ -92,7 +107,26 @@ impl WaitingPut {
             ticket: wait.ticket,
             never_expires: false,
             coordinator: None,
+            last_sign: waiter.calls_begun().map(|calls_begun| SignOfLife { calls_begun, at: now }),
         }))
+    }
+
+    /// Ends the wait of a call that is no longer kept alive, or whose node can't see the key become free.
+    fn check_keepalive(&mut self, waiter: &impl Waiter, now: &Now<'_>) {
+        let (Some(last_sign), Some(calls_begun)) = (self.last_sign, waiter.calls_begun()) else { return };
+        if calls_begun != last_sign.calls_begun && self.reaches_quorum(now) {
+            self.last_sign = Some(SignOfLife { calls_begun, at: now.moment });
+        } else if now.moment >= last_sign.at + KEEPALIVE_TIMEOUT && now.moment < self.until {
+            self.until = now.moment;
+            self.returns = true;
+        }
+    }
+
+    /// Whether a majority of the key's owners is up, as far as this node knows.
+    fn reaches_quorum(&self, now: &Now<'_>) -> bool {
+        let owners = now.layout.coordinators(now.layout.segments.segment(self.put.token));
+        let up = owners.iter().filter(|owner| (now.liveness)(**owner) == Liveness::Up).count();
+        2 * up > owners.len()
     }
 
     /// The put with its ticket. Without one, it is the request of the client.
@@ -106,7 +140,16 @@ impl WaitingPut {
     }
 
     fn wait<W>(&mut self, cx: &Context<W>, now: &Now<'_>) -> (Arc<Request>, Limit) {
-        let time = self.until.saturating_sub(now.moment).min(LONGEST_STEP);
+        self.wait_at_most(LONGEST_STEP, cx, now)
+    }
+
+    fn wait_at_most<W>(
+        &mut self,
+        longest: Duration,
+        cx: &Context<W>,
+        now: &Now<'_>,
+    ) -> (Arc<Request>, Limit) {
+        let time = self.until.saturating_sub(now.moment).min(longest);
         self.coordinator = cx.candidates(self.put.token, now).first().copied();
         let margin = (MARGIN + now.round_trip()).min(self.timeout);
         (Arc::new(self.request(Operation::Wait, time)), Limit::Deadline(now.moment + time + margin))
@@ -208,7 +251,14 @@ impl WaitingPut {
 
     /// Its first request.
     pub(super) fn first<W>(&mut self, cx: &Context<W>, now: &Now<'_>) -> (Arc<Request>, Limit) {
-        if self.ticket == 0 { self.put(now.moment) } else { self.wait(cx, now) }
+        if self.ticket == 0 {
+            return self.put(now.moment);
+        }
+        // A ticket from another key is no sign of a lost queue. A new queue opens at once for a wait that has no time.
+        if self.put.wait.as_ref().is_some_and(|wait| wait.wants_ticket) {
+            return self.wait_at_most(Duration::ZERO, cx, now);
+        }
+        self.wait(cx, now)
     }
 }
 
@@ -233,6 +283,7 @@ impl<W: Waiter> Router<W> {
             true => waiting.after_wait(result, waiter),
             false => waiting.after_put(result, began),
         };
+        waiting.check_keepalive(waiter, now);
         let is_gone = waiter.is_gone();
         let may_wait = now.moment < waiting.until && !self.is_stopping;
         let (request, limit) = match progress {

@@ -93,6 +93,72 @@ fn a_ticket_has_one_place_and_one_from_the_future_counts_as_none() {
     assert_eq!([ticket(&rig, 2), ticket(&rig, 3)], [7, START_MS * 1000]);
 }
 
+#[test]
+fn a_ticket_from_another_key_keeps_its_rank_and_opens_a_new_queue_at_once() {
+    let borrowing = |ticket, text| {
+        let wait = Wait { time: Duration::from_millis(900), ticket, wants_ticket: true, ..Wait::default() };
+        Request { wait: Some(Box::new(wait)), ..take(text, 0) }
+    };
+    let mut rig = held();
+    rig.submit([borrowing(9, "later")]);
+    rig.pass(20);
+    rig.submit([borrowing(7, "earlier")]);
+    rig.pass(20);
+    for expected in ["earlier", "later"] {
+        rig.run(release()).unwrap();
+        assert_eq!(rig.run(get("k")).unwrap().value, expected);
+    }
+}
+
+/// A coordinator whose request 1 has waited for ten times its time to live, and the calls that keep it alive.
+fn kept_alive() -> (Rig, Rc<Cell<usize>>) {
+    let mut rig = held();
+    let calls = Rc::new(Cell::new(0));
+    let wait = Wait { time: LONGEST_WAIT, is_kept_alive: true, ..Wait::default() };
+    let put = change(Some(Condition::Absent), value("x", Some(1_000)));
+    rig.submit_as([Request { wait: Some(Box::new(wait)), ..put }], |submitted| {
+        submitted.limit = until(130_000);
+        submitted.waiter.3 = Some(calls.clone());
+    });
+    keep_alive(&mut rig, &calls, 10);
+    assert_eq!(rig.results[1], None);
+    (rig, calls)
+}
+
+fn keep_alive(rig: &mut Rig, calls: &Cell<usize>, seconds: u64) {
+    for _ in 0..seconds {
+        calls.set(calls.get() + 1);
+        rig.pass(1_000);
+    }
+}
+
+#[test]
+fn a_call_that_is_kept_alive_outlasts_its_time_to_live() {
+    let (mut rig, _) = kept_alive();
+    rig.run(release()).unwrap();
+    assert!(rig.ok(1).waited_ms > 9_900);
+}
+
+#[test]
+fn a_call_ends_with_its_ticket_when_its_client_falls_silent() {
+    let (mut rig, _) = kept_alive();
+    rig.pass(6_000);
+    assert_eq!(ticket(&rig, 1), START_MS * 1000);
+    rig.pass(300);
+}
+
+#[test]
+fn a_call_that_is_kept_alive_ends_when_its_node_is_cut_off() {
+    let (mut rig, calls) = kept_alive();
+    rig.down = vec![B];
+    keep_alive(&mut rig, &calls, 6);
+    assert_eq!(rig.results[1], None);
+    rig.down = vec![B, C];
+    keep_alive(&mut rig, &calls, 6);
+    assert_eq!(ticket(&rig, 1), START_MS * 1000);
+    rig.pass(3_000);
+}
+
 fn of_client(id: u64) -> impl Fn(&mut Submitted<Caller>) {
     move |submitted| submitted.waiter.2 = Some(Client { id, connection: 0 })
 }
