@@ -7,6 +7,7 @@
 
 import { randomBytes } from "node:crypto";
 import * as check from "./check";
+import type { Checks } from "./checks";
 import {
   ConditionNotMetError,
   LockLostError,
@@ -46,11 +47,17 @@ const RETRY_AFTER = 1 / 20;
 /** The most writes to take or release a lock, if their outcome is unknown. On a full ring, all of them may fail. */
 const MAX_WRITES = 3;
 
-/** How much longer than the client's timeout a put may take that waits for its turn. */
-const WAIT_MS = 2000;
+/**
+ * How much longer than the client's timeout a put may take that waits for its turn. A node lets it wait for two
+ * minutes, as long as its connection pings the node. The pings also show whether the node hangs.
+ */
+const WAIT_MS = 130_000;
 
-/** How often a holder reads its key between two renewals, because it may have been deleted or replaced. */
-const CHECK_MS = 1000;
+/**
+ * How often a caller that gives up reads the key, because its turn may just have come. The first read may overtake the
+ * cancellation of its put, which travels apart from it.
+ */
+const LAST_READS = 2;
 
 /** The first waiter of a semaphore has a request for each holder. */
 export const MAX_HOLDERS = 100;
@@ -65,14 +72,40 @@ export interface Claim {
 /** A caller that waits for a lock. The nodes keep the queue, so it only asks again with its ticket. */
 export class Waiter {
   ticket: string | undefined;
+  /** Whether its next put waits for its turn, instead of asking for a ticket. */
+  isQueued = false;
+  /** Whether its ticket is from the queue of another key. */
+  hasOtherTicket = false;
   /** Whether it has found the lock held. */
   isWaiting = false;
   /** Whether its last put has failed without a ticket, and so has not waited. */
   mustPause = false;
   /** The values of its puts that may have taken effect. */
   inDoubt: Buffer[] = [];
+  #gotTicket = () => {};
+  /** Resolves when it gets its first ticket. */
+  readonly hasTicket = new Promise<void>((resolve) => (this.#gotTicket = resolve));
 
   constructor(readonly signal: AbortSignal) {}
+
+  /** One whose first put waits already, with the ticket of a semaphore's queue if it has got one. */
+  static joining(signal: AbortSignal, ticket: string | undefined): Waiter {
+    const waiter = new Waiter(signal);
+    waiter.ticket = ticket;
+    waiter.isQueued = true;
+    waiter.hasOtherTicket = ticket !== undefined;
+    waiter.isWaiting = true;
+    return waiter;
+  }
+
+  /** Its put has not had its turn, and has got this ticket. */
+  queue(ticket: string): void {
+    this.ticket = ticket;
+    this.isQueued = true;
+    this.hasOtherTicket = false;
+    this.mustPause = false;
+    this.#gotTicket();
+  }
 }
 
 /** What a client has stored under the key of a lock. */
@@ -114,7 +147,8 @@ export async function take(ring: Ring, claim: Claim, waiter?: Waiter): Promise<H
       if (!(error instanceof ConditionNotMetError || error instanceof OutcomeUnknownError)) throw error;
       if (error instanceof ConditionNotMetError) values.pop();
       if (error instanceof NotYetError && values.length === 0) return undefined;
-      const found = await read(ring, key).catch((unread) => {
+      const reading = waiter?.signal.aborted ? readAfterCancelling(ring, key, value) : read(ring, key);
+      const found = await reading.catch((unread) => {
         // A waiter needs the error of the read, which shows whether this is an outage.
         throw error instanceof OutcomeUnknownError && !waiter?.isWaiting ? error : unread;
       });
@@ -137,18 +171,16 @@ export async function take(ring: Ring, claim: Claim, waiter?: Waiter): Promise<H
 
 async function sendPut(ring: Ring, put: pb.Request<"put">, waiter: Waiter | undefined): Promise<pb.PutResponse> {
   if (!waiter) return (await send(ring, put, { isOfLock: true })).put!;
-  const { ticket, signal } = waiter;
+  const { ticket = "0", hasOtherTicket: wantsTicket, signal } = waiter;
   const waitMs = pb.MAX_TTL_MS;
   try {
-    if (!ticket) return (await send(ring, { ...put, waitMs, wantsTicket: true }, { isOfLock: true })).put!;
+    if (!waiter.isQueued) return (await send(ring, { ...put, waitMs, wantsTicket: true }, { isOfLock: true })).put!;
     const { node } = await new Attempts(ring, put.key, { signal }).next();
-    const { timeoutMs } = ring.settings;
-    return await node.putInTurn({ ...put, waitMs, ticket }, timeoutMs + Math.min(timeoutMs, WAIT_MS), signal);
+    return await node.putInTurn({ ...put, waitMs, ticket, wantsTicket }, ring.settings.timeoutMs + WAIT_MS, signal);
   } catch (error) {
     if (error instanceof NotYetError && error.neverExpires) throw noLock(put.key);
     if (error instanceof NotYetError) {
-      waiter.ticket = error.ticket;
-      waiter.mustPause = false;
+      waiter.queue(error.ticket);
     } else if (error instanceof ConditionNotMetError) {
       waiter.mustPause = true;
       await requireQueue(ring, put.key);
@@ -161,6 +193,14 @@ async function sendPut(ring: Ring, put: pb.Request<"put">, waiter: Waiter | unde
 async function requireQueue(ring: Ring, key: Buffer): Promise<void> {
   const { get } = await send(ring, { ...requests.get(key), countWaiters: true }, { isOfLock: true });
   if (get && get.waiters === undefined) throw tooOld();
+}
+
+/** How many callers hold a lock or wait for it. A free one has none. */
+export async function countCallers(ring: Ring, key: Buffer): Promise<number> {
+  const { get } = await send(ring, { ...requests.get(key), countWaiters: true });
+  if (!get) return 0;
+  if (get.expiresAtMs === undefined) throw noLock(key);
+  return 1 + (get.waiters ?? 0);
 }
 
 export async function holder(ring: Ring, key: Buffer): Promise<LockHolder | undefined> {
@@ -197,6 +237,13 @@ async function read(ring: Ring, key: Buffer): Promise<Found | undefined> {
   return got(key, await send(ring, requests.get(key), { isOfLock: true }));
 }
 
+/** Reads a key after the put of this value was cancelled. */
+async function readAfterCancelling(ring: Ring, key: Buffer, value: Buffer): Promise<Found | undefined> {
+  let found: Found | undefined;
+  for (let reads = 0; reads < LAST_READS && !found?.value.equals(value); reads++) found = await read(ring, key);
+  return found;
+}
+
 export class HeldLock implements Lock, Fence {
   readonly #ending = new AbortController();
   readonly signal: AbortSignal = this.#ending.signal;
@@ -208,6 +255,7 @@ export class HeldLock implements Lock, Fence {
   /** Whether its key may have its marker, which stays until its holder has stopped. */
   #mayBeBroken = false;
   #expiry: NodeJS.Timeout | undefined;
+  #cleanup: Promise<void> | undefined;
 
   constructor(ring: Ring, lease: Lease) {
     this.token = BigInt(pb.parseVersion(lease.version)!.hlc);
@@ -245,6 +293,17 @@ export class HeldLock implements Lock, Fence {
     this.#end("is lost, because its key has expired, or was deleted or overwritten");
   }
 
+  /** Lets the checks of its client notice if its key is deleted or replaced. */
+  checkWith(checks: Checks): void {
+    const { key, value } = this.#lease;
+    if (this.isHeld) checks.add({ key, value, doubt: () => this.#check() }, this.signal);
+  }
+
+  /** Lets the delete of its value wait for `cleanup`, which must not reject. */
+  releaseAfter(cleanup: Promise<void>): void {
+    this.#cleanup = cleanup;
+  }
+
   async release(): Promise<void> {
     this.#end("was released");
     await this.ended;
@@ -270,11 +329,7 @@ export class HeldLock implements Lock, Fence {
       this.#expiry = setTimeout(expire, this.#msUntil(1)).unref();
       try {
         const pauseMs = Math.max(this.#msUntil(RENEW_AFTER), detail ? ttlMs * RETRY_AFTER : 0);
-        await sleep(Math.min(pauseMs, CHECK_MS), undefined, { signal, ref: false });
-        if (this.#msUntil(RENEW_AFTER) > 0 && pauseMs > CHECK_MS) {
-          this.#check();
-          continue;
-        }
+        await sleep(pauseMs, undefined, { signal, ref: false });
         const since = performance.now();
         await this.#change((ifVersion) => requests.touch(key, { ttlMs, ifVersion }));
         if (this.isHeld) this.#lease.since = since;
@@ -285,6 +340,7 @@ export class HeldLock implements Lock, Fence {
       }
     }
     expire();
+    await this.#cleanup;
     // The condition makes it safe to repeat the delete. If it still fails, the value expires.
     for (let writes = 0; writes < MAX_WRITES; writes++) {
       try {

@@ -104,7 +104,10 @@ export interface TryLockOptions {
 }
 
 export interface LockOptions extends TryLockOptions {
-  /** Ends the wait: `lock` then rejects with the signal's reason. It has no effect on a lock that is held. */
+  /**
+   * Ends the wait: `lock` then rejects with the signal's reason. It has no effect on a lock that is held. At the end of
+   * an `AbortSignal.timeout`, a caller still gets a semaphore that is free.
+   */
   signal?: AbortSignal | undefined;
 }
 

@@ -187,6 +187,22 @@ export class Connection {
     return this.view(LAST_EPOCH).then(ended, ended);
   }
 
+  /** The values of these keys, as far as the node could read them. */
+  values(keys: Buffer[], timeoutMs: number): Promise<(Buffer | undefined)[]> {
+    return new Promise((resolve, reject) => {
+      this.closed.throwIfAborted();
+      const { path, requestSerialize: encode, responseDeserialize: decode } = pb.store.Batch;
+      const request = { items: keys.map((key) => ({ get: { key } })) };
+      const call = this.#grpc.makeUnaryRequest(path, encode, decode, request, this.#metadata, (error, response) => {
+        clearTimeout(timer);
+        if (error) reject(this.errorOf(error));
+        else resolve(response!.results.map(({ get }) => get?.value));
+      });
+      const timer = setTimeout(() => call.cancel(), timeoutMs);
+      this.#track(call, [this.closed]);
+    });
+  }
+
   /** Starts a pipeline. The caller has to end it after the connection has closed. */
   pipeline(): grpc.ClientDuplexStream<pb.PipelineRequest, pb.PipelineResponse> {
     const { path, requestSerialize: encode, responseDeserialize: decode } = pb.store.Pipeline;
@@ -212,6 +228,7 @@ export class Connection {
     for (const each of [this.closed, signal]) each.throwIfAborted();
     const metadata = this.#metadata.clone();
     metadata.set("grpc-timeout", `${timeoutMs}m`);
+    metadata.set("thrifty-keepalive", "1"); // The pings of `#tick` do that.
     yield await new Promise<pb.PutResponse>((resolve, reject) => {
       const call = this.#grpc.makeUnaryRequest(path, encode, decode, put, metadata, (error, response) => {
         clearTimeout(timer);

@@ -11,8 +11,9 @@ from .ring import Ring
 from .rpc.status import RpcError, StatusCode
 from .too_old import too_old
 
-# How much longer than the client's timeout such a call may take. So a node that hangs is soon left.
-WAIT = 2.0
+# How much longer than the client's timeout such a call may take. A node lets it wait for two minutes, as long as the
+# client pings it. The pings also show whether the node hangs.
+WAIT = 130.0
 # The most of them on one connection. They take half of its streams.
 MAX_WAITS = 256
 
@@ -26,7 +27,7 @@ REFUSALS = (
 
 
 async def put_in_turn(ring: Ring, put: pb.PutRequest, failed: set[str]) -> pb.PutResponse:
-    """Sends a put with a ticket. It avoids the addresses in `failed`, and adds that of a node which doesn't answer."""
+    """Sends a put that waits. It avoids the addresses in `failed`, and adds that of a node which doesn't answer."""
     while ring.waits >= MAX_WAITS:
         ring = ring.for_renewals()
     ring.waits += 1
@@ -35,7 +36,8 @@ async def put_in_turn(ring: Ring, put: pb.PutRequest, failed: set[str]) -> pb.Pu
         failed.clear()
         connection = node.connection
         try:
-            return await connection.put(put, ring.timeout + min(ring.timeout, WAIT))
+            with node.keep_alive():
+                return await connection.put_in_turn(put, ring.timeout + WAIT)
         except RpcError as error:
             if error.code != StatusCode.FAILED_PRECONDITION:
                 failed.add(node.address)

@@ -1,15 +1,10 @@
 //! Takes a lock. The nodes keep the queue of its waiters; a client only asks again with its ticket.
 
 use super::keeper::Keeper;
-use super::{Lock, no_lock, value};
+use super::{no_lock, value};
 use crate::client::calls::Op;
 use crate::client::{Client, ClientError, PutOptions, too_old};
 use bytes::Bytes;
-use futures_util::StreamExt;
-use futures_util::future::try_join_all;
-use futures_util::stream::FuturesUnordered;
-use std::fmt::Display;
-use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 use thrifty_core::record::Version;
@@ -17,7 +12,7 @@ use thrifty_core::record::ttl::Ttl;
 use thrifty_core::request::change::Condition;
 use thrifty_wire::store::PutRequest;
 use thrifty_wire::{convert, status};
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep};
 
 /// The pause after a failure, and after an answer that the lock is held which has no ticket.
@@ -27,8 +22,12 @@ const TRY_AGAIN: Duration = Duration::from_millis(100);
 /// full ring, every attempt ends like that.
 const RETRIES: usize = 4;
 
-/// The longest time to live of the lock for which the waiters of a semaphore queue. A dead waiter blocks them so long.
-const QUEUE_TTL_MS: u64 = 5000;
+/// How often a caller that gives up reads the key, because its turn may just have come. The first read may overtake the
+/// cancellation of its put, which travels apart from it.
+const LAST_READS: usize = 2;
+
+/// The lock, if it was free in time.
+pub(super) type Taken = Result<Option<Keeper>, ClientError>;
 
 /// The lock that a caller asks for.
 #[derive(Clone)]
@@ -59,83 +58,53 @@ enum Answer {
     Held,
 }
 
+/// Where a caller stands in the queue of its key.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Position {
+    /// It has not found the lock held, so its put asks for a ticket instead of waiting.
+    None,
+    /// It waits for a semaphore, and has not asked for this key yet. It has the ticket of that queue, if it got one.
+    Joining(Option<u64>),
+    /// It has this ticket.
+    Queued(u64),
+}
+
 /// The puts for one claim.
 struct Attempts {
     claim: Claim,
-    ticket: u64,
+    position: Position,
     /// Whether it has found the lock held. From then on it waits through outages.
     is_waiting: bool,
     /// The values of the puts that may have taken effect, and when they were sent.
     in_doubt: Vec<(Bytes, Instant)>,
+    /// Gets the first ticket.
+    ticket_to: Option<oneshot::Sender<u64>>,
 }
 
 impl Claim {
-    /// Takes the lock; `None` if it was not free in time. If its caller gives up, it leaves nothing behind.
-    pub(super) async fn take(self, is_waiting: bool) -> Result<Option<Lock>, ClientError> {
-        let mut attempts = Attempts { claim: self, ticket: 0, is_waiting, in_doubt: Vec::new() };
-        let mut taken = attempts.run().await?.map(Lock::new);
-        release(taken.take_if(|_| attempts.claim.is_given_up())).await;
-        Ok(taken)
+    /// Takes the lock. If its caller gives up, it leaves nothing behind.
+    pub(super) async fn take(self, position: Position) -> Taken {
+        let is_waiting = position != Position::None;
+        Attempts { claim: self, position, is_waiting, in_doubt: Vec::new(), ticket_to: None }.take().await
     }
 
-    /// Takes one of the locks of a semaphore. Its waiters queue for a further lock, so only the first of them waits for
-    /// these.
-    pub(super) async fn take_one_of(self, holders: usize) -> Result<Option<Lock>, ClientError> {
-        if self.patience == Patience::None {
-            return self.take_free(holders).await;
-        }
-        let ttl = Ttl::from_ms(self.ttl.as_ms().min(QUEUE_TTL_MS)).unwrap_or(self.ttl);
-        let Some(first_in_queue) = (Claim { ttl, ..self.named("queue") }).take(false).await? else {
-            return Ok(None);
+    /// The same for the queue of a semaphore that was found taken. It sends its ticket, if it has to wait.
+    pub(super) async fn queue_up(self, ticket_to: oneshot::Sender<u64>) -> Taken {
+        let attempts = Attempts {
+            claim: self,
+            position: Position::None,
+            is_waiting: true,
+            in_doubt: Vec::new(),
+            ticket_to: Some(ticket_to),
         };
-        let taken = match self.take_free(holders).await {
-            Err(error) if !is_outage(&error) => Err(error),
-            Ok(Some(lock)) => Ok(Some(lock)),
-            Ok(None) | Err(_) => self.take_next(holders).await,
-        };
-        first_in_queue.release().await;
-        taken
+        attempts.take().await
     }
 
-    fn named(&self, suffix: impl Display) -> Claim {
-        Claim { key: [&self.key, format!("#{suffix}").as_bytes()].concat().into(), ..self.clone() }
-    }
-
-    /// The locks of a semaphore.
-    fn all(&self, holders: usize) -> impl Iterator<Item = Claim> {
-        (1..=holders).map(|at| if at == 1 { self.clone() } else { self.named(at) })
-    }
-
-    async fn take_free(&self, holders: usize) -> Result<Option<Lock>, ClientError> {
-        let found = try_join_all(self.all(holders).map(|it| self.client.lock_holder(it.key))).await?;
-        for (free, _) in self.all(holders).zip(found).filter(|(_, holder)| holder.is_none()) {
-            if let Some(lock) = (Claim { patience: Patience::None, ..free }).take(false).await? {
-                return Ok(Some(lock));
-            }
-        }
-        Ok(None)
-    }
-
-    /// Waits for all locks of a semaphore, and keeps the first that it gets.
-    async fn take_next(&self, holders: usize) -> Result<Option<Lock>, ClientError> {
-        let (goes_on, caller) = watch::channel(());
-        let wait = |claim| Claim { caller: caller.clone(), ..claim }.take(true);
-        let mut waits = FuturesUnordered::from_iter(self.all(holders).map(wait));
-        let mut decided = waits.by_ref().filter(|taken| ready(!matches!(taken, Ok(None))));
-        let taken = tokio::select! {
-            taken = decided.next() => taken,
-            () = self.given_up() => None,
-        };
-        drop(goes_on);
-        waits.for_each(|_given_up| ready(())).await;
-        taken.unwrap_or(Ok(None))
-    }
-
-    fn is_given_up(&self) -> bool {
+    pub(super) fn is_given_up(&self) -> bool {
         self.caller.has_changed().is_err()
     }
 
-    async fn given_up(&self) {
+    pub(super) async fn given_up(&self) {
         _ = self.caller.clone().changed().await;
     }
 }
@@ -144,14 +113,8 @@ fn is_outage(error: &ClientError) -> bool {
     matches!(error, ClientError::Unavailable(_) | ClientError::NoNode(_))
 }
 
-pub(super) async fn release(lock: Option<Lock>) {
-    if let Some(lock) = lock {
-        lock.release().await;
-    }
-}
-
 impl Patience {
-    fn left(self) -> Duration {
+    pub(super) fn left(self) -> Duration {
         match self {
             Patience::None => Duration::ZERO,
             Patience::Until(end) => end.saturating_duration_since(Instant::now()),
@@ -161,14 +124,23 @@ impl Patience {
 }
 
 impl Attempts {
-    async fn run(&mut self) -> Result<Option<Keeper>, ClientError> {
+    async fn take(mut self) -> Taken {
+        let Some(mut keeper) = self.run().await? else { return Ok(None) };
+        if self.claim.is_given_up() {
+            keeper.delete().await;
+            return Ok(None);
+        }
+        Ok(Some(keeper))
+    }
+
+    async fn run(&mut self) -> Taken {
         let (claim, mut retries) = (self.claim.clone(), 0..RETRIES);
         while !claim.is_given_up() {
-            let (had_ticket, is_waiting) = (self.ticket > 0, self.is_waiting);
+            let put_waits = self.position != Position::None;
+            let is_waiting = self.is_waiting;
             let answer = tokio::select! {
                 answer = self.put() => answer,
-                // Its turn may just have come.
-                () = claim.given_up(), if had_ticket => return self.adopt().await,
+                () = claim.given_up(), if put_waits => return self.adopt_cancelled().await,
                 () = sleep(claim.patience.left() + claim.client.config.timeout), if is_waiting => {
                     Err(ClientError::Unavailable("the wait for the lock is over, and the ring doesn't answer".into()))
                 }
@@ -176,7 +148,7 @@ impl Attempts {
             let left = claim.patience.left();
             match answer {
                 Ok(Answer::Taken(keeper)) => return Ok(Some(keeper)),
-                Ok(Answer::Queued) if !had_ticket || !left.is_zero() => {
+                Ok(Answer::Queued) if !put_waits || !left.is_zero() => {
                     (self.is_waiting, retries) = (true, 0..RETRIES);
                     continue;
                 }
@@ -207,10 +179,16 @@ impl Attempts {
             condition: Some(Condition::Absent),
             ..PutOptions::default()
         };
+        let (ticket, wants_ticket) = match self.position {
+            Position::None => (0, patience != Patience::None),
+            Position::Joining(None) => (0, false),
+            Position::Joining(Some(ticket)) => (ticket, true),
+            Position::Queued(ticket) => (ticket, false),
+        };
         let put = PutRequest {
             wait_ms: patience.left().as_micros().div_ceil(1000) as u64,
-            ticket: self.ticket,
-            wants_ticket: self.ticket == 0 && patience != Patience::None,
+            ticket,
+            wants_ticket,
             ..client.put_request(key.clone(), value.clone(), free)
         };
         self.in_doubt.drain(..self.in_doubt.len().saturating_sub(RETRIES));
@@ -229,14 +207,17 @@ impl Attempts {
             (_, error @ ClientError::OutcomeUnknown(_)) => {
                 return match (self.adopt().await?, client.lock_holder(key).await?) {
                     (Some(keeper), _) => Ok(Answer::Taken(keeper)),
-                    (None, Some(_)) if self.ticket > 0 => Ok(Answer::Queued),
+                    (None, Some(_)) if self.position != Position::None => Ok(Answer::Queued),
                     (None, Some(_)) if patience == Patience::None => Ok(Answer::Held),
                     (None, _) => Err(error),
                 };
             }
             (Some((_, true)), _) => Err(no_lock(&key)),
             (Some((ticket, false)), _) => {
-                self.ticket = ticket;
+                self.position = Position::Queued(ticket);
+                if let Some(ticket_to) = self.ticket_to.take() {
+                    let _has_given_up = ticket_to.send(ticket);
+                }
                 Ok(Answer::Queued)
             }
             (None, ClientError::ConditionNotMet(_)) => self.held_without_ticket().await,
@@ -264,6 +245,16 @@ impl Attempts {
             return Err(ClientError::Refused(too_old::message("a node")));
         }
         Ok(Answer::Held)
+    }
+
+    /// The lock, if the put that was cancelled has got it.
+    async fn adopt_cancelled(&self) -> Taken {
+        for _ in 0..LAST_READS {
+            if let Some(keeper) = self.adopt().await? {
+                return Ok(Some(keeper));
+            }
+        }
+        Ok(None)
     }
 
     /// The lock, if the key has the value of a put whose outcome is unknown.

@@ -11,11 +11,11 @@ use thrifty_core::record::ttl::Ttl;
 use thrifty_core::request::change::Condition;
 use thrifty_wire::convert;
 use thrifty_wire::store::TouchRequest;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-/// How often a holder reads its key between two renewals, because it may have been deleted or replaced.
-const CHECK_EVERY: Duration = Duration::from_secs(1);
+/// How often a client reads the keys of its locks, because they may have been deleted or replaced.
+const CHECK_INTERVAL_MS: u64 = 1000;
 
 /// The most writes to release a lock. On a full ring, all of them may fail.
 const MOST_WRITES: usize = 3;
@@ -44,17 +44,18 @@ impl Keeper {
     /// Keeps the lock until it is lost or released. `released` may bring a time for which its value is to stay.
     pub(super) async fn keep(
         mut self,
-        mut released: oneshot::Receiver<Ttl>,
+        released: impl Future<Output = Option<Ttl>>,
         until: watch::Sender<Instant>,
     ) -> Result<(), ClientError> {
+        let mut released = std::pin::pin!(released);
         let stays = tokio::select! {
             biased;
-            stays = &mut released => stays.ok(),
+            stays = &mut released => stays,
             has = self.hold(&until) => {
                 until.send_replace(Instant::now());
                 // Only its program knows when it has stopped. Until then, the marker keeps the others out.
                 if has == Has::Marker {
-                    drop(released.await);
+                    released.await;
                     self.delete().await;
                 }
                 return Err(ClientError::ConditionNotMet(None));
@@ -86,7 +87,7 @@ impl Keeper {
         let ttl = Duration::from_millis(self.ttl.as_ms());
         let mut renew_at = self.until - ttl * 2 / 3;
         loop {
-            let check_at = Instant::now() + CHECK_EVERY;
+            let check_at = self.next_check();
             sleep_until(check_at.min(renew_at).min(self.until)).await;
             let has = if check_at < renew_at {
                 timeout_at(renew_at, self.read()).await.ok().and_then(Result::ok)
@@ -101,6 +102,12 @@ impl Keeper {
                 _ => _ = until.send_replace(self.until),
             }
         }
+    }
+
+    /// The same moment for all locks of a client, so that their reads share one message to each node.
+    fn next_check(&self) -> Instant {
+        let into_interval_ms = self.client.ring.elapsed_ms() % CHECK_INTERVAL_MS;
+        Instant::now() + Duration::from_millis(CHECK_INTERVAL_MS - into_interval_ms)
     }
 
     /// Lets the time to live start again. Returns whether the lock is held then.
@@ -139,7 +146,7 @@ impl Keeper {
     }
 
     /// Deletes this holder's value or marker. If that fails, it expires by itself.
-    async fn delete(&mut self) {
+    pub(super) async fn delete(&mut self) {
         for _ in 0..MOST_WRITES {
             match self.client.delete_if(self.key.clone(), Condition::Version(self.version)).await {
                 Err(ClientError::OutcomeUnknown(_)) => {}

@@ -11,13 +11,15 @@
 
 mod claim;
 mod keeper;
+mod semaphore;
 mod value;
 
 use super::calls::Op;
 use super::{Client, ClientError, Found, KeyCondition, PutOptions, TransactError, Transaction, Written};
 use bytes::Bytes;
-use claim::{Claim, Patience};
+use claim::{Claim, Patience, Position};
 use keeper::Keeper;
+use semaphore::Semaphore;
 use std::sync::Arc;
 use std::time::Duration;
 use thrifty_core::record::ttl::Ttl;
@@ -76,6 +78,7 @@ impl LockOptions {
 
     /// Makes it a semaphore, which up to 100 clients may hold at once. It consists of the locks `KEY`, `KEY#2`, `KEY#3`
     /// and so on, and its waiters queue for `KEY#queue`. Tokens grow only among the holders of one of these locks.
+    /// A caller takes a free one at once if nobody waits, and before it gives up.
     #[must_use]
     pub fn holders(self, holders: usize) -> Self {
         LockOptions { holders: Some(holders), ..self }
@@ -140,8 +143,8 @@ impl Client {
         let claim = Claim { client: self.clone(), key, ttl, text, patience, caller };
         // A task of its own can give the lock back after this future was dropped.
         let mut task = match holders.unwrap_or(1) {
-            1 => tokio::spawn(claim.take(false)),
-            holders @ 2..=MOST_HOLDERS => tokio::spawn(claim.take_one_of(holders)),
+            1 => tokio::spawn(async { Ok(claim.take(Position::None).await?.map(Lock::new)) }),
+            holders @ 2..=MOST_HOLDERS => tokio::spawn(Semaphore::new(claim, holders).take()),
             holders => {
                 return Err(ClientError::Invalid(format!(
                     "a lock has 1 to {MOST_HOLDERS} holders, not {holders}"
@@ -155,7 +158,11 @@ impl Client {
                 return taken.map_err(|_ended| ClientError::OutcomeUnknown("the runtime is shutting down".into()))?;
             }
         }
-        let released = async { claim::release(task.await.ok().and_then(Result::ok).flatten()).await };
+        let released = async {
+            if let Ok(Ok(Some(lock))) = task.await {
+                lock.release().await;
+            }
+        };
         _ = timeout(GIVE_UP_WITHIN, released).await;
         Ok(None)
     }
@@ -277,10 +284,27 @@ fn lacks_content_type(key: &[u8]) -> ClientError {
 
 impl Lock {
     fn new(keeper: Keeper) -> Self {
-        let ((renewed, until), (release, released)) = (watch::channel(keeper.until), oneshot::channel());
-        let (client, key, value) = (keeper.client.clone(), keeper.key.clone(), keeper.value.clone());
-        let (token, keeper) = (keeper.version.hlc, tokio::spawn(keeper.keep(released, renewed)));
-        Lock { client, key, value, token, until, release, keeper }
+        Lock::released_after(keeper, std::future::ready(()))
+    }
+
+    /// A lock whose release waits for `cleanup`. It is renewed meanwhile.
+    fn released_after(keeper: Keeper, cleanup: impl Future<Output = ()> + Send + 'static) -> Self {
+        let (renewed, until) = watch::channel(keeper.until);
+        let (release, is_released) = oneshot::channel();
+        let released = async {
+            let stays = is_released.await.ok();
+            cleanup.await;
+            stays
+        };
+        Lock {
+            client: keeper.client.clone(),
+            key: keeper.key.clone(),
+            value: keeper.value.clone(),
+            token: keeper.version.hlc,
+            until,
+            release,
+            keeper: tokio::spawn(keeper.keep(released, renewed)),
+        }
     }
 
     /// The fencing token: each holder of a lock has a higher one than all before it.

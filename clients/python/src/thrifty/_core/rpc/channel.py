@@ -97,7 +97,14 @@ class Channel(asyncio.Protocol):
         return call
 
     async def unary(
-        self, path: str, response: type[T], request: Message, timeout: float, *, is_probe: bool = False
+        self,
+        path: str,
+        response: type[T],
+        request: Message,
+        timeout: float,
+        *,
+        metadata: Iterable[tuple[str, str]] = (),
+        is_probe: bool = False,
     ) -> T:
         """A probe tests whether the node hangs. So its timeout starts again whenever bytes of any answer arrive."""
         timer: asyncio.TimerHandle
@@ -109,7 +116,8 @@ class Channel(asyncio.Protocol):
             else:
                 call.end(StatusCode.DEADLINE_EXCEEDED, "no answer")
 
-        call = self.call(path, response, request, [("grpc-timeout", f"{max(1, math.ceil(timeout * 1000))}m")])
+        timeout_ms = max(1, math.ceil(timeout * 1000))
+        call = self.call(path, response, request, [*metadata, ("grpc-timeout", f"{timeout_ms}m")])
         timer = asyncio.get_running_loop().call_later(timeout, expire)
         try:
             answer = await anext(call, None)
