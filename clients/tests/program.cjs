@@ -27,8 +27,9 @@ const situations = {
   },
 
   async lock() {
-    async function hold(name, holders) {
-      const lock = await client.lock("lock", { ttlMs: 3_600_000, text: name, holders: Number(holders) });
+    async function hold(name, holders, waitMs) {
+      const signal = AbortSignal.timeout(Number(waitMs));
+      const lock = await client.lock("lock", { ttlMs: 3_600_000, text: name, holders: Number(holders), signal });
       console.log(name, "holds");
       while (lock.isHeld) await sleep(10);
       console.log(name, "stops");

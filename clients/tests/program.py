@@ -25,9 +25,10 @@ async def transact(client):
 
 
 async def lock(client):
-    async def hold(name, holders):
+    async def hold(name, holders, wait_ms):
+        wait = int(wait_ms) / 1000
         with suppress(LockLostError):
-            async with client.lock("lock", ttl=3600, text=name, holders=int(holders)) as held:
+            async with client.lock("lock", ttl=3600, text=name, holders=int(holders), wait=wait) as held:
                 print(name, "holds", flush=True)
                 await held.lost()
                 print(name, "stops", flush=True)

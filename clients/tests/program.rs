@@ -39,8 +39,11 @@ async fn transact(client: &Client) -> Result<()> {
 
 async fn lock(client: &Arc<Client>) -> Result<()> {
     async fn hold(client: Arc<Client>, line: String) -> Result<()> {
-        let Some((name, holders)) = line.split_once(' ') else { bail!("{line} has no number of holders") };
-        let options = LockOptions::default().text(name).holders(holders.parse()?);
+        let [name, holders, wait_ms] = Vec::from_iter(line.split(' '))[..] else {
+            bail!("{line} needs 3 words")
+        };
+        let wait = Duration::from_millis(wait_ms.parse()?);
+        let options = LockOptions::default().text(name).holders(holders.parse()?).wait(wait);
         let Some(lock) = client.lock_with("lock", "1h".parse()?, options).await? else { bail!("it gave up") };
         println!("{name} holds");
         lock.lost().await;

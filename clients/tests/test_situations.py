@@ -100,17 +100,25 @@ class Callers:
     def __init__(self, start, node):
         self.program, self.peer = start("lock", node.address), f"--peer={node.address}"
 
-    def add(self, name, holders=1):
-        print(name, holders, file=self.program.stdin, flush=True)
+    def add(self, name, holders=1, wait_ms=3_600_000):
+        print(name, holders, wait_ms, file=self.program.stdin, flush=True)
 
     def says(self, *lines):
         assert [self.program.stdout.readline().strip() for _ in lines] == list(lines)
 
-    def has_waiters(self, key, count):
-        def locks():
-            return map(json.loads, storectl(self.peer, "locks", "--json").stdout.splitlines())
+    def says_in_any_order(self, *lines):
+        assert sorted(self.program.stdout.readline().strip() for _ in lines) == sorted(lines)
 
-        wait_until(lambda: any((lock["key"], lock["waiters"]) == (key, count) for lock in locks()))
+    def waiters(self):
+        """Their number for each lock that is held."""
+        locks = map(json.loads, storectl(self.peer, "locks", "--json").stdout.splitlines())
+        return {lock["key"]: lock["waiters"] for lock in locks}
+
+    def has_waiters(self, key, count):
+        wait_until(lambda: self.waiters().get(key) == count)
+
+    def places_have_waiters(self, count):
+        wait_until(lambda: sum(each or 0 for key, each in self.waiters().items() if key != "lock#queue") == count)
 
     def unlock(self, key):
         storectl(self.peer, "unlock", key)
@@ -141,6 +149,7 @@ def test_semaphore_gives_the_lock_that_is_free_to_its_first_waiter(start, ring):
         callers.add(name, holders=2)
         callers.has_waiters(*waits_at)
     callers.says("a holds", "b holds")
+    callers.places_have_waiters(3)
     for key, first, second in (("lock#2", "b", "c"), ("lock", "a", "d")):
         callers.unlock(key)
         callers.says(f"{first} stops", f"{second} holds")
@@ -149,6 +158,52 @@ def test_semaphore_gives_the_lock_that_is_free_to_its_first_waiter(start, ring):
         callers.says(f"{name} stops")
     finish(callers.program)
     assert list(ring.client().scan("lock")) == []
+
+
+def hold_for_ever(client, *keys):
+    for key in keys:
+        client.put(key, "1" * 32, ttl=3600, content_type="application/vnd.thrifty.lock")
+
+
+def test_burst_gets_a_free_semaphore_however_short_its_wait(start, ring):
+    callers = Callers(start, ring.start())
+    for number in range(12):
+        callers.add(number, holders=15, wait_ms=10)
+    callers.says_in_any_order(*(f"{number} holds" for number in range(12)))
+    assert len(callers.waiters()) == 12
+
+
+def test_caller_takes_a_free_place_before_it_gives_up_although_others_wait(start, ring):
+    callers = Callers(start, ring.start())
+    hold_for_ever(ring.client(), "lock", "lock#queue")
+    callers.add("a", holders=2, wait_ms=1)
+    callers.says("a holds")
+
+
+def test_semaphore_admits_several_waiters_without_its_first_one(start, ring):
+    callers, client, places = Callers(start, ring.start()), ring.client(), ["lock", "lock#2", "lock#3"]
+    hold_for_ever(client, *places, "lock#queue")
+    for count, name in enumerate("abc", 1):
+        callers.add(name, holders=3)
+        callers.places_have_waiters(count)
+    for place in places:
+        client.delete(place)
+    callers.says_in_any_order("a holds", "b holds", "c holds")
+    callers.has_waiters("lock#queue", 0)
+
+
+def test_waiters_of_a_semaphore_keep_their_order_beside_a_holder_that_never_ends(start, ring):
+    callers, names = Callers(start, ring.start()), "abcde"
+    hold_for_ever(ring.client(), "lock")
+    callers.add("a", holders=2)
+    callers.says("a holds")
+    for count, name in enumerate(names[1:], 1):
+        callers.add(name, holders=2)
+        callers.places_have_waiters(count + 1)  # The first waiter counts at both places.
+    for at, name in enumerate(names[1:], 1):
+        callers.places_have_waiters(len(names) - at + 1)
+        callers.unlock("lock#2")
+        callers.says(f"{names[at - 1]} stops", f"{name} holds")
 
 
 @except_rust

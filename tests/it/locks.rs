@@ -4,11 +4,12 @@ use crate::rig::http::ask;
 use crate::rig::{Node, Rig, Signal, addresses, until};
 use futures_util::future::join_all;
 use serde_json::json;
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use thrifty::client::{ClientError, Lock, LockOptions};
 use thrifty::core::record::ttl::Ttl;
+use thrifty::wire::keepalive;
 use thrifty::wire::store::{Condition, PutRequest, condition};
 use thrifty::{Client, ClientConfig, Tls};
 use tokio::task::JoinHandle;
@@ -111,6 +112,49 @@ fn plain_grpc_waiters_leave_streams_for_other_calls_and_leave_with_their_calls()
     assert_eq!(rig.wait(put(1)).unwrap().unwrap_err().code(), Code::ResourceExhausted);
     waiters.iter().for_each(JoinHandle::abort);
     has_waiters(&rig, &client, 0);
+}
+
+#[test]
+#[ignore = "gate"]
+fn a_call_that_is_kept_alive_outlasts_its_time_to_live_and_ends_when_its_connection_is_silent() {
+    let rig = Rig::new();
+    let nodes = rig.ring_of(1);
+    let client = rig.client(&addresses(&nodes));
+    rig.tool("storectl", &["--peer", &nodes[0].address(), "put", "--ttl", "1h", KEY, "holder"]).ok();
+    let condition = Some(Condition { condition: Some(condition::Condition::Exists(false)) });
+    let put =
+        PutRequest { key: KEY.into(), ttl_ms: Some(50), condition, wait_ms: 3_600_000, ..Default::default() };
+    let mut request = tonic::Request::new(put);
+    request.metadata_mut().insert(keepalive::HEADER, 1.into());
+    let address = nodes[0].address().parse().unwrap();
+    let began = Instant::now();
+    let ended = rig.wait(async { client.store_at(&address).put(request).await }).unwrap_err();
+    assert!(ended.metadata().contains_key("thrifty-ticket"), "{ended}");
+    assert!(began.elapsed() >= Duration::from_secs(3));
+}
+
+#[test]
+fn busy_workers_never_exceed_a_semaphore_and_leave_nothing_behind() {
+    const HOLDERS: usize = 4;
+    let rig = Rig::new();
+    let nodes = rig.ring_of(3);
+    let client = Arc::new(rig.client(&addresses(&nodes)));
+    let running = AtomicUsize::new(0);
+    let work = async |_| {
+        for _ in 0..10 {
+            let options = LockOptions::default().holders(HOLDERS);
+            let lock = client.lock_with(KEY, "10s".parse().unwrap(), options).await.unwrap().unwrap();
+            assert!(running.fetch_add(1, SeqCst) < HOLDERS);
+            tokio::task::yield_now().await;
+            running.fetch_sub(1, SeqCst);
+            lock.release().await;
+        }
+    };
+    rig.wait(join_all((0..12).map(work)));
+    until("no lock is left", || {
+        let locks = rig.tool("storectl", &["--peer", &nodes[0].address(), "locks", "--json"]);
+        locks.ok().is_empty().then_some(())
+    });
 }
 
 #[test]

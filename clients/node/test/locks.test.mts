@@ -8,6 +8,7 @@ import { behindRelay, range, Ring, until } from "./support.mjs";
 const require = createRequire(import.meta.url);
 const attempts = require("./node_modules/thrifty-kv/dist/ring/attempts.js");
 const { Node } = require("./node_modules/thrifty-kv/dist/ring/node.js");
+const { Connection } = require("./node_modules/thrifty-kv/dist/wire/connection.js");
 
 const ttlMs = 600_000;
 
@@ -48,6 +49,26 @@ test("locks", async (t) => {
 
   await t.test("many waiters of one client get their turns", async () => {
     await Promise.all(range(600, async () => (await client.lock("busy", { ttlMs })).release()));
+  });
+
+  await t.test("one call checks all locks of a client", async (t) => {
+    const checks = t.mock.method(Connection.prototype, "values").mock;
+    const other = ring.client();
+    const locks = await Promise.all(range(20, (number) => other.lock(`checked/${number}`, { ttlMs })));
+    await until(() => checks.calls.at(-1)?.arguments[0].length === locks.length);
+    await client.delete("checked/7");
+    await until(() => locks[7]!.signal.aborted);
+    assert.equal(locks.filter((lock) => lock.isHeld).length, locks.length - 1);
+    await other.close();
+  });
+
+  await t.test("a waiter does not ask again after each time to live", async (t) => {
+    const waits = t.mock.method(Node.prototype, "putInTurn").mock;
+    await client.put("long wait", "holder", { ttlMs });
+    const began = performance.now();
+    const signal = AbortSignal.timeout(3000);
+    await assert.rejects(client.lock("long wait", { ttlMs: 500, signal }), { name: "TimeoutError" });
+    assert.ok(waits.callCount() <= 1 + (performance.now() - began) / 1000);
   });
 
   await t.test("a waiter pauses after an answer without a ticket", async (t) => {

@@ -1,7 +1,9 @@
 """Locks with many waiters, failing writes, and a client that closes."""
 
 import asyncio
+import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock, Mock
@@ -15,12 +17,14 @@ from thrifty import (
     ConditionNotMetError,
     Delete,
     InvalidError,
+    LockLostError,
     OutcomeUnknownError,
     Put,
     ThriftyError,
     UnavailableError,
 )
 from thrifty._core import calls
+from thrifty._core.connection import Connection
 from thrifty._core.lease import POLL_INTERVAL
 from thrifty._core.waits import put_in_turn
 from thrifty._requests import Touch
@@ -99,6 +103,45 @@ def test_many_waiters_of_one_client_get_their_turns(shared: Ring, client: Client
 
     asyncio.run(main())
     assert value(client, key + "count") == str(callers).encode()
+
+
+def test_one_call_checks_all_locks_of_a_client(client: Client, key: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    sizes, batch = [], Connection.batch
+
+    async def count(connection: Connection, request: Any, timeout: float) -> Any:
+        sizes.append(len(request.items))
+        return await batch(connection, request, timeout)
+
+    monkeypatch.setattr(Connection, "batch", count)
+    with pytest.raises(LockLostError), ExitStack() as stack:  # noqa: PT012
+        locks = [stack.enter_context(client.lock(f"{key}/{number}", ttl=3600)) for number in range(20)]
+        wait_until(lambda: len(locks) in sizes)
+        client.delete(f"{key}/7")
+        assert locks[7].lost(TIMEOUT)
+        assert sum(lock.is_held for lock in locks) == len(locks) - 1
+
+
+def test_waiter_does_not_ask_again_after_each_ttl(client: Client, key: str, waits: Mock) -> None:
+    client.put(key, "holder", ttl=3600)
+    began = time.monotonic()
+    with pytest.raises(ConditionNotMetError), client.lock(key, ttl=0.5, wait=3):
+        pass
+    assert waits.call_count <= 1 + (time.monotonic() - began)
+
+
+def test_waiter_leaves_a_node_that_hangs(ring: Ring, waits: Mock) -> None:
+    node, client = ring.start(), ring.client()
+    client.put("a", "holder", ttl=3600)
+    with ThreadPoolExecutor() as pool:
+        waiter = pool.submit(take, client, "a", wait=3600)
+        wait_until(lambda: waits.called)
+        node.pause()
+        try:
+            wait_until(lambda: client._ring.waits == 0)
+        finally:
+            node.resume()
+            ring.client().delete("a")
+        waiter.result()
 
 
 def test_waiter_pauses_after_an_answer_without_a_ticket(
