@@ -9,6 +9,7 @@
 //! cargo bench --bench etcd -- fill etcd|thrifty HOST:PORT 0 KEYS 0
 //! PIDS=SERVERS cargo bench --bench etcd -- prefix-WHAT etcd|thrifty HOST:PORT SECONDS 0 0    see prefix.rs
 //! PIDS=SERVERS cargo bench --bench etcd -- lock etcd|thrifty HOST:PORT SECONDS 1 CALLERS
+//! cargo bench --bench etcd -- semaphore thrifty HOST:PORT SECONDS PLACES WORKERS
 //! ```
 //!
 //! `replace` puts a value only if the key still has the version that the caller knows. It prints how many puts
@@ -18,6 +19,7 @@
 
 mod lock;
 mod prefix;
+mod semaphore;
 mod transfer;
 mod watch;
 
@@ -218,6 +220,9 @@ async fn main() {
     }
     if operation == "lock" {
         return lock::measure(store, seconds, callers).await;
+    }
+    if operation == "semaphore" {
+        return semaphore::measure(&store, seconds, keys as usize, callers).await;
     }
     if let Some(what) = operation.strip_prefix("prefix-") {
         return prefix::measure(&store, what, seconds).await;
