@@ -94,10 +94,106 @@ fn a_ticket_has_one_place_and_one_from_the_future_counts_as_none() {
 }
 
 #[test]
-fn waiters_have_a_limit_of_their_own_and_leave_room_for_requests() {
+fn a_ticket_from_another_key_keeps_its_rank_and_opens_a_new_queue_at_once() {
+    let borrowing = |ticket, text| {
+        let wait = Wait { time: Duration::from_millis(900), ticket, wants_ticket: true, ..Wait::default() };
+        Request { wait: Some(Box::new(wait)), ..take(text, 0) }
+    };
     let mut rig = held();
-    rig.submit((1..=MOST_WAITS as u64 + 1).map(|ticket| with_ticket(ticket, take("x", 10))));
-    assert_eq!(rig.failure(MOST_WAITS + 1), Failure::TooManyWaiters);
+    rig.submit([borrowing(9, "later")]);
+    rig.pass(20);
+    rig.submit([borrowing(7, "earlier")]);
+    rig.pass(20);
+    for expected in ["earlier", "later"] {
+        rig.run(release()).unwrap();
+        assert_eq!(rig.run(get("k")).unwrap().value, expected);
+    }
+}
+
+/// A coordinator whose request 1 has waited for ten times its time to live, and the calls that keep it alive.
+fn kept_alive() -> (Rig, Rc<Cell<usize>>) {
+    let mut rig = held();
+    let calls = Rc::new(Cell::new(0));
+    let wait = Wait { time: LONGEST_WAIT, is_kept_alive: true, ..Wait::default() };
+    let put = change(Some(Condition::Absent), value("x", Some(1_000)));
+    rig.submit_as([Request { wait: Some(Box::new(wait)), ..put }], |submitted| {
+        submitted.limit = until(130_000);
+        submitted.waiter.3 = Some(calls.clone());
+    });
+    keep_alive(&mut rig, &calls, 10);
+    assert_eq!(rig.results[1], None);
+    (rig, calls)
+}
+
+fn keep_alive(rig: &mut Rig, calls: &Cell<usize>, seconds: u64) {
+    for _ in 0..seconds {
+        calls.set(calls.get() + 1);
+        rig.pass(1_000);
+    }
+}
+
+#[test]
+fn a_call_that_is_kept_alive_outlasts_its_time_to_live() {
+    let (mut rig, _) = kept_alive();
+    rig.run(release()).unwrap();
+    assert!(rig.ok(1).waited_ms > 9_900);
+}
+
+#[test]
+fn a_call_ends_with_its_ticket_when_its_client_falls_silent() {
+    let (mut rig, _) = kept_alive();
+    rig.pass(6_000);
+    assert_eq!(ticket(&rig, 1), START_MS * 1000);
+    rig.pass(300);
+}
+
+#[test]
+fn a_call_that_is_kept_alive_ends_when_its_node_is_cut_off() {
+    let (mut rig, calls) = kept_alive();
+    rig.down = vec![B];
+    keep_alive(&mut rig, &calls, 6);
+    assert_eq!(rig.results[1], None);
+    rig.down = vec![B, C];
+    keep_alive(&mut rig, &calls, 6);
+    assert_eq!(ticket(&rig, 1), START_MS * 1000);
+    rig.pass(3_000);
+}
+
+fn of_client(id: u64) -> impl Fn(&mut Submitted<Caller>) {
+    move |submitted| submitted.waiter.2 = Some(Client { id, connection: 0 })
+}
+
+#[test]
+fn a_client_leaves_as_many_waits_free_as_it_holds_and_leaves_room_for_requests() {
+    let mut rig = held();
+    for (client, share) in [(1, MAX_WAITS / 2), (2, MAX_WAITS / 4)] {
+        let first = rig.results.len();
+        let waiters = (first..=first + share).map(|ticket| with_ticket(ticket as u64, take("x", 10)));
+        rig.submit_as(waiters, of_client(client));
+        assert_eq!(rig.results[first + share - 1], None);
+        assert_eq!(rig.failure(first + share), Failure::TooManyWaiters);
+    }
     assert!(rig.run(change(None, Edit::Touch(Some(Ttl::from_ms(TTL_MS).unwrap())))).is_ok());
     rig.pass(10);
+}
+
+#[test]
+fn a_forwarded_wait_counts_for_its_client() {
+    let mut origin = Rig::at(OUTSIDER);
+    origin.submit_as([with_ticket(1, take("x", 10))], of_client(7));
+    let (_, _, forwarded) = origin.forwards[0].clone();
+    assert_eq!(forwarded.wait.as_ref().unwrap().client, 7);
+    origin.reply(A, Ok(*Reply::of_wait(WaitResult::Superseded)));
+
+    let mut rig = held();
+    let wait_of = |client, ticket| {
+        let wait = Wait { time: Duration::from_millis(10), ticket, client, ..Wait::default() };
+        Request { wait: Some(Box::new(wait)), ..forwarded.clone() }
+    };
+    let share = MAX_WAITS / 2;
+    let greedy = (1..=share as u64 + 1).map(|ticket| wait_of(7, ticket));
+    rig.submit_as(greedy.chain([wait_of(8, 0)]), |submitted| submitted.is_routed = true);
+    assert_eq!(rig.failure(share + 1), Failure::TooManyWaiters);
+    assert_eq!(rig.results[share + 2], None);
+    rig.pass(300);
 }
