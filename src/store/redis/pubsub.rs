@@ -165,8 +165,15 @@ impl PubSub {
     }
 
     /// The wanted topics of all nodes that answer in time, each with the number of its subscribers. Fails without
-    /// a majority, because the missing nodes may then be those that still have subscribers.
-    pub(crate) async fn count(&self, wanted: Wanted) -> Result<BTreeMap<Bytes, u64>, StoreError> {
+    /// a majority, because the missing nodes may then be those that still have subscribers. `memory` grows with the result.
+    pub(crate) async fn count(
+        &self,
+        wanted: Wanted,
+        memory: &crate::wire::budget::Held,
+    ) -> Result<BTreeMap<Bytes, u64>, StoreError> {
+        /// The memory of a topic in the result, beside its name.
+        const COUNTED_BYTES: usize = 128;
+        let mut bytes = 0;
         let (mut all, mut next) = (BTreeMap::new(), Some(self.topics(&wanted)));
         let mut answers = self.links.ask_others(messages::wanted_to(wanted), COUNT_TIMEOUT);
         let mut answered = 1;
@@ -179,10 +186,14 @@ impl PubSub {
                 )));
             }
             for pb::Topic { name, subscribers } in topics {
-                all.entry(name)
-                    .and_modify(|sum: &mut u64| *sum = sum.saturating_add(subscribers))
-                    .or_insert(subscribers);
+                // The name is a part of a link's buffer, and would keep all of that.
+                let sum = all.entry(Bytes::copy_from_slice(&name)).or_insert_with(|| {
+                    bytes += COUNTED_BYTES + name.len();
+                    0
+                });
+                *sum = subscribers.saturating_add(*sum);
             }
+            memory.grow(bytes.saturating_sub(memory.bytes()))?;
             next = answers.next().await.map(|answer| match answer {
                 Some(Answer::Topics(topics)) => {
                     answered += 1;
