@@ -18,10 +18,14 @@
 //! large ones of its own account. Shares that hold something already are outside that order: they may have to grow to
 //! free what they hold.
 
+mod queues;
+
 use crate::mutants::{Mutant, planted};
 use crate::quick::QuickMap;
 use crate::record::MAX_VALUE_BYTES;
+use queues::{Position, Queues};
 use slotmap::SlotMap;
+use std::collections::BTreeMap;
 use std::collections::hash_map::Entry;
 
 /// An account may have so many bytes however busy the others are: the largest value, and as much for small requests.
@@ -99,20 +103,23 @@ pub struct Accounts<W> {
     /// The bytes of each account that has any.
     by_account: QuickMap<Account, usize>,
     shares: SlotMap<ShareId, Share>,
-    waiters: Vec<Waiter<W>>,
+    waiters: BTreeMap<Ticket, Waiter<W>>,
     last_ticket: Ticket,
-    /// The payers that have waiters, and whether one of these holds up the later ones.
-    waiting: QuickMap<Payer, bool>,
-    /// The [levels](Accounts::levels) at which the waiters were last found not to fit.
+    queues: Queues,
+    /// No waiter fits while the [levels](Accounts::levels) are at least these.
     full_at: [usize; 4],
     served: Vec<W>,
+    /// How often it has looked at a waiter.
+    #[cfg(test)]
+    visits: usize,
 }
 
 #[derive(Debug)]
 struct Waiter<W> {
-    ticket: Ticket,
     share: ShareId,
     bytes: usize,
+    /// `None` unless it is in the queues.
+    position: Option<Position>,
     waker: W,
 }
 
@@ -132,11 +139,13 @@ impl<W> Accounts<W> {
             by_purpose: [0; 3],
             by_account: QuickMap::default(),
             shares: SlotMap::with_key(),
-            waiters: Vec::new(),
+            waiters: BTreeMap::new(),
             last_ticket: Ticket(0),
-            waiting: QuickMap::default(),
+            queues: Queues::default(),
             full_at: [0; 4],
             served: Vec::new(),
+            #[cfg(test)]
+            visits: 0,
         }
     }
 
@@ -202,22 +211,30 @@ impl<W> Accounts<W> {
     /// still be able to double what it holds, and have no waiters.
     pub fn has_plenty(&self, id: ShareId, bytes: usize) -> bool {
         let wanted = self.held_by_payer(self.shares[id]) + bytes;
-        self.check(id, bytes + wanted).is_ok() && !self.waiting.contains_key(&self.shares[id].payer)
+        self.check(id, bytes + wanted).is_ok() && !self.queues.has_waiters(self.shares[id].payer)
     }
 
     /// Lets a share wait for so many bytes more. It may be [served](Accounts::take_served) at once.
     pub fn wait(&mut self, share: ShareId, bytes: usize, waker: W) -> Ticket {
         self.last_ticket.0 += 1;
-        self.waiters.push(Waiter { ticket: self.last_ticket, share, bytes, waker });
-        self.serve();
+        self.serve_or_queue(self.last_ticket, Waiter { share, bytes, position: None, waker });
         self.last_ticket
     }
 
     /// Removes a waiter whose deadline has passed, or whose caller has gone. Returns whether it was still waiting.
     pub fn cancel(&mut self, ticket: Ticket) -> bool {
-        let Ok(at) = self.waiters.binary_search_by_key(&ticket, |waiter| waiter.ticket) else { return false };
-        self.waiters.remove(at);
-        self.serve();
+        let Some(cancelled) = self.waiters.remove(&ticket) else { return false };
+        self.queues.update(ticket, cancelled.position, None);
+        let Some(Position { payer, .. }) = cancelled.position else { return true };
+        // No memory was freed. So only the waiters that it has held up may fit now.
+        while let Some(first) = self.queues.first_in_order(payer)
+            && let Some(waiter) = self.waiters.remove(&first)
+        {
+            self.serve_or_queue(first, waiter);
+            if self.queues.first_in_order(payer) == Some(first) {
+                break;
+            }
+        }
         true
     }
 
@@ -226,27 +243,59 @@ impl<W> Accounts<W> {
         std::mem::take(&mut self.served)
     }
 
+    /// Serves all waiters that fit.
     fn serve(&mut self) {
-        self.waiting.clear();
-        for waiter in std::mem::take(&mut self.waiters) {
-            let Share { payer, held, .. } = self.shares[waiter.share];
-            let is_behind = held == 0 && waiter.bytes > SMALL && self.is_held_up(payer);
-            if is_behind || self.check(waiter.share, waiter.bytes).is_err() {
-                *self.waiting.entry(payer).or_default() |= held == 0;
-                self.waiters.push(waiter);
-            } else {
-                self.add(waiter.share, waiter.bytes);
-                self.served.push(waiter.waker);
+        let mut waiters = std::mem::take(&mut self.waiters);
+        let mut fitting = Vec::new();
+        for (ticket, waiter) in &mut waiters {
+            if self.grant(*ticket, waiter) {
+                fitting.push(*ticket);
             }
         }
+        for ticket in fitting {
+            self.served.extend(waiters.remove(&ticket).map(|waiter| waiter.waker));
+        }
+        self.waiters = waiters;
         self.full_at = self.levels();
     }
 
-    fn is_held_up(&self, payer: Payer) -> bool {
-        if planted(Mutant::WaitersHoldUpOtherAccounts) {
-            return !self.waiting.is_empty();
+    /// Looks at one waiter, and at no other.
+    fn serve_or_queue(&mut self, ticket: Ticket, mut waiter: Waiter<W>) {
+        if self.grant(ticket, &mut waiter) {
+            self.served.push(waiter.waker);
+            return;
         }
-        self.waiting.get(&payer) == Some(&true)
+        self.waiters.insert(ticket, waiter);
+        let levels = self.levels();
+        for (full, level) in self.full_at.iter_mut().zip(levels) {
+            *full = level.max(*full);
+        }
+    }
+
+    /// Gives a waiter its bytes if it may have them now, and updates the queues. Returns whether it did.
+    fn grant(&mut self, ticket: Ticket, waiter: &mut Waiter<W>) -> bool {
+        #[cfg(test)]
+        {
+            self.visits += 1;
+        }
+        let Share { payer, held, .. } = self.shares[waiter.share];
+        let is_in_order = held == 0;
+        let is_behind = is_in_order && waiter.bytes > SMALL && self.is_held_up(payer, ticket);
+        let fits = !is_behind && self.check(waiter.share, waiter.bytes).is_ok();
+        if fits {
+            self.add(waiter.share, waiter.bytes);
+        }
+        let position = (!fits).then_some(Position { payer, is_in_order });
+        self.queues.update(ticket, waiter.position, position);
+        waiter.position = position;
+        fits
+    }
+
+    fn is_held_up(&self, payer: Payer, ticket: Ticket) -> bool {
+        if planted(Mutant::WaitersHoldUpOtherAccounts) {
+            return self.queues.has_any_before(ticket);
+        }
+        self.queues.first_in_order(payer).is_some_and(|first| first < ticket)
     }
 
     /// All that [`Accounts::check`] depends on, beside what the payer holds itself.
@@ -283,7 +332,7 @@ impl<W> Accounts<W> {
         }
         // A client that only returns what it has just taken must not pay for a look at thousands of waiters.
         let has_fallen = self.levels().into_iter().zip(self.full_at).any(|(level, full)| level < full);
-        if has_fallen || self.waiting.contains_key(&self.shares[id].payer) {
+        if has_fallen || self.queues.has_waiters(self.shares[id].payer) {
             self.serve();
         }
     }

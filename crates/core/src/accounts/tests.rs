@@ -192,3 +192,35 @@ fn waiter_is_served_when_other_accounts_free_memory_although_the_node_has_taken_
     accounts.remove(other, 20 * MIB);
     assert_eq!(accounts.take_served(), ["borrows"]);
 }
+
+#[test]
+fn waiting_and_giving_up_look_at_no_more_waiters_when_there_are_many() {
+    let (mut accounts, _) = with_free(MIB / 2);
+    let tickets = Vec::from_iter((0..1000).map(|number| wait(&mut accounts, number % 3, MIB, "large")));
+    for ticket in tickets {
+        assert!(accounts.cancel(ticket));
+    }
+    assert!(accounts.visits <= 2000, "{} visits", accounts.visits);
+    assert!(!accounts.queues.has_any_before(Ticket(u64::MAX)));
+}
+
+#[test]
+fn waiter_that_gives_up_lets_through_all_that_fit_in_their_order() {
+    let (mut accounts, _) = with_free(MIB);
+    let first = wait(&mut accounts, 1, 2 * MIB, "first");
+    for (bytes, name) in [(MIB / 8, "second"), (MIB / 8, "third"), (MIB, "too large"), (MIB / 8, "behind")] {
+        wait(&mut accounts, 1, bytes, name);
+    }
+    accounts.cancel(first);
+    assert_eq!(accounts.take_served(), ["second", "third"]);
+}
+
+#[test]
+fn later_waiter_is_served_when_less_is_freed_than_the_first_one_needs() {
+    let (mut accounts, node) = with_free(4 * MIB);
+    wait(&mut accounts, 1, 5 * MIB, "first");
+    accounts.add(node, 4 * MIB);
+    wait(&mut accounts, 2, MIB, "later");
+    accounts.remove(node, 2 * MIB);
+    assert_eq!(accounts.take_served(), ["later"]);
+}
