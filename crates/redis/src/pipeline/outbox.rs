@@ -73,6 +73,8 @@ impl<N: Node> Pipeline<N> {
     /// The command of this slot has messages. Without a `reply`, it gets the number of their subscribers.
     pub(super) fn add_messages(&mut self, slot: u64, messages: Vec<Message>, reply: Option<Reply>) {
         self.replies.slots[slot].publishes = true;
+        // The node may keep them for seconds after their replies, for a member that is late.
+        let messages = messages.iter().map(Message::detached).collect();
         self.outbox.waiting.insert(slot, (messages, reply));
     }
 

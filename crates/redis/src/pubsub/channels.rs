@@ -89,6 +89,16 @@ impl Channels {
     }
 }
 
+impl Message {
+    /// A copy with its own memory. A message that is a part of a larger buffer keeps all of that, and nothing counts it.
+    pub fn detached(&self) -> Message {
+        Message {
+            channel: Bytes::copy_from_slice(&self.channel),
+            payload: Bytes::copy_from_slice(&self.payload),
+        }
+    }
+}
+
 /// The error for a user who may not use a channel like this.
 pub fn no_permission(level: &str) -> Error {
     Error::new(

@@ -51,3 +51,14 @@ fn a_multi_that_has_done_nothing_publishes_nothing() {
         assert_eq!(connection.replies[1], Reply::Error(Error::fixed(Code::TryAgain, "no quorum")));
     }
 }
+
+#[test]
+fn a_message_does_not_keep_the_buffer_in_which_it_has_arrived() {
+    let buffer = Bytes::from(b"newsx".repeat(1000));
+    let message = Message { channel: buffer.slice(..4), payload: buffer.slice(4..5) };
+    let mut connection = Connection::new();
+    connection.pipeline.add(Task::Publish(message), "", COMMAND_BYTES, Version::Two);
+    connection.pipeline.end_read();
+    assert_eq!(messages_of(&mut connection, vec![]), [(b'x', 0)]);
+    assert!(buffer.is_unique());
+}
