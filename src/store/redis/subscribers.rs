@@ -1,15 +1,20 @@
 //! The subscribers of this node, and the messages that their connections have not taken yet.
 //!
-//! The subscribers of one client share a message, so its account pays for that once. If the account has no memory
-//! left, the subscriber that is furthest behind is disconnected.
+//! The subscribers of one client share a message, so its account pays for that once. [`Subscriptions`] decides who gets a
+//! message, and [`Backlogs`] who is too slow.
+
+mod matching;
+mod queue;
+
+pub(crate) use matching::MatchingTask;
+pub(crate) use queue::Unread;
 
 use crate::core::accounts::Purpose;
 use crate::core::ring::users::Level;
 use crate::location::access::Access;
-use crate::wire::MAX_CONNECTION_BYTES;
 use crate::wire::budget::{Budget, Held};
-use bytes::Bytes;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use queue::{Entry, Queue, Shared};
+use std::collections::{BTreeMap, VecDeque, btree_map};
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -17,63 +22,39 @@ use thrifty_redis::pattern::Pattern;
 use thrifty_redis::pubsub::Message;
 use thrifty_redis::pubsub::broadcast::{self, Missed};
 use thrifty_redis::pubsub::channels::Channels;
-use thrifty_redis::pubsub::subscriptions::{Subscriptions, Topic};
+use thrifty_redis::pubsub::subscriptions::backlog::{Backlog, Backlogs};
+use thrifty_redis::pubsub::subscriptions::{Route, Standing, Subscriptions, Topic};
 use tokio::time::Instant;
 use tonic::Status;
 
-/// The most bytes of the unread messages of one subscriber.
-const MAX_UNREAD_BYTES: usize = MAX_CONNECTION_BYTES;
-
-/// The memory of an unread message beside its own.
-const UNREAD_BYTES: usize = 128;
-
-/// What a subscription counts beside its name. A pattern counts more, because each message is compared with it.
+/// What a subscription counts beside its name. A pattern counts more, for the index and for the work of matching.
 const CHANNEL_BYTES: usize = 512;
 const PATTERN_BYTES: usize = 8 << 10;
-
-/// The capacity that the queue of a subscriber keeps while it is empty.
-const IDLE_QUEUE: usize = 16;
 
 /// The log names at most one slow subscriber in this time. A client can cause thousands of them.
 const LOG_EVERY: Duration = Duration::from_secs(10);
 
-/// A message for a subscriber.
-pub(crate) struct Unread {
-    /// The pattern that it has to match, unless the client has subscribed to its channel.
-    pub(crate) pattern: Option<Pattern>,
-    shared: Arc<(Message, Held)>,
-}
-
-impl Unread {
-    /// A message that `held` pays for.
-    pub(crate) fn new(pattern: Option<Pattern>, message: Message, held: Held) -> Self {
-        Unread { pattern, shared: Arc::new((message, held)) }
-    }
-
-    pub(crate) fn message(&self) -> &Message {
-        &self.shared.0
-    }
-
-    /// Its memory, with that of its pattern when it is sent.
-    pub(crate) fn bytes(&self) -> usize {
-        UNREAD_BYTES + self.message().bytes() + self.pattern.as_ref().map_or(0, |it| it.text().len())
-    }
-}
-
 struct Subscriber {
     access: Access,
-    client: u64,
     readable: Channels,
-    topics: BTreeSet<Topic>,
-    /// How many of them are patterns.
+    /// Each with the number of the command that has added it.
+    topics: BTreeMap<Topic, u64>,
+    /// The number of its last command that has subscribed.
+    last_command: u64,
+    /// How many of its topics are patterns.
     patterns: usize,
-    /// The memory of its topics, and that of its queue without the messages.
+    topic_bytes: usize,
+    /// The memory of its topics. Removed ones count until the connection has sent the messages that name them.
     for_topics: Held,
-    for_queue: Held,
-    queue: VecDeque<Unread>,
-    unread_bytes: usize,
+    queue: Queue,
+    backlog: Backlog,
+    /// Decides the first message of the queue.
+    matching: Option<MatchingTask>,
     waker: Option<Waker>,
 }
+
+/// The client's account has no memory for a message.
+struct OutOfMemory;
 
 /// See the module's documentation. One that is missing has been disconnected.
 pub(super) struct Subscribers {
@@ -81,6 +62,7 @@ pub(super) struct Subscribers {
     all: BTreeMap<u64, Subscriber>,
     last_id: u64,
     pub(super) subscriptions: Subscriptions,
+    backlogs: Backlogs,
     /// The subscribers that have [topics of the ring](Topic::is_of_ring), each with their number.
     of_ring: BTreeMap<u64, usize>,
     /// How many were disconnected because they may have missed a message.
@@ -95,8 +77,16 @@ fn bytes(topic: &Topic) -> usize {
 
 impl Subscribers {
     pub(super) fn new(budget: Arc<Budget>) -> Self {
-        let (all, last_id, subscriptions, of_ring, cut_off, logged) = Default::default();
-        Subscribers { budget, all, last_id, subscriptions, of_ring, cut_off, logged }
+        Subscribers {
+            budget,
+            all: BTreeMap::new(),
+            last_id: 0,
+            subscriptions: Subscriptions::default(),
+            backlogs: Backlogs::default(),
+            of_ring: BTreeMap::new(),
+            cut_off: 0,
+            logged: None,
+        }
     }
 
     pub(super) fn count(&self) -> usize {
@@ -105,156 +95,227 @@ impl Subscribers {
 
     /// Adds a subscriber without topics, and returns its id.
     pub(super) fn open(&mut self, access: Access) -> Result<u64, Status> {
+        let id = self.last_id + 1;
         let for_topics = self.budget.charged_to(access.account(Purpose::Watches));
         let subscriber = Subscriber {
-            client: access.client().id,
             readable: access.channels(Level::Read)?,
-            access,
-            topics: BTreeSet::new(),
+            topics: BTreeMap::new(),
+            last_command: 0,
             patterns: 0,
-            for_queue: for_topics.empty(),
+            topic_bytes: 0,
+            queue: Queue::new(for_topics.empty()),
             for_topics,
-            queue: VecDeque::new(),
-            unread_bytes: 0,
+            backlog: Backlog::new(access.client().id, id),
+            matching: None,
             waker: None,
+            access,
         };
-        self.last_id += 1;
-        self.all.insert(self.last_id, subscriber);
-        Ok(self.last_id)
+        self.last_id = id;
+        self.all.insert(id, subscriber);
+        Ok(id)
     }
 
     /// Removes a subscriber. Its connection ends, if it still has one.
     pub(super) fn close(&mut self, id: u64) {
-        let Some(subscriber) = self.all.remove(&id) else { return };
-        subscriber.topics.iter().for_each(|topic| self.subscriptions.remove(id, topic));
+        let Some(mut subscriber) = self.all.remove(&id) else { return };
+        for topic in subscriber.topics.keys() {
+            self.subscriptions.remove(id, topic);
+        }
+        self.backlogs.update(&mut subscriber.backlog, 0);
         self.of_ring.remove(&id);
-        subscriber.waker.into_iter().for_each(Waker::wake);
+        subscriber.wake();
     }
 
     /// Subscribes to all of these topics, or to none. Returns how many the subscriber has after each.
     pub(super) fn subscribe(&mut self, id: u64, topics: &[Topic]) -> Result<Vec<usize>, Status> {
         let Some(subscriber) = self.all.get_mut(&id) else { return Ok(Vec::new()) };
         drop(subscriber.for_topics.another(topics.iter().map(bytes).sum())?);
-        let add = |topic: &Topic| {
-            if subscriber.topics.insert(topic.clone()) {
+        subscriber.last_command += 1;
+        let mut counts = Vec::with_capacity(topics.len());
+        for topic in topics {
+            if !subscriber.topics.contains_key(topic) {
+                subscriber.topics.insert(topic.clone(), subscriber.last_command);
                 subscriber.patterns += usize::from(topic.is_pattern());
+                subscriber.topic_bytes += bytes(topic);
                 subscriber.for_topics.grow_beyond(bytes(topic));
                 self.subscriptions.add(id, topic.clone());
                 if topic.is_of_ring() {
                     *self.of_ring.entry(id).or_default() += 1;
                 }
             }
-            subscriber.topics.len()
-        };
-        Ok(topics.iter().map(add).collect())
+            counts.push(subscriber.topics.len());
+        }
+        Ok(counts)
     }
 
-    /// Returns how many topics the subscriber has after each of these is removed.
+    /// Returns how many topics the subscriber has after each of these is removed. Their messages that
+    /// [`Subscribers::take`] has left behind are dropped, because none may follow the confirmation.
     pub(super) fn unsubscribe(&mut self, id: u64, topics: &[Topic]) -> Vec<usize> {
         let Some(subscriber) = self.all.get_mut(&id) else { return Vec::new() };
-        let remove = |topic: &Topic| {
-            if subscriber.topics.remove(topic) {
+        let mut counts = Vec::with_capacity(topics.len());
+        for topic in topics {
+            if subscriber.topics.remove(topic).is_some() {
                 subscriber.patterns -= usize::from(topic.is_pattern());
-                subscriber.for_topics.resize(subscriber.for_topics.bytes() - bytes(topic));
+                subscriber.topic_bytes -= bytes(topic);
+                if topic.is_pattern() {
+                    // It may have this pattern. The next poll starts it again.
+                    subscriber.matching = None;
+                }
                 self.subscriptions.remove(id, topic);
                 self.of_ring.entry(id).and_modify(|count| *count -= usize::from(topic.is_of_ring()));
             }
-            subscriber.topics.len()
-        };
-        let counts = topics.iter().map(remove).collect();
+            counts.push(subscriber.topics.len());
+        }
         if self.of_ring.get(&id) == Some(&0) {
             self.of_ring.remove(&id);
         }
+        subscriber.queue.retain(|entry| match entry {
+            Entry::Decided(unread) => subscriber.topics.contains_key(&unread.topic()),
+            Entry::Undecided { .. } => subscriber.patterns > 0,
+        });
+        self.backlogs.update(&mut subscriber.backlog, subscriber.queue.bytes());
         counts
     }
 
     pub(super) fn topics(&self, id: u64) -> impl Iterator<Item = &Topic> {
-        self.all.get(&id).into_iter().flat_map(|it| &it.topics)
+        self.all.get(&id).into_iter().flat_map(|subscriber| subscriber.topics.keys())
     }
 
     /// The numbers of the channels and of the patterns of a subscriber.
     pub(super) fn counts(&self, id: u64) -> Option<(usize, usize)> {
-        self.all.get(&id).map(|it| (it.topics.len() - it.patterns, it.patterns))
+        let subscriber = self.all.get(&id)?;
+        Some((subscriber.topics.len() - subscriber.patterns, subscriber.patterns))
     }
 
-    /// Moves unread messages of a subscriber, until they have at least so many bytes.
+    /// Moves unread messages of a subscriber, until they have at least so many bytes or the next one is undecided.
+    /// `into` has those that its connection has taken and not sent yet.
     pub(super) fn take(&mut self, id: u64, bytes: usize, into: &mut VecDeque<Unread>) {
         let Some(subscriber) = self.all.get_mut(&id) else { return };
-        let enough = subscriber.unread_bytes.saturating_sub(bytes);
-        while subscriber.unread_bytes > enough
-            && let Some(unread) = subscriber.queue.pop_front()
-        {
-            subscriber.unread_bytes -= unread.bytes();
-            into.push_back(unread);
+        if into.is_empty() {
+            subscriber.for_topics.resize(subscriber.topic_bytes);
         }
-        if subscriber.queue.is_empty() && subscriber.queue.capacity() > IDLE_QUEUE {
-            subscriber.queue = VecDeque::new();
-            subscriber.for_queue.resize(0);
-        }
+        subscriber.queue.take(bytes, into);
+        self.backlogs.update(&mut subscriber.backlog, subscriber.queue.bytes());
     }
 
-    /// Is ready when the subscriber is disconnected. Also wakes the task when its first unread message arrives.
+    /// Is ready when the subscriber is disconnected. Also wakes the task when there is a message to take, and has the
+    /// next one decided.
     pub(super) fn poll_closed(&mut self, id: u64, context: &Context<'_>) -> Poll<()> {
         let Some(subscriber) = self.all.get_mut(&id) else { return Poll::Ready(()) };
         subscriber.waker = Some(context.waker().clone());
+        while let Some(Entry::Undecided { message, last_command }) = subscriber.queue.first() {
+            let had = |pattern: &Pattern| {
+                let added_by = subscriber.topics.get(&Topic::Pattern(pattern.clone()));
+                added_by.is_some_and(|command| command <= last_command)
+            };
+            let task = subscriber.matching.get_or_insert_with(|| {
+                MatchingTask::start(self.subscriptions.matching(id, message.channel().clone(), had))
+            });
+            let Poll::Ready(patterns) = task.poll(context.waker()) else { break };
+            subscriber.matching = None;
+            subscriber.queue.decide_first(patterns);
+            self.backlogs.update(&mut subscriber.backlog, subscriber.queue.bytes());
+        }
+        if subscriber.backlog.is_over_limit() {
+            self.cut_off_slow(id);
+            return Poll::Ready(());
+        }
         Poll::Pending
     }
 
     /// Disconnects the subscribers whose users have lost a permission to read channels.
     pub(super) fn check_permissions(&mut self) {
-        let has_lost = |(id, subscriber): (&u64, &mut Subscriber)| {
-            let readable = subscriber.access.channels(Level::Read).ok();
-            let kept = readable.filter(|it| it.include(&subscriber.readable));
-            kept.map(|it| subscriber.readable = it).is_none().then_some(*id)
-        };
-        Vec::from_iter(self.all.iter_mut().filter_map(has_lost)).into_iter().for_each(|id| self.close(id));
+        let mut revoked = Vec::new();
+        for (id, subscriber) in &mut self.all {
+            match subscriber.access.channels(Level::Read) {
+                Ok(readable) if readable.include(&subscriber.readable) => subscriber.readable = readable,
+                _ => revoked.push(*id),
+            }
+        }
+        for id in revoked {
+            self.close(id);
+        }
     }
 
-    /// Queues a message for a subscriber. `shared` has its copy for each client. Returns whether there was memory for it.
-    fn queue(
+    fn standing(&self, id: u64, channel: &[u8]) -> Standing {
+        let Some(subscriber) = self.all.get(&id) else { return Standing::Denied };
+        if !subscriber.readable.show(channel) {
+            return Standing::Denied;
+        }
+        if subscriber.queue.has_undecided() { Standing::Behind } else { Standing::Ready }
+    }
+
+    /// Queues a message for a subscriber, and disconnects those that are too slow. `copies` has its copy for each client.
+    /// Returns whether the subscriber is still connected.
+    fn enqueue(
         &mut self,
-        (id, pattern): (u64, &Option<Pattern>),
+        id: u64,
+        route: &Route,
         message: &Message,
-        shared: &mut BTreeMap<u64, Arc<(Message, Held)>>,
+        copies: &mut BTreeMap<u64, Shared>,
     ) -> bool {
-        let Some(Subscriber { client, for_queue, queue, unread_bytes, waker, .. }) = self.all.get_mut(&id)
-        else {
-            return true;
-        };
-        if queue.len() == queue.capacity() {
-            let more = queue.capacity().max(IDLE_QUEUE);
-            if for_queue.grow(more * size_of::<Unread>()).is_err() {
-                return false;
+        while let Some(subscriber) = self.all.get_mut(&id) {
+            if subscriber.push(route, message, copies).is_err() {
+                let slowest = self.backlogs.slowest_beside(&subscriber.backlog);
+                self.cut_off_slow(slowest);
+                continue;
             }
-            queue.reserve_exact(more);
+            self.backlogs.update(&mut subscriber.backlog, subscriber.queue.bytes());
+            if !subscriber.backlog.is_over_limit() {
+                return true;
+            }
+            self.cut_off_slow(id);
         }
-        if !shared.contains_key(client) {
-            let Ok(held) = for_queue.another(UNREAD_BYTES + message.bytes()) else { return false };
-            // A part of a larger buffer would keep all of that.
-            let [channel, payload] =
-                [&message.channel, &message.payload].map(|it| Bytes::copy_from_slice(it));
-            shared.insert(*client, Arc::new((Message { channel, payload }, held)));
-        }
-        let unread = Unread { pattern: pattern.clone(), shared: shared[client].clone() };
-        *unread_bytes += unread.bytes();
-        queue.push_back(unread);
-        if queue.len() == 1 {
-            waker.take().into_iter().for_each(Waker::wake);
-        }
-        true
+        false
     }
 
     fn cut_off_slow(&mut self, id: u64) {
-        if let Some(Subscriber { access, unread_bytes, .. }) = self.all.get(&id) {
+        if let Some(Subscriber { access, queue, .. }) = self.all.get(&id) {
             self.cut_off += 1;
             if self.logged.is_none_or(|at| at.elapsed() >= LOG_EVERY) {
                 self.logged = Some(Instant::now());
-                let who = access.origin().map_or_else(|| "a client".into(), |it| it.to_string());
-                let kib = unread_bytes >> 10;
-                news!("{who} is disconnected, because it has left {kib} KiB of messages unread");
+                let who = access.origin().map_or_else(|| "a client".into(), |origin| origin.to_string());
+                let kib = queue.bytes() >> 10;
+                let cause = match queue.first() {
+                    Some(Entry::Undecided { .. }) => ": its patterns take too long to match",
+                    _ => "",
+                };
+                news!("{who} is disconnected, because it has left {kib} KiB of messages unread{cause}");
             }
         }
         self.close(id);
+    }
+}
+
+impl Subscriber {
+    fn push(
+        &mut self,
+        route: &Route,
+        message: &Message,
+        copies: &mut BTreeMap<u64, Shared>,
+    ) -> Result<(), OutOfMemory> {
+        let message = match copies.entry(self.backlog.client()) {
+            btree_map::Entry::Occupied(copy) => copy.get().clone(),
+            btree_map::Entry::Vacant(missing) => {
+                missing.insert(Shared::copy(message, &self.for_topics)?).clone()
+            }
+        };
+        let was_empty = self.queue.first().is_none();
+        self.queue.push(match route {
+            Route::Channel => Entry::Decided(message.unread(None)),
+            Route::Pattern(pattern) => Entry::Decided(message.unread(Some(pattern.clone()))),
+            Route::Undecided => Entry::Undecided { message, last_command: self.last_command },
+        })?;
+        if was_empty {
+            self.wake();
+        }
+        Ok(())
+    }
+
+    fn wake(&mut self) {
+        if let Some(waker) = self.waker.take() {
+            waker.wake();
+        }
     }
 }
 
@@ -264,23 +325,17 @@ impl broadcast::Subscribers for Subscribers {
     }
 
     fn deliver(&mut self, message: &Message) -> u32 {
-        let may_read = |id: &u64| self.all.get(id).is_some_and(|it| it.readable.show(&message.channel));
-        let receivers = self.subscriptions.receivers(&message.channel).filter(|(id, _)| may_read(id));
-        let receivers = Vec::from_iter(receivers.map(|(id, pattern)| (id, pattern.cloned())));
-        let mut shared = BTreeMap::new();
-        for (id, pattern) in &receivers {
-            while !self.queue((*id, pattern), message, &mut shared) {
-                let own =
-                    self.all.iter().filter(|(_, it)| it.client == self.all[id].client && it.unread_bytes > 0);
-                self.cut_off_slow(
-                    own.max_by_key(|(_, it)| it.unread_bytes).map_or(*id, |(slowest, _)| *slowest),
-                );
-            }
-            if self.all.get(id).is_some_and(|it| it.unread_bytes > MAX_UNREAD_BYTES) {
-                self.cut_off_slow(*id);
+        let channel = &message.channel;
+        let receivers = self.subscriptions.receivers(channel, |id| self.standing(id, channel));
+        let mut copies = BTreeMap::new();
+        let mut count = 0;
+        for (id, route) in &receivers {
+            let is_queued = self.enqueue(*id, route, message, &mut copies);
+            if is_queued && *route != Route::Undecided {
+                count += 1;
             }
         }
-        receivers.len() as u32
+        count
     }
 
     fn disconnect(&mut self, why: Missed) {
@@ -296,3 +351,6 @@ impl broadcast::Subscribers for Subscribers {
         all.into_iter().for_each(|id| self.close(id));
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -42,6 +42,46 @@ fn a_message_reaches_its_subscribers_when_its_write_can_be_read() {
     assert_eq!(rest, ["1", "> message own last", "OK", "closed"]);
 }
 
+/// A connection that has subscribed to these patterns.
+fn subscriber_of_patterns(node: &Node<'_>, patterns: &[String]) -> Connection {
+    let mut redis = connect(node);
+    redis.send_packed_command(&redis::cmd("PSUBSCRIBE").arg(patterns).get_packed_command()).unwrap();
+    for (before, pattern) in patterns.iter().enumerate() {
+        assert_eq!(redis.next(), format!("psubscribe {pattern} {}", before + 1));
+    }
+    redis
+}
+
+#[test]
+fn a_message_counts_only_for_the_patterns_that_match_among_thousands() {
+    let rig = Rig::new();
+    let node = rig.ring_of(1).remove(0);
+    let patterns = Vec::from_iter((0..3000).map(|shop| format!("*.shop-{shop}.[a-z]*")));
+    let mut subscriber = subscriber_of_patterns(&node, &patterns);
+    let mut publisher = connect(&node);
+    assert_eq!(publisher.say("PUBLISH orders.europe.shop-2999.404 unwanted"), "0");
+    assert_eq!(publisher.say("PUBLISH orders.europe.shop-2999.paid wanted"), "1");
+    assert_eq!(subscriber.next(), "pmessage *.shop-2999.[a-z]* orders.europe.shop-2999.paid wanted");
+    assert_eq!(publisher.say("PUBSUB NUMPAT"), "3000");
+}
+
+#[test]
+fn costly_patterns_get_the_messages_that_they_match_in_order() {
+    let rig = Rig::new();
+    let node = rig.ring_of(1).remove(0);
+    let patterns = ['x', 'y'].map(|end| format!("*{}[{end}]*", "?".repeat(400)));
+    let mut subscriber = subscriber_of_patterns(&node, &patterns);
+    assert_eq!(subscriber.say("SUBSCRIBE news"), "subscribe news 3");
+    let mut publisher = connect(&node);
+    let long = "a".repeat(1000);
+    for channel in [format!("{long}y"), format!("{long}z"), "news".into(), format!("{long}x")] {
+        publisher.say(&format!("PUBLISH {channel} 1"));
+    }
+    assert_eq!(subscriber.next(), format!("pmessage {} {long}y 1", patterns[1]));
+    assert_eq!(subscriber.next(), "message news 1");
+    assert_eq!(subscriber.next(), format!("pmessage {} {long}x 1", patterns[0]));
+}
+
 #[test]
 #[ignore = "gate"]
 fn messages_of_scripts_and_transactions_cross_the_ring_once() {

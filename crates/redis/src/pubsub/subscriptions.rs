@@ -1,13 +1,35 @@
 //! Which subscribers of a node get a message.
+//!
+//! A node compares a channel only with the *candidates* that its `index` finds among the patterns. It does that while it
+//! delivers the message, which holds up all other messages. So the subscribers share a fixed number of steps.
+//!
+//! Costly patterns can need more. The message is then [undecided](Route::Undecided) for their subscriber, and isn't
+//! counted for it. A [`Matching`] decides it later, in slices. Only that subscriber waits, and its [`backlog`] grows.
+
+pub mod backlog;
+mod index;
+mod matching;
+
+pub use matching::{Matching, Progress};
 
 use super::channels::is_of_sentinel;
 use super::keyspace;
-use crate::pattern::Pattern;
+use crate::pattern::{OutOfSteps, Pattern, Steps};
 use bytes::Bytes;
+use index::{Candidates, PatternIndex};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The most steps to match one channel with all patterns. They hold up all messages of the node, for about a millisecond.
-const MATCHING_STEPS: usize = 500_000;
+/// The steps that the subscribers share for one message. They take about 0.2 ms, and are enough for a thousand
+/// ordinary patterns that the index can't tell apart.
+const MESSAGE_STEPS: usize = 100_000;
+
+/// Queueing and sending a message takes as long as so many steps. So each subscriber has these, however many others
+/// there are, and gets them back for each pattern that matches.
+const DELIVERY_STEPS: usize = 500;
+
+/// The most steps for a subscriber that has an undecided message. Otherwise its costly patterns would waste all steps
+/// of each message in a burst.
+const BEHIND_STEPS: usize = 5_000;
 
 /// What a client subscribes to.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -44,52 +66,95 @@ pub enum Wanted {
     Patterns,
 }
 
+/// Why a subscriber gets a message.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Route {
+    /// It has subscribed to the channel.
+    Channel,
+    /// This pattern of it matches.
+    Pattern(Pattern),
+    /// Its patterns need too many steps. It gets the message once for each that a [`Matching`] finds.
+    Undecided,
+}
+
+/// The state of a subscriber when a message arrives.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Standing {
+    /// Its user may not read the channel.
+    Denied,
+    /// It still has an [undecided](Route::Undecided) message.
+    Behind,
+    Ready,
+}
+
 /// The topics of a node, each with the ids of its subscribers.
 #[derive(Debug, Default)]
 pub struct Subscriptions {
     channels: BTreeMap<Bytes, BTreeSet<u64>>,
-    /// Each with its [prefix](Pattern::prefix).
-    patterns: BTreeMap<Pattern, (Bytes, BTreeSet<u64>)>,
+    patterns: PatternIndex,
 }
 
 impl Subscriptions {
     pub fn add(&mut self, subscriber: u64, topic: Topic) {
-        let subscribers = match topic {
-            Topic::Channel(name) => self.channels.entry(name).or_default(),
-            Topic::Pattern(it) => {
-                &mut self.patterns.entry(it).or_insert_with_key(|it| (it.prefix(), [].into())).1
-            }
-        };
-        subscribers.insert(subscriber);
-    }
-
-    pub fn remove(&mut self, subscriber: u64, topic: &Topic) {
-        let was_last = |all: &mut BTreeSet<u64>| all.remove(&subscriber) && all.is_empty();
         match topic {
-            Topic::Channel(name) if self.channels.get_mut(name).is_some_and(was_last) => {
-                self.channels.remove(name);
-            }
-            Topic::Pattern(it) if self.patterns.get_mut(it).is_some_and(|(_, all)| was_last(all)) => {
-                self.patterns.remove(it);
-            }
-            _ => {}
+            Topic::Channel(name) => _ = self.channels.entry(name).or_default().insert(subscriber),
+            Topic::Pattern(pattern) => self.patterns.add(subscriber, pattern),
         }
     }
 
-    /// The subscribers of a channel, each with its pattern. Once the patterns have taken too many steps, the rest
-    /// count if their prefix matches. So a subscriber has to match its pattern again.
-    pub fn receivers<'a>(&'a self, channel: &'a [u8]) -> impl Iterator<Item = (u64, Option<&'a Pattern>)> {
-        let mut steps = 0..MATCHING_STEPS;
-        let matching = self.patterns.iter().filter(move |(pattern, (prefix, _))| {
-            channel.starts_with(prefix) && {
-                // A step in brackets reads all of them.
-                let more = if pattern.text().contains(&b'[') { pattern.text().len() } else { 0 };
-                pattern.matches_while(channel, || steps.nth(more).is_some()) != Some(false)
+    pub fn remove(&mut self, subscriber: u64, topic: &Topic) {
+        match topic {
+            Topic::Channel(name) => {
+                let Some(subscribers) = self.channels.get_mut(name) else { return };
+                subscribers.remove(&subscriber);
+                if subscribers.is_empty() {
+                    self.channels.remove(name);
+                }
             }
-        });
-        let by_pattern =
-            matching.flat_map(|(pattern, (_, all))| all.iter().map(move |id| (*id, Some(pattern))));
-        self.channels.get(channel).into_iter().flatten().map(|id| (*id, None)).chain(by_pattern)
+            Topic::Pattern(pattern) => self.patterns.remove(subscriber, pattern),
+        }
+    }
+
+    /// The subscribers of a channel, each once for each of its routes.
+    pub fn receivers(&self, channel: &[u8], standing: impl Fn(u64) -> Standing) -> Vec<(u64, Route)> {
+        let mut receivers = Vec::new();
+        for &subscriber in self.channels.get(channel).into_iter().flatten() {
+            if standing(subscriber) != Standing::Denied {
+                receivers.push((subscriber, Route::Channel));
+            }
+        }
+
+        let candidates = self.patterns.candidates(channel);
+        let mut by_subscriber = Vec::from_iter(candidates.chunk_by(|a, b| a.subscriber == b.subscriber));
+        // Those with few candidates come first, and leave their unused steps to the others.
+        by_subscriber.sort_by_cached_key(|own| own.iter().map(|group| group.patterns.len()).sum::<usize>());
+        let mut steps_left = MESSAGE_STEPS;
+        for (position, own) in by_subscriber.iter().enumerate() {
+            let subscriber = own[0].subscriber;
+            let equal_share = (steps_left / (by_subscriber.len() - position)).max(DELIVERY_STEPS);
+            let share = match standing(subscriber) {
+                Standing::Denied => continue,
+                Standing::Behind => equal_share.min(BEHIND_STEPS),
+                Standing::Ready => equal_share,
+            };
+            let mut steps = Steps(share);
+            let before = receivers.len();
+            if add_matches(own, channel, &mut steps, &mut receivers).is_err() {
+                receivers.truncate(before);
+                receivers.push((subscriber, Route::Undecided));
+            }
+            steps_left = steps_left.saturating_sub(share - steps.0);
+        }
+        receivers
+    }
+
+    /// Begins to decide an [undecided](Route::Undecided) message. `had` says whether the subscriber had a pattern already
+    /// when the message arrived.
+    pub fn matching(&self, subscriber: u64, channel: Bytes, had: impl Fn(&Pattern) -> bool) -> Matching {
+        let candidates = self.patterns.candidates(&channel);
+        let own = candidates.iter().filter(|group| group.subscriber == subscriber);
+        let patterns = own.flat_map(|group| group.patterns).filter(|pattern| had(pattern));
+        Matching::new(channel, patterns.cloned().collect())
     }
 
     /// The wanted topics that have subscribers, each with their number.
@@ -103,37 +168,29 @@ impl Subscriptions {
             Wanted::Named(names) => {
                 Box::new(names.iter().filter_map(|name| self.channels.get_key_value(name)).map(counted))
             }
-            Wanted::Patterns => Box::new(self.patterns.iter().map(|(it, (_, all))| (it.text(), all.len()))),
+            Wanted::Patterns => Box::new(self.patterns.counts()),
         }
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn pattern(text: &str) -> Topic {
-        Topic::Pattern(Pattern::new(text.to_owned().into(), usize::MAX).unwrap())
+/// Adds a receiver for each of these candidates that matches.
+fn add_matches(
+    candidates: &[Candidates<'_>],
+    channel: &[u8],
+    steps: &mut Steps,
+    receivers: &mut Vec<(u64, Route)>,
+) -> Result<(), OutOfSteps> {
+    for group in candidates {
+        for pattern in group.patterns {
+            let before = steps.0;
+            if pattern.matches_within(channel, steps)? {
+                steps.0 = before.min(steps.0 + DELIVERY_STEPS);
+                receivers.push((group.subscriber, Route::Pattern(pattern.clone())));
+            }
+        }
     }
-
-    #[test]
-    fn a_subscriber_gets_a_message_once_for_each_of_its_topics() {
-        let mut all = Subscriptions::default();
-        let topics =
-            [(1, Topic::Channel("ab".into())), (1, pattern("a*")), (2, pattern("a*")), (3, pattern("a?c"))];
-        topics.iter().for_each(|(id, topic)| all.add(*id, topic.clone()));
-        assert_eq!(Vec::from_iter(all.receivers(b"ab").map(|(id, _)| id)), [1, 1, 2]);
-        assert_eq!(Vec::from_iter(all.count(&Wanted::Patterns).map(|(_, count)| count)), [2, 1]);
-        topics.iter().for_each(|(id, topic)| all.remove(*id, topic));
-        assert!(all.channels.is_empty() && all.patterns.is_empty());
-    }
-
-    #[test]
-    fn costly_patterns_are_left_to_their_subscribers() {
-        let mut all = Subscriptions::default();
-        all.add(1, pattern(&format!("*{}b", "a".repeat(2000))));
-        assert_eq!([10, 4000].map(|bytes| all.receivers(&b"a".repeat(bytes)).count()), [0, 1]);
-        (2..1000).for_each(|id| all.add(id, pattern(&format!("*:tenant:{id}:events:*"))));
-        assert_eq!(all.receivers(&b"other:".repeat(10)).count(), 0, "usual ones are not");
-    }
+    Ok(())
 }
+
+#[cfg(test)]
+mod tests;
