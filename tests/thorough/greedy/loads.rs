@@ -1,5 +1,7 @@
 //! Greedy clients. Each connection sends the same bytes again and again, as fast as the node takes them.
 
+use crate::rig::Node;
+use crate::rig::redis::{Connection, connect};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -35,6 +37,10 @@ pub(super) enum Work {
     Messages,
     /// Subscribes to the channel on which all its connections publish, and doesn't read.
     UnreadMessages,
+    /// Asks for `PUBSUB CHANNELS`, while each node has as many channels as it lists.
+    ListedChannels,
+    /// Publishes one byte at a time between larger commands. A member hangs, so the node keeps the messages.
+    KeptMessages,
 }
 
 /// Where it comes from. It never has the address of the modest client.
@@ -93,10 +99,38 @@ impl Load {
             AfterSmallValues,
             Messages,
             UnreadMessages,
+            ListedChannels,
+            // It comes last, because the modest client may lose its lock while a member hangs.
+            KeptMessages,
         ];
         let origins = [Origin::OneConnection, Origin::ManyConnections, Origin::ManyAddresses];
         let pairs = works.into_iter().flat_map(move |work| origins.map(|origin| (work, origin)));
-        pairs.flat_map(|(work, origin)| [Size::Small, Size::Large].map(|size| Load(work, origin, size)))
+        let loads =
+            pairs.flat_map(|(work, origin)| [Size::Small, Size::Large].map(|size| Load(work, origin, size)));
+        loads.filter(|load| !matches!(load, Load(KeptMessages, _, Size::Large)))
+    }
+
+    pub(super) fn has_hanging_member(self) -> bool {
+        self.0 == Work::KeptMessages
+    }
+
+    /// Connects the subscribers that it needs at these nodes.
+    pub(super) fn subscribers(self, nodes: &[Node<'_>]) -> Vec<Connection> {
+        let Load(Work::ListedChannels, _, size) = self else { return Vec::new() };
+        let (count, width) = if size == Size::Small { (24_000, 5) } else { (240, 4_000) };
+        let mut subscribers = Vec::new();
+        for (number, node) in nodes.iter().enumerate() {
+            let channels = Vec::from_iter((0..count).map(|channel| format!("{number}:{channel:0width$}")));
+            let mut subscriber = connect(node);
+            subscriber
+                .send_packed_command(&redis::cmd("SUBSCRIBE").arg(&channels).get_packed_command())
+                .unwrap();
+            for _ in channels {
+                assert!(subscriber.next().starts_with("subscribe"));
+            }
+            subscribers.push(subscriber);
+        }
+        subscribers
     }
 
     /// Runs until the result is dropped. Adds the bytes that it gets to `received`.
@@ -154,6 +188,11 @@ impl Work {
                 }
                 (0..if size == Size::Small { size.count() } else { 1 })
                     .for_each(|_| _ = all.publish("flood", value));
+            }
+            Work::ListedChannels => _ = all.cmd("PUBSUB").arg("CHANNELS").arg("*:unused"),
+            Work::KeptMessages => {
+                // The node replaces its read buffer after a command of 16 KiB, so this one is just below that.
+                all.cmd("SCRIPT").arg("EXISTS").arg(vec![b'v'; 15_000]).publish("flood", "x");
             }
             Work::Listings => return http("values=true"),
             Work::OrderedListings => return http("values=true&order=ascending"),

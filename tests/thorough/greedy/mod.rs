@@ -7,7 +7,7 @@ mod loads;
 mod modest;
 
 use crate::rig::http::metrics;
-use crate::rig::{Node, Rig, addresses, files, until};
+use crate::rig::{Node, Rig, Signal, addresses, files, until};
 use futures_util::future::join_all;
 use loads::{Load, Origin, Size, Work};
 use modest::{Modest, Use};
@@ -19,6 +19,9 @@ const LIMIT_MIB: u64 = 1024;
 
 /// What a node may use beside the memory that it counts: the rest of its limit.
 const UNCOUNTED_MIB: u64 = LIMIT_MIB - 640;
+
+/// What a node may add to its uncounted memory while it keeps messages for a member that hangs.
+const KEPT_MESSAGES_MIB: u64 = 128;
 
 /// The next row waits until each node uses no more than this. The allocator keeps freed memory for a second, which would
 /// count against that row.
@@ -67,9 +70,19 @@ async fn keep_using(modest: Modest, what: Use, received: Arc<AtomicU64>) -> Resu
 fn run_row(rig: &Rig, nodes: &[Node<'_>], modest: &Modest, load: Load) -> Vec<String> {
     let mut modest = modest.clone();
     // Pub/sub has fixed timeouts, so it can't be used on nodes that need longer ones.
-    let all_uses = Vec::from_iter(
+    let mut all_uses = Vec::from_iter(
         Use::ALL.into_iter().filter(|it| !matches!(it, Use::Message) || modest.timeout == DEFAULT_TIMEOUT),
     );
+    let subscribers = load.subscribers(nodes);
+    let mut running = nodes;
+    let mut uncounted_mib = UNCOUNTED_MIB;
+    if load.has_hanging_member() {
+        running = &nodes[..2];
+        nodes[2].signal(Signal::STOP);
+        // The other uses may wait for that member.
+        all_uses.retain(|what| matches!(what, Use::Get | Use::Message));
+        uncounted_mib = uncounted_mib.min(running.iter().map(used).max().unwrap() + KEPT_MESSAGES_MIB);
+    }
     if load.1 == Origin::ManyAddresses {
         // These are 200 clients with the same rights. A turn comes after 200 of their requests, of up to a megabyte each.
         modest.timeout *= 5;
@@ -79,14 +92,21 @@ fn run_row(rig: &Rig, nodes: &[Node<'_>], modest: &Modest, load: Load) -> Vec<St
     let received = Arc::new(AtomicU64::new(0));
     let greedy = runtime.block_on(async { load.start(nodes[0].address().parse().unwrap(), &received) });
     let uses = all_uses.iter().map(|what| keep_using(modest.clone(), *what, received.clone()));
-    let (uses, mut peaks) = (rig.runtime().spawn(join_all(uses)), vec![Peaks::default(); nodes.len()]);
+    let (uses, mut peaks) = (rig.runtime().spawn(join_all(uses)), vec![Peaks::default(); running.len()]);
     until("the modest client has finished", || {
-        for (node, peaks) in nodes.iter().zip(&mut peaks) {
+        for (node, peaks) in running.iter().zip(&mut peaks) {
             *peaks = Peaks { counted: peaks.counted.max(counted(node)), used: peaks.used.max(used(node)) };
         }
         uses.is_finished().then_some(())
     });
-    drop((greedy, runtime));
+    drop((greedy, runtime, subscribers));
+    let mut losses = Vec::new();
+    if load.has_hanging_member() {
+        nodes[2].signal(Signal::CONT);
+        rig.settled(nodes);
+    } else {
+        losses.extend(modest.losses());
+    }
     let stopped = Instant::now();
     until(format!("the memory of {load:?} is free"), || {
         nodes.iter().all(|node| counted(node) == 0 && used(node) <= IDLE_MIB).then_some(())
@@ -100,8 +120,8 @@ fn run_row(rig: &Rig, nodes: &[Node<'_>], modest: &Modest, load: Load) -> Vec<St
         slowest.max_by_key(|(took, _)| *took),
         stopped.elapsed()
     );
-    let excessive = peaks.iter().filter(|it| it.used > LIMIT_MIB.min(it.counted + UNCOUNTED_MIB));
-    let faults = uses.into_iter().filter_map(Result::err).chain(modest.losses());
+    let excessive = peaks.iter().filter(|it| it.used > LIMIT_MIB.min(it.counted + uncounted_mib));
+    let faults = uses.into_iter().filter_map(Result::err).chain(losses);
     faults.chain(excessive.map(|it| format!("{it:?}"))).map(|fault| format!("{load:?}: {fault}")).collect()
 }
 
@@ -135,6 +155,8 @@ fn some_greedy_clients_hurt_nobody() {
             Load(Work::AbandonedRequests, Origin::ManyConnections, Size::Large),
             Load(Work::AfterSmallValues, Origin::OneConnection, Size::Large),
             Load(Work::UnreadMessages, Origin::ManyConnections, Size::Large),
+            Load(Work::ListedChannels, Origin::ManyConnections, Size::Small),
+            Load(Work::KeptMessages, Origin::OneConnection, Size::Small),
         ],
     );
 }
