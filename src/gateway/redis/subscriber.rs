@@ -191,13 +191,16 @@ impl Subscriber {
 
     /// The next message or confirmation, unless `fits` refuses the message's size.
     pub(super) fn next(&mut self, fits: impl Fn(usize) -> bool) -> Option<Reply> {
-        while let Some(next) = self.unsent.front() {
-            let unread = fits(next.bytes()).then(|| self.unsent.pop_front())??;
-            let [channel, payload] =
-                [&unread.message().channel, &unread.message().payload].map(|it| Reply::Text(it.clone()));
+        if let Some(next) = self.unsent.front() {
+            if !fits(next.bytes()) {
+                return None;
+            }
+            let unread = self.unsent.pop_front()?;
+            let channel = Reply::Text(unread.message().channel.clone());
+            let payload = Reply::Text(unread.message().payload.clone());
             return Some(Reply::Push(match &unread.pattern {
                 None => vec![Reply::Text("message".into()), channel, payload],
-                Some(pattern) if pattern.matches(&unread.message().channel) => {
+                Some(pattern) => {
                     vec![
                         Reply::Text("pmessage".into()),
                         Reply::Text(pattern.text().clone()),
@@ -205,7 +208,6 @@ impl Subscriber {
                         payload,
                     ]
                 }
-                Some(_) => continue,
             }));
         }
         self.unsent.shrink_to(BATCH_BYTES >> 10);

@@ -18,7 +18,7 @@ mod subscribers;
 pub(crate) use announcements::place;
 pub(crate) use pubsub::Subscription;
 pub(crate) use scripts::{Remembered, Scripts};
-pub(crate) use subscribers::Unread;
+pub(crate) use subscribers::{MatchingTask, Unread};
 
 use super::links::Links;
 use super::owner::Owner;

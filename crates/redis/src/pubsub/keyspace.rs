@@ -5,7 +5,7 @@
 
 mod routes;
 
-pub use routes::{Notification, Routes, WatchId};
+pub use routes::{Notification, Routed, Routes, WatchId};
 
 use super::Message;
 use super::subscriptions::Topic;

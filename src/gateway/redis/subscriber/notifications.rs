@@ -10,7 +10,7 @@ use crate::location::access::Access;
 use crate::location::tasks;
 use crate::store::Store;
 use crate::store::error::StoreError;
-use crate::store::redis::Unread;
+use crate::store::redis::{MatchingTask, Unread};
 use crate::store::watches::{Watches, Watching};
 use crate::wire::budget::Held;
 use futures_util::future::try_join_all;
@@ -20,6 +20,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use thrifty_redis::error::{Code, Error};
+use thrifty_redis::pubsub::Message;
 use thrifty_redis::pubsub::keyspace::{self, Notification, Routes, Source, WatchId};
 use thrifty_redis::pubsub::subscriptions::Topic;
 use tokio::sync::mpsc;
@@ -48,6 +49,8 @@ pub(super) struct Notifications {
     receiver: mpsc::Receiver<Batch>,
     /// The batch whose events are being routed.
     current: Option<Batch>,
+    /// The messages of the last event that are being compared with costly patterns. Further events wait for them.
+    undecided: VecDeque<(Message, MatchingTask)>,
 }
 
 /// What a watch has reported.
@@ -79,6 +82,7 @@ impl Notifications {
             sender,
             receiver,
             current: None,
+            undecided: VecDeque::new(),
         }
     }
 
@@ -109,14 +113,12 @@ impl Notifications {
     ) -> Poll<Result<(), Ended>> {
         let mut bytes = 0;
         for _ in 0..EVENTS_AT_ONCE {
-            let (watch, event) = match self.poll_event(context) {
+            let notifications = match self.poll_notifications(context)? {
                 Poll::Ready(next) => next,
                 Poll::Pending if bytes == 0 => return Poll::Pending,
                 Poll::Pending => break,
             };
-            // After the end of a watch or a reset, changes may be missing.
-            let Some(Event::Changed(key, record)) = event else { return Poll::Ready(Err(Ended)) };
-            for Notification { pattern, message } in self.routes.notifications(watch, &key, &record) {
+            for Notification { pattern, message } in notifications {
                 let memory = self.memory.another_beyond(message.bytes());
                 let unread = Unread::new(pattern, message, memory);
                 bytes += unread.bytes();
@@ -131,6 +133,29 @@ impl Notifications {
             return Poll::Pending;
         }
         Poll::Ready(Ok(()))
+    }
+
+    /// The notifications of the next event, or those that were missing for the last one.
+    fn poll_notifications(&mut self, context: &mut Context<'_>) -> Poll<Result<Vec<Notification>, Ended>> {
+        if let Some((message, task)) = self.undecided.front_mut() {
+            let mut notifications = Vec::new();
+            for pattern in ready!(task.poll(context.waker())) {
+                // The client may have unsubscribed meanwhile.
+                if self.routes.has(&Topic::Pattern(pattern.clone())) {
+                    notifications.push(Notification { pattern: Some(pattern), message: message.clone() });
+                }
+            }
+            self.undecided.pop_front();
+            return Poll::Ready(Ok(notifications));
+        }
+        let (watch, event) = ready!(self.poll_event(context));
+        // After the end of a watch or a reset, changes may be missing.
+        let Some(Event::Changed(key, record)) = event else { return Poll::Ready(Err(Ended)) };
+        let routed = self.routes.notifications(watch, &key, &record);
+        for (message, matching) in routed.undecided {
+            self.undecided.push_back((message, MatchingTask::start(matching)));
+        }
+        Poll::Ready(Ok(routed.notifications))
     }
 
     /// The next event of a watch that is still needed; `None` if that has ended.

@@ -6,7 +6,7 @@
 use super::{NamedBy, Source, message};
 use crate::pattern::Pattern;
 use crate::pubsub::Message;
-use crate::pubsub::subscriptions::{Subscriptions, Topic};
+use crate::pubsub::subscriptions::{Matching, Route, Standing, Subscriptions, Topic};
 use std::collections::BTreeMap;
 use thrifty_core::record::Record;
 use thrifty_core::watch::hint::Scope;
@@ -24,6 +24,14 @@ pub struct Notification {
     /// `None` if the client has subscribed to the channel.
     pub pattern: Option<Pattern>,
     pub message: Message,
+}
+
+/// What follows from an event.
+#[derive(Debug, Default)]
+pub struct Routed {
+    pub notifications: Vec<Notification>,
+    /// The messages that costly patterns still have to be compared with.
+    pub undecided: Vec<(Message, Matching)>,
 }
 
 /// See the module's documentation.
@@ -91,22 +99,32 @@ impl Routes {
     }
 
     /// The notifications for an event of a watch: the stored `key` has this record now.
-    pub fn notifications(&self, id: WatchId, key: &[u8], record: &Record) -> Vec<Notification> {
-        let mut notifications = Vec::new();
-        let Some(watch) = self.watches.get(&id) else { return notifications };
+    pub fn notifications(&self, id: WatchId, key: &[u8], record: &Record) -> Routed {
+        let mut routed = Routed::default();
+        let Some(watch) = self.watches.get(&id) else { return routed };
+        // The topics of another watch get the same change from that one.
+        let standing = |subscriber: u64| if subscriber == id.0 { Standing::Ready } else { Standing::Denied };
         for named_by in [NamedBy::Key, NamedBy::Event] {
             if watch.routes[named_by as usize] == 0 {
                 continue;
             }
             let message = message(named_by, key, record);
-            // The topics of another watch get the same change from that one.
-            for (subscriber, pattern) in self.subscriptions[named_by as usize].receivers(&message.channel) {
-                if subscriber == id.0 {
-                    notifications.push(Notification { pattern: pattern.cloned(), message: message.clone() });
+            let subscriptions = &self.subscriptions[named_by as usize];
+            for (_, route) in subscriptions.receivers(&message.channel, standing) {
+                let message = message.clone();
+                match route {
+                    Route::Channel => routed.notifications.push(Notification { pattern: None, message }),
+                    Route::Pattern(pattern) => {
+                        routed.notifications.push(Notification { pattern: Some(pattern), message });
+                    }
+                    Route::Undecided => {
+                        let matching = subscriptions.matching(id.0, message.channel.clone(), |_| true);
+                        routed.undecided.push((message, matching));
+                    }
                 }
             }
         }
-        notifications
+        routed
     }
 
     /// Its memory.

@@ -38,7 +38,7 @@ fn expire(routes: &Routes, watch: WatchId, key: &str) -> Vec<String> {
         let pattern = pattern.map_or(Bytes::from("-"), |pattern| pattern.text().clone());
         String::from_utf8([pattern, message.channel, message.payload].join(&b' ')).unwrap()
     };
-    routes.notifications(watch, key.as_bytes(), &record).into_iter().map(describe).collect()
+    routes.notifications(watch, key.as_bytes(), &record).notifications.into_iter().map(describe).collect()
 }
 
 #[test]
