@@ -27,6 +27,9 @@ const NAMED_BYTES: usize = 128;
 /// A query reserves at most this fraction of the node's memory. Otherwise a small node of a large ring would refuse all.
 const MAX_RESERVED_FRACTION: usize = 32;
 
+/// A pattern for notifications is compared with the channels of all events in all databases.
+const WORK_PER_PATTERN_BYTE: usize = 256;
+
 pub(super) async fn reply(
     query: ChannelsQuery,
     client: &Client,
@@ -63,7 +66,11 @@ pub(super) async fn reply(
         ChannelsQuery::Patterns => {
             let all = pubsub.count(Wanted::Patterns, &memory).await?;
             let patterns = all.into_keys().flat_map(|text| Pattern::new(text, MAX_PATTERN_BYTES));
-            Reply::count(patterns.filter(|it| may_see(Topic::Pattern(it.clone()))).count())
+            let topics = Vec::from_iter(patterns.map(Topic::Pattern));
+            let notifications = topics.iter().filter(|topic| keyspace::is_topic(topic));
+            let work = notifications.map(|topic| topic.name().len() * WORK_PER_PATTERN_BYTE).sum();
+            let is_shown = offload::map(work, topics, may_see).await;
+            Reply::count(is_shown.into_iter().filter(|is_shown| *is_shown).count())
         }
     })
 }
