@@ -41,6 +41,13 @@ pub struct Announcement {
         ::prost::alloc::string::String,
         ::prost::alloc::string::String,
     >,
+    /// The host:port at which clients of Redis reach the member; empty if that is its address in the ring. Like the next
+    /// field, it has at most 260 bytes, which don't count towards the 1024.
+    #[prost(string, tag = "3")]
+    pub redis_address: ::prost::alloc::string::String,
+    /// The host:port at which they reach its port that is only a Sentinel; empty if it has none.
+    #[prost(string, tag = "4")]
+    pub sentinel_address: ::prost::alloc::string::String,
 }
 /// A table from segments to owners. The owners of segment s are the entries s * stride to (s + 1) * stride - 1. An entry
 /// that equals the number of members is vacant; no owner follows it in that row.
@@ -530,6 +537,9 @@ pub struct Health {
     /// Up to 64 hashes, sets and sorted sets that commands have changed here, and that are nearly full.
     #[prost(message, repeated, tag = "18")]
     pub full_keys: ::prost::alloc::vec::Vec<FullKey>,
+    /// The hosts at which Sentinel sends clients of Redis to this node, and for which its certificate is not valid.
+    #[prost(string, repeated, tag = "19")]
+    pub uncertified_hosts: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// A hash, set or sorted set that has at least three quarters of the size of the largest value.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

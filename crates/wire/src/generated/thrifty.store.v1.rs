@@ -87,6 +87,9 @@ pub struct PutRequest {
     /// One call waits for `ttl_ms` and for an hour at most. If that would leave less than a second of its timeout, it waits
     /// for half of that. It also ends if its node stops. It then fails with "condition not met" and a ticket: send it again
     /// at once with that. A failure without a ticket means that nothing has waited.
+    ///
+    /// With the metadata `thrifty-keepalive: 1`, a call of `Put` waits for up to two minutes, whatever its `ttl_ms`. Its
+    /// client must then begin some call on the same connection every 2 s. Otherwise it ends with its ticket within 6 s.
     #[prost(uint64, tag = "8")]
     pub wait_ms: u64,
     /// The ticket of an earlier call, which keeps the put's place; 0 for the first call.
@@ -94,6 +97,8 @@ pub struct PutRequest {
     pub ticket: u64,
     /// For the first call: fail with a ticket instead of waiting. So the client has one if its node dies. Of the puts with
     /// `wait_ms`, only such a one may have a `Window`.
+    ///
+    /// Together with `ticket`, it marks the first call for this key with a ticket from another key. That call waits.
     #[prost(bool, tag = "10")]
     pub wants_ticket: bool,
 }
@@ -1394,6 +1399,9 @@ pub struct Turn {
     /// How many microseconds to wait.
     #[prost(uint64, tag = "2")]
     pub wait_us: u64,
+    /// Stands for the waiter's client, so that clients share the coordinator's waits. A node of version 0.7.0 sends 0.
+    #[prost(fixed64, tag = "3")]
+    pub client: u64,
 }
 /// What the leader of a transaction asks of the coordinator of a key. See crates/core/src/transaction/step.rs.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1604,10 +1612,10 @@ pub mod redis_question {
     /// The question.
     #[derive(Clone, PartialEq, ::prost::Oneof)]
     pub enum Ask {
-        /// Deliver these messages.
+        /// Deliver these messages, or answer this heartbeat.
         #[prost(message, tag = "1")]
         Push(super::Push),
-        /// Say whether you are fit to be a master. It has the failures that the caller knows.
+        /// Like Push.check, but alone: from a node that stops, and from or to one of 0.7.0.
         #[prost(message, tag = "2")]
         Check(super::Fitness),
         /// Count the subscribers of the channels that begin with this.
@@ -1653,7 +1661,7 @@ pub mod redis_answer {
         Script(super::Script),
     }
 }
-/// The next messages that clients have published at the caller. Without any, it is a poll for the caller's gaps.
+/// The next messages that clients have published at the caller. Without messages and gaps, it is a heartbeat.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Push {
     /// A random number of the caller's process.
@@ -1668,6 +1676,12 @@ pub struct Push {
     /// The gaps in this stream: that of the called node, and those of the members that the caller no longer waits for.
     #[prost(message, repeated, tag = "4")]
     pub gaps: ::prost::alloc::vec::Vec<Gap>,
+    /// Set if the caller has no subscribers, so that no publisher has to wait for it. Nodes of 0.7.0 never set it.
+    #[prost(bool, tag = "5")]
+    pub has_no_subscribers: bool,
+    /// In a heartbeat, while the caller's Sentinel is in use: what that knows.
+    #[prost(message, optional, tag = "6")]
+    pub check: ::core::option::Option<Fitness>,
 }
 /// A message of pub/sub.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1713,6 +1727,12 @@ pub struct PushAck {
     /// The caller's gaps, in all streams.
     #[prost(message, repeated, tag = "6")]
     pub gaps: ::prost::alloc::vec::Vec<Gap>,
+    /// See Push.has_no_subscribers.
+    #[prost(bool, tag = "7")]
+    pub has_no_subscribers: bool,
+    /// The answer to Push.check. Nodes of 0.7.0 give none.
+    #[prost(message, optional, tag = "8")]
+    pub fitness: ::core::option::Option<Fitness>,
 }
 /// What a node knows as a Sentinel.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1723,6 +1743,31 @@ pub struct Fitness {
     /// The latest failure of each member that has had one within a minute.
     #[prost(message, repeated, tag = "2")]
     pub failures: ::prost::alloc::vec::Vec<MemberFailure>,
+    /// In a check: set if the caller has no clients that may follow a master. Any other check starts the called Sentinel.
+    #[prost(bool, tag = "3")]
+    pub has_no_clients: bool,
+    /// In a check: a digest of the names of masters that the caller knows.
+    #[prost(fixed64, optional, tag = "4")]
+    pub names_digest: ::core::option::Option<u64>,
+    /// In an answer: the names that this node knows, if their digest differs.
+    #[prost(message, repeated, tag = "5")]
+    pub names: ::prost::alloc::vec::Vec<MasterName>,
+    /// In a check: the ids of the members that don't answer the caller, 16 bytes each.
+    #[prost(bytes = "bytes", repeated, tag = "6")]
+    pub suspects: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// In an answer: those of them that answer this node.
+    #[prost(bytes = "bytes", repeated, tag = "7")]
+    pub reached: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+}
+/// A name for whose master a client has asked.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MasterName {
+    /// The name.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub name: ::prost::bytes::Bytes,
+    /// It grows whenever a client asks. A node keeps the names with the highest stamps.
+    #[prost(uint64, tag = "2")]
+    pub stamp: u64,
 }
 /// A member has been failing for two seconds, or leaves.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1733,6 +1778,9 @@ pub struct MemberFailure {
     /// When that was last so, in milliseconds since 1970 by the ring's time.
     #[prost(uint64, tag = "2")]
     pub at_ms: u64,
+    /// Why.
+    #[prost(enumeration = "FailureReason", tag = "3")]
+    pub reason: i32,
 }
 /// Channels or patterns.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2188,6 +2236,55 @@ impl Cause {
             "CAUSE_SCRIPT" => Some(Self::Script),
             "CAUSE_STEPS" => Some(Self::Steps),
             "CAUSE_PROCESS" => Some(Self::Process),
+            _ => None,
+        }
+    }
+}
+/// Why clients of Redis should not use a member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum FailureReason {
+    /// A node of 0.7.0 has noted the failure, or has passed it on.
+    Unspecified = 0,
+    /// It doesn't answer a majority of the members.
+    Unresponsive = 1,
+    /// It has lost contact with a majority.
+    CutOff = 2,
+    /// It is not ready.
+    NotReady = 3,
+    /// Its disk hangs.
+    DiskHangs = 4,
+    /// It is far from the other members.
+    Far = 5,
+    /// It leaves or stops.
+    Going = 6,
+}
+impl FailureReason {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "FAILURE_REASON_UNSPECIFIED",
+            Self::Unresponsive => "FAILURE_REASON_UNRESPONSIVE",
+            Self::CutOff => "FAILURE_REASON_CUT_OFF",
+            Self::NotReady => "FAILURE_REASON_NOT_READY",
+            Self::DiskHangs => "FAILURE_REASON_DISK_HANGS",
+            Self::Far => "FAILURE_REASON_FAR",
+            Self::Going => "FAILURE_REASON_GOING",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "FAILURE_REASON_UNSPECIFIED" => Some(Self::Unspecified),
+            "FAILURE_REASON_UNRESPONSIVE" => Some(Self::Unresponsive),
+            "FAILURE_REASON_CUT_OFF" => Some(Self::CutOff),
+            "FAILURE_REASON_NOT_READY" => Some(Self::NotReady),
+            "FAILURE_REASON_DISK_HANGS" => Some(Self::DiskHangs),
+            "FAILURE_REASON_FAR" => Some(Self::Far),
+            "FAILURE_REASON_GOING" => Some(Self::Going),
             _ => None,
         }
     }

@@ -152,7 +152,7 @@ fn hello(context: &mut dyn Context, arguments: &[Bytes]) -> Result<Reply, Error>
     }
     context.set_version(version);
     let (mode, role) = match context.role() {
-        Role::Master => ("standalone", "master"),
+        Role::Master | Role::Failing => ("standalone", "master"),
         Role::Sentinel(_) => ("sentinel", "sentinel"),
     };
     let about = [
