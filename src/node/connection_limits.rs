@@ -689,7 +689,7 @@ mod tests {
         let (mut acceptor, address) = acceptor(9, LONG).await;
         let gate = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addresses = [address, gate.local_addr().unwrap(), address];
-        acceptor.gates.push(Arc::new(gate));
+        acceptor.redis_ports.push(RedisPort { port: Port::Gate, listener: Arc::new(gate) });
         let old = addresses.map(|address| std::net::TcpStream::connect(address).unwrap());
         acceptor.period.interruptions.end_period();
         for _ in &old {
