@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use thrifty_redis::heartbeat::CONTACT_TIMEOUT;
 use thrifty_redis::sentinel::{Host, Master, MasterAnswer};
+use tokio::sync::futures::Notified;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -48,13 +49,29 @@ impl Sentinel {
             match self.follow(name) {
                 MasterAnswer::Known(master) => return Some(master),
                 MasterAnswer::CutOff => return None,
-                MasterAnswer::Pending => timeout_at(deadline, stepped).await.ok()?,
+                MasterAnswer::Pending => timeout_at(deadline, self.decided(stepped)).await.ok()?,
+            }
+        }
+    }
+
+    /// Waits for a step after which questions get an answer. Hundreds of clients may wait, so it only looks.
+    async fn decided<'a>(&'a self, mut stepped: Notified<'a>) {
+        loop {
+            stepped.await;
+            stepped = self.driver.next_step();
+            if !self.driver.peek(|state| state.peering.sentinel().is_pending(self.ring.now())) {
+                return;
             }
         }
     }
 
     pub(crate) fn is_down(&self, id: NodeId) -> bool {
         self.driver.peek(|state| state.peering.sentinel().is_down(id)) || self.driver.is_dead(id)
+    }
+
+    /// Whether a client of the ring has lately asked for a master.
+    pub(in crate::store) fn is_in_use(&self) -> bool {
+        self.driver.peek(|state| state.peering.sentinel().is_in_use())
     }
 
     /// Whether this node sends its clients away.
@@ -64,7 +81,7 @@ impl Sentinel {
 
     /// Announces that this node stops, to its own clients and to the other nodes.
     pub(in crate::store) async fn stop(&self) {
-        if !self.driver.peek(|state| state.peering.sentinel().is_in_use()) {
+        if !self.is_in_use() {
             return;
         }
         self.driver.state().peering.stop(&*self.driver);
