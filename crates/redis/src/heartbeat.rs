@@ -38,7 +38,7 @@ const ROUND_TIMEOUT: Duration = Duration::from_millis(250);
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Outcome {
     Answered,
-    /// The member has answered, but this node is missing in its layout.
+    /// The member has answered, but the two don't agree that this node is a member.
     AnsweredAsNonMember,
     Failed,
 }
@@ -48,6 +48,8 @@ pub(crate) enum Outcome {
 pub(crate) struct Heartbeat {
     members: Members<Peer>,
     round_began: Moment,
+    /// Earlier heartbeats give no contact.
+    counts_from: Moment,
 }
 
 /// All its times are those at which a heartbeat was sent.
@@ -63,11 +65,13 @@ struct Peer {
     answered: Option<Moment>,
     unanswered: Option<Moment>,
     round_trip: Duration,
+    /// Whether it has failed while a majority answered. No round waits for it until it answers again.
+    is_missing: bool,
 }
 
 impl Heartbeat {
     pub(crate) fn new(me: NodeId) -> Self {
-        Heartbeat { members: Members::new(me), round_began: Moment::ZERO }
+        Heartbeat { members: Members::new(me), round_began: Moment::ZERO, counts_from: Moment::ZERO }
     }
 
     pub(crate) fn install(&mut self, layout: &Layout) {
@@ -80,6 +84,12 @@ impl Heartbeat {
         for peer in self.members.peers.values_mut() {
             peer.sent = None;
         }
+    }
+
+    /// Ends the contact until a majority has answered new heartbeats.
+    pub(crate) fn drop_contact(&mut self, now: Moment) {
+        self.counts_from = now;
+        self.begin_round(now);
     }
 
     /// Returns the members whose heartbeats are due, and the time until the next one is.
@@ -112,6 +122,7 @@ impl Heartbeat {
         let had_contact = self.has_contact(now);
         let Some(peer) = self.members.peers.get_mut(&from) else { return };
         peer.ended = peer.ended.max(Some(sent));
+        peer.is_missing = outcome == Outcome::Failed && (peer.is_missing || had_contact);
         if outcome == Outcome::Answered {
             peer.confirmed = peer.confirmed.max(Some(sent));
         }
@@ -134,13 +145,14 @@ impl Heartbeat {
     }
 
     fn has_majority_within(&self, window: Duration, now: Moment) -> bool {
-        self.members.is_majority(|peer| peer.confirmed.is_some_and(|sent| now < sent + window))
+        let is_recent = |sent: Moment| sent >= self.counts_from && now < sent + window;
+        self.members.is_majority(|peer| peer.confirmed.is_some_and(is_recent))
     }
 
     /// Whether the members have answered since the round began, as far as the node waits for them.
     pub(crate) fn is_round_complete(&self, now: Moment) -> bool {
         let began = Some(self.round_began);
-        if self.members.peers.values().all(|peer| peer.ended >= began) {
+        if self.members.peers.values().all(|peer| peer.ended >= began || peer.is_missing) {
             return true;
         }
         let has_majority = self.members.is_majority(|peer| peer.confirmed >= began);
@@ -150,6 +162,10 @@ impl Heartbeat {
     /// Whether a member has answered a recent heartbeat in time.
     pub(crate) fn reaches(&self, id: NodeId, now: Moment) -> bool {
         self.members.peers.get(&id).is_some_and(|peer| peer.is_reached(now))
+    }
+
+    pub(crate) fn reaches_any(&self, now: Moment) -> bool {
+        self.members.peers.values().any(|peer| peer.is_reached(now))
     }
 
     /// Whether a member has answered any heartbeat in time that was sent from this moment on.
@@ -209,6 +225,16 @@ mod tests {
         assert!(!heartbeat.is_round_complete(ms(1_001)) && heartbeat.is_round_complete(ms(1_250)));
         heartbeat.end(NodeId(3), ms(1_000), Outcome::Failed, ms(1_002));
         assert!(heartbeat.is_round_complete(ms(1_002)));
+    }
+
+    #[test]
+    fn a_round_does_not_wait_for_a_member_that_has_failed_before() {
+        let mut heartbeat = started();
+        heartbeat.end(NodeId(2), ms(1_000), Outcome::Answered, ms(1_001));
+        heartbeat.end(NodeId(3), ms(1_000), Outcome::Failed, ms(1_002));
+        heartbeat.begin_round(ms(9_000));
+        heartbeat.end(NodeId(2), ms(9_000), Outcome::Answered, ms(9_001));
+        assert!(heartbeat.is_round_complete(ms(9_001)));
     }
 
     #[test]

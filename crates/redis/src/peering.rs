@@ -13,7 +13,7 @@ use crate::sentinel::{Check, Event, Health, Host, MasterAnswer, Sentinel};
 use std::sync::Arc;
 use std::time::Duration;
 use thrifty_core::mutants::{Mutant, planted};
-use thrifty_core::ring::layout::{Layout, Phase};
+use thrifty_core::ring::layout::{Layout, Phase, Standing};
 use thrifty_core::ring::node::{Moment, NodeId};
 
 /// The longest time between two steps while a node has subscribers.
@@ -99,9 +99,13 @@ impl<T> Peering<T> {
     /// has lost its contact, and may even skip the layout that lacks it.
     fn may_have_aborted_join(&self, next: &Layout) -> bool {
         let Some(last) = self.layout.as_deref().filter(|last| last.epoch < next.epoch) else { return false };
-        let was_joining = last.is_member(self.me) && !last.voters().contains(&self.me);
         let has_joined = next.is_member(self.me) && next.phase != Phase::Dual && next.epoch <= last.epoch + 2;
-        last.phase == Phase::Dual && was_joining && !has_joined
+        self.is_joining(last) && !has_joined
+    }
+
+    fn is_joining(&self, layout: &Layout) -> bool {
+        let standing = layout.member(self.me).map(|member| member.standing);
+        layout.phase == Phase::Dual && standing == Some(Standing::Joining)
     }
 
     pub fn sentinel(&self) -> &Sentinel {
@@ -202,7 +206,7 @@ impl<T> Peering<T> {
             return self.sender.answered(call.to, call.sent_at, ack, now);
         }
         let outcome = match ack {
-            Some(ack) if ack.is_stranger => Outcome::AnsweredAsNonMember,
+            Some(ack) if !self.confirms_membership(ack) => Outcome::AnsweredAsNonMember,
             Some(_) => Outcome::Answered,
             None => Outcome::Failed,
         };
@@ -210,6 +214,15 @@ impl<T> Peering<T> {
         if let Some(health) = response.and_then(|response| response.health) {
             self.sentinel.hear(call.to, health, host, now);
         }
+    }
+
+    /// Whether an answer shows that its node sends messages to this one.
+    fn confirms_membership(&self, ack: &Ack) -> bool {
+        let Some(layout) = self.layout.as_deref().filter(|layout| layout.is_member(self.me)) else {
+            return false;
+        };
+        // An older layout may have this node from a join that was aborted.
+        !ack.is_stranger && (ack.epoch >= layout.epoch || !self.is_joining(layout))
     }
 
     /// Does what is due. To be called after each input, and after the [pause](Output::pause).
@@ -240,6 +253,7 @@ impl<T> Peering<T> {
 
     fn check_contact(&mut self, now: Moment, subscribers: &mut impl Subscribers) {
         if std::mem::take(&mut self.was_excluded) {
+            self.heartbeat.drop_contact(now);
             subscribers.disconnect(Missed::CutOff);
         }
         if planted(Mutant::CutOffUnnoticed) {

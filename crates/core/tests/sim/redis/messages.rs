@@ -145,8 +145,10 @@ impl History<'_> {
                 .and_then(|()| self.check_order(subscriber))
                 .and_then(|()| self.check_disconnection(subscriber))
                 .and_then(|()| self.check_losses(subscriber));
-            let Subscriber { node, confirmed_at, .. } = subscriber;
-            checks.map_err(|why| format!("the subscriber at {node} since {confirmed_at}: {why}"))?;
+            let Subscriber { node, confirmed_at, epoch, .. } = subscriber;
+            checks.map_err(|why| {
+                format!("the subscriber at {node} since {confirmed_at} in epoch {epoch}: {why}")
+            })?;
             for (number, _) in &subscriber.got {
                 deliveries[*number] += 1;
             }
@@ -252,8 +254,8 @@ impl History<'_> {
             if is_lost && !self.is_loss_allowed(subscriber, message, reply) {
                 let Published { node, at, .. } = message;
                 return Err(format!(
-                    "it lacks the message of {node} at {at} with {reply:?}, and has ended {:?}",
-                    subscriber.end
+                    "it lacks the message of {node} at {at} in epoch {}, and has ended {:?}",
+                    reply.epoch, subscriber.end
                 ));
             }
         }
