@@ -6,7 +6,7 @@
 use super::failures::Reason;
 use super::{DOWN_AFTER, Host};
 use crate::heartbeat::{CONTACT_TIMEOUT, CONTACT_WINDOW, Heartbeat};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use thrifty_core::mutants::{Mutant, planted};
 use thrifty_core::ring::layout::Layout;
@@ -100,9 +100,12 @@ impl Detector {
         if heartbeat.has_contact(now) || planted(Mutant::CutOffSentinelBlamesOthers) {
             return true;
         }
-        // After the loss of a large zone, a minority may serve all keys. Its clients still need a master.
-        let unreached = layout.ids().filter(|id| *id != self.me && !heartbeat.reaches(*id, now));
-        layout.serves_without(&unreached.collect())
+        // Clients still need a master where no other part of the ring can be better: in one half of it, or in a minority
+        // that serves all keys after the loss of a large zone.
+        let unreached: BTreeSet<_> =
+            layout.ids().filter(|id| *id != self.me && !heartbeat.reaches(*id, now)).collect();
+        let is_half = heartbeat.reaches_any(now) && !layout.has_majority(|id| unreached.contains(&id));
+        is_half || layout.serves_without(&unreached)
     }
 
     /// Whether a member has failed to answer this node, which it has owed an answer `since` then.

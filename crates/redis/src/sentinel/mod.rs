@@ -195,6 +195,11 @@ impl Sentinel {
         self.failing.is_some()
     }
 
+    /// Whether every question would get [`MasterAnswer::Pending`].
+    pub fn is_pending(&self, now: Moment) -> bool {
+        now >= self.answers_until && self.unfit() != Some(Reason::CutOff)
+    }
+
     pub(crate) fn is_master(&self, id: NodeId) -> bool {
         self.masters.contains(&id)
     }
@@ -235,7 +240,7 @@ impl Sentinel {
         if self.unfit() == Some(Reason::CutOff) {
             return MasterAnswer::CutOff;
         }
-        if now >= self.answers_until {
+        if self.is_pending(now) {
             return MasterAnswer::Pending;
         }
         let ranking = Ranking { me: self.me, failures: &self.failures, down: &self.down, heartbeat, now };
@@ -337,7 +342,7 @@ impl Sentinel {
         self.update_down(ring_ms, now, &mut events);
         events.extend(self.switch_masters(layout, &recovered, heartbeat, host, now));
         self.failing = self.reason_to_send_away(layout, ring_ms);
-        events.extend(self.close_if_due(now));
+        events.extend(self.close_if_due(heartbeat, now));
         events
     }
 
@@ -400,15 +405,19 @@ impl Sentinel {
         let noted = self.failures.lasting(self.me, ring_ms)?;
         let reason = self.unfit().unwrap_or(noted);
         // If all members are down, clients would find no better one.
-        let has_successor = layout.ids().any(|id| !self.down.contains(&id));
-        (has_successor || reason == Reason::CutOff).then_some(reason)
+        let has_successor = staying(layout).any(|id| !self.down.contains(&id));
+        (has_successor || self.unfit() == Some(Reason::CutOff)).then_some(reason)
     }
 
-    fn close_if_due(&mut self, now: Moment) -> Option<Event> {
+    fn close_if_due(&mut self, heartbeat: &Heartbeat, now: Moment) -> Option<Event> {
         let reason = self.failing?;
         let Closing { at, is_repeated } = self.closing?;
-        // A node that is far, isn't ready or leaves still serves the clients that come back without a Sentinel.
-        let cannot_serve = matches!(self.unfit(), Some(Reason::CutOff | Reason::DiskHangs));
+        // A node that is far, isn't ready or leaves still serves the clients that come back without a Sentinel. So
+        // does a minority of several nodes, for some keys.
+        let cannot_serve = match self.unfit() {
+            Some(Reason::CutOff) => !heartbeat.reaches_any(now),
+            other => other == Some(Reason::DiskHangs),
+        };
         if now < at || is_repeated && !cannot_serve {
             return None;
         }
@@ -456,7 +465,10 @@ impl Ranking<'_> {
 /// The candidates for a name, the best one first.
 fn candidates(layout: &Layout, name: &[u8]) -> impl Iterator<Item = NodeId> {
     let segment = layout.segment(name);
-    let staying = layout.members.iter().filter(|member| member.standing == Standing::Staying);
     let is_no_owner = move |id: &NodeId| layout.current_owners(segment).all(|owner| owner != *id);
-    layout.current_owners(segment).chain(staying.map(|member| member.id).filter(is_no_owner))
+    layout.current_owners(segment).chain(staying(layout).filter(is_no_owner))
+}
+
+fn staying(layout: &Layout) -> impl Iterator<Item = NodeId> {
+    layout.members.iter().filter(|member| member.standing == Standing::Staying).map(|member| member.id)
 }

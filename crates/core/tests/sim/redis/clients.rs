@@ -1,11 +1,13 @@
 //! What the clients of Redis do at each node, and what they have seen.
 
 use super::{Node, ProcessFacts};
-use crate::env::{Env, Index, Micros};
+use crate::env::{Env, Index, Micros, index_of};
 use bytes::Bytes;
 use thrifty_core::ring::layout::Layout;
+use thrifty_core::ring::token::Epoch;
 use thrifty_redis::pubsub::Message;
 use thrifty_redis::pubsub::broadcast::{self, Failure, Missed};
+use thrifty_redis::sentinel::MasterAnswer;
 
 /// The name of the master.
 pub(super) const NAME: &[u8] = b"mymaster";
@@ -39,19 +41,22 @@ pub(super) struct Published {
 pub(super) struct Reply {
     pub(super) at: Micros,
     pub(super) result: Result<u64, Failure>,
-    /// The number of voters that the publisher's node knew then.
+    /// The epoch of the publisher's node then, and the number of its voters.
+    pub(super) epoch: Epoch,
     pub(super) voters: usize,
 }
 
 impl Published {
     pub(super) fn end(&mut self, result: Result<u64, Failure>, layout: &Layout, now: Micros) {
-        self.reply = Some(Reply { at: now, result, voters: layout.voters().len() });
+        self.reply = Some(Reply { at: now, result, epoch: layout.epoch, voters: layout.voters().len() });
     }
 }
 
 pub(super) struct Subscriber {
     pub(super) node: Index,
     pub(super) confirmed_at: Micros,
+    /// The epoch of its node then.
+    pub(super) epoch: Epoch,
     /// The numbers of its messages, with when they came.
     pub(super) got: Vec<(usize, Micros)>,
     /// When it has ended, and why if its node has disconnected it.
@@ -118,6 +123,13 @@ impl Clients {
         if self.ask_everywhere && node.peering.sentinel().masters().next().is_none() {
             node.peering.ask_master(NAME, env.moment(), facts);
         }
+        if self.ask_everywhere && node.peering.sentinel().is_failing() {
+            let answer = node.peering.ask_master(NAME, env.moment(), facts);
+            let index = node.subscribers.node;
+            if matches!(answer, MasterAnswer::Known(master) if index_of(master.id) == index) {
+                env.checker.fail(format!("{index} names itself, but sends its clients away"));
+            }
+        }
         publishes || node.peering.needs_step(env.moment())
     }
 
@@ -148,6 +160,7 @@ impl Clients {
             subscribers.all.push(Subscriber {
                 node: subscribers.node,
                 confirmed_at: env.now,
+                epoch: node.layout.epoch,
                 got: Vec::new(),
                 end: None,
             });

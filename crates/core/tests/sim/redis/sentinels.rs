@@ -335,3 +335,27 @@ fn the_first_client_is_not_sent_to_a_node_that_was_dead_before_it_asked() {
     assert!(cluster.masters()[&other].is_some_and(|master| master != first));
     assert_eq!(cluster.switches_at(other), []);
 }
+
+/// A ring in which only the first two nodes have run for ten seconds.
+fn two_survivors_of(nodes: usize) -> Cluster {
+    let mut cluster = Cluster::with_master(0, nodes);
+    cluster.run_to(FAULTS_BEGIN).unwrap();
+    for index in 2..nodes {
+        cluster.crash(index);
+    }
+    cluster.run_for(10 * SECOND).unwrap();
+    cluster
+}
+
+#[test]
+fn half_of_a_ring_still_names_a_master() {
+    let answer = two_survivors_of(4).ask_master(0);
+    assert!(matches!(&answer, Some(MasterAnswer::Known(master)) if index_of(master.id) < 2), "{answer:?}");
+}
+
+#[test]
+fn a_minority_of_several_nodes_closes_its_connections_only_once() {
+    let mut cluster = two_survivors_of(6);
+    assert_eq!(cluster.ask_master(0), Some(MasterAnswer::CutOff));
+    assert_eq!(cluster.closes_at(0).count(), 1);
+}
