@@ -36,6 +36,8 @@ fn nodes_are_upgraded_and_downgraded_under_load() {
             node.ends_well();
             *node = start(program, at, &[]);
             rig.settled_at(&ports);
+            publish_at_every_node(&ports);
+            ask_every_sentinel(&ports);
             if program != earlier {
                 publish_by_scripts(&ports[0], &ports[at]);
             }
@@ -45,6 +47,29 @@ fn nodes_are_upgraded_and_downgraded_under_load() {
     let verdict = work.judged(&rig, &ports);
     println!("{verdict:#?}");
     assert!(verdict.wrong.is_empty() && verdict.keys == verdict.read_back, "{verdict:#?}");
+}
+
+/// Checks that a subscriber at each node gets a message of each node, whichever versions they have.
+fn publish_at_every_node(ports: &[String; 3]) {
+    let mut subscribers = ports.each_ref().map(|port| connect_to(port));
+    for subscriber in &mut subscribers {
+        assert_eq!(subscriber.say("SUBSCRIBE all"), "subscribe all 1");
+    }
+    for port in ports {
+        let reply = connect_to(port).say(&format!("PUBLISH all {port}"));
+        assert!(reply.parse::<u8>().is_ok(), "{reply}");
+        for subscriber in &mut subscribers {
+            assert_eq!(subscriber.next(), format!("message all {port}"));
+        }
+    }
+}
+
+/// Checks that the Sentinels name one master, although a node has just stopped and started again.
+fn ask_every_sentinel(ports: &[String; 3]) {
+    until("all nodes name one master", || {
+        let named = ports.each_ref().map(|port| connect_to(port).say("SENTINEL get-master-addr-by-name app"));
+        ports.iter().position(|port| named.iter().all(|master| *master == port.replace(':', " ")))
+    });
 }
 
 /// Checks that scripts at an upgraded node publish once, whichever version the coordinators of their keys have.
