@@ -8,6 +8,7 @@ use crate::location::access::Access;
 use crate::store::error::StoreError;
 use crate::store::links::Links;
 use crate::store::ring::Ring;
+use crate::wire::budget::Held;
 use crate::wire::store as pb;
 use crate::wire::store::redis_answer::Answer;
 use bytes::Bytes;
@@ -29,6 +30,12 @@ const COUNT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The most bytes of the topics that a node lists, and what each counts beside its name.
 const MAX_LISTED_BYTES: usize = 1 << 20;
 const LISTED_BYTES: usize = 32;
+
+/// The memory of a topic in the result of a count, beside its name.
+const COUNTED_BYTES: usize = 128;
+
+/// Other tasks run after so many topics were added to that result. The list of one node may have 30,000.
+const COUNTED_AT_ONCE: usize = 256;
 
 /// See the module's documentation.
 pub(crate) struct PubSub {
@@ -84,10 +91,8 @@ impl PubSub {
     pub(crate) async fn count(
         &self,
         wanted: Wanted,
-        memory: &crate::wire::budget::Held,
+        memory: &Held,
     ) -> Result<BTreeMap<Bytes, u64>, StoreError> {
-        /// The memory of a topic in the result, beside its name.
-        const COUNTED_BYTES: usize = 128;
         let mut bytes = 0;
         let (mut all, mut next) = (BTreeMap::new(), Some(self.topics(&wanted)));
         let mut answers = self.links.ask_others(messages::wanted_to(wanted), COUNT_TIMEOUT);
@@ -100,7 +105,10 @@ impl PubSub {
                      a longer prefix"
                 )));
             }
-            for pb::Topic { name, subscribers } in topics {
+            for (position, pb::Topic { name, subscribers }) in topics.into_iter().enumerate() {
+                if (position + 1).is_multiple_of(COUNTED_AT_ONCE) {
+                    tokio::task::yield_now().await;
+                }
                 // The name is a part of a link's buffer, and would keep all of that.
                 let sum = all.entry(Bytes::copy_from_slice(&name)).or_insert_with(|| {
                     bytes += COUNTED_BYTES + name.len();
