@@ -93,6 +93,12 @@ impl Access {
         Access(Some(sender))
     }
 
+    /// Whether it is [without channels](Access::without_channels), whatever its user may do.
+    #[cfg(feature = "store")]
+    pub(crate) fn has_no_channels(&self) -> bool {
+        self.0.as_ref().is_some_and(|sender| sender.has_no_channels)
+    }
+
     /// The client's address; `None` for this node itself.
     #[cfg(feature = "store")]
     pub(crate) fn origin(&self) -> Option<SocketAddr> {
@@ -169,7 +175,7 @@ impl Access {
     #[cfg(feature = "store")]
     pub(crate) fn channels(&self, level: Level) -> Result<Channels, Status> {
         let of_user = self.with_user(|user| Channels::of(user, level))?;
-        if self.0.as_ref().is_some_and(|sender| sender.has_no_channels) {
+        if self.has_no_channels() {
             return Ok(Channels::default());
         }
         Ok(of_user.unwrap_or_else(Channels::all))
