@@ -404,6 +404,12 @@ pub trait SegmentHost: Send + Sync + 'static {
         Vec::new()
     }
 
+    /// Whether a client of the ring has lately asked a Sentinel for a master.
+    #[doc(hidden)]
+    fn is_sentinel_in_use(&self) -> bool {
+        false
+    }
+
     /// The keys whose hashes or sets are nearly full, with their sizes.
     #[doc(hidden)]
     fn full_keys(&self) -> Vec<(bytes::Bytes, usize)> {

@@ -305,6 +305,10 @@ impl SegmentHost for Store {
         self.unsupported.recent(self.ring.now())
     }
 
+    fn is_sentinel_in_use(&self) -> bool {
+        self.redis.sentinel.is_in_use()
+    }
+
     fn full_keys(&self) -> Vec<(bytes::Bytes, usize)> {
         self.requests.full_keys.all()
     }

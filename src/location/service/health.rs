@@ -1,6 +1,6 @@
 //! What `storectl doctor` wants to know of this node.
 
-use crate::core::ring::layout::Kind;
+use crate::core::ring::announcement::RedisAddresses;
 use crate::core::ring::protocol::Protocols;
 use crate::core::ring::token::Token;
 use crate::location::{Holdings, Layout, Location, SegmentHost};
@@ -19,11 +19,14 @@ fn machine() -> u64 {
     })
 }
 
-/// The hosts at which Sentinel sends clients to this node, and for which its certificate is not valid.
-fn uncertified_hosts(location: &Location, layout: &Layout) -> Vec<String> {
-    let Some(certificate) = location.certificate().filter(|_| layout.kind == Kind::Store) else {
+/// The hosts at which Sentinel sends clients to this node, and for which its certificate is not valid. They matter only
+/// if the ring has such clients, or the node has options for them.
+fn uncertified_hosts(location: &Location, host: Option<&dyn SegmentHost>) -> Vec<String> {
+    let Some((certificate, host)) = location.certificate().zip(host) else { return Vec::new() };
+    let own = location.announcement_of(location.me()).unwrap_or_default();
+    if !host.is_sentinel_in_use() && *own.redis() == RedisAddresses::default() {
         return Vec::new();
-    };
+    }
     let addresses = [location.redis_address_of(location.me()), location.sentinel_address_of(location.me())];
     let hosts = addresses.iter().flatten().map(|address| address.host().trim_matches(['[', ']']));
     let mut missing = Vec::from_iter(hosts.filter(|host| !certificate.is_valid_for(host)).map(String::from));
@@ -45,7 +48,7 @@ pub(super) fn health(
         sync_p99_us: holdings.sync_p99.map(|p99| p99.as_micros() as u64),
         free_bytes: holdings.free_bytes,
         certificate_expires_ms: location.certificate().map(|tls| tls.expires_at().as_millis() as u64),
-        uncertified_hosts: uncertified_hosts(location, layout),
+        uncertified_hosts: uncertified_hosts(location, host),
         backed_up_at_ms: host.and_then(SegmentHost::backed_up_at_ms),
         tls_mode: convert::tls_mode_to(location.tls_mode()),
         clients: location.clients().list(),

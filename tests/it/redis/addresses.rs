@@ -1,5 +1,6 @@
 //! The addresses that Sentinel gives to clients, and the certificates for them.
 
+use super::logins::replies;
 use crate::rig::redis::connect;
 use crate::rig::{Node, Rig, until};
 use crate::tls::{certify, lone_node};
@@ -50,7 +51,8 @@ fn an_address_that_no_client_can_use_is_refused() {
         ("--advertise-sentinel=db.example:26379", "add --sentinel-port"),
         ("--sentinel-port=7000", "the node's own port"),
     ] {
-        rig.tool("storeserver", &["--memory", "--listen", &rig.at(7000), option]).fails(2, &[words]);
+        let ran = rig.tool("storeserver", &["--memory", "--listen", &rig.at(7000), option]);
+        assert!(ran.code == Some(2) && ran.stderr.contains(words), "{ran:?}");
     }
 }
 
@@ -64,9 +66,8 @@ fn write_through_sentinel(rig: &Rig, host: &str, port: u16) -> RedisResult<()> {
     let file = |name: &str| fs::read(rig.data("certs/client").join(name)).unwrap();
     let client_tls = Some(ClientTlsConfig { client_cert: file("tls.crt"), client_key: file("tls.key") });
     let certificates = TlsCertificates { client_tls, root_cert: Some(file("ca.crt")) };
-    let sentinel = ConnectionAddr::Tcp(host.into(), port);
+    let sentinel = ConnectionAddr::TcpTls { host: host.into(), port, insecure: false, tls_params: None };
     let mut client = SentinelClientBuilder::new([sentinel], "mymaster", SentinelServerType::Master)?
-        .set_client_to_sentinel_tls_mode(TlsMode::Secure)
         .set_client_to_sentinel_certificates(certificates.clone())
         .set_client_to_redis_tls_mode(TlsMode::Secure)
         .set_client_to_redis_certificates(certificates)
@@ -82,7 +83,12 @@ fn the_doctor_names_the_host_that_a_certificate_lacks_and_its_remedy_works() {
     let address = node.address();
     let (host, _) = address.split_once(':').unwrap();
     let said = doctor(&rig, &node);
-    assert!(said.contains(&format!("`storectl tls init DIR --host {host}`")), "{said}");
+    assert!(!said.contains("Sentinel"), "no client has used it: {said}");
+    until("the doctor names the host", || {
+        replies(&rig, &node, "SENTINEL get-master-addr-by-name mymaster");
+        let said = doctor(&rig, &node);
+        if said.contains(&format!("`storectl tls init DIR --host {host}`")) { Ok(()) } else { Err(said) }
+    });
     node.kill();
 
     let options = ["--tls=certs/node", "--sentinel-port=26379"];
