@@ -192,15 +192,27 @@ def test_semaphore_admits_several_waiters_without_its_first_one(start, ring):
     callers.has_waiters("lock#queue", 0)
 
 
+def test_first_waiter_of_a_burst_gets_the_next_free_place(start, ring):
+    callers, client = Callers(start, ring.start()), ring.client()
+    hold_for_ever(client, "lock", "lock#2")
+    for name in "abcdefgh":
+        callers.add(name, holders=2)
+    callers.places_have_waiters(9)  # The first waiter counts at both places.
+    first = client.lock_holder("lock#queue").text
+    client.delete("lock#2")
+    callers.says(f"{first} holds")
+
+
 def test_waiters_of_a_semaphore_keep_their_order_beside_a_holder_that_never_ends(start, ring):
-    callers, names = Callers(start, ring.start()), "abcde"
-    hold_for_ever(ring.client(), "lock")
+    callers, client, names = Callers(start, ring.start()), ring.client(), "abcde"
+    hold_for_ever(client, "lock")
     callers.add("a", holders=2)
     callers.says("a holds")
     for count, name in enumerate(names[1:], 1):
         callers.add(name, holders=2)
         callers.places_have_waiters(count + 1)  # The first waiter counts at both places.
     for at, name in enumerate(names[1:], 1):
+        wait_until(lambda first=name: getattr(client.lock_holder("lock#queue"), "text", None) == first)
         callers.places_have_waiters(len(names) - at + 1)
         callers.unlock("lock#2")
         callers.says(f"{names[at - 1]} stops", f"{name} holds")

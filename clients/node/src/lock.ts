@@ -82,18 +82,18 @@ export class Waiter {
   mustPause = false;
   /** The values of its puts that may have taken effect. */
   inDoubt: Buffer[] = [];
-  #gotTicket = () => {};
-  /** Resolves when it gets its first ticket. */
-  readonly hasTicket = new Promise<void>((resolve) => (this.#gotTicket = resolve));
+  #gotTicket: (ticket: string) => void = () => {};
+  /** Stays pending if it gets the lock without a ticket. */
+  readonly firstTicket = new Promise<string>((resolve) => (this.#gotTicket = resolve));
 
   constructor(readonly signal: AbortSignal) {}
 
-  /** One whose first put waits already, with the ticket of a semaphore's queue if it has got one. */
-  static joining(signal: AbortSignal, ticket: string | undefined): Waiter {
+  /** One whose first put waits already, with the ticket of a semaphore's queue. */
+  static joining(signal: AbortSignal, ticket: string): Waiter {
     const waiter = new Waiter(signal);
     waiter.ticket = ticket;
     waiter.isQueued = true;
-    waiter.hasOtherTicket = ticket !== undefined;
+    waiter.hasOtherTicket = true;
     waiter.isWaiting = true;
     return waiter;
   }
@@ -104,7 +104,7 @@ export class Waiter {
     this.isQueued = true;
     this.hasOtherTicket = false;
     this.mustPause = false;
-    this.#gotTicket();
+    this.#gotTicket(ticket);
   }
 }
 

@@ -11,6 +11,7 @@ import { randomInt } from "node:crypto";
 import { type Claim, type HeldLock, Waiter } from "./lock";
 import { unlessAborted, withSignal } from "./signals";
 import { sleep } from "./timers";
+import { COUNTER_BITS } from "./wire/repeats";
 
 /** The longest `ttlMs` of `KEY#queue`. If the first waiter dies, the next one gets its role after this time. */
 const QUEUE_TTL_MS = 5000;
@@ -23,6 +24,9 @@ const TRIES_PER_READ = 3;
  * very short job would pass its place to a later waiter.
  */
 const HANDOVER_MS = 10;
+
+/** How long before its token a caller may have arrived that got `KEY#queue` at once. */
+const ARRIVAL_MARGIN_MS = 1000;
 
 /** What a semaphore does with its single locks. */
 export interface Locks {
@@ -106,8 +110,8 @@ export class Semaphore {
         const inQueue = new Waiter(ending.signal);
         inQueue.isWaiting = true;
         const first = begin(this.#queue, inQueue);
-        await Promise.race([first, inQueue.hasTicket]);
-        const waitFor = (place: Claim) => begin(place, Waiter.joining(ending.signal, inQueue.ticket));
+        const ticket = await Promise.race([inQueue.firstTicket, first.then(({ token }) => ticketBefore(token))]);
+        const waitFor = (place: Claim) => begin(place, Waiter.joining(ending.signal, ticket));
         const own = waitFor(this.#places[ownPlace]!);
         taken = await Promise.race([own, first.then(() => undefined)]);
         if (taken) return taken;
@@ -126,6 +130,11 @@ export class Semaphore {
 
 function named(claim: Claim, name: string | number): Claim {
   return { ...claim, key: Buffer.concat([claim.key, Buffer.from(`#${name}`)]) };
+}
+
+/** The ticket of a first waiter that got none. Tickets are times in microseconds, so it precedes those of its burst. */
+function ticketBefore(token: bigint): string {
+  return String(Math.max(1, (Number(token >> COUNTER_BITS) - ARRIVAL_MARGIN_MS) * 1000));
 }
 
 /** One of the places with the fewest callers. It is a random one, because the callers of a burst all find the same. */

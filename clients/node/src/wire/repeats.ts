@@ -22,7 +22,7 @@ const MARGIN_MS = 1000;
 const UPLOAD_BYTES_PER_MS = 125;
 
 /** The bits of a stamp below its milliseconds. */
-const COUNTER_BITS = 16n;
+export const COUNTER_BITS = 16n;
 
 /** How long writes get no window after one was refused. Otherwise the client might send many of them twice. */
 const REFUSED_PAUSE_MS = 1000;

@@ -283,7 +283,7 @@ macro_rules! pipelined {
 }
 
 pipelined! {
-    PutRequest => PutResponse, Put: |put| put.condition.is_some() => waits: |put| put.ticket > 0 || (put.wait_ms > 0 && !put.wants_ticket),
+    PutRequest => PutResponse, Put: |put| put.condition.is_some() => waits: |put| put.ticket > 0,
     GetRequest => GetResponse, Get: |_| false,
     DeleteRequest => DeleteResponse, Delete: |delete| delete.condition.is_some(),
     IncrementRequest => IncrementResponse, Increment: |_| true,

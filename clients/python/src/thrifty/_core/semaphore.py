@@ -18,6 +18,7 @@ from ..store.v1 import store_pb2 as pb
 from .calls import call
 from .clock import monotonic
 from .lease import Lease, Leases, lock_ttl, no_lock
+from .repeats import COUNTER_BITS
 
 # The longest ttl of `KEY#queue`. If the first waiter dies, the next one gets its role after this time.
 QUEUE_TTL = 5.0
@@ -26,6 +27,8 @@ TRIES_PER_READ = 3
 # The time that the next first waiter gets to queue for all places, before its predecessor may release one. Otherwise a
 # very short job would pass its place to a later waiter.
 HANDOVER_TIME = 0.01
+# How long before its token a caller may have arrived that got `KEY#queue` at once.
+ARRIVAL_MARGIN_MS = 1000
 
 # The callers that hold a key or wait for it. A free one has none.
 Callers = int
@@ -105,7 +108,7 @@ class Semaphore:
 
         def wait_for(place: int) -> None:
             lease = self._place(place)
-            lease.join_with(queue.ticket)
+            lease.join_with(queue.ticket or _ticket_before(queue.token))
             waits[asyncio.create_task(lease.acquire())] = lease
 
         await queue.queue_up()
@@ -122,6 +125,11 @@ class Semaphore:
             for wait in waits:
                 if not wait.cancel() and not wait.cancelled():
                     wait.exception()  # Otherwise asyncio would log it.
+
+
+def _ticket_before(token: int) -> int:
+    """The ticket of a first waiter that got none. Tickets are times in microseconds, so it precedes its burst."""
+    return max(1, ((token >> COUNTER_BITS) - ARRIVAL_MARGIN_MS) * 1000)
 
 
 async def _first_of(waits: dict[asyncio.Task[None], Lease]) -> Lease:

@@ -63,8 +63,8 @@ enum Answer {
 pub(super) enum Position {
     /// It has not found the lock held, so its put asks for a ticket instead of waiting.
     None,
-    /// It waits for a semaphore, and has not asked for this key yet. It has the ticket of that queue, if it got one.
-    Joining(Option<u64>),
+    /// It waits for a semaphore, and has not asked for this key yet. It has the ticket of that queue.
+    Joining(u64),
     /// It has this ticket.
     Queued(u64),
 }
@@ -181,8 +181,7 @@ impl Attempts {
         };
         let (ticket, wants_ticket) = match self.position {
             Position::None => (0, patience != Patience::None),
-            Position::Joining(None) => (0, false),
-            Position::Joining(Some(ticket)) => (ticket, true),
+            Position::Joining(ticket) => (ticket, true),
             Position::Queued(ticket) => (ticket, false),
         };
         let put = PutRequest {

@@ -17,6 +17,7 @@ use bytes::Bytes;
 use futures_util::future::{join_all, try_join, try_join_all};
 use std::fmt::Display;
 use std::time::Duration;
+use thrifty_core::record::clock::wall_ms;
 use thrifty_core::record::ttl::Ttl;
 use tokio::sync::{oneshot, watch};
 use tokio::task::{JoinError, JoinSet};
@@ -31,6 +32,9 @@ const TRIES_PER_READ: usize = 3;
 /// The time that the next first waiter gets to queue for all places, before its predecessor may release one. Otherwise
 /// a very short job would pass its place to a later waiter.
 const HANDOVER_TIME: Duration = Duration::from_millis(10);
+
+/// How long before its token a caller may have arrived that got `KEY#queue` at once.
+const ARRIVAL_MARGIN_MS: u64 = 1000;
 
 /// A caller's claim for one of several places.
 pub(super) struct Semaphore {
@@ -162,13 +166,22 @@ impl Semaphore {
         let ttl = Ttl::from_ms(self.claim.ttl.as_ms().min(QUEUE_TTL_MS)).unwrap_or(self.claim.ttl);
         let (ticket_to, ticket) = oneshot::channel();
         waits.for_queue.spawn(Claim { ttl, ..claim_of(self.key_with("queue")) }.queue_up(ticket_to));
-        let ticket = ticket.await.ok();
+        let ticket = match ticket.await {
+            Ok(ticket) => ticket,
+            Err(_has_not_waited) => {
+                waits.first_waiter = result_of(waits.for_queue.join_next().await)?.map(Lock::new);
+                let Some(lock) = &waits.first_waiter else { return Ok(None) };
+                ticket_before(lock.token())
+            }
+        };
         let wait_for = |place| claim_of(self.key_of(place)).take(Position::Joining(ticket));
         waits.for_places.spawn(wait_for(own_place));
-        tokio::select! {
-            biased;
-            taken = waits.for_places.join_next() => return result_of(taken),
-            taken = waits.for_queue.join_next() => waits.first_waiter = result_of(taken)?.map(Lock::new),
+        if waits.first_waiter.is_none() {
+            tokio::select! {
+                biased;
+                taken = waits.for_places.join_next() => return result_of(taken),
+                taken = waits.for_queue.join_next() => waits.first_waiter = result_of(taken)?.map(Lock::new),
+            }
         }
         for place in (0..self.holders).filter(|place| *place != own_place) {
             waits.for_places.spawn(wait_for(place));
@@ -203,6 +216,11 @@ async fn release_all(mut waits: JoinSet<Taken>) {
             keeper.delete().await;
         }
     }
+}
+
+/// The ticket of a first waiter that got none. Tickets are times in microseconds, so it precedes those of its burst.
+fn ticket_before(token: u64) -> u64 {
+    (wall_ms(token).saturating_sub(ARRIVAL_MARGIN_MS) * 1000).max(1)
 }
 
 fn result_of(wait: Option<Result<Taken, JoinError>>) -> Taken {
