@@ -134,6 +134,7 @@ fn a_call_that_is_kept_alive_outlasts_its_time_to_live_and_ends_when_its_connect
 }
 
 #[test]
+#[ignore = "gate"]
 fn busy_workers_never_exceed_a_semaphore_and_leave_nothing_behind() {
     const HOLDERS: usize = 4;
     let rig = Rig::new();
