@@ -1,7 +1,11 @@
 //! Asks the other members what they announce, and for their names. The core's [`Announcements`] decides whom to ask, and when.
 
-use super::{Address, Announcement, Location, NodeId};
+use super::{Address, Announcement, Liveness, Location, NodeId};
 use crate::core::ring::announcement::{Announcements, Inquiry};
+use crate::wire::channel::within;
+use crate::wire::convert;
+use crate::wire::location::StatusRequest;
+use crate::wire::location::location_service_client::LocationServiceClient;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::MutexGuard;
@@ -12,6 +16,9 @@ use tokio::time::Instant;
 
 /// How often a node looks whether a member has restarted: as often as gossip spreads such news.
 const LOOK_AGAIN: Duration = Duration::from_millis(200);
+
+/// How long a third member may take to pass on what it knows.
+const RELAY_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Location {
     /// What a member announces. `None` if it has not answered this node yet.
@@ -84,6 +91,27 @@ async fn ask(location: &Location, inquiry: Inquiry) {
             location.announcements().hear(inquiry, announcement);
             location.names().hear(inquiry.member, names, location.name());
         }
-        Err(status) => tracing::debug!(%address, %status, "an announcement could not be fetched"),
+        Err(status) => {
+            tracing::debug!(%address, %status, "an announcement could not be fetched");
+            // A member behind one broken link stays a master, so Sentinel needs its address.
+            if location.redis_address_of(inquiry.member).is_none()
+                && let Some(relayed) = ask_third_member(location, inquiry.member).await
+            {
+                location.announcements().hear_relayed(inquiry.member, relayed);
+            }
+        }
     }
+}
+
+/// What a member announces, as far as a random one knows that has answered this node.
+async fn ask_third_member(location: &Location, about: NodeId) -> Option<Announcement> {
+    let layout = location.layout()?;
+    let has_answered =
+        |id: &NodeId| location.liveness(*id) == Liveness::Up && location.announcement_of(*id).is_some();
+    let others = Vec::from_iter(layout.ids().filter(|id| *id != location.me()).filter(has_answered));
+    let chosen = (location.sources().random::<u32>() as usize).checked_rem(others.len())?;
+    let address = location.address_of(others[chosen])?;
+    let mut client = LocationServiceClient::new(location.channel_for_answers(others[chosen], &address));
+    let status = within(RELAY_TIMEOUT, client.status(StatusRequest { local: true })).await.ok()?;
+    convert::announcements(status.into_inner()).ok()?.remove(&about)
 }

@@ -10,7 +10,7 @@ use std::rc::Rc;
 use std::time::Duration;
 use thrifty::client::{Client, ClientConfig};
 use thrifty::core::ring::transition::Patience;
-use thrifty::location::{Departure, Location, LocationConfig};
+use thrifty::location::{Announcement, Departure, Location, LocationConfig};
 use thrifty::node::Command;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
@@ -68,7 +68,7 @@ pub(crate) async fn until_true(what: &str, is_true: impl Fn() -> bool) {
 pub(crate) fn setup(peers: &[usize]) -> Setup {
     let (bootstrap, peers) = (peers.is_empty(), peers.iter().copied().map(address).collect());
     let config = LocationConfig { bootstrap, peers, patience: Patience::default(), ..ring::config() };
-    Setup { config, program: Program::Store }
+    Setup { config, program: Program::Store, announcement: Announcement::default() }
 }
 
 /// The setup of a host that accepts connections, and never answers.

@@ -19,7 +19,7 @@ use thrifty::core::ring::node::{Address, Liveness, NodeId, RingId};
 use thrifty::core::ring::token::{Segment, SegmentCount};
 use thrifty::core::ring::transition::Patience;
 use thrifty::location::state::NodeState;
-use thrifty::location::{Departure, Location, LocationConfig};
+use thrifty::location::{Announcement, Departure, Location, LocationConfig};
 use thrifty::node::{self, Command, Extras, Listener, Node, Role, StoreSettings};
 use thrifty::storage::engine::Engine;
 use thrifty::storage::engine::hooked::Hooked;
@@ -100,6 +100,7 @@ pub(crate) fn config() -> LocationConfig {
 pub(crate) struct Setup {
     pub(crate) config: LocationConfig,
     pub(crate) program: Program,
+    pub(crate) announcement: Announcement,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -406,11 +407,13 @@ impl Ring {
         };
         let [high, low, seed] = [(); 3].map(|()| self.rng.borrow_mut().next());
         let state = NodeState::open_as(vault, NodeId(u128::from(high) << 64 | u128::from(low)))?;
-        let Setup { config, program } = self.hosts[host].borrow().setup.clone().unwrap_or_else(|| {
-            let peers = (0..self.len()).filter(|other| *other != host).map(address).collect();
-            let bootstrap = host == 0 && self.layouts.borrow().is_empty();
-            Setup { config: LocationConfig { peers, bootstrap, ..config() }, program: Program::Store }
-        });
+        let Setup { config, program, announcement } =
+            self.hosts[host].borrow().setup.clone().unwrap_or_else(|| {
+                let peers = (0..self.len()).filter(|other| *other != host).map(address).collect();
+                let bootstrap = host == 0 && self.layouts.borrow().is_empty();
+                let config = LocationConfig { peers, bootstrap, ..config() };
+                Setup { config, program: Program::Store, announcement: Announcement::default() }
+            });
         let store = StoreSettings { engine, free_space: None, cache: CacheConfig::default() };
         let role = match program {
             Program::Store | Program::InMemory => Role::Store(store),
@@ -431,8 +434,10 @@ impl Ring {
             allow_hosts: Vec::new(),
         };
         let (began_ms, began) = (wall_ms(), Instant::now());
-        let extras =
-            Extras::default().seed(seed).clock(move || began_ms + began.elapsed().as_millis() as u64);
+        let extras = Extras::default()
+            .announce(announcement)
+            .seed(seed)
+            .clock(move || began_ms + began.elapsed().as_millis() as u64);
         let (commands, inbox) = mpsc::channel(4);
         let (location, running) = node::start_with(listener, node, extras, inbox);
         {

@@ -1,9 +1,10 @@
 //! The times that the manual promises to subscribers, and to the clients of Sentinel.
 
 use crate::redis::{Reply, Subscriber, as_master, ask, connect, master};
-use crate::rig::{Rig, story, until};
+use crate::rig::{Rig, setup, story, until};
 use crate::ring::name;
 use std::time::Duration;
+use thrifty::core::ring::announcement::{Announcement, RedisAddresses};
 use tokio::time::{Instant, sleep};
 
 /// Two seconds of failure, and one for the last heartbeat and for the news to spread.
@@ -63,6 +64,29 @@ fn clients_leave_a_master_that_crashes_and_return_after_a_minute() {
 #[ignore = "gate"]
 fn clients_leave_a_master_that_hangs_and_return_after_a_minute() {
     story(async |rig| check_failover(rig, async |host| rig.pause(host), async |host| rig.resume(host)).await);
+}
+
+#[test]
+#[ignore = "gate"]
+fn a_restarted_node_names_the_published_address_of_a_master_behind_a_broken_link() {
+    story(async |rig| {
+        for host in 0..3 {
+            let mut setup = setup(if host == 0 { &[] } else { &[0] });
+            let node = Some(format!("published:700{host}").parse().unwrap());
+            setup.announcement = Announcement::default().with_redis(RedisAddresses { node, sentinel: None });
+            rig.start(setup).await;
+        }
+        rig.settled(&[0, 1, 2]).await;
+        // Names spread over the nodes.
+        let mut names = (0..).map(|number| format!("app{number}"));
+        turmoil::hold(name(0), name(2));
+        rig.restart(2).await;
+        until("it names the first node", async || match master(2, &names.next().unwrap()).await {
+            Ok(named) if named == "published 7000" => Ok(()),
+            other => Err(other),
+        })
+        .await;
+    });
 }
 
 #[test]

@@ -180,6 +180,14 @@ impl Announcements {
             (known.announcement, known.again) = (Some(Arc::new(announcement)), None);
         }
     }
+
+    /// A third node has passed on what a member announces. That may be outdated, so it only fills a gap, and the member
+    /// is still asked.
+    pub fn hear_relayed(&mut self, member: NodeId, announcement: Announcement) {
+        if let Some(known) = self.members.get_mut(&member) {
+            known.announcement.get_or_insert_with(|| Arc::new(announcement));
+        }
+    }
 }
 
 #[cfg(test)]
@@ -249,6 +257,18 @@ mod tests {
         all.hear(second, at("new"));
         all.hear(first, at("old"));
         assert_eq!(all.of(OTHER), Some(at("new").into()));
+    }
+
+    #[test]
+    fn a_relayed_announcement_counts_only_until_the_member_answers() {
+        let all = &mut Announcements::default();
+        due(all, 0, Liveness::Up, 1).unwrap();
+        all.hear_relayed(OTHER, at("relayed"));
+        assert_eq!(all.of(OTHER), Some(at("relayed").into()));
+        let inquiry = due(all, 1, Liveness::Up, 1).unwrap();
+        all.hear(inquiry, at("own"));
+        all.hear_relayed(OTHER, at("relayed"));
+        assert_eq!(all.of(OTHER), Some(at("own").into()));
     }
 
     #[test]
