@@ -63,7 +63,8 @@ pub(super) struct Subscribers {
     last_id: u64,
     pub(super) subscriptions: Subscriptions,
     backlogs: Backlogs,
-    /// The subscribers that have [topics of the ring](Topic::is_of_ring), each with their number.
+    /// The subscribers that have [topics of the ring](Topic::is_of_ring), each with their number. Those at the port of
+    /// Sentinel get no messages of the ring, and are left out.
     of_ring: BTreeMap<u64, usize>,
     /// How many were disconnected because they may have missed a message.
     pub(super) cut_off: u64,
@@ -139,7 +140,7 @@ impl Subscribers {
                 subscriber.topic_bytes += bytes(topic);
                 subscriber.for_topics.grow_beyond(bytes(topic));
                 self.subscriptions.add(id, topic.clone());
-                if topic.is_of_ring() {
+                if topic.is_of_ring() && !subscriber.access.has_no_channels() {
                     *self.of_ring.entry(id).or_default() += 1;
                 }
             }

@@ -84,6 +84,17 @@ async fn an_undecided_message_reaches_neither_a_later_subscription_nor_one_that_
 }
 
 #[test]
+fn a_pattern_at_the_port_of_sentinel_is_no_subscriber_of_the_ring() {
+    let mut node = node(64 * MIB);
+    let id = node.open(Access::FULL.without_channels()).unwrap();
+    node.subscribe(id, &[pattern("*")]).unwrap();
+    assert!(node.is_empty());
+    node.disconnect(Missed::Gap);
+    assert_eq!(publish(&mut node, "news", "x"), 0);
+    assert_eq!(publish(&mut node, "+switch-master", "x"), 1);
+}
+
+#[test]
 fn the_subscriber_that_is_furthest_behind_gives_way_when_its_client_has_no_memory() {
     let mut node = node(16 * MIB);
     let stuck = subscriber(&mut node, &[pattern("*")]);
