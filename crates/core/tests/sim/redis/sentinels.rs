@@ -339,11 +339,11 @@ fn the_first_client_is_not_sent_to_a_node_that_was_dead_before_it_asked() {
 /// A ring in which only the first two nodes have run for ten seconds.
 fn two_survivors_of(nodes: usize) -> Cluster {
     let mut cluster = Cluster::with_master(0, nodes);
-    cluster.run_to(FAULTS_BEGIN).unwrap();
+    cluster.run_to(FAULTS_BEGIN).expect("the ring starts");
     for index in 2..nodes {
         cluster.crash(index);
     }
-    cluster.run_for(10 * SECOND).unwrap();
+    cluster.run_for(10 * SECOND).expect("the survivors break no rule");
     cluster
 }
 
