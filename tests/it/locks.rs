@@ -301,40 +301,37 @@ fn a_user_who_is_removed_while_waiting_does_not_get_the_lock() {
     assert!(matches!(rig.wait(waiter).unwrap(), Err(ClientError::Denied(_))));
 }
 
-/// So many callers wait while the coordinator of the lock meets a fault. Returns the order of their turns.
-fn turns_after(callers: usize, fault: impl FnOnce(&mut Node<'_>)) -> Vec<usize> {
+/// So many callers wait while the coordinator of the lock meets a fault. Returns how many have had a turn.
+fn turns_after(callers: usize, fault: impl FnOnce(&mut Node<'_>)) -> usize {
     let rig = Rig::new();
     let mut nodes = rig.ring_of(4);
     let (client, lock) = holding(&rig, &nodes);
-    let (order, is_held) = (Arc::new(Mutex::new(Vec::new())), Arc::new(AtomicBool::new(false)));
-    let turns = Vec::from_iter((0..callers).map(|number| {
-        let (own, order, is_held) = (client.clone(), order.clone(), is_held.clone());
-        let turn = rig.runtime().spawn(async move {
+    let is_held = Arc::new(AtomicBool::new(false));
+    let turns = Vec::from_iter((0..callers).map(|_| {
+        let own = client.clone();
+        let is_held = is_held.clone();
+        rig.runtime().spawn(async move {
             let lock = own.lock(KEY, "10s".parse().unwrap()).await.unwrap();
             assert!(!is_held.swap(true, SeqCst), "two hold the lock");
-            order.lock().unwrap().push(number);
             tokio::task::yield_now().await;
             is_held.store(false, SeqCst);
             lock.release().await;
-        });
-        if callers <= 100 || number + 1 == callers {
-            has_waiters(&rig, &client, number + 1);
-        }
-        turn
+        })
     }));
+    has_waiters(&rig, &client, callers);
     let layout = client.layout();
     let first =
         layout.member(layout.coordinators(layout.segment(KEY.as_bytes()))[0]).unwrap().address.to_string();
     fault(nodes.iter_mut().find(|node| node.address() == first).unwrap());
     has_waiters(&rig, &client, callers);
     rig.wait(lock.release());
-    rig.wait(join_all(turns)).into_iter().for_each(Result::unwrap);
-    order.lock().unwrap().clone()
+    rig.wait(join_all(turns)).into_iter().filter(Result::is_ok).count()
 }
 
+/// `tests/turmoil/stories/locks.rs` checks their order, which depends on a timeout.
 #[test]
 #[ignore = "gate"]
-fn a_hundred_waiters_keep_their_order_when_their_coordinator_is_killed_hangs_or_leaves() {
+fn a_hundred_waiters_get_their_turns_when_their_coordinator_is_killed_hangs_or_leaves() {
     let faults: [fn(&mut Node<'_>); 3] = [
         |node| node.kill(),
         |node| node.signal(Signal::STOP),
@@ -344,12 +341,12 @@ fn a_hundred_waiters_keep_their_order_when_their_coordinator_is_killed_hangs_or_
         },
     ];
     for fault in faults {
-        assert_eq!(turns_after(100, fault), Vec::from_iter(0..100));
+        assert_eq!(turns_after(100, fault), 100);
     }
 }
 
 #[test]
 #[ignore = "gate"]
 fn thousands_of_waiters_of_one_client_leave_it_room_to_release() {
-    assert_eq!(turns_after(3_000, |_| {}).len(), 3_000);
+    assert_eq!(turns_after(3_000, |_| {}), 3_000);
 }

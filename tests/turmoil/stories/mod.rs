@@ -7,6 +7,7 @@ mod contention;
 mod failover;
 mod groups;
 mod late;
+mod locks;
 mod no_data;
 mod transactions;
 mod upkeep;
