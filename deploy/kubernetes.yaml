@@ -53,7 +53,7 @@ metadata:
   name: thrifty
   annotations:
     # By this, the chart knows whether an upgrade restarts the pods.
-    checksum/pod: "b5597a3735d7aa9dac1f63adbde7fa2219e0f5593e9faf4936f2f2fceace9734"
+    checksum/pod: "76f25ba3dc9abf72d92ae3aa4978090562645e01ea5ed957977e0e352917da53"
 spec:
   replicas: 3
   serviceName: thrifty
