@@ -11,7 +11,7 @@
 //! - The generator leaves out `INCR` of a value like `007`, sums of decimal numbers that Redis rounds, cursors other than
 //!   0, `SELECT` of a database that doesn't exist, and `KEYS` or `DBSIZE` between the writes of a `MULTI`.
 
-use super::generated::{ABSOLUTE_FROM, Command, Generator, unwrapped};
+use super::generated::{ABSOLUTE_FROM, Command, Generator, continues_scan, unwrapped};
 use crate::rig::redis::{Connection, connect, connect_to};
 use crate::rig::{Rig, setting};
 use bytes::Bytes;
@@ -23,7 +23,8 @@ use thrifty_redis::commands::{Runs, Spec};
 const STEPS: usize = 300;
 
 /// Parts of the errors for limits that Redis doesn't have.
-const LIMITS: [&str; 2] = ["has 1 to 4096 bytes", "at most 100 years"];
+const LIMITS: [&str; 4] =
+    ["has 1 to 4096 bytes", "has 1 to 4057 bytes", "has 1 to 4056 bytes", "at most 100 years"];
 
 /// The commands whose replies have no order.
 const UNORDERED: [&str; 10] = [
@@ -107,7 +108,8 @@ fn compare(seed: u64, ours: Connection, theirs: Connection) -> Option<String> {
     let commands = (0..STEPS).flat_map(|_| generator.step());
     let is_beyond_limits =
         |it: &Command| refusal(it).is_some_and(|why| LIMITS.iter().any(|limit| why.contains(limit)));
-    let commands: Vec<_> = commands.filter(|command| !is_beyond_limits(command)).collect();
+    let commands: Vec<_> =
+        commands.filter(|command| !is_beyond_limits(command) && !continues_scan(command)).collect();
     let [ours, theirs] = [ours, theirs].map(|server| replies(server, 2 + seed % 2, &commands));
     let mut queued = Vec::new();
     for (number, (command, replies)) in commands.iter().zip(ours.into_iter().zip(theirs)).enumerate() {

@@ -176,13 +176,19 @@ impl Generator {
 fn without_queries_between_writes(commands: Vec<Command>) -> Vec<Command> {
     let writes_keys = |spec: &Spec| spec.access == Access::Writes && matches!(spec.runs, Runs::OnKeys(_));
     let writes = |command: &Command| Spec::named(command[0].as_bytes()).is_some_and(writes_keys);
-    let may_write = |command: &Command| command[0] == "EVAL" || writes(command);
+    let may_write = |command: &Command| ["EVAL", "EVALSHA"].contains(&&*command[0]) || writes(command);
     let first = commands.iter().position(may_write).unwrap_or(0);
     let last = commands.iter().rposition(may_write).unwrap_or(0);
     let is_kept = |(at, command): &(usize, Command)| {
         !(first..last).contains(at) || !["DBSIZE", "KEYS"].contains(&command[0].as_str())
     };
     commands.into_iter().enumerate().filter(is_kept).map(|(_, command)| command).collect()
+}
+
+/// Whether it continues the scan of a collection. Each server has cursors of its own.
+pub(super) fn continues_scan(command: &[String]) -> bool {
+    let [name, _key, cursor, ..] = unwrapped(command) else { return false };
+    name.ends_with("SCAN") && cursor.parse::<i128>().is_ok_and(|cursor| cursor != 0)
 }
 
 /// The command that a script calls, or else the command itself.
