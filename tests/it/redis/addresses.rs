@@ -9,7 +9,7 @@ use redis::{ClientTlsConfig, Commands, ConnectionAddr, RedisResult, TlsCertifica
 use std::collections::BTreeSet;
 use std::fs;
 
-/// Starts a node that clients are told to reach at `NAME.example:7000`, and its Sentinel at `sentinel`.
+/// Starts a node that advertises `NAME.example:7000` to clients of Redis, and `sentinel` for its Sentinel.
 fn published<'r>(rig: &'r Rig, name: &str, sentinel: &str, entry: &str) -> Node<'r> {
     let redis = format!("--advertise-redis={name}.example:7000");
     let sentinel = format!("--advertise-sentinel={sentinel}");

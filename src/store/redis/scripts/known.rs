@@ -88,7 +88,7 @@ impl Known {
         self.flushed_at.is_some_and(|flushed_at| now.saturating_sub(flushed_at) < age)
     }
 
-    /// Forgets scripts until one of so many bytes fits.
+    /// Forgets the least recently used scripts until a new one with `bytes` fits.
     fn evict_for(&mut self, bytes: usize) {
         while self.by_hash.len() >= MAX_COUNT || self.bytes + bytes > MAX_BYTES {
             let Some((hash, script)) = self.by_hash.iter().min_by_key(|(_, script)| script.last_use) else {
