@@ -288,6 +288,28 @@ mutants! {
         DecisionDeletedEarly,
         /// A leader deletes its decision although it has failed to replace an intent.
         RefusedIntentLeftAlone,
+        /// All members of a batch give their changes the version of the lock.
+        BatchSharesStamp,
+        /// The lock of a batch takes only one stamp, so those of its first members may be below the base.
+        BatchStampsUnreserved,
+        /// The member that changes a key last names its own stamp, although the record gets that of the lock.
+        BatchNamesUnstoredVersion,
+        /// A member whose condition fails keeps the changes of its earlier items.
+        FailedMemberChanges,
+        /// A member that changes nothing is answered before its batch commits.
+        ReaderAnsweredBeforeCommit,
+        /// A member whose deadline has passed hears that nothing was done, and stays in its batch.
+        LateMemberStays,
+        /// A member stays in its batch although an earlier one of its sequence has left.
+        SuccessorStaysInBatch,
+        /// A batch takes a transaction that also waits for a request outside the batch.
+        BatchTakesAnySuccessor,
+        /// A program that has missed keys commits.
+        FurtherKeysUnlocked,
+        /// A key that was locked without its value is not locked again when a program needs that.
+        FurtherValueUnread,
+        /// A transaction that only reads doesn't ask for the value of a key that has changed.
+        SnapshotForgetsValue,
         /// A transaction that only reads trusts its first pass.
         SnapshotReadsOnce,
         /// A leader says that nothing was done because it finds no decision, which a sweep may have deleted.
@@ -514,7 +536,7 @@ mutants! {
         IdleClientsWait,
         /// A request stays in the queue when its caller has gone.
         AbandonedKept,
-        /// All transactions for a busy key begin, and wait at its coordinator.
+        /// All transactions for a busy key begin by themselves, and wait at its coordinator.
         ContentionIgnored,
         /// Reads have no allowance.
         NoAllowance,
@@ -784,6 +806,16 @@ mutants! {
         WindowsEpochIgnored,
         /// A record that repair has copied leaves no note.
         RepairLeavesNoNote,
+        /// The locks of a batch have the conditions of its first member.
+        BatchLocksWithCondition,
+        /// A batch waits for a lock that only some of its members need.
+        SlowKeyHoldsBatch,
+        /// If the lock of one key fails, all members of its batch do.
+        FailedKeyFailsBatch,
+        /// A program gets further keys that its client may not use.
+        FurtherKeysUnchecked,
+        /// After further locks, a batch is judged by the time of its first run.
+        FurtherKeysJudgedByFirstTime,
         /// After a repeat was sent, a result of the first attempt counts without a receipt.
         FirstAttemptBelieved,
         /// In a transition, a receipt counts if a majority of one owner set has its record.

@@ -1,5 +1,6 @@
 //! What goes into a [`Coordinator`](super::Coordinator), and what comes out of it.
 
+use super::leader::Draft;
 use super::request::{Failure, Reply, Request};
 use super::waits::Waits;
 use crate::record::clock::Clock;
@@ -14,7 +15,6 @@ use crate::ring::census::Topology;
 use crate::ring::layout::Layout;
 use crate::ring::node::{Liveness, Moment, NodeId};
 use crate::ring::token::Epoch;
-use crate::transaction::{Program, Ran};
 use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
@@ -42,7 +42,7 @@ pub trait Waiter {
         None
     }
 
-    /// Checks that it may still make a request that has waited.
+    /// Checks that it may still make a request that has waited, or one that has got further keys.
     fn check(&self, _: &Request) -> Result<(), Failure> {
         Ok(())
     }
@@ -106,8 +106,8 @@ pub enum Input<W> {
     Results(NodeId, Vec<(RequestId, Result<Box<Reply>, Failure>)>),
     /// What [`Outputs::judgings`] asked for.
     Judged(RoundId, Judged),
-    /// What [`Outputs::programs`] asked for.
-    Ran(LeadId, Ran),
+    /// What [`Outputs::drafts`] asked for.
+    Ran(LeadId, Box<Draft>),
     /// The node has tried to get what [`Outputs::needs`] asked for.
     Provided(Need),
     /// The node stops. From now on, no put waits here.
@@ -170,8 +170,8 @@ pub struct Outputs<W> {
     pub ended: Vec<Ended<W>>,
     /// Mutations with programs to run. The result is [`Input::Judged`].
     pub judgings: Vec<(RoundId, Judging)>,
-    /// Programs of transactions to run. The result is [`Input::Ran`].
-    pub programs: Vec<(LeadId, Program)>,
+    /// Transactions with programs to run. The result is [`Input::Ran`].
+    pub drafts: Vec<(LeadId, Box<Draft>)>,
     /// What requests wait for. Each is followed by [`Input::Provided`].
     pub needs: Vec<Need>,
     /// A node from which to fetch a layout of at least this epoch.
@@ -266,8 +266,8 @@ pub enum Traced {
 
 impl<W> Default for Outputs<W> {
     fn default() -> Self {
-        let (frames, ended, judgings, programs) = Default::default();
-        Outputs { frames, ended, judgings, programs, needs: Vec::new(), fetch: None, traced: Vec::new() }
+        let (frames, ended, judgings, drafts) = Default::default();
+        Outputs { frames, ended, judgings, drafts, needs: Vec::new(), fetch: None, traced: Vec::new() }
     }
 }
 

@@ -43,6 +43,7 @@ mod waits;
 
 pub use crate::request::question::TraceId;
 pub use context::{LEAST_ALLOWANCE, MemoryLimits};
+pub use leader::Draft;
 pub use messages::{
     Client, Ended, Forwarded, Frame, Input, LeadId, Limit, Need, Now, Outputs, RequestId, RoundId, Submitted,
     Ticket, Traced, Waiter,
@@ -101,6 +102,11 @@ impl<W: Waiter> Coordinator<W> {
     /// The memory for the values of transactions, and for those that the requests in progress have on their way.
     pub fn bytes(&self) -> usize {
         self.context.led_bytes + self.executor.held_bytes() + self.router.cost_in_progress()
+    }
+
+    /// The most keys of one attempt. A script can make that more than any request has named.
+    pub fn most_keys(&self) -> usize {
+        self.leader.most_keys()
     }
 
     /// Takes in what has happened, and returns what the node has to do.
@@ -185,7 +191,7 @@ impl<W: Waiter> Coordinator<W> {
                 }
             }
             Input::Judged(round, judged) => self.executor.judged(round, judged, &mut self.context, now),
-            Input::Ran(lead, ran) => self.leader.ran(lead, ran, &mut self.context),
+            Input::Ran(lead, draft) => self.leader.ran(lead, draft, &mut self.context),
             Input::Provided(need) => self.provided(need, now),
             Input::Stopping => self.router.stop(),
             Input::Interrupted => {
@@ -211,6 +217,8 @@ impl<W: Waiter> Coordinator<W> {
                 Event::GiveBack(id, why) => router.give_back(id, why, local, now),
                 Event::AwaitLayout(id) => local.cx.requests[id].place = Place::Router(RouterPlace::Layout),
                 Event::Unlock(id) => router.route_unlock(id, local, now),
+                Event::PutOff(id, next) => router.put_off(id, next, local.cx),
+                Event::Unlocked(id) => router.release_keys(id),
                 Event::Wrote(written) => router.wrote(written),
             }
         }
@@ -228,7 +236,8 @@ impl<W: Waiter> Coordinator<W> {
                 None => {
                     let has_begun = local.leader.begin_next(local.cx, now)
                         || local.executor.clean_up(local.cx, now)
-                        || router.admit_next(local, now);
+                        || router.admit_next(local, now)
+                        || router.begin_batch(local, now);
                     if !has_begun {
                         return;
                     }
@@ -260,7 +269,7 @@ impl<W: Waiter> Coordinator<W> {
             pending.has_asked_time |= need == Need::Time;
             match pending.place {
                 Place::Executor(ExecutorPlace::Time) => local.executor.execute(id, local.cx, now),
-                Place::Leader(LeaderPlace::Time) => local.leader.lead(id, local.cx, now),
+                Place::Leader(LeaderPlace::Time) => router.route(id, local, now),
                 Place::Router(RouterPlace::SavedTime(at_ms)) => router.time_saved(id, at_ms, local, now),
                 _ => {}
             }
@@ -296,7 +305,7 @@ impl<W: Waiter> Coordinator<W> {
             self.handle_events(now);
         }
         // The leads of this node renew their leases before the executor looks for leases that are over.
-        self.leader.tick(&mut self.context);
+        self.leader.tick(&mut self.context, now.moment);
         self.do_what_is_due(now);
         self.executor.tick_holds(&mut self.context, now);
     }

@@ -360,6 +360,10 @@ pub struct Reply {
     /// The size of the value that a step or a write under a lock has read or written, even if the reply leaves it out.
     /// Writes that share a round divide it.
     pub value_bytes: usize,
+    /// How many [stamps](LockStep::stamps) a lock has reserved. A coordinator of 0.7.0 reserves one, and says 0.
+    pub stamps: u16,
+    /// Whether the program of a transaction had keys that it doesn't declare.
+    pub has_undeclared: bool,
     /// How long a put has waited before it began, in milliseconds. Its time to live has started later.
     pub waited_ms: u32,
     /// How an [`Operation::Wait`] has ended.
@@ -389,6 +393,8 @@ impl Reply {
             now_ms: 0,
             sum: 0,
             value_bytes: 0,
+            stamps: 0,
+            has_undeclared: false,
             waited_ms: 0,
             wait_result: None,
             waiters: None,

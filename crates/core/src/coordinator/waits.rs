@@ -10,6 +10,7 @@ use super::executor::Executor;
 use super::leader::Leader;
 use crate::request::quorum::Owners;
 use crate::ring::node::{Moment, NodeId};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// A request is slow if it takes this long.
@@ -135,16 +136,19 @@ impl Sampler {
         }
         found.extend(executor.causes(|id| cx.requests.get(*id).is_some_and(|pending| needs_look(pending))));
         // A transaction pays for the first of its steps that is found. Further charges find no time left.
+        let mut charged_leads = BTreeSet::new();
         for (id, cause) in found.into_iter().chain(led) {
-            let payer = match cx.requests[id].reply_to {
-                ReplyTo::Waiter(_) => Some(id),
-                ReplyTo::Lead { lead, .. } => leader.request_of(lead),
-                ReplyTo::Round { .. } | ReplyTo::Queue | ReplyTo::Nobody => None,
+            let payers = match cx.requests[id].reply_to {
+                ReplyTo::Waiter(_) => std::slice::from_ref(&id),
+                ReplyTo::Lead { lead, .. } if charged_leads.insert(lead) => leader.requests_of(lead),
+                ReplyTo::Lead { .. } | ReplyTo::Round { .. } | ReplyTo::Queue | ReplyTo::Nobody => &[],
             };
-            let Some(pending) = payer.and_then(|id| cx.requests.get_mut(id)) else { continue };
-            let is_late = now >= due.max(pending.since) + LATE;
-            let waits = pending.waits.get_or_insert_with(|| Waits::new(pending.since));
-            waits.charge(if is_late { Cause::Process } else { cause }, now);
+            for payer in payers {
+                let pending = &mut cx.requests[*payer];
+                let is_late = now >= due.max(pending.since) + LATE;
+                let waits = pending.waits.get_or_insert_with(|| Waits::new(pending.since));
+                waits.charge(if is_late { Cause::Process } else { cause.clone() }, now);
+            }
         }
     }
 }

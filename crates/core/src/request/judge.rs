@@ -126,7 +126,7 @@ impl Judging {
     pub fn judge(&self, mut run: impl FnMut(&Bytes, Option<&Record>) -> Option<Ran>) -> Judged {
         let (mut record, now_ms) = (self.base.clone(), self.time.now_ms);
         let mut effects = Vec::with_capacity(self.mutations.len());
-        for (mutation, hlc) in self.mutations.iter().zip(first_stamp(self.version, &self.mutations)..) {
+        for (mutation, hlc) in self.mutations.iter().zip(first_stamp(self.version, self.mutations.len())..) {
             let version =
                 if planted(Mutant::StampShared) { self.version } else { Version { hlc, ..self.version } };
             effects.push(match mutation {
@@ -181,9 +181,9 @@ impl Judging {
     }
 }
 
-/// The stamp of the first mutation, if the last one has that of this version.
-pub(crate) fn first_stamp(version: Version, mutations: &[Mutation]) -> u64 {
-    version.hlc.saturating_sub(mutations.len().saturating_sub(1) as u64)
+/// The first of so many stamps, if the last one is that of this version.
+pub(crate) fn first_stamp(version: Version, stamps: usize) -> u64 {
+    version.hlc.saturating_sub(stamps.saturating_sub(1) as u64)
 }
 
 #[cfg(test)]

@@ -134,6 +134,8 @@ pub struct Update {
     me: NodeId,
     segment: Segment,
     mutations: Vec<Mutation>,
+    /// See [`Update::stamps`].
+    stamps: usize,
     windows: Windows,
     terms: Terms,
     layout: Arc<Layout>,
@@ -176,6 +178,7 @@ impl Update {
         let mut update = Update {
             me,
             segment,
+            stamps: mutations.len(),
             mutations,
             windows: Windows::default(),
             terms,
@@ -201,6 +204,11 @@ impl Update {
     /// a pause that grows with that number.
     pub(crate) fn with_windows(self, windows: Windows, losses: u8) -> Self {
         Update { windows, attempts: losses.into(), backs_off: losses > 0, ..self }
+    }
+
+    /// Lets it take so many stamps, because it locks its key for a batch of transactions.
+    pub(crate) fn with_stamps(self, stamps: usize) -> Self {
+        Update { stamps, ..self }
     }
 
     /// The outcome; `None` while the request is in progress.
@@ -246,9 +254,9 @@ impl Update {
         matches!(self.step, Step::Judge { .. })
     }
 
-    /// How many stamps [`Action::Stamp`] asks for.
+    /// How many stamps [`Action::Stamp`] asks for: one for each mutation or transaction.
     pub fn stamps(&self) -> usize {
-        self.mutations.len()
+        self.stamps
     }
 
     /// The stamp that these should exceed, so that they win against the writes for which owners have refused.
@@ -434,7 +442,7 @@ impl Update {
                 Verdict::Pending if self.is_refused(prepare, now) => self.pause(now),
                 Verdict::Pending => {}
                 // The owners have checked only the last stamp. The first one is a lock's token, too.
-                Verdict::Met if !prepare.is_above_base(&self.mutations) => self.stamp(out),
+                Verdict::Met if !prepare.is_above_base(self.stamps) => self.stamp(out),
                 Verdict::Met if self.seeks_value(prepare) && now < self.terms.patience => {}
                 Verdict::Met if self.was_refused_notes(prepare) && self.relocks < MOST_RELOCKS => {
                     self.relocks += 1;

@@ -21,6 +21,12 @@
 //! may also be missing because it was deleted. But then the key has a newer record, and the write fails. A plain write
 //! replaces an intent without looking, and counts as coming after the transaction.
 //!
+//! Transactions that wait at one node for the same key run as a *batch*: one attempt locks the keys of all its *members*,
+//! judges them in order, and commits once. Any other transaction is a batch of one.
+//!
+//! The program of an [open](Transaction::is_open) transaction may meet further keys. Its attempt then keeps its locks,
+//! locks those keys, too, and judges again.
+//!
 //! This module has what a transaction consists of. In the [coordinator](crate::coordinator), the `leader` drives
 //! it, and the `executor` of each key holds that key for it.
 
@@ -43,6 +49,12 @@ use std::collections::BTreeMap;
 pub const MAX_KEYS: usize = 1 << 18;
 
 const _: () = assert!(8 * MAX_KEYS <= MAX_STORED_BYTES);
+
+/// The most transactions in a batch. Each of its locks reserves a stamp for each of them.
+pub const MAX_MEMBERS: usize = 256;
+
+/// The most runs of one program. A script needs another one for each key whose name it reads from the last one.
+pub const MAX_RUNS: usize = 32;
 
 /// The most bytes of values that a transaction looks at, if it only reads.
 pub const MAX_READ_BYTES: usize = 32 << 20;
@@ -95,6 +107,8 @@ pub struct Key {
     pub token: Token,
     /// What the transaction may do with it.
     pub usage: Usage,
+    /// The part of that which scripts may do although they don't declare the key.
+    pub undeclared: Option<Usage>,
     /// Whether all its items are conditions on its value.
     pub is_only_compared: bool,
     /// The first item for this key and its position, if that is a condition. It can fail without a lock.
@@ -110,6 +124,7 @@ pub struct Transaction {
     number: Option<Number>,
     bytes: usize,
     is_internal: bool,
+    is_open: bool,
 }
 
 /// A program of a transaction, with all that it is judged by. The node runs it.
@@ -119,13 +134,33 @@ pub struct Program {
     pub text: Bytes,
     /// The keys of the transaction, each with its record if it has a value.
     pub keys: Vec<(Bytes, Option<Record>)>,
-    /// The ring's time.
+    /// Those among them that scripts may use without declaring them.
+    pub undeclared: Vec<(Bytes, Usage)>,
+    /// The ring's time after the last of them was locked.
     pub time: Time,
+    /// The time that scripts are told. It is the same in all runs of an attempt, because they may name keys after it.
+    pub shown_time: Time,
+    /// Its random numbers follow from this, which stays the same for that reason, too.
+    pub seed: u64,
 }
 
-/// What a [`Program`] has returned, and how it changes each of its keys: by a put or a delete, because only the
-/// program still has the old values.
-pub type Ran = (Bytes, Vec<Option<Edit>>);
+/// What a [`Program`] has done.
+#[derive(Clone, Debug, Default)]
+pub struct Ran {
+    /// What it has returned.
+    pub output: Bytes,
+    /// How it changes each of its keys: by a put or a delete, because only the program still has the old values.
+    pub edits: Vec<Option<Edit>>,
+    /// The keys that it has used although it was not given them for that. If there are any, its edits never take effect.
+    pub missed: Vec<(Bytes, Usage)>,
+}
+
+impl Key {
+    fn unused(key: Bytes) -> Self {
+        let token = Token::of(&key);
+        Key { key, token, usage: Usage::default(), undeclared: None, is_only_compared: false, condition: None }
+    }
+}
 
 impl Item {
     fn usage(&self) -> Usage {
@@ -177,7 +212,7 @@ impl Transaction {
         let (mut keys, mut numbers) = (Vec::<Key>::new(), BTreeMap::new());
         let mut add = |key: Bytes, usage: Usage, condition, is_only_compared| {
             let number = *numbers.entry(key.clone()).or_insert_with(|| {
-                keys.push(Key { token: Token::of(&key), key, usage, is_only_compared, condition });
+                keys.push(Key { is_only_compared, condition, ..Key::unused(key) });
                 keys.len() - 1
             });
             keys[number].usage = keys[number].usage.with(usage);
@@ -194,7 +229,42 @@ impl Transaction {
         let sizes = keys.iter().map(|key| key.key.len()).chain(items.iter().map(|(_, item)| item.bytes()));
         let bytes = sizes.chain(program.as_ref().map(Bytes::len)).sum();
         let is_internal = keys.iter().all(|key| is_internal(&key.key));
-        Transaction { keys, items, program, number: None, bytes, is_internal }
+        Transaction { keys, items, program, number: None, bytes, is_internal, is_open: false }
+    }
+
+    /// Makes it [open](Transaction::is_open), unless it only reads: then it has no locks to keep.
+    pub fn opened(self) -> Self {
+        let is_open = self.written().next().is_some();
+        Transaction { is_open, is_internal: self.is_internal && !is_open, ..self }
+    }
+
+    /// Lets its scripts use these keys without declaring them. Its present keys keep their numbers. Returns whether
+    /// that has allowed anything new.
+    pub fn allow(&mut self, undeclared: impl IntoIterator<Item = (Bytes, Usage)>) -> bool {
+        let mut numbers: BTreeMap<Bytes, usize> = self.keys.iter().map(|key| key.key.clone()).zip(0..).collect();
+        let mut has_changed = false;
+        for (name, usage) in undeclared {
+            let number = *numbers.entry(name.clone()).or_insert(self.keys.len());
+            if number == self.keys.len() {
+                self.bytes += name.len();
+                self.is_internal &= is_internal(&name);
+                self.keys.push(Key::unused(name));
+            }
+            let key = &mut self.keys[number];
+            let allowed = Some(usage.with(key.undeclared.unwrap_or_default()));
+            has_changed |= allowed != key.undeclared;
+            key.undeclared = allowed;
+            key.usage = key.usage.with(usage);
+            key.is_only_compared = false;
+        }
+        has_changed
+    }
+
+    /// Whether its attempts lock the further keys that its program meets. A
+    /// [sequence](crate::coordinator::Submitted::sequence) keeps no order for those keys. So every other request of its
+    /// sequence that is in progress with it has to be linked to it by the keys that they name.
+    pub fn is_open(&self) -> bool {
+        self.is_open
     }
 
     /// Whether all its keys are thrifty's own, as when a group renews its leases. These are read only at QUORUM.
@@ -205,7 +275,7 @@ impl Transaction {
     /// Lets it count as internal or not, whatever its keys are.
     #[cfg(any(test, feature = "testing"))]
     pub fn as_if_internal(self, is_internal: bool) -> Self {
-        Transaction { is_internal, ..self }
+        Transaction { is_internal: is_internal && !self.is_open, ..self }
     }
 
     /// Its keys. Each is there once.

@@ -44,8 +44,11 @@ pub enum Step {
 pub struct LockStep {
     /// When the transaction began. It is the same in all attempts, and the older transaction gets a key first.
     pub age: Version,
-    /// The number of the key in the transaction.
+    /// The number of the key in the attempt.
     pub position: u32,
+    /// How many stamps it reserves, from 1 to [`MAX_MEMBERS`](super::MAX_MEMBERS). All are above the version of the
+    /// key's record, and the last one is that of the lock.
+    pub stamps: u16,
     /// Whether the reply needs the value.
     pub needs_value: bool,
     /// If this doesn't hold, the step may fail without a lock.

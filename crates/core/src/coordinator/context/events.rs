@@ -32,8 +32,23 @@ pub(crate) enum Event {
     AwaitLayout(RequestId),
     /// A read has found a lock or an intent that stays, so its key has to be unlocked.
     Unlock(RequestId),
+    /// A transaction has left its batch, which has done nothing for it. It waits for another one.
+    PutOff(RequestId, PutOff),
+    /// An attempt of this transaction has failed. It has no locks, so others need not wait for its next attempt.
+    Unlocked(RequestId),
     /// A transaction has written a key.
     Wrote(Written),
+}
+
+/// Which batch a transaction gets after it has left one.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum PutOff {
+    /// The next one for its keys.
+    Next,
+    /// One of its own.
+    Alone,
+    /// One of those that need this key, whose lock has taken long or has failed.
+    SlowKey(Token),
 }
 
 /// A write that was acknowledged.

@@ -22,7 +22,7 @@ mod rankings;
 mod stall;
 mod wait_shares;
 
-pub(crate) use events::{Decision, Due, Event, Written};
+pub(crate) use events::{Decision, Due, Event, PutOff, Written};
 pub(crate) use failure_detector::{LONGEST_SILENCE, PING_AFTER};
 pub use memory::{LEAST_ALLOWANCE, MemoryLimits};
 pub(crate) use pending::{Pending, Place, ReplyTo};
@@ -156,8 +156,9 @@ impl<W> Context<W> {
             | Event::Route(id)
             | Event::GiveBack(id, _)
             | Event::AwaitLayout(id)
+            | Event::PutOff(id, _)
             | Event::Unlock(id) => self.requests[id].place = Place::Event,
-            Event::Wrote(_) => {}
+            Event::Unlocked(_) | Event::Wrote(_) => {}
         }
         self.events.push_back(event);
     }

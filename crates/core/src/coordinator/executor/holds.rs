@@ -314,7 +314,8 @@ impl Executor {
             self.give_up(token, cx, now);
             return cx.end(id, Err(failure));
         }
-        let reply = looked(base.as_ref(), lock.needs_value, stepped(*version, cx), now_ms);
+        let reply = Reply { stamps: lock.stamps, ..stepped(*version, cx) };
+        let reply = looked(base.as_ref(), lock.needs_value, reply, now_ms);
         cx.emit(Event::Ended {
             id,
             result: Ok(Box::new(reply)),

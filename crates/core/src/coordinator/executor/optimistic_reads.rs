@@ -3,7 +3,7 @@
 //! A read needs the key's first owner only if the key is being changed, or if the time matters. So another owner that
 //! has a client's get at QUORUM first runs a [read](crate::request::read) that never writes, and takes no latch. Its
 //! result counts if a quorum has no record, or the same value, and that value is far from its expiry. Otherwise nothing
-//! has happened, and the get is routed like any other.
+//! has happened, and the get is routed like any other. The reads of a transaction without locks do the same.
 //!
 //! This is safe because the result has the same quorum as that of any read, and because all nodes would judge it alike.
 
@@ -50,6 +50,7 @@ impl Executor {
         let is_plain_get = matches!(
             (&request.operation, &pending.reply_to),
             (Operation::Get | Operation::GetRecord { optimistic: true }, ReplyTo::Waiter(_))
+                | (Operation::Look(_), ReplyTo::Lead { .. })
         ) && (request.consistency, request.fallback_to_one)
             == (Consistency::Quorum, false);
         if !(is_plain_get && cx.layout.next.is_none()) {

@@ -265,7 +265,7 @@ impl Executor {
         let mutations = all().map(|pending| pending.request.mutation(pending.is_routed)).collect();
         let (layout, segment) = (cx.layout.clone(), cx.layout.segments.segment(first.request.token));
         let losses = all().map(|pending| pending.executor.losses).max().unwrap_or(0);
-        let update = Update::start(
+        let mut update = Update::start(
             cx.me,
             layout,
             segment,
@@ -274,6 +274,12 @@ impl Executor {
             &cx.owners(terms, now),
             &mut self.actions,
         );
+        if let Some((_, lock)) = first.request.lock() {
+            update = update.with_stamps(lock.stamps.into());
+        }
+        if planted(Mutant::BatchStampsUnreserved) {
+            update = update.with_stamps(writes.len());
+        }
         let task = Task::Update(Box::new(update.with_windows(windows, losses)));
         self.begin(writes, task, Some(LatchMode::Write), terms, cx, now);
     }

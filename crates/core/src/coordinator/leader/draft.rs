@@ -1,116 +1,220 @@
-//! Judging a transaction: what its items and its program make of the records that its keys have.
+//! Judging a batch: its members are judged in order, each by what the earlier ones have made of its keys.
+//!
+//! A member that fails changes nothing. Each has a stamp of its own, so two replies never name one version for different
+//! values. The last change of a key gets the version for which that is locked.
+//!
+//! The node runs the programs, and may skip those that take long. The later members of their sequences are skipped, too.
 
-use super::plan::Next;
-use crate::coordinator::{Excess, Failure, Reply, RequestKind};
+use super::found::{Found, drop_value, size};
+use super::items::{View, receipt};
+use super::members::Member;
+use super::plan::{Exit, Next};
+use crate::coordinator::{Failure, Reply, RequestId};
+use crate::mutants::{Mutant, planted};
 use crate::record::wall::Time;
 use crate::record::{Record, Version};
-use crate::request::change::{Change, Edit, Unmet, number};
-use crate::request::quorum::Consistency;
-use crate::ring::token::Epoch;
-use crate::transaction::{Item, MAX_RETURNED_BYTES, Number, Program, Ran, Transaction, Verdict};
+use crate::request::change::Edit;
+use crate::transaction::{MAX_KEYS, Program, Ran, Transaction};
+use bytes::Bytes;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-/// What a result takes in a message, besides its value and its content type.
-const RESULT_BYTES: usize = 64;
+/// A batch judges no further member once its changes and results have so many bytes. It also waits for no further locks
+/// once their values have as many.
+pub(super) const MAX_BYTES: usize = 16 << 20;
 
-/// What the coordinators of a transaction's keys have replied, by the numbers of the keys.
-#[derive(Debug, Default)]
-pub(super) struct Found {
-    records: Vec<Option<Record>>,
-    /// The versions for which the keys are locked.
-    versions: Vec<Version>,
-    bytes: usize,
-    most_bytes: usize,
-    epoch: Epoch,
+/// Whose programs may get further keys after this run.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Search {
+    /// Those of all members. The later ones see the edits of a program that has missed keys. So one run finds the keys of
+    /// a hundred scripts that count them up.
+    All,
+    /// Only that of the first member.
+    First,
+    None,
 }
 
-/// A transaction that was judged, and the changes that it makes if it commits.
+/// What came of a member.
+#[derive(Debug)]
+pub(super) enum Finding {
+    Judged(Box<Judged>),
+    /// Its program has met further keys. Has its transaction with these.
+    Missed(Arc<Transaction>),
+    /// Its client may not use one of those.
+    Denied(Box<Failure>),
+    /// It was not judged.
+    Skipped,
+}
+
+/// What a member hears if its batch commits.
+#[derive(Debug)]
+pub(super) struct Judged {
+    result: Result<Reply, Failure>,
+    has_changed: bool,
+    expired_at_ms: Option<u64>,
+}
+
+/// A batch of transactions while it is judged, and the changes that it makes if it commits.
 ///
-/// Values can be large, so it empties each as soon as it can: the old ones when the items are applied, and a new one
+/// Values can be large, so it empties each as soon as it can: the old ones when the last member has them, and a new one
 /// when that is sent.
 #[derive(Debug)]
-pub(super) struct Draft {
+pub struct Draft {
+    members: Vec<Member>,
     found: Found,
-    /// The new record of each key that changes.
-    changes: Vec<Option<Record>>,
-    /// The bytes of the values that it or its running program has.
-    bytes: usize,
     time: Time,
-    /// The result for the client; `None` while the program runs.
-    result: Option<Result<Reply, Failure>>,
-}
-
-fn size(record: Option<&Record>) -> usize {
-    record.map_or(0, Record::value_bytes)
-}
-
-/// Empties the value of a record, and returns its size.
-fn drop_value(record: &mut Record) -> usize {
-    record.value.as_mut().map_or(0, |value| std::mem::take(value).len())
-}
-
-impl Found {
-    pub(super) fn new(keys: usize, most_bytes: usize) -> Self {
-        Found {
-            records: vec![None; keys],
-            versions: vec![Version::ABSENT; keys],
-            bytes: 0,
-            most_bytes,
-            epoch: 0,
-        }
-    }
-
-    pub(super) fn bytes(&self) -> usize {
-        self.bytes
-    }
-
-    pub(super) fn set(&mut self, at: usize, reply: Reply) -> Result<(), Failure> {
-        self.bytes = self.bytes - size(self.records[at].as_ref()) + size(reply.record.as_deref());
-        (self.records[at], self.versions[at]) = (reply.record.map(|record| *record), reply.version);
-        self.epoch = self.epoch.max(reply.epoch);
-        if self.bytes > self.most_bytes { Err(Failure::TooLarge(Excess::Read)) } else { Ok(()) }
-    }
+    shown_time: Time,
+    search: Search,
+    /// What came of the first members.
+    findings: Vec<Finding>,
+    /// The new record of each key that these change.
+    changes: Vec<Option<Record>>,
+    /// The changes of the next member, by the numbers of its own keys.
+    own: Vec<Option<Record>>,
+    /// Whether that member waits for its program.
+    is_waiting: bool,
+    skipped_sequences: BTreeSet<u64>,
+    /// The size of the values in `changes`.
+    bytes: usize,
+    /// The bytes of all changes and results so far.
+    made: usize,
 }
 
 impl Draft {
-    /// Applies the items, and asks to run the program. All keys are judged at one time: `time`, unless a coordinator
-    /// has found a value expired that lives longer by that.
-    pub(super) fn judge(transaction: &Transaction, found: Found, time: Time, out: &mut Vec<Next>) -> Self {
-        let gone = found.records.iter().flatten().filter(|record| record.value.is_none());
-        let now_ms = gone.filter_map(|record| record.expires_at_ms).fold(time.now_ms, u64::max);
-        let time = Time { now_ms, latest_ms: time.latest_ms.max(now_ms), ..time };
-        let changes = vec![None; found.records.len()];
-        let mut draft = Draft { changes, bytes: found.bytes, found, time, result: None };
-        let applied = match transaction.number() {
-            Some(number) => draft.apply_once(transaction, number),
-            None => draft.apply_items(transaction),
-        };
-        match (applied, transaction.program()) {
-            (Ok(_), Some(text)) => {
-                let keys = transaction.keys().iter().enumerate();
-                let keys = keys.map(|(at, key)| (key.key.clone(), draft.there(at).cloned())).collect();
-                out.push(Next::Run(Program { text: text.clone(), keys, time }));
-            }
-            (result, _) => draft.end(result),
-        }
-        draft.found.records.iter_mut().flatten().for_each(|record| _ = drop_value(record));
+    /// Judges the members up to the first program. `time` is read after the last lock.
+    pub(super) fn start(members: Vec<Member>, found: Found, time: Time, shown_time: Time, search: Search) -> Box<Self> {
+        let mut draft = Box::new(Draft {
+            findings: Vec::with_capacity(members.len()),
+            members,
+            time: found.time(time),
+            shown_time,
+            search,
+            changes: vec![None; found.records.len()],
+            found,
+            own: Vec::new(),
+            is_waiting: false,
+            skipped_sequences: BTreeSet::new(),
+            bytes: 0,
+            made: 0,
+        });
+        draft.judge_items();
         draft
     }
 
-    /// Applies what the program has done. It may change only keys that it [has named](crate::transaction::Usage) for
-    /// that.
-    pub(super) fn ran(&mut self, transaction: &Transaction, (value, edits): Ran) {
-        debug_assert!(edits.iter().flatten().all(|edit| matches!(edit, Edit::Put { .. } | Edit::Delete)));
-        let edits = edits.into_iter().zip(transaction.keys()).enumerate();
-        let mut edits = edits.filter_map(|(at, (edit, key))| Some((at, edit.filter(|_| key.usage.writes)?)));
-        let applied = edits.try_for_each(|(at, edit)| self.apply(at, &Change { condition: None, edit }));
-        let reply = Reply { value, ..self.reply(RequestKind::Transaction, Version::ABSENT) };
-        self.end(applied.map(|()| reply).map_err(|why| Failure::Unmet(why, None)));
+    /// Whether a program is to run next. The node always runs the first one, and the others as long as it has time.
+    pub fn has_program(&self) -> bool {
+        self.is_waiting
     }
 
-    pub(super) fn is_judged(&self) -> bool {
-        self.result.is_some()
+    /// The next program. It is followed by [`Draft::ran`] or [`Draft::skip`].
+    pub fn program(&mut self) -> Option<Program> {
+        let transaction = self.members.get(self.findings.len()).filter(|_| self.is_waiting)?.transaction.clone();
+        let shown_time = self.shown_time;
+        let keys = transaction.keys();
+        let view = self.view();
+        let program = Program {
+            text: transaction.program()?.clone(),
+            keys: keys.iter().enumerate().map(|(at, key)| (key.key.clone(), view.there(at).cloned())).collect(),
+            undeclared: keys.iter().filter_map(|key| Some((key.key.clone(), key.undeclared?))).collect(),
+            time: view.time,
+            shown_time,
+            seed: view.member.seed,
+        };
+        if view.later == 0 {
+            self.found.drop_values();
+        }
+        Some(program)
     }
 
+    /// Takes what that program has done, and goes on to the next one.
+    pub fn ran(&mut self, Ran { output, mut edits, mut missed }: Ran) {
+        if planted(Mutant::FurtherKeysUnlocked) {
+            missed.clear();
+        }
+        let is_first = self.findings.is_empty();
+        let transaction = &self.members[self.findings.len()].transaction;
+        let may_search = match self.search {
+            Search::All => true,
+            Search::First => is_first,
+            Search::None => false,
+        };
+        if !missed.is_empty() && transaction.is_open() && !is_first && !may_search {
+            return self.skip();
+        }
+        if !missed.is_empty() {
+            let mut extended = Transaction::clone(transaction);
+            let grows = transaction.is_open() && may_search && extended.allow(missed);
+            if grows && extended.keys().len() <= MAX_KEYS {
+                return self.missed(extended, output, edits);
+            }
+            // Its output tells its client of these keys.
+            edits.clear();
+        }
+        let result = self.view().apply_edits(output, edits);
+        self.conclude(result);
+        self.judge_items();
+    }
+
+    /// Leaves the member of that program for another batch, and goes on to the next one.
+    pub fn skip(&mut self) {
+        self.note_skipped();
+        self.judge_items();
+    }
+
+    /// The keys of its members, each with the record that its coordinator has found.
+    pub fn found(&self) -> impl Iterator<Item = (&Bytes, Option<&Record>)> {
+        let keys = self.members.iter().flat_map(|member| member.transaction.keys().iter().zip(&member.numbers));
+        keys.map(|(key, number)| (&key.key, self.found.records[*number].as_ref()))
+    }
+
+    /// Asks for each member that has missed keys whether its client may use them.
+    pub(super) fn check_missed(&mut self, check: impl Fn(RequestId, &Arc<Transaction>) -> Result<(), Failure>) {
+        for (member, finding) in self.members.iter().zip(&mut self.findings) {
+            if let Finding::Missed(transaction) = finding
+                && let Err(why) = check(member.id, transaction)
+            {
+                *finding = Finding::Denied(Box::new(why));
+            }
+        }
+    }
+
+    /// Its members, each with what came of it.
+    pub(super) fn findings(&self) -> impl Iterator<Item = (RequestId, &Finding)> {
+        let findings = self.findings.iter().chain(std::iter::repeat(&Finding::Skipped));
+        self.members.iter().map(|member| member.id).zip(findings)
+    }
+
+    /// Gives the last change of each key the version of its lock, also in the replies and receipts that name it.
+    pub(super) fn finish(&mut self) {
+        self.found.drop_values();
+        let mut renamed = BTreeMap::new();
+        for (change, lock) in self.changes.iter_mut().zip(&self.found.versions) {
+            if let Some(record) = change.as_mut().filter(|record| record.version != *lock) {
+                renamed.insert(std::mem::replace(&mut record.version, *lock), *lock);
+            }
+        }
+        if renamed.is_empty() || planted(Mutant::BatchNamesUnstoredVersion) {
+            return;
+        }
+        let rename = |version: &mut Version| *version = renamed.get(version).copied().unwrap_or(*version);
+        for (member, finding) in self.members.iter().zip(&mut self.findings) {
+            let Finding::Judged(judged) = finding else { continue };
+            match &mut judged.result {
+                Ok(reply) => reply.replies.iter_mut().flatten().for_each(|reply| rename(&mut reply.version)),
+                Err(Failure::UnmetAt(_, _, Some(version))) => rename(version),
+                Err(_) => {}
+            }
+            if let (Some(number), Ok(reply), true) = (member.transaction.number(), &judged.result, judged.has_changed)
+                && let Some(record) = member.numbers.last().and_then(|number| self.changes[*number].as_mut())
+            {
+                self.bytes -= record.value_bytes();
+                record.value = Some(receipt(number, reply));
+                self.bytes += record.value_bytes();
+            }
+        }
+    }
+
+    /// The size of the new values that it has.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
@@ -127,101 +231,107 @@ impl Draft {
         self.changes.get(at)?.as_ref()
     }
 
-    /// The reply to the client, once it is judged.
-    pub(super) fn take_reply(&mut self) -> Option<Next> {
-        // The coordinators have saved their times for the values that they have found expired.
-        let values = self.found.records.iter().flatten().filter(|record| record.value.is_some());
-        let expired = values.filter_map(|record| record.expires_at_ms).filter(|at| *at <= self.time.now_ms);
-        let changes_nothing = self.changes.iter().all(Option::is_none);
-        Some(Next::Reply {
-            result: self.result.take()?,
-            expired_at_ms: expired.max().filter(|_| changes_nothing),
-        })
-    }
-
-    fn end(&mut self, result: Result<Reply, Failure>) {
-        if result.is_err() {
-            self.changes.fill(None);
-        }
-        self.bytes = self.changes.iter().flatten().map(Record::value_bytes).sum();
-        self.result = Some(result);
-    }
-
-    /// The record that a key has so far, if it has a value.
-    fn there(&self, at: usize) -> Option<&Record> {
-        let record = self.changes[at].as_ref().or(self.found.records[at].as_ref());
-        record.filter(|record| record.visible(self.time.now_ms).is_some())
-    }
-
-    fn apply(&mut self, at: usize, change: &Change) -> Result<(), Unmet> {
-        let record = change.apply(self.there(at), self.found.versions[at], self.time)?;
-        if change.edit != Edit::Nothing {
-            self.changes[at] = Some(record);
-        }
-        Ok(())
-    }
-
-    fn reply(&self, kind: RequestKind, version: Version) -> Reply {
-        Reply::new(kind, version, Consistency::Quorum, self.found.epoch)
-    }
-
-    /// The version that a key's value had before. A version of this transaction means nothing if it fails.
-    fn stored_version(&self, at: usize) -> Option<Version> {
-        let stored = self.found.records[at].as_ref().filter(|it| it.visible(self.time.now_ms).is_some());
-        stored.map(Record::shown_version)
-    }
-
-    /// Applies the items and stores their receipt, unless the stored receipt has this number or a higher one.
-    fn apply_once(&mut self, transaction: &Transaction, number: Number) -> Result<Reply, Failure> {
-        let at = transaction.keys().len() - 1;
-        let kinds = transaction.items().iter().filter_map(|(_, item)| match item {
-            Item::Change(change) => Some(RequestKind::of(&change.edit)),
-            _ => None,
-        });
-        match number.judge(self.there(at).and_then(|receipt| receipt.value.as_deref())) {
-            Verdict::New => {
-                let reply = self.apply_items(transaction)?;
-                let receipt = number.receipt(reply.replies.iter().flatten().map(|it| it.version));
-                self.changes[at] = Some(Record::value(self.found.versions[at], receipt));
-                Ok(reply)
+    /// Gives the members their results.
+    pub(super) fn take_results(&mut self, out: &mut Vec<Next>) {
+        for (member, finding) in self.members.iter().zip(std::mem::take(&mut self.findings)) {
+            if let Finding::Judged(judged) = finding {
+                let Judged { result, expired_at_ms, .. } = *judged;
+                out.push(Next::Leave(member.id, Exit::Result { result, expired_at_ms }));
             }
-            Verdict::Done(versions) if versions.len() == kinds.clone().count() => {
-                let replies = kinds.zip(versions).map(|(kind, it)| Some(self.reply(kind, it))).collect();
-                Ok(Reply { replies, ..self.reply(RequestKind::Transaction, Version::ABSENT) })
-            }
-            _ => Err(Failure::UnmetAt(0, Unmet::Condition, self.stored_version(0))),
         }
     }
 
-    fn apply_items(&mut self, transaction: &Transaction) -> Result<Reply, Failure> {
-        let (mut replies, mut bytes) = (Vec::new(), 0);
-        for (position, &(at, ref item)) in transaction.items().iter().enumerate() {
-            let applied = match item {
-                Item::Require(it) => self.apply(at, &Change { condition: Some(*it), edit: Edit::Nothing }),
-                Item::RequireValue(value)
-                    if self.there(at).and_then(|it| it.value.as_ref()) != Some(value) =>
-                {
-                    Err(Unmet::Condition)
-                }
-                Item::RequireValue(_) | Item::Get => Ok(()),
-                Item::Change(change) => self.apply(at, change),
-            };
-            applied.map_err(|why| Failure::UnmetAt(position, why, self.stored_version(at)))?;
-            let reply = match item {
-                Item::Require(_) | Item::RequireValue(_) => continue,
-                Item::Get => self.there(at).map(|record| Reply::of_value(record.clone(), self.found.epoch)),
-                Item::Change(Change { edit, .. }) => {
-                    let is_sum = matches!(edit, Edit::Increment { .. });
-                    let sum = self.change(at).filter(|_| is_sum).and_then(number).unwrap_or_default();
-                    Some(Reply { sum, ..self.reply(RequestKind::of(edit), self.found.versions[at]) })
-                }
-            };
-            bytes += RESULT_BYTES + reply.as_ref().map_or(0, |it| it.value.len() + it.content_type.len());
-            if bytes > MAX_RETURNED_BYTES {
-                return Err(Failure::TooLarge(Excess::Returned));
+    /// The planted bug [`Mutant::ReaderAnsweredBeforeCommit`].
+    pub(super) fn answer_readers(&self, out: &mut Vec<Next>) {
+        for (id, finding) in self.findings() {
+            if let Finding::Judged(judged) = finding
+                && !judged.has_changed
+            {
+                out.push(Next::Leave(id, Exit::Result { result: judged.result.clone(), expired_at_ms: None }));
             }
-            replies.push(reply);
         }
-        Ok(Reply { replies, ..self.reply(RequestKind::Transaction, Version::ABSENT) })
+    }
+
+    /// The keys as the next member sees them.
+    fn view(&mut self) -> View<'_> {
+        View {
+            member: &self.members[self.findings.len()],
+            later: self.members.len() - self.findings.len() - 1,
+            found: &self.found,
+            earlier: &self.changes,
+            own: &mut self.own,
+            time: self.time,
+        }
+    }
+
+    /// Judges the next members, up to one whose items hold and that has a program.
+    fn judge_items(&mut self) {
+        self.is_waiting = false;
+        while let Some(member) = self.members.get(self.findings.len()).filter(|_| self.made < MAX_BYTES) {
+            let mut follows = member.sequence.is_some_and(|sequence| self.skipped_sequences.contains(&sequence));
+            if planted(Mutant::SuccessorStaysInBatch) {
+                follows = false;
+            }
+            if follows {
+                self.note_skipped();
+                continue;
+            }
+            let has_program = member.transaction.program().is_some();
+            self.own = vec![None; member.numbers.len()];
+            let result = self.view().judge();
+            if has_program && result.is_ok() {
+                self.is_waiting = true;
+                return;
+            }
+            self.conclude(result);
+        }
+    }
+
+    fn note_skipped(&mut self) {
+        self.skipped_sequences.extend(self.members[self.findings.len()].sequence);
+        self.findings.push(Finding::Skipped);
+    }
+
+    /// The program of the next member has missed keys. Nothing of this draft will be written.
+    fn missed(&mut self, extended: Transaction, output: Bytes, edits: Vec<Option<Edit>>) {
+        if self.view().apply_edits(output, edits).is_ok() {
+            self.keep_changes();
+        }
+        self.findings.push(Finding::Missed(Arc::new(extended)));
+        self.is_waiting = false;
+        if self.search == Search::All {
+            self.judge_items();
+        }
+    }
+
+    /// The next member has this result.
+    fn conclude(&mut self, mut result: Result<Reply, Failure>) {
+        let view = self.view();
+        let expired_at_ms = view.expired_at_ms();
+        let value_bytes = view.value_bytes();
+        let mut has_changed = false;
+        if let Ok(reply) = &mut result {
+            reply.value_bytes = value_bytes;
+            self.made += reply.value.len() + reply.replies.iter().flatten().map(|it| it.value.len()).sum::<usize>();
+            has_changed = self.keep_changes();
+        }
+        if planted(Mutant::FailedMemberChanges) {
+            self.keep_changes();
+        }
+        let expired_at_ms = expired_at_ms.filter(|_| !has_changed);
+        self.findings.push(Finding::Judged(Box::new(Judged { result, has_changed, expired_at_ms })));
+    }
+
+    /// Lets the later members see the changes of the next one. Returns whether it has any.
+    fn keep_changes(&mut self) -> bool {
+        let mut has_changed = false;
+        for (number, own) in self.members[self.findings.len()].numbers.iter().zip(std::mem::take(&mut self.own)) {
+            let Some(record) = own else { continue };
+            self.made += record.value_bytes();
+            self.bytes += record.value_bytes();
+            self.bytes -= size(self.changes[*number].replace(record).as_ref());
+            has_changed = true;
+        }
+        has_changed
     }
 }

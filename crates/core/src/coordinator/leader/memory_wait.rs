@@ -61,10 +61,18 @@ mod tests {
         {
             let abort = Request::new("k".into(), Operation::Get, Consistency::Quorum);
             let mut wait = MemoryWait::start(NodeId(1), abort, Moment::ZERO, 10 * PAUSE);
-            wait.ended(Part { number: KEEP, key: "k".into(), from: NodeId(1), is_silent: false, result });
+            wait.ended(Part { number: KEEP, key: "k".into(), is_lock: false, from: NodeId(1), is_silent: false, result });
             let ends = |now: &Moment| {
-                let (ring, round_trip, mut out) = (Time::default(), Duration::ZERO, Vec::new());
-                wait.advance(Times { now: *now, ring, deadline: Moment::MAX, round_trip }, &mut out);
+                let mut out = Vec::new();
+                let times = Times {
+                    now: *now,
+                    ring: Time::default(),
+                    deadline: Moment::MAX,
+                    grace: Duration::ZERO,
+                    max_in_flight: 0,
+                    round_trip: Duration::ZERO,
+                };
+                wait.advance(times, &mut out);
                 matches!(out.last(), Some(Next::End))
             };
             assert_eq!((0..10).map(Duration::from_secs).find(ends), Some(pause));

@@ -5,21 +5,27 @@
 //!
 //! | module | what it does |
 //! | --- | --- |
-//! | `attempt` | carries out a [transaction](crate::transaction) under locks |
+//! | `lead` | keeps the deadlines of the requests that wait for a plan |
+//! | `attempt` | carries out a batch of [transactions](crate::transaction) under locks |
 //! | `snapshot` | carries out one that only reads, without locks |
-//! | `draft` | judges a transaction, for both |
+//! | `members`, `found` | have the keys of a batch, and their records |
+//! | `draft`, `items` | judge a batch, and each of its members |
 //! | `sweep` | finishes a transaction whose leader has died after its commit |
 //! | `page` | keeps intents and decisions out of scans |
 //! | `pools` | limits how many transactions run at once |
 //! | `memory_wait` | waits until a node has the memory that an attempt has lacked |
 //! | `drain` | waits for the requests that a transaction with large values has left running |
 //!
-//! An attempt that has lost a lock, or has found no memory on a node, has done nothing. So the transaction begins again
-//! with a new attempt, until its deadline.
+//! An attempt that has lost a lock, or has found no memory on a node, has done nothing. So its batch begins again
+//! with a new attempt. Each member stays in it until its own deadline.
 
 mod attempt;
 mod draft;
 mod drain;
+mod found;
+mod items;
+mod lead;
+mod members;
 mod memory_wait;
 mod page;
 mod plan;
@@ -27,23 +33,29 @@ mod pools;
 mod snapshot;
 mod sweep;
 
-use super::context::{Context, Due, Event, Pending, Place, ReplyTo};
+pub use draft::Draft;
+
+use super::context::{Context, Due, Event, Pending, Place, PutOff, ReplyTo};
 use super::{Cause, Excess, Failure, LeadId, Limit, Need, Now, Operation, Reply, Request, RequestId, Waiter};
+use crate::mutants::{Mutant, planted};
 use crate::record::Version;
 use crate::record::intent::AttemptId;
-use crate::request::question::TraceId;
 use crate::request::quorum::{Consistency, all_meet};
 use crate::ring::node::{Liveness, Moment, NodeId};
 use crate::ring::token::Token;
-use crate::transaction::{MAX_KEYS, Ran, STEP_TIMEOUT};
+use crate::transaction::{MAX_KEYS, STEP_TIMEOUT, Transaction};
 use attempt::Attempt;
 use drain::Drain;
+use lead::{Lead, blame, without_other_keys};
+use members::Member;
 use memory_wait::MemoryWait;
 use page::Page;
-use plan::{FIRST_IN_FLIGHT, MOST_IN_FLIGHT, Next, Part, Plan, Times};
+use plan::{Exit, FIRST_IN_FLIGHT, Next, Part, Plan, Times};
 use pools::{Pools, Weight};
 use slotmap::SlotMap;
+use smallvec::{SmallVec, smallvec};
 use snapshot::Snapshot;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use sweep::Sweep;
@@ -61,13 +73,28 @@ const PAUSES: (Duration, Duration) = (Duration::from_millis(4), Duration::from_m
 /// How many ids a node tries to find a decision whose owners are up, and that it coordinates itself to save two hops.
 const IDS_TRIED: usize = 32;
 
+/// For so long, transactions share no batch after a node of 0.7.0 has reserved only one stamp for a lock.
+const UNSHARED_TIME: Duration = Duration::from_secs(10);
+
 /// See the module's documentation.
 #[derive(Debug)]
 pub(crate) struct Leader {
     leads: SlotMap<LeadId, Lead>,
     pools: Pools,
+    /// The batches that enter their pools at a later moment.
+    delayed: Vec<(Moment, Batch)>,
+    /// See [`UNSHARED_TIME`].
+    unshared_until: Moment,
     /// What the ids of attempts are made of. It is counted up for each.
     seed: u128,
+}
+
+/// The requests that share a lead. Only transactions that write can be more than one.
+#[derive(Debug, Default)]
+pub(crate) struct Batch {
+    pub(crate) members: SmallVec<[RequestId; 1]>,
+    /// A key of all of them whose lock may take long. They take no other one until they have it.
+    pub(crate) slow_key: Option<Token>,
 }
 
 /// The leader's part of a request.
@@ -94,8 +121,8 @@ pub(crate) enum LeaderPlace {
     Queue,
     /// The reply of its lead, which watches the deadline.
     Lead,
-    /// This moment, for its next attempt.
-    Backoff(Moment),
+    /// The end of the pause before its next attempt.
+    Backoff,
 }
 
 /// A request of a lead, as the router has ended it.
@@ -110,20 +137,10 @@ pub(crate) struct EndedPart {
     pub(crate) has_only_waited: bool,
 }
 
-#[derive(Debug)]
-struct Lead {
-    plan: Box<dyn Plan>,
-    /// The request that waits for its reply.
-    request: Option<RequestId>,
-    trace: Option<TraceId>,
-    deadline: Moment,
-    weight: Weight,
-    /// See [`Leader::is_small`].
-    is_small: bool,
-    /// Whether it is in the queue of what is due.
-    is_due: bool,
-    /// What shows its requests that its plan has not ended. Each of them has one weak reference.
-    alive: Arc<()>,
+impl Batch {
+    pub(crate) fn of(id: RequestId) -> Self {
+        Batch { members: smallvec![id], slow_key: None }
+    }
 }
 
 impl LeaderPlace {
@@ -133,7 +150,7 @@ impl LeaderPlace {
             LeaderPlace::Queue => Cause::Queue,
             LeaderPlace::Lead => Cause::Steps,
             // An attempt has lost a key.
-            LeaderPlace::Backoff(_) => Cause::Key,
+            LeaderPlace::Backoff => Cause::Key,
         }
     }
 
@@ -141,34 +158,45 @@ impl LeaderPlace {
     pub(crate) fn is_overdue(self, deadline: Moment, now: Moment) -> bool {
         match self {
             LeaderPlace::Time | LeaderPlace::Queue => now >= deadline,
-            LeaderPlace::Lead => false,
-            LeaderPlace::Backoff(until) => now >= until,
+            LeaderPlace::Lead | LeaderPlace::Backoff => false,
         }
     }
 
-    /// Ends a request that is overdue, or lets it begin again.
+    /// Ends a request that is overdue.
     pub(crate) fn time_out<W>(self, id: RequestId, cx: &mut Context<W>) {
-        match self {
-            LeaderPlace::Time => cx.end(id, Err(Failure::Late)),
-            LeaderPlace::Queue | LeaderPlace::Lead => cx.end(id, Err(Failure::Overloaded)),
-            LeaderPlace::Backoff(_) => cx.emit(Event::Route(id)),
-        }
+        cx.end(id, Err(if self == LeaderPlace::Time { Failure::Late } else { Failure::Overloaded }));
+    }
+}
+
+impl<W> Pending<W> {
+    fn transaction(&self) -> &Arc<Transaction> {
+        let Operation::Transact(transaction) = &self.request.operation else { unreachable!("only it has a batch") };
+        transaction
+    }
+
+    fn attempts(&self) -> u32 {
+        self.leader.tries.as_ref().map_or(0, |tries| tries.count)
     }
 }
 
 impl Leader {
     pub(crate) fn new(me: NodeId, secret: u64) -> Self {
-        let seed = me.0 ^ (u128::from(secret) << 64);
-        Leader { leads: SlotMap::with_key(), pools: Pools::default(), seed }
+        Leader {
+            leads: SlotMap::with_key(),
+            pools: Pools::default(),
+            delayed: Vec::new(),
+            unshared_until: Moment::ZERO,
+            seed: me.0 ^ (u128::from(secret) << 64),
+        }
     }
 
     pub(crate) fn is_idle(&self) -> bool {
         self.leads.is_empty()
     }
 
-    /// The request that waits for the reply of a lead.
-    pub(crate) fn request_of(&self, id: LeadId) -> Option<RequestId> {
-        self.leads.get(id)?.request
+    /// The requests that wait for the reply of a lead.
+    pub(crate) fn requests_of(&self, id: LeadId) -> &[RequestId] {
+        self.leads.get(id).map_or(&[], |lead| &lead.batch.members)
     }
 
     /// Whether a lead loses little if it begins again.
@@ -176,70 +204,82 @@ impl Leader {
         self.leads.get(id).is_some_and(|lead| lead.is_small)
     }
 
-    /// Takes on a transaction, or begins it again.
-    pub(crate) fn lead(&mut self, id: RequestId, cx: &mut Context<impl Waiter>, now: &Now<'_>) {
+    /// The most keys of one attempt.
+    pub(crate) fn most_keys(&self) -> usize {
+        self.leads.values().map(|lead| lead.plan.keys()).max().unwrap_or(0)
+    }
+
+    /// Whether a batch may have more than one member.
+    pub(crate) fn may_share(&self, now: Moment) -> bool {
+        now >= self.unshared_until
+    }
+
+    /// Whether a transaction can be led now. If not, it ends, or waits for the ring's time and is routed again.
+    pub(crate) fn accepts<W>(&self, id: RequestId, cx: &mut Context<W>, now: &Now<'_>) -> bool {
         let pending = &mut cx.requests[id];
-        let Operation::Transact(transaction) = &pending.request.operation else {
-            unreachable!("only it has a leader")
-        };
-        if transaction.keys().len() > MAX_KEYS {
-            return cx.end(id, Err(Failure::TooLarge(Excess::Keys)));
+        if pending.transaction().keys().len() > MAX_KEYS {
+            cx.end(id, Err(Failure::TooLarge(Excess::Keys)));
+            return false;
         }
         if !now.knows_time && !pending.has_asked_time {
             pending.place = Place::Leader(LeaderPlace::Time);
-            return cx.out.need(Need::Time);
+            cx.out.need(Need::Time);
+            return false;
         }
-        if matches!(pending.limit, Limit::Backpressure(_)) {
-            pending.deadline = Moment::MAX;
-        }
-        pending.place = Place::Leader(LeaderPlace::Queue);
-        let tries = pending.leader.tries.as_deref();
-        let is_oversized = tries.is_some_and(|tries| tries.is_oversized);
-        let weight = match is_oversized {
-            true => Weight::OVERSIZED,
-            false => Weight::of_transaction(transaction, pending.is_lone, &cx.memory),
-        };
-        self.pools.push(id, weight, pending.client_id(), tries.is_some_and(|tries| tries.count > 0));
+        true
     }
 
-    /// Begins the next transaction that waits, if there is room for it. Returns whether there was one.
-    pub(crate) fn begin_next(&mut self, cx: &mut Context<impl Waiter>, now: &Now<'_>) -> bool {
-        let Some((id, weight)) = self.pools.pop(&cx.memory, now.moment) else { return false };
-        let Some(Operation::Transact(transaction)) =
-            cx.requests.get(id).map(|it| it.request.operation.clone())
-        else {
-            return true;
-        };
-        if cx.is_given_up(id) {
-            cx.end(id, Err(Failure::Late));
-            return true;
-        }
-        let pending = &mut cx.requests[id];
-        let age = || Version { hlc: (now.clock)().tick(now.node_ms).unwrap_or_default(), node: cx.me.low() };
-        let tries = pending
-            .leader
-            .tries
-            .get_or_insert_with(|| Box::new(Tries { age: age(), count: 0, is_oversized: false }));
-        if let Limit::Backpressure(timeout) = pending.limit {
-            pending.since = if tries.count == 0 { now.moment } else { pending.since };
-            pending.deadline = now.moment + timeout;
-        }
-        tries.count += 1;
-        let (age, most) = (tries.age, pools::most_in_flight(&cx.memory));
-        let plan: Box<dyn Plan> = match tries.count == 1 && pending.request.reads() {
-            true => Box::new(Snapshot::start(transaction, most, now.time)),
-            false => {
-                Box::new(Attempt::start(self.choose_attempt_id(cx, now), age, transaction, most, now.moment))
+    /// Takes on a batch of transactions that it has [accepted](Leader::accepts), or begins that again.
+    pub(crate) fn lead(&mut self, batch: Batch, cx: &mut Context<impl Waiter>) {
+        for id in &batch.members {
+            let pending = &mut cx.requests[*id];
+            if matches!(pending.limit, Limit::Backpressure(_)) {
+                pending.deadline = Moment::MAX;
             }
+            pending.place = Place::Leader(LeaderPlace::Queue);
+        }
+        let first = &cx.requests[batch.members[0]];
+        let weight = if batch.members.len() > 1 {
+            Weight::of_shared(batch.members.iter().map(|id| cx.requests[*id].transaction().keys().len()).sum())
+        } else if first.leader.tries.as_ref().is_some_and(|tries| tries.is_oversized) {
+            Weight::OVERSIZED
+        } else {
+            Weight::of_transaction(first.transaction(), first.is_lone, &cx.memory)
         };
-        self.begin(id, plan, weight, cx);
+        self.pools.push(batch, weight, first.client_id(), first.attempts() > 0);
+    }
+
+    /// The same at a later moment.
+    pub(crate) fn lead_later<W>(&mut self, batch: Batch, at: Moment, cx: &mut Context<W>) {
+        for id in &batch.members {
+            cx.requests[*id].place = Place::Leader(LeaderPlace::Backoff);
+        }
+        self.delayed.push((at, batch));
+    }
+
+    /// Begins the next batch that waits, if there is room for it. Returns whether there was one.
+    pub(crate) fn begin_next(&mut self, cx: &mut Context<impl Waiter>, now: &Now<'_>) -> bool {
+        let Some((mut batch, weight)) = self.pools.pop(&cx.memory, now.moment) else { return false };
+        batch.members.retain(|id| begin_attempt(*id, cx, now));
+        sort_fairly(&mut batch, cx);
+        let ages = batch.members.iter().filter_map(|id| Some(cx.requests[*id].leader.tries.as_ref()?.age));
+        let Some(age) = ages.min() else { return true };
+        let first = &cx.requests[batch.members[0]];
+        let plan: Box<dyn Plan> = if first.attempts() == 1 && first.request.reads() {
+            let member = self.member(batch.members[0], cx);
+            Box::new(Snapshot::start(member, pools::most_in_flight(&cx.memory), now.time))
+        } else {
+            let members = batch.members.iter().map(|id| self.member(*id, cx)).collect();
+            Box::new(Attempt::start(self.choose_attempt_id(cx, now), age, members, batch.slow_key, now.moment))
+        };
+        self.begin(batch, plan, weight, cx);
         true
     }
 
     /// Takes on an [`Operation::Sweep`].
     pub(crate) fn sweep<W>(&mut self, id: RequestId, cx: &mut Context<W>) {
         let sweep = Sweep::start(cx.requests[id].request.key.clone(), cx.layout.segments);
-        self.begin(id, Box::new(sweep), Weight::default(), cx);
+        self.begin(Batch::of(id), Box::new(sweep), Weight::default(), cx);
     }
 
     /// Ends a scan with the page in this reply, once that has no intents, no decisions and no unconfirmed records.
@@ -261,7 +301,7 @@ impl Leader {
             return cx.end(id, Ok(reply));
         }
         let page = Page::start(*reply, doubts, !scan.stretch.keys_only);
-        self.begin(id, Box::new(page), Weight::default(), cx);
+        self.begin(Batch::of(id), Box::new(page), Weight::default(), cx);
     }
 
     /// Notes that a request of a lead is given to this node.
@@ -280,7 +320,7 @@ impl Leader {
         }
         // A later step has to go to the node that holds its key.
         let may_repeat = has_only_waited && !request.continues();
-        let is_extended = (result.is_ok() || may_repeat) && lead.extend_deadline(cx, now);
+        let is_extended = (result.is_ok() || may_repeat) && lead.extend_deadlines(cx, now);
         if may_repeat && is_extended {
             return cx.ask(request, lead.reply_to(id, number), None, lead.deadline);
         }
@@ -288,91 +328,152 @@ impl Leader {
             .map(|reply| *reply)
             .map_err(|why| if why == Failure::PutOff { Failure::KeyBusy } else { why });
         let is_silent = matches!(result, Err(Failure::CoordinatorSilent(_))) && cx.detector.is_silent(from);
-        lead.plan.ended(Part { number, key: request.key.clone(), from, is_silent, result });
+        let is_lock = request.lock().is_some();
+        lead.plan.ended(Part { number, key: request.key.clone(), is_lock, from, is_silent, result });
         lead.wake(id, cx);
     }
 
-    /// Gives a lead the result of its program.
-    pub(crate) fn ran<W>(&mut self, id: LeadId, ran: Ran, cx: &mut Context<W>) {
-        if let Some(lead) = self.leads.get_mut(id) {
-            lead.plan.ran(ran);
-            lead.wake(id, cx);
-        }
+    /// Gives a lead the draft whose programs have run.
+    pub(crate) fn ran(&mut self, id: LeadId, mut draft: Box<Draft>, cx: &mut Context<impl Waiter>) {
+        let Some(lead) = self.leads.get_mut(id) else { return };
+        draft.check_missed(|id, extended| {
+            let Some(Pending { reply_to: ReplyTo::Waiter(waiter), request, .. }) = cx.requests.get(id).map(Box::as_ref)
+            else {
+                return Ok(());
+            };
+            if planted(Mutant::FurtherKeysUnchecked) {
+                return Ok(());
+            }
+            waiter.check(&with_transaction(request, extended.clone()))
+        });
+        lead.plan.ran(draft);
+        lead.wake(id, cx);
     }
 
     /// Ends the time of the transactions whose clients have gone. They abort, unless they have sent their commit.
     pub(crate) fn time_out_abandoned(&mut self, cx: &mut Context<impl Waiter>, now: Moment) {
         for (id, lead) in &mut self.leads {
-            let Some(request) = lead.request else { continue };
-            let pending = &mut cx.requests[request];
-            if pending.is_waiter_gone() {
-                // Under backpressure, each answer would extend the deadline again.
-                pending.limit = Limit::Deadline(now);
-                pending.deadline = now;
-                lead.deadline = now;
-                lead.wake(id, cx);
+            for member in lead.batch.members.clone() {
+                let pending = &mut cx.requests[member];
+                if pending.is_waiter_gone() {
+                    // Under backpressure, each answer would extend the deadline again.
+                    pending.limit = Limit::Deadline(now);
+                    pending.deadline = now;
+                    lead.extended_at = None;
+                    lead.plan.interrupt();
+                    lead.wake(id, cx);
+                }
             }
         }
     }
 
-    pub(crate) fn tick<W>(&mut self, cx: &mut Context<W>) {
+    pub(crate) fn tick(&mut self, cx: &mut Context<impl Waiter>, now: Moment) {
         self.leads.iter_mut().for_each(|(id, lead)| lead.wake(id, cx));
+        for (_, batch) in self.delayed.extract_if(.., |(at, _)| now >= *at).collect::<Vec<_>>() {
+            self.lead(batch, cx);
+        }
     }
 
     /// Lets a lead advance, and carries out what it asks for.
-    pub(crate) fn advance<W>(&mut self, id: LeadId, cx: &mut Context<W>, now: &Now<'_>) {
+    pub(crate) fn advance(&mut self, id: LeadId, cx: &mut Context<impl Waiter>, now: &Now<'_>) {
         let Some(lead) = self.leads.get_mut(id) else { return };
-        let (mut all, mut has_ended, mut waits) = (Vec::new(), false, None);
+        let mut all = Vec::new();
         lead.is_due = false;
+        lead.watch_deadlines(cx, now.moment);
         let bytes = lead.plan.bytes();
         cx.led_bytes = cx.led_bytes + bytes - cx.bytes_by_lead.insert(id, bytes).unwrap_or(0);
-        if !self.pools.grow(&mut lead.weight, bytes, &cx.memory) && lead.plan.cancel(&mut all) {
-            lead.request.take().into_iter().for_each(|id| queue_as_oversized(id, cx));
-        } else {
-            lead.plan.advance(
-                Times {
-                    now: now.moment,
-                    ring: now.time,
-                    deadline: lead.deadline,
-                    round_trip: now.round_trip(),
-                },
-                &mut all,
-            );
+        self.pools.widen(&mut lead.weight, lead.plan.keys(), &cx.memory);
+        let is_cancelled = !self.pools.grow(&mut lead.weight, bytes, &cx.memory) && lead.plan.cancel(&mut all);
+        if !is_cancelled {
+            let times = Times {
+                now: now.moment,
+                ring: now.time,
+                deadline: lead.deadline,
+                grace: cx.grace.at(now.moment),
+                max_in_flight: lead.weight.max_in_flight(&cx.memory),
+                round_trip: now.round_trip(),
+            };
+            lead.plan.advance(times, &mut all);
         }
+        let mut has_ended = false;
         for next in all {
-            match next {
-                Next::Ask { number, request, to, deadline } => {
-                    cx.ask(Request { trace: lead.trace, ..request }, lead.reply_to(id, number), to, deadline);
-                }
-                Next::Tell(to, request) => {
-                    cx.ask(request, ReplyTo::Nobody, Some(to), now.moment + STEP_TIMEOUT)
-                }
-                Next::Run(program) => cx.out.programs.push((id, program)),
-                Next::Wrote(written) => cx.emit(Event::Wrote(written)),
-                Next::Reply { result, expired_at_ms } => {
-                    if let Some(id) = lead.request.take() {
-                        let result =
-                            result.map(Box::new).map_err(|why| blame(&cx.requests[id], why, now.moment));
-                        cx.emit(Event::Ended { id, result, expired_at_ms });
-                    }
-                }
-                Next::Again(why) => {
-                    if let Some(id) = lead.request.take() {
-                        back_off(id, why, cx, now.moment);
-                    }
-                }
-                Next::AwaitMemory(node, abort) => match lead.request.take() {
-                    Some(id) => waits = Some((id, node, abort)),
-                    None => cx.ask(abort, ReplyTo::Nobody, Some(node), now.moment + STEP_TIMEOUT),
-                },
-                Next::End => has_ended = true,
-            }
+            has_ended |= matches!(next, Next::End);
+            self.carry_out(id, next, cx, now.moment);
+        }
+        if is_cancelled {
+            self.queue_without_room(id, cx, now.moment);
         }
         if has_ended {
             self.end(id, cx, now.moment);
         }
-        if let Some((id, node, abort)) = waits {
-            self.await_memory(id, node, abort, cx, now.moment);
+    }
+
+    fn carry_out<W>(&mut self, id: LeadId, next: Next, cx: &mut Context<W>, now: Moment) {
+        let lead = &mut self.leads[id];
+        match next {
+            Next::Ask { number, request, to, deadline } => {
+                cx.ask(Request { trace: lead.trace, ..request }, lead.reply_to(id, number), to, deadline);
+            }
+            Next::Tell(to, request) => cx.ask(request, ReplyTo::Nobody, Some(to), now + STEP_TIMEOUT),
+            Next::Run(draft) => cx.out.drafts.push((id, draft)),
+            Next::Wrote(written) => cx.emit(Event::Wrote(written)),
+            Next::Reply(result) => {
+                let members = lead.batch.members.clone();
+                let count = members.len();
+                for (member, result) in members.into_iter().zip(std::iter::repeat_n(result, count)) {
+                    lead.leave(member, Exit::Result { result, expired_at_ms: None }, cx, now);
+                }
+            }
+            Next::Leave(member, exit) => lead.leave(member, exit, cx, now),
+            // The node has to know all keys that a request may have changed when that ends.
+            Next::Extended(member, transaction) => {
+                if let Some(pending) = cx.requests.get_mut(member) {
+                    pending.request = Arc::new(with_transaction(&pending.request, transaction));
+                }
+            }
+            Next::NoStampsReserved => self.unshared_until = now + UNSHARED_TIME,
+            Next::Again(why) => {
+                let batch = take_unlocked(lead, cx);
+                self.back_off(batch, &why, cx, now);
+            }
+            Next::AwaitMemory(node, abort) => match take_unlocked(lead, cx).members.first() {
+                Some(member) => self.await_memory(*member, node, abort, cx, now),
+                None => cx.ask(abort, ReplyTo::Nobody, Some(node), now + STEP_TIMEOUT),
+            },
+            Next::End => {}
+        }
+    }
+
+    /// The values of a lead don't fit into the budget. A single transaction begins again when no other one is oversized.
+    /// Several first try without each other.
+    fn queue_without_room(&mut self, id: LeadId, cx: &mut Context<impl Waiter>, now: Moment) {
+        let lead = &mut self.leads[id];
+        if let [only] = lead.batch.members[..] {
+            if let Some(tries) = &mut cx.requests[only].leader.tries {
+                (tries.count, tries.is_oversized) = (0, true);
+            }
+            let batch = take_unlocked(lead, cx);
+            return self.lead(batch, cx);
+        }
+        for member in lead.batch.members.clone() {
+            lead.leave(member, Exit::PutOff(PutOff::Alone), cx, now);
+        }
+    }
+
+    /// Begins a batch again after a pause. Members whose time is almost over end with this failure instead.
+    fn back_off<W>(&mut self, mut batch: Batch, why: &Failure, cx: &mut Context<W>, now: Moment) {
+        let is_shared = batch.members.len() > 1;
+        batch.members.retain(|id| {
+            let pending = &cx.requests[*id];
+            let has_time = has_time_for_attempt(pending, now);
+            if !has_time {
+                let why = if is_shared { without_other_keys(pending, why) } else { why.clone() };
+                cx.end(*id, Err(blame(pending, why, now)));
+            }
+            has_time
+        });
+        if let Some(pause) = batch.members.iter().map(|id| pause_before_attempt(&cx.requests[*id])).min() {
+            self.lead_later(batch, now + pause, cx);
         }
     }
 
@@ -398,7 +499,7 @@ impl Leader {
             cx.ask(abort, ReplyTo::Nobody, Some(node), now + STEP_TIMEOUT);
             return cx.end(id, Err(Failure::TooLarge(Excess::Held)));
         }
-        self.begin(id, Box::new(MemoryWait::start(node, abort, now, time)), Weight::default(), cx);
+        self.begin(Batch::of(id), Box::new(MemoryWait::start(node, abort, now, time)), Weight::default(), cx);
     }
 
     /// Removes a lead whose plan has ended, or lets it [drain] first.
@@ -423,14 +524,31 @@ impl Leader {
         ensure(cx.led_bytes == bytes, "the bytes of the leads are counted")
     }
 
-    fn begin<W>(&mut self, id: RequestId, plan: Box<dyn Plan>, weight: Weight, cx: &mut Context<W>) {
-        let pending = &mut cx.requests[id];
-        pending.place = Place::Leader(LeaderPlace::Lead);
+    fn begin<W>(&mut self, batch: Batch, plan: Box<dyn Plan>, weight: Weight, cx: &mut Context<W>) {
+        for id in &batch.members {
+            cx.requests[*id].place = Place::Leader(LeaderPlace::Lead);
+        }
         self.pools.take(weight);
-        let is_small = pending.request.keys().nth(FIRST_IN_FLIGHT).is_none();
-        let (trace, deadline, alive) = (pending.request.trace, pending.deadline, Arc::new(()));
-        let lead = Lead { plan, request: Some(id), trace, deadline, weight, is_small, is_due: true, alive };
+        let mut members = batch.members.iter().map(|id| &cx.requests[*id]);
+        let lead = Lead {
+            plan,
+            trace: members.clone().find_map(|pending| pending.request.trace),
+            deadline: Moment::ZERO,
+            extended_at: None,
+            weight,
+            is_small: members.all(|pending| pending.request.keys().nth(FIRST_IN_FLIGHT).is_none()),
+            is_due: true,
+            alive: Arc::new(()),
+            batch,
+        };
         cx.due.push_back(Due::Lead(self.leads.insert(lead)));
+    }
+
+    fn member<W>(&mut self, id: RequestId, cx: &Context<W>) -> Member {
+        let pending = &cx.requests[id];
+        let transaction = pending.transaction().clone();
+        let seed = if transaction.program().is_some() { self.new_attempt_id().0 as u64 } else { 0 };
+        Member { id, transaction, sequence: pending.sequence(), seed, numbers: Vec::new() }
     }
 
     /// See [`IDS_TRIED`].
@@ -458,62 +576,59 @@ impl Leader {
     }
 }
 
-impl Lead {
-    fn reply_to<W>(&self, lead: LeadId, number: usize) -> ReplyTo<W> {
-        ReplyTo::Lead { lead, number, alive: Arc::downgrade(&self.alive) }
+/// Counts an attempt for a transaction whose batch leaves its pool. Returns `false` if the transaction has ended.
+fn begin_attempt(id: RequestId, cx: &mut Context<impl Waiter>, now: &Now<'_>) -> bool {
+    if cx.requests.get(id).is_none_or(|pending| pending.place != Place::Leader(LeaderPlace::Queue)) {
+        return false;
     }
-
-    /// Lets the lead advance later in this step.
-    fn wake<W>(&mut self, id: LeadId, cx: &mut Context<W>) {
-        if !std::mem::replace(&mut self.is_due, true) {
-            cx.due.push_back(Due::Lead(id));
-        }
+    if cx.is_given_up(id) {
+        cx.end(id, Err(Failure::Late));
+        return false;
     }
-
-    /// Begins the timeout again, if the lead's request is under backpressure. Returns whether it did.
-    fn extend_deadline<W>(&mut self, cx: &mut Context<W>, now: Moment) -> bool {
-        let Some(pending) = self.request.map(|id| &mut cx.requests[id]) else { return false };
-        let Limit::Backpressure(timeout) = pending.limit else { return false };
-        let may_extend = now < pending.since + LONGEST;
-        if may_extend {
-            (self.deadline, pending.deadline) = (now + timeout, now + timeout);
-        }
-        may_extend
-    }
-}
-
-/// Begins a transaction again when no other one is oversized.
-fn queue_as_oversized<W>(id: RequestId, cx: &mut Context<W>) {
-    if let Some(tries) = &mut cx.requests[id].leader.tries {
-        (tries.count, tries.is_oversized) = (0, true);
-    }
-    cx.emit(Event::Route(id));
-}
-
-/// Begins a transaction again after a pause, or ends it with this failure if its time is almost over.
-fn back_off<W>(id: RequestId, why: Failure, cx: &mut Context<W>, now: Moment) {
     let pending = &mut cx.requests[id];
-    let count = pending.leader.tries.as_ref().map_or(1, |tries| tries.count);
-    let pause = (PAUSES.0 * (1 << (count.min(8) - 1))).min(PAUSES.1);
-    let has_time = match pending.limit {
-        Limit::Deadline(_) => now + 2 * pause < pending.deadline,
-        Limit::Backpressure(_) => count < MOST_ATTEMPTS && now < pending.since + LONGEST,
-    };
-    if has_time {
-        pending.place = Place::Leader(LeaderPlace::Backoff(now + pause));
-    } else {
-        let why = blame(pending, why, now);
-        cx.end(id, Err(why));
+    let age = || Version { hlc: (now.clock)().tick(now.node_ms).unwrap_or_default(), node: cx.me.low() };
+    let tries =
+        pending.leader.tries.get_or_insert_with(|| Box::new(Tries { age: age(), count: 0, is_oversized: false }));
+    if let Limit::Backpressure(timeout) = pending.limit {
+        pending.since = if tries.count == 0 { now.moment } else { pending.since };
+        pending.deadline = now.moment + timeout;
     }
+    tries.count += 1;
+    true
 }
 
-/// Why a lead has failed. If a large transaction runs out of time, the key at which that happens is not to blame.
-fn blame<W>(Pending { request, since, deadline, .. }: &Pending<W>, why: Failure, now: Moment) -> Failure {
-    let is_late = now >= *deadline - deadline.saturating_sub(*since) / 10;
-    match (request.keys().count(), why) {
-        (keys, Failure::Undone(..) | Failure::KeyBusy) if keys > MOST_IN_FLIGHT && is_late => {
-            Failure::TooSlow(keys)
-        }
-        (_, why) => why,
+/// Puts the first members of all clients first, then the second ones, and among these the oldest. There may be time for
+/// only some programs, and only the first may be slow. The members of one client keep their order.
+fn sort_fairly(batch: &mut Batch, cx: &Context<impl Waiter>) {
+    let mut counts = BTreeMap::<u64, usize>::new();
+    batch.members.sort_by_cached_key(|id| {
+        let pending = &cx.requests[*id];
+        let count = counts.entry(pending.client_id()).or_default();
+        *count += 1;
+        (*count, pending.leader.tries.as_ref().map(|tries| tries.age))
+    });
+}
+
+/// Takes the requests of a lead that has given up its locks.
+fn take_unlocked<W>(lead: &mut Lead, cx: &mut Context<W>) -> Batch {
+    for id in &lead.batch.members {
+        cx.emit(Event::Unlocked(*id));
+    }
+    std::mem::take(&mut lead.batch)
+}
+
+fn with_transaction(request: &Request, transaction: Arc<Transaction>) -> Request {
+    Request { operation: Operation::Transact(transaction), ..request.clone() }
+}
+
+fn pause_before_attempt<W>(pending: &Pending<W>) -> Duration {
+    (PAUSES.0 * (1 << (pending.attempts().clamp(1, 8) - 1))).min(PAUSES.1)
+}
+
+/// Whether a transaction whose attempt has failed gets another one.
+fn has_time_for_attempt<W>(pending: &Pending<W>, now: Moment) -> bool {
+    match pending.limit {
+        Limit::Deadline(_) => now + 2 * pause_before_attempt(pending) < pending.deadline,
+        Limit::Backpressure(_) => pending.attempts() < MOST_ATTEMPTS && now < pending.since + LONGEST,
     }
 }

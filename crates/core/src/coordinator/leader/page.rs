@@ -76,7 +76,7 @@ impl Page {
 impl Plan for Page {
     fn advance(&mut self, times: Times, out: &mut Vec<Next>) {
         let (Ok(reply), false) = (&mut self.result, self.requests.is_done()) else {
-            return out.extend([Next::reply(self.result.clone()), Next::End]);
+            return out.extend([Next::Reply(self.result.clone()), Next::End]);
         };
         while let Some(number) = self.requests.next(times) {
             let (key, operation) = match number.checked_sub(self.attempts.len()) {

@@ -1,14 +1,16 @@
 //! What the state machines of leads have in common.
 
-use crate::coordinator::context::Written;
-use crate::coordinator::{Failure, Operation, Reply, Request};
+use super::draft::Draft;
+use crate::coordinator::context::{PutOff, Written};
+use crate::coordinator::{Failure, Operation, Reply, Request, RequestId};
 use crate::record::wall::Time;
 use crate::request::quorum::Consistency;
 use crate::ring::node::{Moment, NodeId};
-use crate::transaction::{Program, Ran};
+use crate::transaction::Transaction;
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::fmt::Debug;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The most requests of one lead that run at the same time.
@@ -38,8 +40,19 @@ pub(super) trait Plan: Debug + Send {
     /// Notes that one of its requests was given to this node.
     fn sent(&mut self, _to: NodeId) {}
 
-    /// Takes the result of the program that it has asked for.
-    fn ran(&mut self, _ran: Ran) {}
+    /// Takes back the draft whose programs it has asked to run.
+    fn ran(&mut self, _draft: Box<Draft>) {}
+
+    /// The deadline of a member has passed, while others still have time.
+    fn time_out_member(&mut self, _id: RequestId) {}
+
+    /// The node was interrupted, and the client of a member has gone. It must not commit, unless it has begun to.
+    fn interrupt(&mut self) {}
+
+    /// The number of its keys, if that may grow.
+    fn keys(&self) -> usize {
+        0
+    }
 
     /// The bytes of the values that it has.
     fn bytes(&self) -> usize {
@@ -64,15 +77,18 @@ pub(super) enum Next {
     },
     /// Send a request to this node. Its result doesn't matter.
     Tell(NodeId, Request),
-    Run(Program),
+    Run(Box<Draft>),
     /// Remember that a key is written.
     Wrote(Written),
-    /// Reply to the client. The result may show that a value has expired at this time.
-    Reply {
-        result: Result<Reply, Failure>,
-        expired_at_ms: Option<u64>,
-    },
-    /// Nothing was done, for this reason. Begin the transaction again.
+    /// Reply to all requests that still wait for this plan.
+    Reply(Result<Reply, Failure>),
+    /// One of them no longer does.
+    Leave(RequestId, Exit),
+    /// One of them is about to write as this transaction, which has further keys.
+    Extended(RequestId, Arc<Transaction>),
+    /// A coordinator is too old to reserve stamps for a batch.
+    NoStampsReserved,
+    /// Nothing was done, for this reason. Begin the batch again.
     Again(Failure),
     /// Nothing was done, because this node lacks memory. Send it this abort, and begin again after its reply.
     AwaitMemory(NodeId, Request),
@@ -80,11 +96,30 @@ pub(super) enum Next {
     End,
 }
 
+/// How a member leaves its batch.
+#[derive(Clone, Debug)]
+pub(super) enum Exit {
+    /// The result may show that a value has expired at this time.
+    Result { result: Result<Reply, Failure>, expired_at_ms: Option<u64> },
+    /// Its time is over, and nothing was done. Under backpressure, it gets another attempt.
+    Late(Failure),
+    /// Nothing was done, and this attempt doesn't count.
+    PutOff(PutOff),
+}
+
+impl Exit {
+    pub(super) fn failed(why: Failure) -> Self {
+        Exit::Result { result: Err(why), expired_at_ms: None }
+    }
+}
+
 /// A request of a lead that has ended.
 #[derive(Debug)]
 pub(super) struct Part {
     pub(super) number: usize,
     pub(super) key: Bytes,
+    /// Whether it has asked for a lock. Its attempt may have gone on without that.
+    pub(super) is_lock: bool,
     /// The node that had it last, or the one for which it was meant.
     pub(super) from: NodeId,
     /// Whether that node is silent, by the failure detector.
@@ -93,11 +128,6 @@ pub(super) struct Part {
 }
 
 impl Next {
-    /// A reply that shows no expiry.
-    pub(super) fn reply(result: Result<Reply, Failure>) -> Self {
-        Next::Reply { result, expired_at_ms: None }
-    }
-
     /// A request at QUORUM that is routed like any other.
     pub(super) fn ask(number: usize, key: Bytes, operation: Operation, deadline: Moment) -> Self {
         Next::Ask { number, request: Request::new(key, operation, Consistency::Quorum), to: None, deadline }
@@ -109,8 +139,12 @@ impl Next {
 pub(super) struct Times {
     pub(super) now: Moment,
     pub(super) ring: Time,
-    /// When the client needs its reply.
+    /// When the last of its clients needs its reply.
     pub(super) deadline: Moment,
+    /// The [grace period](crate::coordinator::context) of leases.
+    pub(super) grace: Duration,
+    /// For how many requests its pool has room.
+    pub(super) max_in_flight: usize,
     /// The round trip for which timeouts have to allow.
     pub(super) round_trip: Duration,
 }
@@ -142,6 +176,22 @@ impl InFlight {
     /// Begins again with other requests for the same keys.
     pub(super) fn restart(&mut self, numbers: impl IntoIterator<Item = usize>) {
         *self = InFlight { expected: self.expected, ..InFlight::of(numbers, self.most) };
+    }
+
+    /// From now on, at most so many run at a time.
+    pub(super) fn limit(&mut self, most: usize) {
+        self.most = most;
+    }
+
+    /// Drops a request that has not been made.
+    pub(super) fn remove(&mut self, number: usize) {
+        self.waiting.remove(&number);
+        self.urgent.retain(|other| *other != number);
+    }
+
+    /// Stops waiting for a request that runs. Its result must not be [counted](InFlight::end).
+    pub(super) fn abandon(&mut self) {
+        self.running -= 1;
     }
 
     /// Adds a request, which runs before the others that wait.

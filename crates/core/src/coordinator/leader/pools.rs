@@ -5,12 +5,16 @@
 //! into the budget, and even the largest ones into [memory](MemoryLimits::reads). The others wait, and begin
 //! round-robin by client.
 //!
+//! A batch of small transactions begins like one of them, and gets more room while its pool is half empty. So does a
+//! transaction whose program meets further keys.
+//!
 //! The fair queue can't do this: it learns the size of values only from transactions that have ended.
 
+use super::Batch;
 use super::plan::{FIRST_EXPECTED, FIRST_IN_FLIGHT, MOST_IN_FLIGHT};
 use crate::coordinator::context::MOST_REQUESTS;
 use crate::coordinator::round_robin::RoundRobin;
-use crate::coordinator::{MemoryLimits, RequestId};
+use crate::coordinator::MemoryLimits;
 use crate::mutants::{Mutant, planted};
 use crate::ring::node::Moment;
 use crate::transaction::Transaction;
@@ -65,7 +69,7 @@ struct Pool {
     /// The requests of the transactions that run, out of [`POOL`].
     taken: usize,
     /// Those that wait. Some may have ended.
-    waiting: RoundRobin<(RequestId, Weight)>,
+    waiting: RoundRobin<(Batch, Weight)>,
     /// The average size of the values in its replies, and until when that holds.
     average: usize,
     average_until: Moment,
@@ -77,7 +81,7 @@ pub(super) fn most_in_flight(limits: &MemoryLimits) -> usize {
 }
 
 impl Pool {
-    fn pop(&mut self, limits: &MemoryLimits, now: Moment) -> Option<(RequestId, Weight)> {
+    fn pop(&mut self, limits: &MemoryLimits, now: Moment) -> Option<(Batch, Weight)> {
         self.age_average(now);
         self.waiting.pop_if(|(_, weight)| {
             let requests = self.taken + weight.requests;
@@ -112,21 +116,31 @@ impl Weight {
         };
         Weight { class, requests: most_in_flight(limits).min(keys + 1), bytes: 0 }
     }
+
+    /// That of several small transactions with so many keys together.
+    pub(super) fn of_shared(keys: usize) -> Self {
+        Weight { class: Class::Small, requests: FIRST_IN_FLIGHT.min(keys + 1), bytes: 0 }
+    }
+
+    /// The most requests that its lead may have in progress.
+    pub(super) fn max_in_flight(self, limits: &MemoryLimits) -> usize {
+        self.requests.min(most_in_flight(limits))
+    }
 }
 
 impl Pools {
-    /// Lets a transaction wait. One that has run in this pool before is the first of its client.
-    pub(super) fn push(&mut self, id: RequestId, weight: Weight, client: u64, has_run: bool) {
+    /// Lets a batch wait. One that has run in this pool before is the first of its client.
+    pub(super) fn push(&mut self, batch: Batch, weight: Weight, client: u64, has_run: bool) {
         let waiting = &mut self.pool(weight).waiting;
         if has_run {
-            waiting.push_front(client, (id, weight));
+            waiting.push_front(client, (batch, weight));
         } else {
-            waiting.push_back(client, (id, weight));
+            waiting.push_back(client, (batch, weight));
         }
     }
 
-    /// Takes the next transaction of a pool that has room for it.
-    pub(super) fn pop(&mut self, limits: &MemoryLimits, now: Moment) -> Option<(RequestId, Weight)> {
+    /// Takes the next batch of a pool that has room for it.
+    pub(super) fn pop(&mut self, limits: &MemoryLimits, now: Moment) -> Option<(Batch, Weight)> {
         self.by_class
             .iter_mut()
             .filter(|pool| !pool.waiting.is_empty())
@@ -147,6 +161,15 @@ impl Pools {
     pub(super) fn release(&mut self, weight: Weight) {
         self.pool(weight).taken -= weight.requests;
         self.bytes -= weight.bytes;
+    }
+
+    /// Gives a lead room for the requests of so many keys, as far as its pool stays half empty.
+    pub(super) fn widen(&mut self, weight: &mut Weight, keys: usize, limits: &MemoryLimits) {
+        let pool = self.pool(*weight);
+        let wanted = keys.min(most_in_flight(limits)).saturating_sub(weight.requests);
+        let granted = wanted.min((POOL.min(limits.reads) / 2).saturating_sub(pool.taken));
+        pool.taken += granted;
+        weight.requests += granted;
     }
 
     /// Notes that a lead has dropped its values. Its requests still count.

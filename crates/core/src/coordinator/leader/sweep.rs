@@ -99,7 +99,7 @@ impl Plan for Sweep {
     fn advance(&mut self, Times { now, .. }: Times, out: &mut Vec<Next>) {
         if let Stage::Over(result) = &self.stage {
             let reply = Reply::new(RequestKind::Get, Version::ABSENT, Consistency::Quorum, 0);
-            return out.extend([Next::reply(result.clone().map(|()| reply)), Next::End]);
+            return out.extend([Next::Reply(result.clone().map(|()| reply)), Next::End]);
         }
         if self.running > 0 {
             return;

@@ -1,6 +1,6 @@
 //! Ending: what the router does with the result of a request.
 //!
-//! Usually it gives the result to the request's recipient. In six cases the request goes on instead:
+//! Usually it gives the result to the request's recipient. In seven cases the request goes on instead:
 //!
 //! - The result shows that a value has expired, and the node has to save the ring's time first. So the value stays
 //!   expired after a restart, even if clocks are set back meanwhile. One save is enough for all values that have expired
@@ -10,6 +10,7 @@
 //! - It is a get whose value exceeds the allowance that this node has chosen.
 //! - It is a read at ONE that has [missed a write](super::own_writes).
 //! - It is a part of a [waiting put](super::waiting).
+//! - It has run in a [batch](super::batches), and an earlier request of its sequence has not ended.
 
 use super::admission::MARGIN;
 use super::routing::Route;
@@ -80,6 +81,13 @@ impl<W: Waiter> Router<W> {
         // Another node may have a result while the request also waits here.
         local.executor.dequeue(id, local.cx, now);
         let pending = &mut local.cx.requests[id];
+        if pending.is_admitted_transaction() {
+            self.release_keys(id);
+            if self.waits_for_earlier(pending) {
+                pending.router.held = Some(Box::new(result));
+                return;
+            }
+        }
         let Some(result) = repeats::unless_in_doubt(pending, result, now.moment) else { return };
         if let Err(Failure::OverAllowance(size)) = result
             && pending.request.allowance.is_none()
@@ -107,9 +115,6 @@ impl<W: Waiter> Router<W> {
             self.admission.end(permit, result.as_deref(), other_node.is_some(), now);
         }
         self.sequences.leave(id, &mut pending, local.cx);
-        if pending.uses_keys() {
-            self.release_keys(&pending.request, local.cx);
-        }
         if let Ok(reply) = &mut result {
             // The coordinator has found that the value has not expired, and that counts.
             reply.now_ms =
@@ -130,9 +135,9 @@ impl<W: Waiter> Router<W> {
                 local.cx.out.ended.push(Ended { request, waiter, result, took, waits, has_waited });
             }
             ReplyTo::Lead { lead, number, .. } => {
-                let transaction = local.leader.request_of(lead).and_then(|id| local.cx.requests.get_mut(id));
-                if let (Some(permit), Ok(reply)) =
-                    (transaction.and_then(|it| it.router.permit.as_mut()), &result)
+                // The members of a larger batch have their own parts in their replies.
+                if let ([only], Ok(reply)) = (local.leader.requests_of(lead), &result)
+                    && let Some(permit) = &mut local.cx.requests[*only].router.permit
                 {
                     permit.add_step(reply);
                 }

@@ -7,7 +7,7 @@
 //! | --- | --- |
 //! | `admission` | when a client's request begins, or whether it is refused |
 //! | `sequences` | which earlier requests it waits for |
-//! | `contention` | whether a transaction waits for a busy key before it begins |
+//! | `contention`, `batches` | whether a transaction waits for a busy key, and with which others it then runs |
 //! | `suspension` | whether a write waits a moment, because its client may have gone while this process stood still |
 //! | `routing` | which owner of the key executes it: this node, or one to which it is forwarded |
 //! | `timeouts` | when the router stops waiting for that node |
@@ -18,6 +18,7 @@
 //! | `waiting` | which request a put that waits for its key makes next |
 
 mod admission;
+mod batches;
 mod cancellations;
 mod contention;
 mod ending;
@@ -31,7 +32,7 @@ mod waiting;
 
 pub(crate) use suspension::BEAT;
 #[cfg(test)]
-pub(crate) use {admission::MOST_EXTRA, admission::RESERVED, contention::PER_KEY};
+pub(crate) use admission::{MOST_EXTRA, RESERVED};
 
 use super::context::{Context, MOST_REQUESTS, Pending, Place, ReplyTo};
 use super::executor::Executor;
@@ -87,7 +88,8 @@ pub(crate) struct RouterState {
     /// The right to run; `None` if the request has bypassed the queue of this node.
     permit: Option<Permit>,
     route: Route,
-    /// The result, while the request waits at [`RouterPlace::SavedTime`] or [`RouterPlace::Doubt`].
+    /// The result, while the request waits at [`RouterPlace::SavedTime`] or [`RouterPlace::Doubt`], or
+    /// for an earlier member of its batch at [`RouterPlace::Sequence`].
     held: Option<Box<Result<Box<Reply>, Failure>>>,
     reread: Option<Box<Reread>>,
     waiting: Option<Box<WaitingPut>>,
@@ -270,14 +272,10 @@ impl<W: Waiter> Router<W> {
     /// Starts a request that no earlier one keeps from beginning.
     pub(crate) fn start(&mut self, id: RequestId, local: &mut Local<'_, W>, now: &Now<'_>) {
         let Some(pending) = local.cx.requests.get_mut(id) else { return };
-        pending.since = now.moment;
-        pending.deadline = match pending.limit {
-            Limit::Deadline(deadline) => deadline,
-            Limit::Backpressure(timeout) => now.moment + timeout,
-        };
-        if pending.is_admitted_transaction() && self.waits_for_key(id, pending, now.moment) {
-            return;
+        if pending.is_admitted_transaction() {
+            return self.start_transaction(id, local, now);
         }
+        pending.start_timeout(now.moment);
         if !self.clock_allowance.accepts_window(pending, now) {
             self.end(id, Err(Failure::Declined(Declined::Window)), local, now);
         } else if !self.delay_after_pause(pending, now.moment) {
@@ -305,9 +303,13 @@ impl<W: Waiter> Router<W> {
 }
 
 impl<W> Pending<W> {
-    /// Whether it is a transaction that counts in [`Contention`].
-    fn uses_keys(&self) -> bool {
-        self.router.permit.as_ref().is_some_and(|permit| permit.uses_keys)
+    #[inline]
+    fn start_timeout(&mut self, now: Moment) {
+        self.since = now;
+        self.deadline = match self.limit {
+            Limit::Deadline(deadline) => deadline,
+            Limit::Backpressure(timeout) => now + timeout,
+        };
     }
 
     /// Whether it is a transaction that writes, and has passed the queue of this node.

@@ -77,11 +77,7 @@ impl<W: Waiter> Router<W> {
             Operation::Transact(_) if !cx.layout.speaks(TRANSACTIONS) => {
                 return self.end(id, Err(Failure::NoTransactions), local, now);
             }
-            Operation::Transact(_) => {
-                let pending = &mut cx.requests[id];
-                pending.is_lone = pending.router.permit.as_ref().is_some_and(|it| self.admission.is_lone(it));
-                return local.leader.lead(id, cx, now);
-            }
+            Operation::Transact(_) => return self.route_transaction(id, local, now),
             Operation::Sweep => return local.leader.sweep(id, cx),
             Operation::Cancel if is_routed => return self.take_cancellation(id, local, now),
             _ => {}

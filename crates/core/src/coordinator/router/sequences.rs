@@ -1,10 +1,11 @@
 //! Sequences: the commands of one Redis connection keep their order for each key.
 //!
 //! The requests of a sequence for one key form a chain. Each is routed when the one before it has ended. A transaction
-//! is in the chains of all its keys.
+//! is in the chains of all its keys. It may begin earlier, in one [batch](super::batches) with all that it waits for.
 
+use super::RouterPlace;
 use crate::coordinator::RequestId;
-use crate::coordinator::context::{Context, Due, Pending};
+use crate::coordinator::context::{Context, Due, Pending, Place};
 use crate::mutants::{Mutant, planted};
 use crate::ring::token::Token;
 use foldhash::fast::FixedState;
@@ -82,8 +83,6 @@ impl Sequences {
 
     #[cfg(any(test, feature = "testing"))]
     pub(super) fn check<W>(&self, cx: &Context<W>) -> Result<(), &'static str> {
-        use super::RouterPlace;
-        use crate::coordinator::context::Place;
         use crate::testing::ensure;
         let mut earlier = std::collections::BTreeMap::<RequestId, u32>::new();
         for next in cx.requests.values().flat_map(|pending| &pending.router.position.next) {
@@ -96,7 +95,9 @@ impl Sequences {
                 pending.router.position.earlier == count,
                 "a request counts those before it in its sequence",
             )?;
-            ensure(waits == (count > 0), "it begins when those have ended")?;
+            let is_in_batch = matches!(pending.place, Place::Leader(_) | Place::Router(RouterPlace::SavedTime(_)))
+                && pending.is_admitted_transaction();
+            ensure(waits == (count > 0) || is_in_batch, "it begins when those have ended")?;
         }
         ensure(earlier.is_empty(), "no request ends before an earlier one of its sequence")?;
         ensure(
@@ -107,12 +108,31 @@ impl Sequences {
 }
 
 impl Position {
+    /// The requests that wait for this one, once for each chain in which they do.
+    pub(super) fn next(&self) -> &[RequestId] {
+        &self.next
+    }
+
+    /// The number of its chains in which it waits for another request.
+    pub(super) fn earlier(&self) -> u32 {
+        self.earlier
+    }
+
     /// Lets the next requests stop waiting for this one.
     pub(super) fn release_next<W>(&mut self, cx: &mut Context<W>) {
         for id in std::mem::take(&mut self.next) {
-            let earlier = &mut cx.requests[id].router.position.earlier;
-            *earlier -= 1;
-            cx.due.extend((*earlier == 0).then_some(Due::Start(id)));
+            let next = &mut cx.requests[id];
+            next.router.position.earlier -= 1;
+            if next.router.position.earlier == 0 && next.place == Place::Router(RouterPlace::Sequence) {
+                cx.due.push_back(Due::Start(id));
+            }
         }
+    }
+}
+
+impl<W> Pending<W> {
+    /// See [`Submitted::sequence`](crate::coordinator::Submitted::sequence).
+    pub(crate) fn sequence(&self) -> Option<u64> {
+        self.router.position.sequence
     }
 }

@@ -5,7 +5,7 @@ use crate::record::{Record, Version};
 use crate::repeat::fate::Evidence;
 use crate::repeat::notes::Excerpt;
 use crate::request::answers::{Consent, OwnerAnswers, Whom};
-use crate::request::judge::{Mutation, first_stamp};
+use crate::request::judge::first_stamp;
 use crate::request::machine::Action;
 use crate::request::question::{Answer, Ask};
 use crate::request::quorum::{Consistency, Verdict};
@@ -104,9 +104,9 @@ impl Prepare {
         self.answers.set(from, Consent::Given);
     }
 
-    /// Whether the stamps of all mutations are above that of the base.
-    pub(super) fn is_above_base(&self, mutations: &[Mutation]) -> bool {
-        self.base.as_ref().is_none_or(|base| base.version.hlc < first_stamp(self.version, mutations))
+    /// Whether so many stamps up to its version are all above that of the base.
+    pub(super) fn is_above_base(&self, stamps: usize) -> bool {
+        self.base.as_ref().is_none_or(|base| base.version.hlc < first_stamp(self.version, stamps))
             || planted(Mutant::FirstStampUnchecked)
     }
 

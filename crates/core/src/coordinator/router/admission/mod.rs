@@ -78,8 +78,8 @@ pub(super) struct Permit {
     grant: Grant,
     /// See [`Ended::has_waited`](crate::coordinator::Ended::has_waited).
     pub(super) has_waited: bool,
-    /// Whether its transaction counts in [`Contention`](super::contention::Contention).
-    pub(super) uses_keys: bool,
+    /// Whether its transaction needs a [batch](super::batches) of its own.
+    pub(super) is_alone: bool,
 }
 
 /// Whether a request bypasses the queue. Scans have a limit of their own. Requests that have begun may wait for a step
@@ -245,7 +245,7 @@ impl<W> Admission<W> {
             stepped: 0,
             grant,
             has_waited: now >= request.arrived + FIRST_LOOK,
-            uses_keys: false,
+            is_alone: false,
         };
         self.count(&permit, u64::add_assign);
         permit
