@@ -1,7 +1,8 @@
 //! `PUBSUB`: the channels and patterns that have subscribers at any node, as far as the user may read them.
 //!
 //! The answers of the members arrive at once, and can't be refused then. So a query first reserves memory for them, and
-//! waits if its client has too many queries in progress.
+//! waits if its client has too many queries in progress. A list waits for a permit before that, and holds no memory
+//! meanwhile.
 
 use super::{Client, TIMEOUT};
 use crate::core::accounts::Purpose;
@@ -36,6 +37,13 @@ pub(super) async fn reply(
     access: &Access,
 ) -> Result<Reply, StoreError> {
     let (readable, pubsub) = (access.channels(Level::Read)?, &client.store.redis.pubsub);
+    let _permit = match &query {
+        ChannelsQuery::Channels(_) | ChannelsQuery::Patterns => {
+            Some(client.store.redis.list_permits.acquire(access.client().id).await?)
+        }
+        // Its work is proportional to the command.
+        ChannelsQuery::Subscribers(_) => None,
+    };
     let memory = reserve(&query, client, access).await?;
     let access = access.clone();
     // The name of a notification's channel has that of a key, in any database.

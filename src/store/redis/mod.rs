@@ -2,6 +2,7 @@
 //!
 //! - `driver`: the one task that drives pub/sub, Sentinel and their heartbeat
 //! - `pubsub`: takes the messages and subscriptions of this node's clients
+//! - `list_permits`: limits how many lists of channels are made at once
 //! - `subscribers`: the subscribers of this node, and their unread messages
 //! - `sentinel`, `announcements`: tell clients their master, and its switches
 //! - `scripts`: the scripts that this node remembers, and finds at the others
@@ -9,6 +10,7 @@
 
 mod announcements;
 mod driver;
+mod list_permits;
 mod messages;
 mod pubsub;
 mod scripts;
@@ -29,6 +31,7 @@ use crate::wire::convert::Malformed;
 use crate::wire::store::redis_answer::Answer;
 use crate::wire::store::redis_question::Ask;
 use driver::Driver;
+use list_permits::ListPermits;
 use pubsub::PubSub;
 use sentinel::Sentinel;
 use std::sync::Arc;
@@ -38,6 +41,7 @@ use thrifty_redis::pubsub::subscriptions::Wanted;
 pub(crate) struct Redis {
     driver: Arc<Driver>,
     pub(crate) pubsub: Arc<PubSub>,
+    pub(crate) list_permits: ListPermits,
     pub(crate) sentinel: Sentinel,
     pub(crate) scripts: Scripts,
 }
@@ -47,7 +51,13 @@ impl Redis {
         let driver = Arc::new(Driver::new(ring.clone(), owner, links.clone(), budget));
         let pubsub = Arc::new(PubSub::new(ring.clone(), links.clone(), driver.clone()));
         let sentinel = Sentinel::new(ring.clone(), links.clone(), driver.clone());
-        Redis { driver, pubsub, sentinel, scripts: Scripts::new(ring, links) }
+        Redis {
+            driver,
+            pubsub,
+            list_permits: ListPermits::new(),
+            sentinel,
+            scripts: Scripts::new(ring, links),
+        }
     }
 
     /// Runs for as long as the node runs.
