@@ -4,6 +4,7 @@ import asyncio
 import base64
 import json
 from abc import ABC, abstractmethod
+from collections.abc import Sequence
 from typing import Any, Self
 
 LOOPBACK = "127.0.0.1"
@@ -107,6 +108,9 @@ class Http(Client):
     etcd has no increment. A put stands in for it, because a key's `version` counts its puts.
     """
 
+    etag = ""
+    """That header of the last reply."""
+
     async def put(self, key: str, value: str = VALUE) -> None:
         await self.call("/v3/kv/put", key=key, value=value)
 
@@ -120,19 +124,25 @@ class Http(Client):
         return json.loads(await self.get_text(path))
 
     async def get_text(self, path: str) -> str:
-        return (await self.send(f"GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode())).decode()
+        return (await self.send(self.encode("GET", path))).decode()
 
     async def call(self, path: str, **fields: str) -> Any:
         return await self.post(path, {name: base64.b64encode(text.encode()).decode() for name, text in fields.items()})
 
     async def post(self, path: str, message: object) -> Any:
-        body = json.dumps(message)
-        head = f"POST {path} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {len(body)}\r\n\r\n"
-        return json.loads(await self.send((head + body).encode()))
+        return json.loads(await self.send(self.encode("POST", path, json.dumps(message))))
+
+    @staticmethod
+    def encode(method: str, path: str, body: str | None = None, headers: Sequence[str] = ()) -> bytes:
+        lines = [f"{method} {path} HTTP/1.1", "Host: localhost", *headers]
+        if body is not None:
+            lines.append(f"Content-Length: {len(body)}")
+        return "\r\n".join([*lines, "", body or ""]).encode()
 
     async def read_reply(self, reader: asyncio.StreamReader) -> bytes | RequestError:
         status, *lines = (await reader.readuntil(b"\r\n\r\n")).decode().lower().strip().split("\r\n")
         headers = dict(line.split(": ", 1) for line in lines)
+        self.etag = headers.get("etag", "")
         if "content-length" in headers:
             body = await reader.readexactly(int(headers["content-length"]))
         elif "transfer-encoding" not in headers:
@@ -155,5 +165,4 @@ class Native(Http):
     """Speaks plain HTTP to a node of thrifty."""
 
     async def put(self, key: str, value: str = VALUE) -> None:
-        head = f"PUT /v1/kv/{key} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {len(value)}\r\n\r\n"
-        await self.send((head + value).encode())
+        await self.send(self.encode("PUT", f"/v1/kv/{key}", value))

@@ -1,4 +1,4 @@
-"""A ring of thrifty and a cluster of etcd, by default on loopback. They end only processes that they started."""
+"""Clusters of thrifty, etcd and Redis, by default on loopback. They end only processes that they started."""
 
 import asyncio
 import itertools
@@ -28,6 +28,14 @@ class BenchmarkError(Exception):
     """The servers don't do what the measurement needs."""
 
 
+class CommandError(BenchmarkError):
+    """A program has ended with an error."""
+
+    def __init__(self, words: Sequence[str | Path], stderr: str) -> None:
+        super().__init__(f"`{' '.join(map(str, words))}` failed: {stderr}")
+        self.stderr = stderr
+
+
 async def until(what: str, holds: Callable[[], Awaitable[bool]]) -> None:
     deadline, why = time.monotonic() + GIVE_UP_AFTER, ""
     while time.monotonic() < deadline:
@@ -40,11 +48,11 @@ async def until(what: str, holds: Callable[[], Awaitable[bool]]) -> None:
     raise BenchmarkError(f"waited {GIVE_UP_AFTER:.0f} s in vain until {what}{why}")
 
 
-async def command(*words: str | Path) -> str:
+async def command(*words: str | Path, stdin: str | None = None) -> str:
     """Runs a program to its end, without delaying the load. Returns its output."""
-    ran = await asyncio.to_thread(subprocess.run, words, capture_output=True, text=True, env=environment())
+    ran = await asyncio.to_thread(subprocess.run, words, input=stdin, capture_output=True, text=True, env=environment())
     if ran.returncode != 0:
-        raise BenchmarkError(f"`{' '.join(map(str, words))}` failed: {ran.stderr.strip()}")
+        raise CommandError(words, ran.stderr.strip())
     return ran.stdout
 
 
@@ -254,3 +262,45 @@ class Etcd(Cluster):
         if leader := (await self.leaders())[0]:
             return leader
         raise BenchmarkError("etcd has lost its leader without a fault")
+
+
+class RedisWithReplicas(Cluster):
+    """Servers of Redis, each with these lines in its configuration. The first is the master, and has the faults."""
+
+    name = "Redis"
+
+    def __init__(self, work: Path, settings: Sequence[str] = ()) -> None:
+        super().__init__(work)
+        self.settings = settings
+        self.servers: list[Server] = []
+
+    async def start(self, size: int) -> None:
+        for machine in map(self.machine, range(size)):
+            lines = [f"replicaof {self.servers[0].host} {self.servers[0].port}"] if self.servers else []
+            self.servers.append(await self.add(machine, [*lines, "repl-diskless-sync-delay 0", *self.settings]))
+        await until("the replicas are online", self.replicas_are_online)
+
+    async def add(self, machine: Machine, lines: list[str], *options: str) -> Server:
+        server = Server(self.work, machine, next(PORTS), ["redis-server", "redis.conf", *options])
+        lines = [f"bind {server.host}", f"port {server.port}", "protected-mode no", *lines]
+        (server.folder / "redis.conf").write_text("\n".join(lines))
+        self.members.append(server)
+        await server.start()
+        return server
+
+    def client(self, member: Server) -> Client:
+        return Redis(member.port, member.host)
+
+    async def replicas_are_online(self) -> bool:
+        return (await info(self.servers[0])).count("state=online") == len(self.servers) - 1
+
+    async def is_settled(self) -> bool:
+        return await self.replicas_are_online()
+
+    async def victim(self, run: int) -> Server:
+        return self.servers[0]
+
+
+async def info(server: Server) -> str:
+    with Redis(server.port, server.host) as client:
+        return (await client.call("INFO")).decode()

@@ -5,8 +5,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from cluster.clients import Client, Redis
-from cluster.servers import PORTS, Cluster, Machine, Server, until
+from cluster.servers import PORTS, Machine, RedisWithReplicas, Server, info
 
 HAPROXY_CONFIG = Path(__file__).parents[2] / "deploy/haproxy.cfg"
 
@@ -17,55 +16,26 @@ DOWN_AFTER_MS = 2000
 """As long as a node of thrifty has to fail until the others name a new master."""
 
 
-class RedisWithSentinels(Cluster):
-    """Each machine has a server of Redis and a Sentinel. The first server is the master."""
-
-    name = "Redis"
+class RedisWithSentinels(RedisWithReplicas):
+    """Each machine has a server of Redis and a Sentinel."""
 
     def __init__(self, work: Path) -> None:
         super().__init__(work)
-        self.servers: list[Server] = []
         self.sentinels: list[Server] = []
 
     async def start(self, size: int) -> None:
-        for machine in map(self.machine, range(size)):
-            lines = [f"replicaof {self.servers[0].host} {self.servers[0].port}"] if self.servers else []
-            self.servers.append(await self.add(machine, [*lines, "repl-diskless-sync-delay 0"]))
-        master = self.servers[0]
-
-        async def replicas_are_online() -> bool:
-            return (await info(master)).count("state=online") == size - 1
-
         # A Sentinel asks the master for its replicas at its start, and then only every ten seconds.
-        await until("the replicas are online", replicas_are_online)
+        await super().start(size)
+        master = self.servers[0]
         lines = [f"sentinel monitor mymaster {master.host} {master.port} {size // 2 + 1}"]
         lines += [f"sentinel down-after-milliseconds mymaster {DOWN_AFTER_MS}"]
         for machine in map(self.machine, range(size)):
             self.sentinels.append(await self.add(machine, lines, "--sentinel"))
         await self.settled()
 
-    async def add(self, machine: Machine, lines: list[str], *options: str) -> Server:
-        server = Server(self.work, machine, next(PORTS), ["redis-server", "redis.conf", *options])
-        lines = [f"bind {server.host}", f"port {server.port}", "protected-mode no", *lines]
-        (server.folder / "redis.conf").write_text("\n".join(lines))
-        self.members.append(server)
-        await server.start()
-        return server
-
-    def client(self, member: Server) -> Client:
-        return Redis(member.port, member.host)
-
     async def is_settled(self) -> bool:
         size = len(self.servers)
         return all([f"slaves={size - 1},sentinels={size}" in await info(it) for it in self.sentinels])
-
-    async def victim(self, run: int) -> Server:
-        return self.servers[0]
-
-
-async def info(server: Server) -> str:
-    with Redis(server.port, server.host) as client:
-        return (await client.call("INFO")).decode()
 
 
 @asynccontextmanager
