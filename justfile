@@ -153,6 +153,14 @@ publish *parts:
 peers seconds="5" rounds="5" *rows:
     bash benches/peers.sh {{seconds}} {{rounds}} {{rows}}
 
+# Measure each feature through each interface, beside Redis or etcd: `just width --seconds 5 --rows script http-list`.
+width *flags:
+    [ -n "${PROGRAMS:-}" ] || cargo bench --quiet --no-run --bench etcd
+    [ -n "${PROGRAMS:-}" ] || cargo build --quiet --release
+    -bash benches/width/install.sh target/width
+    PYTHONPATH=benches python3 -B -m width --programs "${PROGRAMS:-${CARGO_TARGET_DIR:-target}/release}" \
+        --python target/width/python/bin/python --node-modules target/width/node_modules {{flags}}
+
 # Measure backups of three nodes with so many gigabytes each, under load: `just backup 10 2`.
 backup gigabytes="10" rounds="2":
     bash benches/backup.sh {{gigabytes}} {{rounds}}

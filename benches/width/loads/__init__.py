@@ -1,0 +1,1 @@
+"""The loads, with a module for each kind of load generator."""
