@@ -1,17 +1,20 @@
 //! What front ends and the other parts give to the node's coordinator, and how they get its results.
 
 use super::error::StoreError;
-use crate::core::coordinator::{Client, Failure, Input, Limit, Operation, Reply, Request, Wait, Waiter};
+use super::requests::check_keys;
+use crate::core::coordinator::{
+    Client, Draft, Failure, Input, Limit, Operation, Reply, Request, Wait, Waiter,
+};
 use crate::core::request::change::{Change, Condition, Edit};
 use crate::core::request::judge::{Judged, Judging};
 use crate::core::request::quorum::Consistency;
-use crate::core::ring::users::Level;
-use crate::core::transaction::{Item, Program, Ran, Transaction};
+use crate::core::transaction::{Item, Transaction};
 use crate::location::access::Access;
 use crate::wire::answers::{Answering, Frame};
 use crate::wire::budget::Held;
 use crate::wire::convert;
 use crate::wire::keepalive::Keepalive;
+use crate::wire::store as pb;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
@@ -185,6 +188,8 @@ pub(super) struct Caller {
     pub(super) commands: u32,
     /// See [`Call::name`].
     pub(super) name: &'static str,
+    /// Whether it has sent a transaction whose steps take too long for the coordinator's task.
+    pub(super) is_large: bool,
 }
 
 impl Waiter for Caller {
@@ -200,11 +205,10 @@ impl Waiter for Caller {
         self.to.calls_begun()
     }
 
-    fn check(&self, put: &Request) -> Result<(), Failure> {
-        self.access.check(Level::Write, &put.key).map_err(|denied| Failure::Reported {
-            code: denied.code().into(),
-            message: denied.message().into(),
-            is_unknown: false,
+    fn check(&self, request: &Request) -> Result<(), Failure> {
+        check_keys(request, &self.access).map_err(|why| {
+            let pb::Failure { code, message, .. } = why.into();
+            Failure::Reported { code, message, is_unknown: false }
         })
     }
 }
@@ -231,8 +235,8 @@ pub(crate) trait Interpreter: Send + Sync {
     /// Judges the mutations of a key. The first poll runs on the coordinator's task, so it must not take long.
     fn judge(&self, judging: Judging) -> BoxFuture<'static, Judged>;
 
-    /// Runs the program of a transaction. The same holds for its first poll.
-    fn run(&self, program: Program) -> BoxFuture<'static, Ran>;
+    /// Runs the programs of a batch of transactions. The same holds for its first poll.
+    fn run(&self, draft: Box<Draft>) -> BoxFuture<'static, Box<Draft>>;
 }
 
 /// Checks a request where it reaches this node, from a client or from another node.

@@ -317,13 +317,14 @@ impl SegmentHost for Store {
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
+    use crate::core::coordinator::Draft;
     use crate::core::record::{Record, Version};
     use crate::core::request::judge::{Judged, Judging};
     use crate::core::ring::layout::Kind;
     use crate::core::ring::node::NodeId;
     use crate::core::ring::protocol::TRANSACTIONS;
     use crate::core::ring::token::{Segment, Slot, Token};
-    use crate::core::transaction::{Program, Ran};
+    use crate::core::transaction::Ran;
     use crate::location::{LocationConfig, agent};
     use crate::storage::engine::memory::MemoryEngine;
     use crate::storage::engine::{Engine, Entry, Sender};
@@ -337,8 +338,11 @@ pub(crate) mod tests {
             Box::pin(std::future::ready(judging.judge(|_, _| None)))
         }
 
-        fn run(&self, _: Program) -> Boxed<Ran> {
-            Box::pin(std::future::ready(Ran::default()))
+        fn run(&self, mut draft: Box<Draft>) -> Boxed<Box<Draft>> {
+            while draft.has_program() {
+                draft.ran(Ran::default());
+            }
+            Box::pin(std::future::ready(draft))
         }
     }
 

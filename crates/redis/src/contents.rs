@@ -1,6 +1,7 @@
 //! What keys have while several commands work on them as one change, and the commands whose keys depend on each other.
 
 use super::action::{Action, Workspace, keeping_expiry};
+use super::number::Random;
 use super::pubsub::Message;
 use super::pubsub::channels::Channels;
 use super::reply::Reply;
@@ -14,8 +15,7 @@ use thrifty_core::record::structure::Kind;
 use thrifty_core::record::wall::Time;
 use thrifty_core::record::{Record, Version};
 use thrifty_core::request::change::{Change, Edit};
-use thrifty_core::transaction::MAX_GROWTH_BYTES;
-use thrifty_core::transaction::Usage;
+use thrifty_core::transaction::{MAX_GROWTH_BYTES, Program, Usage};
 
 /// The most bytes of structures that wait to be encoded, because each keeps its index. Further ones are encoded after
 /// each change.
@@ -111,6 +111,8 @@ pub struct Contents {
     /// The keys that scripts have used beyond that. If there are any, nothing of this change counts.
     missed: Undeclared,
     time: Time,
+    /// See [`Program::shown_time`].
+    shown_time: Time,
     workspace: Workspace,
     /// How many bytes the values have gained.
     growth: isize,
@@ -164,6 +166,7 @@ impl Contents {
             undeclared,
             missed,
             time,
+            shown_time: time,
             workspace,
             growth,
             unencoded_bytes,
@@ -171,6 +174,19 @@ impl Contents {
             messages,
             lacked,
         }
+    }
+
+    /// The text of a transaction's program, the names of its keys, and their contents. Only these keep the old values,
+    /// so each is freed when a command replaces it.
+    pub fn of_program(program: Program, workspace: Workspace) -> (Bytes, Vec<Bytes>, Self) {
+        let Program { text, keys, undeclared, time, shown_time, seed } = program;
+        let names = keys.iter().map(|(key, _)| key.clone()).collect();
+        let contents = Contents::new(keys, time, Workspace { random: Random(seed), ..workspace });
+        (
+            text,
+            names,
+            Contents { undeclared: Arc::new(undeclared.into_iter().collect()), shown_time, ..contents },
+        )
     }
 
     /// Lets scripts publish on these channels.
@@ -193,11 +209,6 @@ impl Contents {
     /// The messages of the last script, if that has succeeded.
     pub(super) fn take_messages(&mut self) -> Vec<Message> {
         std::mem::take(&mut self.messages).0
-    }
-
-    /// Lets scripts use these keys, which an earlier run has missed.
-    pub fn allow(&mut self, undeclared: Undeclared) {
-        self.undeclared = Arc::new(undeclared);
     }
 
     /// The keys that scripts have used although they were not locked for that.
@@ -271,9 +282,14 @@ impl Contents {
         if self.growth > MAX_GROWTH_BYTES as isize { Err(GROWN_TOO_MUCH) } else { Ok(()) }
     }
 
-    /// The time at which the commands take effect.
-    pub fn time(&self) -> Time {
-        self.time
+    /// The time that scripts are told.
+    pub fn shown_time(&self) -> Time {
+        self.shown_time
+    }
+
+    /// Random numbers for one script.
+    pub fn random(&mut self) -> Random {
+        self.workspace.random.split()
     }
 
     /// Carries out an action other than a script. If it fails, nothing changes.

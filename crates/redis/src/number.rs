@@ -57,11 +57,16 @@ pub struct Random(pub u64);
 impl Random {
     /// The next number below `end`.
     #[inline]
-    pub(super) fn below(&mut self, end: usize) -> usize {
+    pub fn below(&mut self, end: usize) -> usize {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mixed = (self.0 ^ self.0 >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         let mixed = (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
         ((u128::from(mixed ^ mixed >> 31) * end as u128) >> 64) as usize
+    }
+
+    /// Another source, which says nothing about the next numbers of this one.
+    pub fn split(&mut self) -> Random {
+        Random(self.below(usize::MAX) as u64)
     }
 }
 

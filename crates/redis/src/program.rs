@@ -4,13 +4,12 @@
 //! sends them, with the source of each script instead of its hash. A program with scripts begins with `CLIENT id`,
 //! which names the connection. `SELECT` chooses the database of the next commands, and has no reply. The output is the
 //! replies in their [internal form](Version::Internal). If the program fails as a whole, the output is one error, and
-//! nothing changes. The same holds if it has missed [undeclared](Undeclared) keys. Its next run is a transaction, whose
-//! program names them with `LOCKED keys`.
+//! nothing changes. The same holds if it has missed [undeclared](super::undeclared) keys. Its next run is a transaction.
 //!
 //! Scripts may publish after `CHANNELS prefixes`. Their messages come with their replies.
 //! If a script has caught the error for an unknown command, its name follows the replies, between two zero bytes.
 
-use super::action::Action;
+use super::action::{Action, Workspace};
 use super::commands::{Eval, Part, Runs, Spec};
 use super::contents::Contents;
 use super::number::integer;
@@ -18,10 +17,10 @@ use super::pubsub::channels::Channels;
 use super::reply::{Reply, Version, encode_command};
 use super::resp::{Parser, Received};
 use super::script::Script;
-use super::undeclared::Undeclared;
 use crate::error::{Code, Error};
 use bytes::{Bytes, BytesMut};
 use thrifty_core::record::database::Database;
+use thrifty_core::transaction::Ran;
 
 /// The most bytes of a program, and of its output. A connection has no more memory.
 pub const MAX_PROGRAM_BYTES: usize = 32 << 20;
@@ -33,7 +32,6 @@ const COMMAND_WORK: usize = 64;
 pub const WITH_SCRIPTS: &[u8] = b"*2\r\n$6\r\nCLIENT\r\n";
 
 /// The directives of the format. See the module's documentation.
-const LOCKED: &[u8] = b"LOCKED";
 const CHANNELS: &[u8] = b"CHANNELS";
 const SELECT: &[u8] = b"SELECT";
 
@@ -49,7 +47,8 @@ pub const UNKNOWN_COMMAND: Error = Error::fixed(
     "the key's coordinator can't read this command; nothing was done: upgrade all nodes to one version",
 );
 
-/// The output of a program, and what its keys have afterwards unless it has failed as a whole.
+/// The output of a program, and what its keys have afterwards unless it has failed as a whole. If it has missed keys,
+/// that must not be stored.
 pub type Ended = (Bytes, Option<Contents>);
 
 /// The end of a program that has failed as a whole.
@@ -57,6 +56,14 @@ pub fn failed(why: Error) -> Ended {
     let mut output = BytesMut::new();
     Reply::Error(why).encode(Version::Internal, &mut output);
     (output.freeze(), None)
+}
+
+/// What the program of a transaction with these keys has done. With the workspace, the next program needn't decode the
+/// same structures again.
+pub fn of_transaction((output, mut contents): Ended, keys: &[Bytes]) -> (Ran, Workspace) {
+    let edits = keys.iter().map(|key| contents.as_mut()?.edit(key)).collect();
+    let missed = contents.iter().flat_map(|contents| contents.missed().iter()).collect();
+    (Ran { output, edits, missed }, contents.map(Contents::into_workspace).unwrap_or_default())
 }
 
 /// Whether this output says that the coordinator can't read its program.
@@ -138,7 +145,6 @@ impl Running {
     fn follow_directive(&mut self) -> Result<(), Error> {
         let (name, arguments) = self.arguments.split_first().ok_or(UNKNOWN_COMMAND)?;
         match (&name[..], arguments) {
-            (LOCKED, [keys]) => self.contents.allow(Undeclared::decode(keys.clone()).ok_or(UNKNOWN_COMMAND)?),
             (CHANNELS, prefixes) => self.contents.allow_channels(Channels(prefixes.to_vec())),
             (SELECT, [number]) => {
                 self.database = integer(number).ok().and_then(Database::new).ok_or(UNKNOWN_COMMAND)?
@@ -178,17 +184,15 @@ impl Running {
         }
         match self.contents.missed() {
             missed if missed.is_empty() => (self.output.freeze(), Some(self.contents)),
-            missed => (missed.output(), None),
+            missed => (missed.output(), Some(self.contents)),
         }
     }
 }
 
-/// The program for these parts. `client` is set if they have scripts, which may also use the `undeclared` keys, and
-/// publish on the `channels`.
+/// The program for these parts. `client` is set if they have scripts, which may publish on the `channels`.
 pub(super) fn write<'a>(
     parts: impl Iterator<Item = &'a Part> + Clone,
     client: Option<u64>,
-    undeclared: Option<&Undeclared>,
     channels: impl FnOnce() -> Channels,
 ) -> Result<Bytes, Error> {
     let mut program = BytesMut::new();
@@ -197,9 +201,6 @@ pub(super) fn write<'a>(
         if parts.clone().any(Part::may_publish) {
             encode_command(&[CHANNELS], &channels().0, &mut program);
         }
-    }
-    if let Some(undeclared) = undeclared {
-        encode_command(&[LOCKED, &undeclared.encode()], &[], &mut program);
     }
     let mut selected = Database::default();
     for Part { key, action, text } in parts {

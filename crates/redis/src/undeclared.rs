@@ -2,7 +2,7 @@
 //!
 //! A run that meets such a key takes it for empty, and goes on to find further ones. Then its whole program changes
 //! nothing, and [returns](Undeclared::output) these keys instead of replies. The node that has the client runs it again
-//! as a transaction that also locks them.
+//! as a transaction that also locks them. An [open](thrifty_core::transaction::Transaction::is_open) one does so itself.
 
 use bytes::{Buf, BufMut, Bytes};
 use std::collections::BTreeMap;
@@ -67,7 +67,7 @@ impl Undeclared {
         other.keys.into_iter().fold(false, |has_changed, (key, usage)| self.add(key, usage) | has_changed)
     }
 
-    pub fn encode(&self) -> Vec<u8> {
+    fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(self.bytes);
         for (key, usage) in &self.keys {
             bytes.put_u8((u8::from(usage.writes) * WRITES) | (u8::from(usage.needs_value) * NEEDS_VALUE));
@@ -77,7 +77,7 @@ impl Undeclared {
         bytes
     }
 
-    pub fn decode(mut bytes: Bytes) -> Option<Self> {
+    fn decode(mut bytes: Bytes) -> Option<Self> {
         let mut all = Undeclared::default();
         while let Ok(flags) = bytes.try_get_u8() {
             let length = bytes.try_get_u16().ok().map(usize::from).filter(|length| *length <= bytes.len())?;
@@ -95,6 +95,16 @@ impl Undeclared {
     /// The keys that a program has missed; `None` if its output has replies.
     pub fn of_output(output: &Bytes) -> Option<Self> {
         Undeclared::decode(output.slice_ref(output.strip_prefix(OUTPUT)?))
+    }
+}
+
+impl FromIterator<(Bytes, Usage)> for Undeclared {
+    fn from_iter<I: IntoIterator<Item = (Bytes, Usage)>>(keys: I) -> Self {
+        let mut all = Undeclared::default();
+        for (key, usage) in keys {
+            all.add(key, usage);
+        }
+        all
     }
 }
 

@@ -1,9 +1,9 @@
 //! Runs [programs](thrifty_redis::program). A program for one key runs on its coordinator. That of a transaction
 //! runs on the node that has the client.
 //!
-//! **Time.** The first program of a judging always runs, and its scripts may use the full limits. The others get
+//! **Time.** The first program of a judging or a batch always runs, and its scripts may use the full limits. The others get
 //! [`OTHERS`] together, because other nodes take over a lock after 100 ms. Those that don't end by then, or exceed the
-//! limits of a quick script, change nothing and wait for the next round.
+//! limits of a quick script, change nothing and wait for the next round or batch.
 //!
 //! **Threads.** Commands run on the calling task as long as their [work](offload) is little, and then on other threads.
 
@@ -14,10 +14,10 @@
 
 use super::TIMEOUT;
 use super::script::{RUNNER, run_quickly};
+use crate::core::coordinator::Draft;
 use crate::core::record::Record;
 use crate::core::record::wall::Time;
 use crate::core::request::judge::{Judged, Judging, Ran};
-use crate::core::transaction::{self, Program};
 use crate::gateway::offload::{self, INLINE_WORK, KEY_WORK, SLICE};
 use crate::store::calls::Interpreter;
 use bytes::Bytes;
@@ -30,7 +30,7 @@ use thrifty_redis::commands::Part;
 use thrifty_redis::contents::Contents;
 use thrifty_redis::error::{Code, Error};
 use thrifty_redis::number::Random;
-use thrifty_redis::program::{Ended, Running, UNKNOWN_COMMAND, WITH_SCRIPTS, failed};
+use thrifty_redis::program::{Ended, Running, UNKNOWN_COMMAND, WITH_SCRIPTS, failed, of_transaction};
 
 /// See the module's documentation.
 const OTHERS: Duration = Duration::from_millis(20);
@@ -50,17 +50,43 @@ impl Interpreter for Programs {
         judge(Arc::new(judging)).boxed()
     }
 
-    fn run(&self, Program { text, keys, time }: Program) -> BoxFuture<'static, transaction::Ran> {
-        async move {
-            // Only the contents keep the old values, so each is freed when a command replaces it.
-            let names = Vec::from_iter(keys.iter().map(|(key, _)| key.clone()));
-            let (output, mut contents) = run_on(&text, Contents::new(keys, time, new_workspace())).await;
-            let work = names.len() * KEY_WORK + contents.as_ref().map_or(0, Contents::unencoded_bytes);
-            let edits = move || names.iter().map(|key| contents.as_mut()?.edit(key)).collect();
-            (output, offload::run(work, edits).await)
-        }
-        .boxed()
+    fn run(&self, draft: Box<Draft>) -> BoxFuture<'static, Box<Draft>> {
+        run_batch(draft).boxed()
     }
+}
+
+async fn run_batch(mut draft: Box<Draft>) -> Box<Draft> {
+    let Some(program) = draft.program() else { return draft };
+    let (text, keys, contents) = Contents::of_program(program, Workspace::default());
+    let ended = run_on(&text, contents).await;
+    let work = keys.len() * KEY_WORK + ended.1.as_ref().map_or(0, Contents::unencoded_bytes);
+    let conclude = move || {
+        let (ran, workspace) = of_transaction(ended, &keys);
+        draft.ran(ran);
+        (draft, workspace)
+    };
+    let (draft, workspace) = offload::run(work, conclude).await;
+    if !draft.has_program() {
+        return draft;
+    }
+    RUNNER.quickly(move || run_others(draft, workspace)).await
+}
+
+/// Runs the programs of a batch after its first one, on this thread.
+fn run_others(mut draft: Box<Draft>, mut workspace: Workspace) -> Box<Draft> {
+    let (until, mut work) = (Instant::now() + OTHERS, usize::MAX);
+    while let Some(program) = draft.program() {
+        let (text, keys, contents) = Contents::of_program(program, std::mem::take(&mut workspace));
+        match run_until(&text, contents, until, &mut work) {
+            Some(ended) => {
+                let ran;
+                (ran, workspace) = of_transaction(ended, &keys);
+                draft.ran(ran);
+            }
+            None => draft.skip(),
+        }
+    }
+    draft
 }
 
 async fn judge(judging: Arc<Judging>) -> Judged {
@@ -119,7 +145,7 @@ fn new_workspace() -> Workspace {
 }
 
 fn of_key((output, mut contents): Ended, key: &[u8]) -> (Ran, Option<Workspace>) {
-    let edit = contents.as_mut().and_then(|contents| contents.edit(key));
+    let edit = contents.as_mut().filter(|it| it.missed().is_empty()).and_then(|contents| contents.edit(key));
     ((output, edit), contents.map(Contents::into_workspace))
 }
 
@@ -270,15 +296,13 @@ mod tests {
         for (count, is_done) in [(64, true), (1000, false)] {
             let commands: Vec<_> = (0..count).map(|key| format!("COPY k {key}")).collect();
             let commands = ["SETRANGE k 1000000 x"].into_iter().chain(commands.iter().map(String::as_str));
-            let keys = (0..count)
-                .map(|key| key.to_string().into())
-                .chain(["k".into()])
-                .map(|key| (key, None))
-                .collect();
+            let keys: Vec<Bytes> = (0..count).map(|key| key.to_string().into()).chain(["k".into()]).collect();
+            let contents =
+                Contents::new(keys.iter().map(|key| (key.clone(), None)), Time::default(), new_workspace());
             let text = program(&commands.collect::<Vec<_>>());
-            let (output, edits) = Programs.run(Program { text, keys, time: Time::default() }).await;
-            assert_eq!(output.starts_with(b"-OOM"), !is_done, "{output:?}");
-            assert!(edits.iter().all(|edit| edit.is_some() == is_done));
+            let (ran, _) = of_transaction(run_on(&text, contents).await, &keys);
+            assert_eq!(ran.output.starts_with(b"-OOM"), !is_done, "{ran:?}");
+            assert!(ran.edits.iter().all(|edit| edit.is_some() == is_done));
         }
     }
 

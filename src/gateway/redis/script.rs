@@ -37,6 +37,7 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use thrifty_redis::contents::Contents;
 use thrifty_redis::error::{Error, Unsupported};
+use thrifty_redis::number::Random;
 use thrifty_redis::reply::Reply;
 use thrifty_redis::script::Script;
 
@@ -124,6 +125,8 @@ struct Run {
     /// What its commands work on.
     contents: Contents,
     script: Script,
+    /// The state of `math.random`.
+    random: Random,
     /// The line in which it has failed.
     line: Option<usize>,
 }
@@ -174,7 +177,13 @@ impl Machine {
         globals.raw_set("KEYS", values::list(lua, script.named_keys().map(Reply::Text))?)?;
         globals.raw_set("ARGV", values::list(lua, script.arguments.iter().cloned().map(Reply::Text))?)?;
         lua.set_type_metatable::<LuaString>(Some(of_strings));
-        lua.set_app_data(Run { contents: contents.part(&script.keys), script: script.clone(), line: None });
+        let random = contents.random();
+        lua.set_app_data(Run {
+            contents: contents.part(&script.keys),
+            script: script.clone(),
+            random,
+            line: None,
+        });
         let called = self.call_limited(xpcall, (&function, Value::Function(handler.clone())));
         let mut run = lua.remove_app_data::<Run>();
         run.iter_mut().for_each(|run| contents.merge_missed(&mut run.contents));

@@ -118,7 +118,7 @@ pub(super) fn check_unreserved(key: &[u8]) -> Result<(), StoreError> {
 }
 
 /// Checks that a client may use the keys of a request in this way. Of the reserved keys, it may only compare claims.
-fn check_keys(request: &Request, access: &Access) -> Result<(), StoreError> {
+pub(super) fn check_keys(request: &Request, access: &Access) -> Result<(), StoreError> {
     let check = |key: &[u8], level| check_unreserved(key).and_then(|()| Ok(access.check(level, key)?));
     let Operation::Transact(transaction) = &request.operation else {
         return request.keys().try_for_each(|(key, _, level)| check(key, level));
@@ -262,7 +262,6 @@ impl Requests {
             }
             self.forget_cached(&request);
             Submitted {
-                request,
                 waiter: Caller {
                     to: to.clone(),
                     number,
@@ -271,7 +270,9 @@ impl Requests {
                     client,
                     commands,
                     name,
+                    is_large: task::is_large(&request),
                 },
+                request,
                 is_routed,
                 sequence,
                 limit,

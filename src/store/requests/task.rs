@@ -72,6 +72,8 @@ struct Task {
     busy: Duration,
     /// The number of [large](MANY_KEYS) transactions in progress.
     large: usize,
+    /// Whether scripts had made an attempt as large at the last tick.
+    has_grown_large: bool,
     /// What is being provided.
     needs: Vec<Need>,
     /// The epoch of the layout that is being fetched, and until when.
@@ -104,6 +106,7 @@ impl Requests {
             unasked: Unasked::new(),
             busy: Duration::ZERO,
             large: 0,
+            has_grown_large: false,
             needs: Vec::new(),
             fetching: (0, Instant::now()),
             beside: JoinSet::new(),
@@ -144,6 +147,7 @@ impl Requests {
             running = running.work().await;
             if ticks {
                 running.count_memory();
+                running.task.has_grown_large = running.coordinator.most_keys() > MANY_KEYS;
             }
             let next = Instant::now() + running.coordinator.tick_every();
             let next = if running.coordinator.is_idle() { self.ring.location().on_beat(next) } else { next };
@@ -159,7 +163,7 @@ impl Running {
     async fn work(mut self: Box<Self>) -> Box<Self> {
         self.task.items = 0;
         while !(self.task.inputs.is_empty() && self.task.unasked.is_empty()) {
-            if self.task.large > 0 {
+            if self.task.large > 0 || self.task.has_grown_large {
                 self = blocking::run(move || self.step()).await;
                 continue;
             }
@@ -197,6 +201,11 @@ fn keys(request: &Request) -> usize {
     if let Operation::Transact(transaction) = &request.operation { transaction.keys().len() } else { 1 }
 }
 
+/// Whether a request is a [large](MANY_KEYS) transaction.
+pub(super) fn is_large(request: &Request) -> bool {
+    keys(request) > MANY_KEYS
+}
+
 /// Whether an operator should hear of an error. A client that has sent a window sends a declined request again.
 fn is_failure(error: &StoreError, ending: Ending, is_gone_at_once: bool) -> bool {
     ending != Ending::Answered && !matches!(error, StoreError::Declined(_)) && !is_gone_at_once
@@ -213,9 +222,9 @@ impl Task {
     fn take(&mut self, input: Input<Caller>) {
         match &input {
             Input::Requests(all) => {
-                for keys in all.iter().map(|it| keys(&it.request)) {
-                    self.items += keys.max(1);
-                    self.large += usize::from(keys > MANY_KEYS);
+                for submitted in all {
+                    self.items += keys(&submitted.request).max(1);
+                    self.large += usize::from(submitted.waiter.is_large);
                 }
             }
             Input::Answers(_, all) => self.items += all.len(),
@@ -274,9 +283,9 @@ impl Task {
                 requests.interpreter.judge(judging).map(move |it| Input::Judged(round, it)),
             );
         }
-        for (lead, program) in outputs.programs.drain(..) {
-            program.keys.iter().for_each(|(key, record)| requests.full_keys.look_at(key, record.as_ref()));
-            self.at_once_or_beside(requests.interpreter.run(program).map(move |ran| Input::Ran(lead, ran)));
+        for (lead, draft) in outputs.drafts.drain(..) {
+            draft.found().for_each(|(key, record)| requests.full_keys.look_at(key, record));
+            self.at_once_or_beside(requests.interpreter.run(draft).map(move |draft| Input::Ran(lead, draft)));
         }
         for need in outputs.needs.drain(..) {
             if !self.needs.contains(&need) {
@@ -317,7 +326,7 @@ impl Task {
 
     /// Counts a request that has ended, and gives its caller the result.
     fn end(&mut self, Ended { request, waiter, result, took, waits, has_waited }: Ended<Caller>) {
-        self.large -= usize::from(keys(&request) > MANY_KEYS);
+        self.large -= usize::from(waiter.is_large);
         let requests = &self.requests;
         let was_refused = matches!(result, Err(Failure::Overloaded));
         if was_refused {

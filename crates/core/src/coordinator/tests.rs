@@ -1,7 +1,7 @@
 //! One coordinator with real replicas. A test decides which questions arrive, and plays the other coordinators.
 
 use super::context::{MAX_WAITS, MOST_REQUESTS};
-use super::router::{MOST_EXTRA, PER_KEY, RESERVED};
+use super::router::{MOST_EXTRA, RESERVED};
 use super::*;
 use crate::mutants::Mutant;
 use crate::record::clock::{Clock, at_ms};
@@ -36,7 +36,7 @@ const START_MS: u64 = 1_000_000;
 const TIMEOUT_MS: u64 = 2_000;
 const TIMED_OUT: Failure = Failure::Owners(Outcome::TimedOut, Vec::new());
 
-/// A client loses its permission while it waits to put this value.
+/// A client loses its permission while it waits to put this value. It may not use the key of this name either.
 const REVOKED: &str = "revoked";
 
 /// The number of a request, whether all clients have gone away, its client if it passes the queue, and the calls of its
@@ -58,7 +58,7 @@ impl Waiter for Caller {
 
     fn check(&self, request: &Request) -> Result<(), Failure> {
         let is_revoked = matches!(&request.operation, Operation::Change(Change { edit: Edit::Put { value, .. }, .. }) if value == REVOKED);
-        if is_revoked { Err(Failure::Late) } else { Ok(()) }
+        if is_revoked || request.keys().any(|(key, ..)| key == REVOKED) { Err(Failure::Late) } else { Ok(()) }
     }
 }
 
@@ -81,6 +81,7 @@ struct Rig {
     forwards: Vec<(usize, RequestId, Request)>,
     needs: Vec<Need>,
     judgings: Vec<(RoundId, Judging)>,
+    drafts: Vec<(LeadId, Box<Draft>)>,
     fetch: Option<(NodeId, Epoch)>,
     /// The numbers of the requests of each round so far.
     rounds: Vec<Vec<usize>>,
@@ -115,6 +116,7 @@ impl Rig {
             forwards: Vec::new(),
             needs: Vec::new(),
             judgings: Vec::new(),
+            drafts: Vec::new(),
             fetch: None,
             rounds: Vec::new(),
             results: Vec::new(),
@@ -157,6 +159,7 @@ impl Rig {
         }
         self.needs.extend(out.needs);
         self.judgings.extend(out.judgings);
+        self.drafts.extend(out.drafts);
         self.fetch = out.fetch.or(self.fetch);
     }
 
@@ -336,6 +339,7 @@ fn what_each_request_needs_stays_small() {
 }
 
 mod admission;
+mod batches;
 mod keys;
 mod load;
 mod lost;

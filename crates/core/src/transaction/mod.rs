@@ -158,7 +158,14 @@ pub struct Ran {
 impl Key {
     fn unused(key: Bytes) -> Self {
         let token = Token::of(&key);
-        Key { key, token, usage: Usage::default(), undeclared: None, is_only_compared: false, condition: None }
+        Key {
+            key,
+            token,
+            usage: Usage::default(),
+            undeclared: None,
+            is_only_compared: false,
+            condition: None,
+        }
     }
 }
 
@@ -241,7 +248,8 @@ impl Transaction {
     /// Lets its scripts use these keys without declaring them. Its present keys keep their numbers. Returns whether
     /// that has allowed anything new.
     pub fn allow(&mut self, undeclared: impl IntoIterator<Item = (Bytes, Usage)>) -> bool {
-        let mut numbers: BTreeMap<Bytes, usize> = self.keys.iter().map(|key| key.key.clone()).zip(0..).collect();
+        let mut numbers: BTreeMap<Bytes, usize> =
+            self.keys.iter().map(|key| key.key.clone()).zip(0..).collect();
         let mut has_changed = false;
         for (name, usage) in undeclared {
             let number = *numbers.entry(name.clone()).or_insert(self.keys.len());

@@ -467,9 +467,8 @@ impl Cluster {
             return self.think(client);
         };
         if self.schedule.transacts && self.env.with_luck(luck, |env| env.rng.chance(800)) {
-            let id = self.env.fresh();
-            self.clients[client].waits_for = Some(id);
-            return self.send_deal(id, node);
+            self.clients[client].waits_for = Some(self.send_deals(node));
+            return;
         }
         let burst = self.env.with_luck(luck, client::burst);
         self.clients[client].waits_for = burst.commands.last().map(|command| command.number);

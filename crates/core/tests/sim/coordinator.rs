@@ -21,8 +21,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 use thrifty_core::coordinator::{
-    self, Client, Coordinator, Declined, Ended, Failure, Frame, Input, LeadId, Limit, MemoryLimits, Need,
-    Now, Operation, Request, RequestId, RoundId, Submitted, Ticket, TraceId, Waiter,
+    self, Client, Coordinator, Declined, Draft, Ended, Failure, Frame, Input, LeadId, Limit, MemoryLimits,
+    Need, Now, Operation, Request, RequestId, RoundId, Submitted, Ticket, TraceId, Waiter,
 };
 use thrifty_core::mutants::{Mutant, planted};
 use thrifty_core::record::clock::wall_ms;
@@ -35,7 +35,6 @@ use thrifty_core::request::quorum::Consistency;
 use thrifty_core::request::update::Writing;
 use thrifty_core::ring::layout::Layout;
 use thrifty_core::ring::node::{Liveness, Moment, NodeId};
-use thrifty_core::transaction::Ran;
 
 /// How long a node tries to unlock a key for the collector.
 const UNLOCKED_WITHIN: Micros = 500 * MS;
@@ -127,17 +126,17 @@ pub(crate) struct Requests {
     needs: Vec<Need>,
     /// The programs that it is busy running.
     judgings: BTreeMap<RoundId, Judging>,
-    programs: BTreeMap<LeadId, Ran>,
+    drafts: BTreeMap<LeadId, Box<Draft>>,
     rounds: Rounds,
     stepped_at: Micros,
 }
 
 impl Requests {
     pub(crate) fn new(me: NodeId, life: u32, layout: Arc<Layout>, memory: MemoryLimits) -> Self {
-        let (inputs, asked, forwarded, needs, judgings, programs, rounds, stepped_at) = Default::default();
+        let (inputs, asked, forwarded, needs, judgings, drafts, rounds, stepped_at) = Default::default();
         let mut coordinator = Coordinator::new(me, layout, life.into());
         coordinator.limit_memory(memory);
-        Requests { coordinator, inputs, asked, forwarded, needs, judgings, programs, rounds, stepped_at }
+        Requests { coordinator, inputs, asked, forwarded, needs, judgings, drafts, rounds, stepped_at }
     }
 
     pub(crate) fn is_idle(&self) -> bool {
@@ -162,9 +161,9 @@ impl Requests {
         self.inputs.extend(judging.map(|judging| Input::Judged(round, programs::run(&judging))));
     }
 
-    /// The program of a transaction has run.
+    /// The programs of a batch have run.
     pub(crate) fn ran(&mut self, lead: LeadId) {
-        self.inputs.extend(self.programs.remove(&lead).map(|ran| Input::Ran(lead, ran)));
+        self.inputs.extend(self.drafts.remove(&lead).map(|draft| Input::Ran(lead, draft)));
     }
 
     /// Queues the tick that even an idle coordinator needs. In a ring that lives for days, nodes wake too seldom for
@@ -360,8 +359,9 @@ impl Process {
             let delay = env.rng.below(longest);
             self.wake_after(delay, Timer::Judged(round), env);
         }
-        for (lead, program) in out.programs {
-            self.requests.programs.insert(lead, env.deals.run(&program));
+        for (lead, mut draft) in out.drafts {
+            transactions::run(&mut draft, env);
+            self.requests.drafts.insert(lead, draft);
             let longest = match env.plan.straggler() {
                 Some(Straggler::Program) => env.plan.lateness,
                 _ => env.rng.pick(&[1, 1, MS, 20 * MS, 300 * MS]),

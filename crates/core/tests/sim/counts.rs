@@ -142,6 +142,8 @@ kinds! {
     WatchMissed = "values for which the client of a watch had no memory",
     WatchResumed = "watches that continued from a marker",
     Committed = "transactions committed",
+    SharedBatch = "batches with several programs",
+    FurtherKeys = "transactions that have locked further keys",
     Snapshot = "transactions that only read",
     TransactionUnmet = "transactions whose condition did not hold",
     Undone = "transactions that failed, nothing done",
@@ -177,8 +179,16 @@ impl Kind {
     pub(crate) const OF_LINKS: [Kind; 3] = [Kind::LostOnLink, Kind::PassedOver, Kind::RepeatForwarded];
 
     /// The events that need transactions.
-    pub(crate) const OF_TRANSACTIONS: [Kind; 6] =
-        [Kind::Committed, Kind::Snapshot, Kind::TransactionUnmet, Kind::Undone, Kind::Undecided, Kind::Swept];
+    pub(crate) const OF_TRANSACTIONS: [Kind; 8] = [
+        Kind::Committed,
+        Kind::SharedBatch,
+        Kind::FurtherKeys,
+        Kind::Snapshot,
+        Kind::TransactionUnmet,
+        Kind::Undone,
+        Kind::Undecided,
+        Kind::Swept,
+    ];
 
     /// The events that need backups.
     pub(crate) const OF_BACKUPS: [Kind; 9] = [

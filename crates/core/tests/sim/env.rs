@@ -143,7 +143,7 @@ pub(crate) enum Timer {
     Provide(Need),
     /// The programs of a round have run.
     Judged(RoundId),
-    /// The program of a transaction has run.
+    /// The programs of a batch have run.
     Ran(LeadId),
     /// A timer of pub/sub and Sentinel.
     Redis(RedisTimer),

@@ -6,12 +6,15 @@
 //! 2. Scans and reads at ONE show no intent, no decision, and no value of an attempt that does not commit. Few of
 //!    these reads come at the right moment. So each record that is sent to an owner counts as read there.
 //! 3. A scan at QUORUM shows each account at least as new as any reply has before the scan began.
-//! 4. In the end, collection leaves no intent and no decision, see [`rest`](crate::rest).
+//! 4. Each value of a transaction has one version, which no other value has. It is newer than all that replies have named
+//!    before the transaction began.
+//! 5. No deal reads from a key that it names what a later one of its sequence has written.
+//! 6. In the end, collection leaves no intent and no decision, see [`rest`](crate::rest).
 //!
 //! Some transactions count as internal, like those of groups. Their single changes have no intents,
 //! so they are exempt from the second rule.
 //!
-//! A forced removal may lose some keys of a transaction and keep others. So the first three rules end with it.
+//! A forced removal may lose some keys of a transaction and keep others. So the first five rules end with it.
 
 use crate::client::Reply;
 use crate::cluster::Cluster;
@@ -25,7 +28,7 @@ use check::linear::{Value, Verdict};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use thrifty_core::coordinator::{Failure, Limit, Operation, Request, Scanning, Submitted};
+use thrifty_core::coordinator::{Draft, Failure, Limit, Operation, Request, Scanning, Submitted};
 use thrifty_core::record::ttl::Ttl;
 use thrifty_core::record::{Record, Version, is_reserved};
 use thrifty_core::request::change::{Change, Condition, Edit};
@@ -53,6 +56,8 @@ pub(crate) enum Sort {
     Items,
     /// A program that reads some accounts, and changes most of them.
     Program,
+    /// The same, but it names only some of them. Its attempt locks the others when it meets them.
+    Open,
     /// A program that changes two accounts, and often deletes the second.
     Pair,
     /// A snapshot of these two.
@@ -67,7 +72,8 @@ const USUAL: &[(Sort, usize)] = &[
     (Sort::Scan, 1),
     (Sort::Snapshot, 3),
     (Sort::Items, 3),
-    (Sort::Program, 5),
+    (Sort::Program, 4),
+    (Sort::Open, 2),
 ];
 
 /// The accounts of [`Sort::Pair`].
@@ -78,8 +84,8 @@ const PAIR: [usize; 2] = [FIRST_DELETED - 1, FIRST_DELETED];
 enum Asked {
     /// A plain request, or a transaction of items. It reads these accounts, in the order of its gets.
     Gets(Vec<usize>),
-    /// A transaction whose program returns all that it reads.
-    Program,
+    /// A transaction whose program reads these accounts, and returns them.
+    Program(Vec<usize>),
     /// A read at ONE.
     Stale,
     /// A scan, and the versions that it has to show at least.
@@ -92,6 +98,17 @@ struct Deal {
     operation: serial::Operation,
     transaction: Option<Arc<Transaction>>,
     is_refused: bool,
+    sequence: Option<u64>,
+    /// The newest version of each account that a reply had named when it began.
+    floors: [Version; KEYS],
+}
+
+/// How a deal is sent.
+#[derive(Clone, Copy)]
+struct Sending {
+    node: Index,
+    patience: Micros,
+    sequence: Option<u64>,
 }
 
 /// All deals of a run, by their numbers. A deal writes its number, plus a multiple of [`RUN`].
@@ -100,6 +117,9 @@ pub(crate) struct Deals {
     all: BTreeMap<u64, Deal>,
     /// The newest version of each account that a reply has named, with its value.
     newest: [(Version, Value); KEYS],
+    /// The versions that replies have named for the values of transactions, and the reverse.
+    versions: BTreeMap<(usize, u64), Version>,
+    values: BTreeMap<(usize, Version), u64>,
     /// The values that scans and reads at ONE have shown.
     shown: BTreeSet<u64>,
     /// The first rule that is broken.
@@ -126,15 +146,80 @@ fn edit(value: Value) -> Edit {
     })
 }
 
+/// Runs the programs of a batch. Like a node that runs out of time, it skips some after the first.
+pub(crate) fn run(draft: &mut Draft, env: &mut Env) {
+    let mut runs = 0;
+    while let Some(program) = draft.program() {
+        if runs > 0 && env.rng.chance(100) {
+            draft.skip();
+            continue;
+        }
+        draft.ran(env.deals.run(&program));
+        runs += 1;
+    }
+    if runs > 1 {
+        env.count(Kind::SharedBatch);
+    }
+}
+
 impl Deals {
-    /// Runs the program of a deal when an attempt asks for that. Only the last attempt can take effect.
-    pub(crate) fn run(&mut self, Program { text, keys, .. }: &Program) -> Ran {
-        let deal = self.all.get_mut(&number(text).expect("a number")).expect("it was sent");
-        let at = |key: &Bytes| (0..KEYS).find(|at| account(*at) == key).expect("an account");
-        deal.operation.reads = keys.iter().map(|(key, record)| (at(key), value(record.as_ref()))).collect();
-        deal.operation.writes.iter_mut().for_each(|(_, value)| *value = value.map(|it| it + RUN));
-        let written = |key| deal.operation.writes.iter().find(|(of, _)| *of == at(key)).map(|it| edit(it.1));
-        (format!("{:?}", deal.operation.reads).into(), keys.iter().map(|(key, _)| written(key)).collect())
+    /// Runs the program of a deal when an attempt asks for that. Only the last run can take effect.
+    fn run(&mut self, Program { text, keys, undeclared, .. }: &Program) -> Ran {
+        let id = number(text).expect("a number");
+        let Deal { asked: Asked::Program(used), operation, .. } = self.all.get_mut(&id).expect("it was sent")
+        else {
+            panic!("deal {id} has no program");
+        };
+        let found = |at: usize| keys.iter().find(|(key, _)| *key == account(at));
+        operation.reads =
+            used.iter().map(|at| (*at, value(found(*at).and_then(|it| it.1.as_ref())))).collect();
+        operation.writes.iter_mut().for_each(|(_, value)| *value = value.map(|it| it + RUN));
+        let written =
+            |key: &Bytes| operation.writes.iter().find(|(at, _)| account(*at) == key).map(|it| edit(it.1));
+        // Half of the programs find out only in a later run that they need the value of a further key.
+        let missed = used.iter().filter_map(|at| {
+            let lacks_value =
+                undeclared.iter().any(|(key, usage)| *key == account(*at) && !usage.needs_value);
+            let usage =
+                Usage { writes: written(&account(*at)).is_some(), needs_value: lacks_value || id % 2 == 1 };
+            (found(*at).is_none() || lacks_value).then(|| (account(*at), usage))
+        });
+        let edits = keys.iter().map(|(key, _)| written(key)).collect();
+        Ran { output: format!("{:?}", operation.reads).into(), edits, missed: missed.collect() }
+    }
+
+    /// A reply names this version for the value of an account.
+    fn name(&mut self, at: usize, version: Version, value: Value) -> Result<(), String> {
+        self.newest[at] = self.newest[at].max((version, value));
+        let Some(value) = value else { return Ok(()) };
+        let writer = &self.all[&(value % RUN)];
+        if writer.transaction.is_none() {
+            return Ok(());
+        }
+        let (known, floor) = (*self.versions.entry((at, value)).or_insert(version), writer.floors[at]);
+        let other = *self.values.entry((at, version)).or_insert(value);
+        if known != version || other != value || version <= floor {
+            return Err(format!(
+                "value {value} of account {at} has {version:?}, that of value {other}; it had {known:?}, after {floor:?}"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Fails if this deal, which has succeeded, was overtaken.
+    fn check_sequence(&self, id: u64) -> Result<(), String> {
+        let Deal { operation, transaction, sequence, .. } = &self.all[&id];
+        let names = |transaction: &Option<Arc<Transaction>>, at: usize| {
+            transaction.as_ref().is_none_or(|it| it.keys().iter().any(|key| key.key == account(at)))
+        };
+        for (at, writer) in operation.reads.iter().filter_map(|(at, value)| Some((*at, (*value)? % RUN))) {
+            let other = &self.all[&writer];
+            let is_later = writer > id && sequence.is_some() && other.sequence == *sequence;
+            if is_later && names(transaction, at) && names(&other.transaction, at) {
+                return Err(format!("deal {writer} has overtaken deal {id} of its sequence"));
+            }
+        }
+        Ok(())
     }
 
     /// A record is sent to an owner, where a read at ONE would show it.
@@ -174,10 +259,10 @@ impl Deals {
                 }
             }
             (Asked::Stale | Asked::Scan(_), Err(_)) => {}
-            (Asked::Program, Ok(reply)) if reply.value != format!("{:?}", operation.reads) => {
+            (Asked::Program(_), Ok(reply)) if reply.value != format!("{:?}", operation.reads) => {
                 return Err(format!("deal {id} hears {reply:?} after {operation:?}"));
             }
-            (Asked::Program, Ok(_)) => {}
+            (Asked::Program(_), Ok(_)) => {}
             (Asked::Gets(gets), Ok(reply)) => {
                 let one = [Some(reply.clone())];
                 let replies = if reply.replies.is_empty() { &one[..] } else { &reply.replies };
@@ -196,10 +281,8 @@ impl Deals {
             }
         }
         (operation.ended, operation.took_effect) = (Some(time), true);
-        named
-            .into_iter()
-            .for_each(|(at, version, value)| self.newest[at] = self.newest[at].max((version, value)));
-        Ok(())
+        named.into_iter().try_for_each(|(at, version, value)| self.name(at, version, value))?;
+        self.check_sequence(id)
     }
 
     /// After the run: checks the rules.
@@ -228,7 +311,7 @@ impl Deals {
     /// The operations that may have taken effect by now.
     pub(crate) fn so_far(&self) -> Vec<serial::Operation> {
         let has_run =
-            |deal: &&Deal| !matches!(deal.asked, Asked::Program) || !deal.operation.reads.is_empty();
+            |deal: &&Deal| !matches!(deal.asked, Asked::Program(_)) || !deal.operation.reads.is_empty();
         let deals = self.all.values().filter(|deal| !deal.is_refused).filter(has_run);
         deals.map(|deal| deal.operation.clone()).collect()
     }
@@ -249,6 +332,7 @@ pub(crate) fn hears(id: u64, request: &Request, result: &Outcome, env: &mut Env)
     env.note(|| format!("deal {id} ends at {time}: {result:?}"));
     if let Operation::Transact(_) = request.operation {
         env.count(match result {
+            Ok(reply) if reply.has_undeclared => Kind::FurtherKeys,
             Ok(_) if request.reads() => Kind::Snapshot,
             Ok(_) => Kind::Committed,
             Err(Failure::UnmetAt(..)) => Kind::TransactionUnmet,
@@ -306,26 +390,28 @@ fn deal(id: u64, env: &mut Env) -> (Request, Asked, Values, Values) {
             let (gets, puts) = (accounts(0, env), accounts(1, env));
             let put =
                 |at: &usize| (account(*at), Item::Change(Change { condition: None, edit: edit(Some(id)) }));
-            let items = is_conditional.then(|| (account(at), Item::Require(condition))).into_iter();
-            let items =
-                items.chain(gets.iter().map(|at| (account(*at), Item::Get))).chain(puts.iter().map(put));
+            let mut items: Vec<_> =
+                gets.iter().map(|at| (account(*at), Item::Get)).chain(puts.iter().map(put)).collect();
+            if is_conditional {
+                items.insert(env.rng.pick(&[0, 0, items.len()]), (account(at), Item::Require(condition)));
+            }
             let writes = puts.iter().map(|at| (*at, Some(id))).collect();
-            (transact(Transaction::of(items.collect())), Asked::Gets(gets), required, writes)
+            (transact(Transaction::of(items)), Asked::Gets(gets), required, writes)
         }
-        Sort::Program | Sort::Pair => {
+        Sort::Program | Sort::Open | Sort::Pair => {
             let used = if is_pair { PAIR.to_vec() } else { accounts(1, env) };
             let changed: Vec<usize> =
-                used.iter().copied().filter(|_| is_pair || env.rng.chance(750)).collect();
-            let usage =
-                |at: &usize| (account(*at), Usage { writes: changed.contains(at), needs_value: true });
-            let transaction =
-                Transaction::with_program(Vec::new(), id.to_string().into(), used.iter().map(usage));
-            (
-                transact(transaction),
-                Asked::Program,
-                none(),
-                changed.iter().map(|at| written(*at, env)).collect(),
-            )
+                used.iter().copied().filter(|_| is_pair || env.rng.chance(700)).collect();
+            let is_open = matches!(sort, Sort::Open);
+            // A program may write a key and then not do so, as most scripts that take a lock.
+            let writes_all = is_open || id.is_multiple_of(3);
+            let usage = |at: &usize| {
+                (account(*at), Usage { writes: writes_all || changed.contains(at), needs_value: true })
+            };
+            let named = used.iter().take(if is_open { used.len().div_ceil(3) } else { KEYS }).map(usage);
+            let transaction = Transaction::with_program(Vec::new(), id.to_string().into(), named);
+            let request = transact(if is_open { transaction.opened() } else { transaction });
+            (request, Asked::Program(used), none(), changed.iter().map(|at| written(*at, env)).collect())
         }
     }
 }
@@ -356,18 +442,37 @@ fn scan(at: usize, env: &mut Env) -> (Request, Asked, Values, Values) {
 }
 
 impl Cluster {
-    /// Sends a random deal with this number to a node.
-    pub(crate) fn send_deal(&mut self, id: u64, node: Index) {
+    /// Sends a random deal to a node, or a crowd of them that may be one sequence. Returns the number of the last.
+    pub(crate) fn send_deals(&mut self, node: Index) -> u64 {
         let env = &mut self.env;
-        let (mut request, asked, reads, writes) = deal(id, env);
-        let longest = env.rng.pick(env.plan.deadlines).max(SECOND);
-        let patience = env.rng.range(100 * MS, longest);
-        let layout = self.seats[node].process.as_ref().expect("it runs").layout();
-        // Another owner than the first takes over locks, as it does when nodes disagree about liveness.
-        request.coordinate_here = !request.key.is_empty() && !env.healed && env.rng.chance(env.plan.raced);
-        let owners = layout.coordinators(layout.segment(&request.key));
-        let node = if request.coordinate_here { index_of(env.rng.pick(&owners)) } else { node };
-        self.submit_deal(id, node, (request, patience), asked, (reads, writes));
+        let is_crowd = env.plan.straggler().is_none() && env.rng.chance(150);
+        let count = if is_crowd { env.rng.range(2, 6) } else { 1 };
+        let sequence = (is_crowd && env.rng.chance(600)).then(|| env.fresh());
+        let (mut last, mut receiver) = (0, node);
+        for _ in 0..count {
+            let env = &mut self.env;
+            last = env.fresh();
+            let (mut request, asked, reads, writes) = deal(last, env);
+            let longest = env.rng.pick(env.plan.deadlines).max(SECOND);
+            let patience = env.rng.range(100 * MS, longest);
+            let layout = self.seats[node].process.as_ref().expect("it runs").layout();
+            // Another owner than the first takes over locks, as it does when nodes disagree about liveness.
+            request.coordinate_here =
+                !is_crowd && !request.key.is_empty() && !env.healed && env.rng.chance(env.plan.raced);
+            if request.coordinate_here {
+                receiver = index_of(env.rng.pick(&layout.coordinators(layout.segment(&request.key))));
+            }
+            let sequence = sequence.filter(|_| !matches!(asked, Asked::Scan(_)));
+            self.submit_deal(
+                last,
+                request,
+                Sending { node: receiver, patience, sequence },
+                asked,
+                (reads, writes),
+            );
+        }
+        self.begin_deals(receiver);
+        last
     }
 
     /// Sends a transaction that puts the first account with a time to live. Returns its number.
@@ -378,15 +483,17 @@ impl Cluster {
         let operation = Operation::Transact(Arc::new(transaction.as_if_internal(is_internal)));
         let request = Request::new(Bytes::new(), operation, Consistency::Quorum);
         let writes = vec![(0, Some(id))];
-        self.submit_deal(id, node, (request, 2 * SECOND), Asked::Gets(Vec::new()), (Vec::new(), writes));
+        let sending = Sending { node, patience: 2 * SECOND, sequence: None };
+        self.submit_deal(id, request, sending, Asked::Gets(Vec::new()), (Vec::new(), writes));
+        self.begin_deals(node);
         id
     }
 
     fn submit_deal(
         &mut self,
         id: u64,
-        node: Index,
-        (request, patience): (Request, Micros),
+        request: Request,
+        Sending { node, patience, sequence }: Sending,
         asked: Asked,
         (reads, writes): (Values, Values),
     ) {
@@ -398,11 +505,18 @@ impl Cluster {
         let transaction =
             if let Operation::Transact(it) = &request.operation { Some(it.clone()) } else { None };
         let is_patient = transaction.is_some() && !env.healed && env.rng.chance(200);
-        env.deals.all.insert(id, Deal { asked, operation, transaction, is_refused: false });
+        let floors = env.deals.newest.map(|(version, _)| version);
+        env.deals.all.insert(id, Deal { asked, operation, transaction, is_refused: false, sequence, floors });
         let timeout = Duration::from_micros(patience);
         let submitted = Caller::Deal(id).submits(request, env.moment() + timeout);
         let limit = if is_patient { Limit::Backpressure(timeout) } else { submitted.limit };
-        process.requests.submit(Submitted { limit, ..submitted });
+        process.requests.submit(Submitted { limit, sequence, ..submitted });
+    }
+
+    /// Lets a node take the deals that it has got, all in one step.
+    fn begin_deals(&mut self, node: Index) {
+        let (seat, env) = (&mut self.seats[node], &mut self.env);
+        let Some(process) = seat.process.as_mut().filter(|_| seat.paused_until <= env.now) else { return };
         process.drain(env);
         self.handle_end(node);
     }
@@ -415,13 +529,9 @@ impl Cluster {
             let request = Request::new(Bytes::new(), operation, Consistency::Quorum);
             let running = self.running();
             let node = self.env.rng.pick(&running);
-            self.submit_deal(
-                id,
-                node,
-                (request, 2 * SECOND),
-                Asked::Gets((0..KEYS).collect()),
-                Default::default(),
-            );
+            let sending = Sending { node, patience: 2 * SECOND, sequence: None };
+            self.submit_deal(id, request, sending, Asked::Gets((0..KEYS).collect()), Default::default());
+            self.begin_deals(node);
             let latest = self.env.now + 3 * SECOND;
             self.run_until(|cluster| cluster.env.now >= latest || cluster.ended.contains_key(&id))?;
             if self.ended.get(&id) == Some(&Reply::Done) {

@@ -31,6 +31,9 @@ const VALUES_PER_READ: usize = 16;
 /// The largest command whose copy fits into the memory that each command has.
 const SMALL_COMMAND: usize = 256;
 
+/// The name of the group of a `MULTI`.
+pub(super) const EXEC: &str = "exec";
+
 const WATCH_FAILED: Error =
     Error::fixed(Code::TryAgain, "a WATCH before this transaction has failed; nothing was done");
 
@@ -54,6 +57,8 @@ pub(super) struct Group {
     pub(super) began: Moment,
     /// Set if its request is a transaction.
     pub(super) locking: Option<Box<Locking>>,
+    /// See [`Streaks`](super::batching::Streaks).
+    pub(super) streak: Option<Arc<()>>,
 }
 
 /// How far the request of a group has come.
@@ -80,6 +85,8 @@ pub(super) struct Locking {
     /// What the earlier runs of its scripts have missed.
     pub(super) undeclared: Undeclared,
     pub(super) earlier_runs: usize,
+    /// See [`Transaction::is_open`].
+    is_open: bool,
 }
 
 /// An `EXEC` after `WATCH`.
@@ -137,6 +144,7 @@ impl Group {
             reserved: 0,
             began: Moment::ZERO,
             locking: None,
+            streak: None,
         }
     }
 
@@ -208,6 +216,16 @@ impl Group {
         self.parts.last().is_some_and(|(last, _)| *last >= slot)
     }
 
+    #[inline]
+    pub(super) fn is_script_or_multi(&self) -> bool {
+        self.sum.has_scripts || self.name == EXEC
+    }
+
+    /// Whether its request is an [open](Transaction::is_open) transaction.
+    pub(super) fn is_open(&self) -> bool {
+        self.locking.as_ref().is_some_and(|locking| locking.is_open)
+    }
+
     pub(super) fn has_ended(&self) -> bool {
         matches!(self.state, State::Ended)
     }
@@ -247,17 +265,23 @@ impl Group {
 
     /// The program of its commands. `client` names their connection.
     pub(super) fn program(&self, client: u64, node: &impl Node) -> Result<Bytes, Error> {
-        program::write(self.parts(), self.sum.has_scripts.then_some(client), self.undeclared(), || {
-            node.channels()
-        })
+        program::write(self.parts(), self.sum.has_scripts.then_some(client), || node.channels())
     }
 
     /// The operation of its request, and its state meanwhile.
     #[inline]
-    pub(super) fn operation(&self, client: u64, node: &impl Node) -> Result<(Operation, State), Error> {
+    pub(super) fn operation(
+        &mut self,
+        client: u64,
+        node: &impl Node,
+        may_open: bool,
+    ) -> Result<(Operation, State), Error> {
         let Sum { writes, has_scripts, .. } = self.sum;
         if self.locking.is_some() {
-            return Ok((Operation::Transact(Arc::new(self.transaction(client, node)?)), State::Running));
+            let transaction = self.transaction(client, node)?;
+            let transaction = if may_open { transaction.opened() } else { transaction };
+            self.locking.get_or_insert_default().is_open = transaction.is_open();
+            return Ok((Operation::Transact(Arc::new(transaction)), State::Running));
         }
         if !writes && !has_scripts {
             return Ok((Operation::Get, State::Reading));
@@ -285,8 +309,11 @@ impl Group {
         let unchanged =
             |(key, watched): &(Bytes, Watched)| Some((key.clone(), Item::Require(*watched.get()?)));
         let conditions = self.watched().iter().map(unchanged).collect::<Option<_>>().ok_or(WATCH_FAILED)?;
-        let keys =
-            self.parts().flat_map(Part::keys).chain(self.undeclared().into_iter().flat_map(Undeclared::iter));
-        Ok(Transaction::with_program(conditions, self.program(client, node)?, keys))
+        let keys = self.parts().flat_map(Part::keys);
+        let mut transaction = Transaction::with_program(conditions, self.program(client, node)?, keys);
+        if let Some(undeclared) = self.undeclared() {
+            transaction.allow(undeclared.iter());
+        }
+        Ok(transaction)
     }
 }

@@ -7,7 +7,7 @@
 //!
 //! A command also joins no group whose [wave](super::waves) is too early for it.
 
-use super::group::{Exec, Group};
+use super::group::{EXEC, Exec, Group};
 use super::limits::FIRST_VALUES;
 use super::numbered::{IDLE_CAPACITY, Numbered};
 use super::stages::AWAITED_STAGES;
@@ -97,7 +97,7 @@ impl Grouping {
 
     /// Begins the transaction of an `EXEC` after `WATCH`. It has a request even if it gets no commands.
     pub(super) fn begin_watched(&mut self, exec: Exec) {
-        let group = self.groups.push(Group::of_transaction("exec", Wait::of(&self.step), Some(exec)));
+        let group = self.groups.push(Group::of_transaction(EXEC, Wait::of(&self.step), Some(exec)));
         self.groups[group].wait.extend(self.step.stage, &self.stage_ends);
         self.begin(Sharing::Transaction(Some(group)));
     }

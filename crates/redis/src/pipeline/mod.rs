@@ -12,6 +12,7 @@
 //! | `grouping`, `waves` | which commands share a request |
 //! | `group` | which request they become |
 //! | `waiting`, `limits` | when it may begin |
+//! | `batching` | whether it is a transaction, so that it can share a batch |
 //! | `credits` | how many requests all connections of a node have in progress |
 //! | `results` | which replies follow from its result |
 //! | `reruns` | whether it runs again, because a script has missed keys |
@@ -22,6 +23,7 @@
 //! pass it meanwhile. Otherwise they begin in the order of their first commands. All wait for the limits, for a login
 //! or a listing, and for scripts whose keys are not known.
 
+mod batching;
 mod credits;
 mod group;
 mod grouping;
@@ -49,9 +51,10 @@ use super::pubsub::channels::Channels;
 use super::reply::{Reply, Version};
 use super::script::READ_ONLY;
 use crate::error::Error;
+use batching::Streaks;
 use bytes::Bytes;
 use credits::OWN_CREDITS;
-use group::{Exec, State};
+use group::{EXEC, Exec, State};
 use grouping::{Grouping, Sharing};
 use limits::Limits;
 use numbered::IDLE_CAPACITY;
@@ -184,8 +187,9 @@ pub struct Pipeline<N: Node> {
     barriers: VecDeque<(u64, Barrier<N>)>,
     /// The slot of the listing in progress.
     listing: Option<u64>,
-    /// The groups in progress whose keys are not known, in order. No later one begins.
+    /// The groups in progress whose keys are not known, in order. Only a [follower](batching) may begin after them.
     blocking: Vec<u64>,
+    streaks: Streaks,
     /// The slot after the last [large](MANY_KEYS) change.
     large_until: u64,
 }
@@ -213,6 +217,7 @@ impl<N: Node> Pipeline<N> {
             barriers,
             listing,
             blocking,
+            streaks: Streaks::default(),
             large_until,
         }
     }
@@ -353,7 +358,7 @@ impl<N: Node> Pipeline<N> {
                     self.barriers.push_back((first_group, barrier));
                 }
                 Task::List(listing) => afterwards.push(self.barrier_for(listing, bytes, version)),
-                other => self.push(other, "exec", bytes, version),
+                other => self.push(other, EXEC, bytes, version),
             }
         }
         self.outbox.add_multi(header..self.replies.slots.end());
@@ -463,6 +468,7 @@ impl<N: Node> Pipeline<N> {
                 return;
             }
         }
+        while self.is_follower_next() && self.begin_next(frees_memory) {}
     }
 
     /// Borrows credits for the requests before the next barrier. Those after it may be another client's.
@@ -566,7 +572,10 @@ impl<N: Node> Pipeline<N> {
             self.node.run(number, program);
             return Ok(());
         }
-        let (operation, state) = group.operation(self.id, &self.node)?;
+        self.choose_transaction(number);
+        let may_open = !self.blocking.is_empty() && self.may_open(number);
+        let group = &mut self.grouping.groups[number];
+        let (operation, state) = group.operation(self.id, &self.node, may_open)?;
         group.state = state;
         let (request, commands) = match (&group.locking, &group.parts[..]) {
             (None, all @ [(_, first), ..]) => (

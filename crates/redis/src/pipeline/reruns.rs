@@ -4,6 +4,8 @@
 //! has run on this node before and has always declared its keys. If such a script misses a key after all, it runs again
 //! only if no later command has begun on one of its keys, and no earlier one still waits for one. Otherwise it fails,
 //! and counts as not declaring from then on.
+//!
+//! An [open](super::batching) transaction has locked the keys that it could. So it never runs again.
 
 use super::group::{Group, State};
 use super::{MANY_KEYS, Node, Pipeline};
@@ -13,10 +15,7 @@ use crate::error::{Code, Error, Unsupported};
 use crate::undeclared::Undeclared;
 use bytes::Bytes;
 use std::collections::BTreeSet;
-use thrifty_core::transaction::Usage;
-
-/// The most runs of one request. A script needs another one for each key whose name it reads from the last one.
-const MOST_RUNS: usize = 32;
+use thrifty_core::transaction::{MAX_RUNS, Usage};
 
 /// The memory that a key takes in a transaction, beside its name.
 const KEY_BYTES: usize = 256;
@@ -43,24 +42,32 @@ impl Group {
 
 impl<N: Node> Pipeline<N> {
     /// Looks at the output of a request's program. Returns whether the request will run again, and fails if it would
-    /// have to but can't.
-    pub(super) fn runs_again(&mut self, number: u64, output: &Bytes) -> Result<bool, Error> {
+    /// have to but can't. `has_undeclared` says whether the program has got such keys.
+    pub(super) fn runs_again(
+        &mut self,
+        number: u64,
+        output: &Bytes,
+        has_undeclared: bool,
+    ) -> Result<bool, Error> {
         let group = &self.grouping.groups[number];
         let missed = group.sum.has_scripts.then(|| Undeclared::of_output(output)).flatten();
         if group.undeclared().is_none() && (missed.is_some() || group.sum.blocks) {
             for part in group.parts() {
                 if let Action::Run(script) = &part.action {
-                    self.node.script_has_run(&script.source, missed.is_none());
+                    self.node.script_has_run(&script.source, missed.is_none() && !has_undeclared);
                 }
             }
         }
         let Some(missed) = missed else { return Ok(false) };
+        if group.is_open() {
+            return Err(TOO_MANY);
+        }
         let bytes = missed.bytes() + missed.len() * KEY_BYTES;
         self.reserve(bytes)?;
         self.replies.charge(group.parts[0].0, bytes);
         let locking = self.grouping.groups[number].locking.get_or_insert_default();
         locking.earlier_runs += 1;
-        if !locking.undeclared.merge(missed) || locking.earlier_runs >= MOST_RUNS {
+        if !locking.undeclared.merge(missed) || locking.earlier_runs >= MAX_RUNS {
             return Err(TOO_MANY);
         }
         if locking.undeclared.len() > MANY_KEYS {

@@ -4,7 +4,7 @@ use super::group::State;
 use super::{LocalProgram, Node, Pipeline};
 use crate::action::{Action, Says, Workspace};
 use crate::error::{Code, Error};
-use crate::number::{NOT_AN_INTEGER, Random};
+use crate::number::NOT_AN_INTEGER;
 use crate::program::take_lacked;
 use crate::pubsub::Message;
 use crate::reply::Reply;
@@ -137,7 +137,7 @@ impl<N: Node> Pipeline<N> {
                 self.end(number, |_| reply.take().unwrap_or_default());
             }
             (State::Reading, read @ (Outcome::Done(_) | Outcome::NotFound)) => {
-                let workspace = Workspace::new(Random(self.random.below(usize::MAX) as u64));
+                let workspace = Workspace::new(self.random.split());
                 self.answer(number, &mut Replies::Read(record(read), time, workspace));
             }
             (State::ReadingFor(program), read @ (Outcome::Done(_) | Outcome::NotFound)) => {
@@ -145,7 +145,9 @@ impl<N: Node> Pipeline<N> {
                 let found = record(read).map(|record| (record, time));
                 self.node.run(number, LocalProgram { name: group.name, text, key, found, denied });
             }
-            (State::Running, Outcome::Done(done)) => self.ran(number, done.value),
+            (State::Running, Outcome::Done(done)) => {
+                self.take_output(number, done.value, done.has_undeclared)
+            }
             (State::Running, Outcome::Unmet) if group.exec().is_some() => {
                 let list = group.exec().map(|exec| (exec.header, exec.item_slots));
                 self.end(number, |_| Reply::Null);
@@ -161,9 +163,13 @@ impl<N: Node> Pipeline<N> {
         }
     }
 
-    /// Takes the output of a program, such as that of [`Node::run`].
-    pub fn ran(&mut self, number: u64, mut output: Bytes) {
-        match self.runs_again(number, &output) {
+    /// Takes the result of [`Node::run`].
+    pub fn ran(&mut self, number: u64, output: Bytes) {
+        self.take_output(number, output, false);
+    }
+
+    fn take_output(&mut self, number: u64, mut output: Bytes, has_undeclared: bool) {
+        match self.runs_again(number, &output, has_undeclared) {
             Ok(true) => {}
             Ok(false) => {
                 take_lacked(&mut output).iter().for_each(|command| self.node.script_has_lacked(command));
@@ -207,6 +213,7 @@ impl<N: Node> Pipeline<N> {
         let group = &mut self.grouping.groups[number];
         let (count, values) = (group.parts.len(), group.sum.values);
         group.state = State::Ended;
+        self.streaks.end(group);
         self.limits.release(values, group.reserved);
         self.waiting.look_again();
         self.blocking.retain(|other| *other != number);

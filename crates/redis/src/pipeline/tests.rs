@@ -1,5 +1,6 @@
 //! Compares pipelines, whose requests run and end in any order, with their commands one at a time.
 
+mod batching;
 mod memory;
 mod messages;
 mod order;
@@ -12,7 +13,7 @@ use crate::action::{WRONG_TYPE, Workspace};
 use crate::commands::Spec;
 use crate::contents::Contents;
 use crate::error::Code;
-use crate::program::Running;
+use crate::program::{Ended, Running, of_transaction};
 use crate::reply::encode_command;
 use crate::script::Script;
 use bytes::BytesMut;
@@ -22,7 +23,7 @@ use thrifty_core::coordinator::{Operation, Reply as Stored};
 use thrifty_core::record::Version as RecordVersion;
 use thrifty_core::record::database::Database;
 use thrifty_core::request::change::{Change, Edit, Unmet};
-use thrifty_core::transaction::Item;
+use thrifty_core::transaction::{Item, Program, Transaction};
 
 const KEYS: [&str; 4] = ["a", "b", "c", "d"];
 const NOW: Time = Time::new(1, 1);
@@ -123,22 +124,35 @@ impl Store {
     }
 
     fn run_program(&mut self, program: &[u8], keys: &[Bytes]) -> Bytes {
-        let mut running = Running::new(program, self.contents(keys));
-        running.client();
-        while let Some(part) = running.next_part().unwrap() {
-            let reply = if let Action::Run(script) = &part.action {
-                let mut declared = running.contents.part(&script.keys);
-                let reply = act(&part, &mut declared);
-                running.contents.merge(declared);
-                reply
-            } else {
-                act(&part, &mut running.contents)
-            };
-            running.reply(Ok(reply)).unwrap();
-        }
-        let (output, contents) = running.end();
-        contents.into_iter().for_each(|contents| self.commit(keys, contents));
+        let (output, contents) = run(program, self.contents(keys));
+        contents
+            .into_iter()
+            .filter(|it| it.missed().is_empty())
+            .for_each(|contents| self.commit(keys, contents));
         output
+    }
+
+    /// Does what a leader does with the program of a transaction.
+    fn run_transaction(&mut self, mut transaction: Transaction) -> Bytes {
+        let keys = transaction.keys().iter();
+        let program = Program {
+            text: transaction.program().unwrap().clone(),
+            keys: keys.clone().map(|it| (it.key.clone(), self.records.get(&it.key).cloned())).collect(),
+            undeclared: keys.filter_map(|it| Some((it.key.clone(), it.undeclared?))).collect(),
+            time: NOW,
+            shown_time: NOW,
+            seed: 0,
+        };
+        let (text, keys, contents) = Contents::of_program(program, Workspace::default());
+        let (ran, _) = of_transaction(run(&text, contents), &keys);
+        if ran.missed.is_empty() {
+            for (key, edit) in keys.iter().zip(ran.edits).filter_map(|(key, edit)| Some((key, edit?))) {
+                self.change(key, &Change { condition: None, edit }).unwrap();
+            }
+        } else if transaction.is_open() && transaction.allow(ran.missed) {
+            return self.run_transaction(transaction);
+        }
+        ran.output
     }
 
     /// Does what a coordinator does.
@@ -164,7 +178,7 @@ impl Store {
                 if !transaction.items().iter().all(holds) {
                     return Outcome::Unmet;
                 }
-                Stored { value: self.run_program(transaction.program().unwrap(), &keys), ..done }
+                Stored { value: self.run_transaction(Transaction::clone(transaction)), ..done }
             }
             other => panic!("{other:?}"),
         }))
@@ -185,6 +199,23 @@ impl Store {
             }
         }
     }
+}
+
+fn run(program: &[u8], contents: Contents) -> Ended {
+    let mut running = Running::new(program, contents);
+    running.client();
+    while let Some(part) = running.next_part().unwrap() {
+        let reply = if let Action::Run(script) = &part.action {
+            let mut declared = running.contents.part(&script.keys);
+            let reply = act(&part, &mut declared);
+            running.contents.merge(declared);
+            reply
+        } else {
+            act(&part, &mut running.contents)
+        };
+        running.reply(Ok(reply)).unwrap();
+    }
+    running.end()
 }
 
 fn act(part: &Part, contents: &mut Contents) -> Reply {

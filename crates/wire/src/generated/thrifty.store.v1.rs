@@ -1459,6 +1459,9 @@ pub struct LockStep {
     /// If this doesn't hold, the step may fail without a lock.
     #[prost(message, optional, tag = "4")]
     pub condition: ::core::option::Option<Condition>,
+    /// How many stamps to reserve: one for each transaction of the batch. The version of the lock has the last one.
+    #[prost(uint32, tag = "5")]
+    pub stamps: u32,
 }
 /// The result of a step.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1479,6 +1482,9 @@ pub struct Stepped {
     /// The size of the value that was read or written.
     #[prost(uint32, tag = "5")]
     pub value_bytes: u32,
+    /// How many stamps a lock has reserved.
+    #[prost(uint32, tag = "6")]
+    pub stamps: u32,
 }
 /// Answers to questions of a LinkRequest.
 #[derive(Clone, PartialEq, ::prost::Message)]

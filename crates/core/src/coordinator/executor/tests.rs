@@ -153,7 +153,13 @@ impl Rig {
     /// Locks and holds the key. Returns the version of the lock.
     fn hold(&mut self) -> Version {
         let age = Version { hlc: 1, node: 1 };
-        self.execute(step(Step::Lock(LockStep { age, position: 0, needs_value: false, condition: None })));
+        self.execute(step(Step::Lock(LockStep {
+            age,
+            position: 0,
+            needs_value: false,
+            condition: None,
+            stamps: 1,
+        })));
         self.settle();
         self.replies()[0].1.version
     }

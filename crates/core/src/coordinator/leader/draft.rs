@@ -82,7 +82,13 @@ pub struct Draft {
 
 impl Draft {
     /// Judges the members up to the first program. `time` is read after the last lock.
-    pub(super) fn start(members: Vec<Member>, found: Found, time: Time, shown_time: Time, search: Search) -> Box<Self> {
+    pub(super) fn start(
+        members: Vec<Member>,
+        found: Found,
+        time: Time,
+        shown_time: Time,
+        search: Search,
+    ) -> Box<Self> {
         let mut draft = Box::new(Draft {
             findings: Vec::with_capacity(members.len()),
             members,
@@ -108,13 +114,18 @@ impl Draft {
 
     /// The next program. It is followed by [`Draft::ran`] or [`Draft::skip`].
     pub fn program(&mut self) -> Option<Program> {
-        let transaction = self.members.get(self.findings.len()).filter(|_| self.is_waiting)?.transaction.clone();
+        let transaction =
+            self.members.get(self.findings.len()).filter(|_| self.is_waiting)?.transaction.clone();
         let shown_time = self.shown_time;
         let keys = transaction.keys();
         let view = self.view();
         let program = Program {
             text: transaction.program()?.clone(),
-            keys: keys.iter().enumerate().map(|(at, key)| (key.key.clone(), view.there(at).cloned())).collect(),
+            keys: keys
+                .iter()
+                .enumerate()
+                .map(|(at, key)| (key.key.clone(), view.there(at).cloned()))
+                .collect(),
             undeclared: keys.iter().filter_map(|key| Some((key.key.clone(), key.undeclared?))).collect(),
             time: view.time,
             shown_time,
@@ -163,12 +174,16 @@ impl Draft {
 
     /// The keys of its members, each with the record that its coordinator has found.
     pub fn found(&self) -> impl Iterator<Item = (&Bytes, Option<&Record>)> {
-        let keys = self.members.iter().flat_map(|member| member.transaction.keys().iter().zip(&member.numbers));
+        let keys =
+            self.members.iter().flat_map(|member| member.transaction.keys().iter().zip(&member.numbers));
         keys.map(|(key, number)| (&key.key, self.found.records[*number].as_ref()))
     }
 
     /// Asks for each member that has missed keys whether its client may use them.
-    pub(super) fn check_missed(&mut self, check: impl Fn(RequestId, &Arc<Transaction>) -> Result<(), Failure>) {
+    pub(super) fn check_missed(
+        &mut self,
+        check: impl Fn(RequestId, &Arc<Transaction>) -> Result<(), Failure>,
+    ) {
         for (member, finding) in self.members.iter().zip(&mut self.findings) {
             if let Finding::Missed(transaction) = finding
                 && let Err(why) = check(member.id, transaction)
@@ -204,7 +219,8 @@ impl Draft {
                 Err(Failure::UnmetAt(_, _, Some(version))) => rename(version),
                 Err(_) => {}
             }
-            if let (Some(number), Ok(reply), true) = (member.transaction.number(), &judged.result, judged.has_changed)
+            if let (Some(number), Ok(reply), true) =
+                (member.transaction.number(), &judged.result, judged.has_changed)
                 && let Some(record) = member.numbers.last().and_then(|number| self.changes[*number].as_mut())
             {
                 self.bytes -= record.value_bytes();
@@ -247,7 +263,10 @@ impl Draft {
             if let Finding::Judged(judged) = finding
                 && !judged.has_changed
             {
-                out.push(Next::Leave(id, Exit::Result { result: judged.result.clone(), expired_at_ms: None }));
+                out.push(Next::Leave(
+                    id,
+                    Exit::Result { result: judged.result.clone(), expired_at_ms: None },
+                ));
             }
         }
     }
@@ -268,7 +287,8 @@ impl Draft {
     fn judge_items(&mut self) {
         self.is_waiting = false;
         while let Some(member) = self.members.get(self.findings.len()).filter(|_| self.made < MAX_BYTES) {
-            let mut follows = member.sequence.is_some_and(|sequence| self.skipped_sequences.contains(&sequence));
+            let mut follows =
+                member.sequence.is_some_and(|sequence| self.skipped_sequences.contains(&sequence));
             if planted(Mutant::SuccessorStaysInBatch) {
                 follows = false;
             }
@@ -312,7 +332,8 @@ impl Draft {
         let mut has_changed = false;
         if let Ok(reply) = &mut result {
             reply.value_bytes = value_bytes;
-            self.made += reply.value.len() + reply.replies.iter().flatten().map(|it| it.value.len()).sum::<usize>();
+            self.made +=
+                reply.value.len() + reply.replies.iter().flatten().map(|it| it.value.len()).sum::<usize>();
             has_changed = self.keep_changes();
         }
         if planted(Mutant::FailedMemberChanges) {
@@ -325,7 +346,9 @@ impl Draft {
     /// Lets the later members see the changes of the next one. Returns whether it has any.
     fn keep_changes(&mut self) -> bool {
         let mut has_changed = false;
-        for (number, own) in self.members[self.findings.len()].numbers.iter().zip(std::mem::take(&mut self.own)) {
+        for (number, own) in
+            self.members[self.findings.len()].numbers.iter().zip(std::mem::take(&mut self.own))
+        {
             let Some(record) = own else { continue };
             self.made += record.value_bytes();
             self.bytes += record.value_bytes();

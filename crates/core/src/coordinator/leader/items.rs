@@ -64,7 +64,8 @@ impl View<'_> {
     /// have found expired.
     pub(super) fn expired_at_ms(&self) -> Option<u64> {
         let records = self.member.numbers.iter().filter_map(|number| self.found.records[*number].as_ref());
-        let expiries = records.filter(|record| record.value.is_some()).filter_map(|record| record.expires_at_ms);
+        let expiries =
+            records.filter(|record| record.value.is_some()).filter_map(|record| record.expires_at_ms);
         expiries.filter(|at_ms| *at_ms <= self.time.now_ms).max()
     }
 

@@ -100,7 +100,9 @@ pub(super) fn blame<W>(pending: &Pending<W>, why: Failure, now: Moment) -> Failu
     let Pending { request, since, deadline, .. } = pending;
     let is_late = now >= *deadline - deadline.saturating_sub(*since) / 10;
     match (request.keys().count(), why) {
-        (keys, Failure::Undone(..) | Failure::KeyBusy) if keys > MOST_IN_FLIGHT && is_late => Failure::TooSlow(keys),
+        (keys, Failure::Undone(..) | Failure::KeyBusy) if keys > MOST_IN_FLIGHT && is_late => {
+            Failure::TooSlow(keys)
+        }
         (_, why) => why,
     }
 }
@@ -108,7 +110,9 @@ pub(super) fn blame<W>(pending: &Pending<W>, why: Failure, now: Moment) -> Failu
 /// The same failure without the name of a key that only other members of its batch use.
 pub(super) fn without_other_keys<W>(pending: &Pending<W>, why: &Failure) -> Failure {
     match why {
-        Failure::Undone(key, _) if !is_decision(key) && pending.request.keys().all(|(own, ..)| own != key) => {
+        Failure::Undone(key, _)
+            if !is_decision(key) && pending.request.keys().all(|(own, ..)| own != key) =>
+        {
             Failure::KeyBusy
         }
         why => why.clone(),

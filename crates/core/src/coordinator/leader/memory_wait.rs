@@ -61,7 +61,14 @@ mod tests {
         {
             let abort = Request::new("k".into(), Operation::Get, Consistency::Quorum);
             let mut wait = MemoryWait::start(NodeId(1), abort, Moment::ZERO, 10 * PAUSE);
-            wait.ended(Part { number: KEEP, key: "k".into(), is_lock: false, from: NodeId(1), is_silent: false, result });
+            wait.ended(Part {
+                number: KEEP,
+                key: "k".into(),
+                is_lock: false,
+                from: NodeId(1),
+                is_silent: false,
+                result,
+            });
             let ends = |now: &Moment| {
                 let mut out = Vec::new();
                 let times = Times {

@@ -170,7 +170,9 @@ impl LeaderPlace {
 
 impl<W> Pending<W> {
     fn transaction(&self) -> &Arc<Transaction> {
-        let Operation::Transact(transaction) = &self.request.operation else { unreachable!("only it has a batch") };
+        let Operation::Transact(transaction) = &self.request.operation else {
+            unreachable!("only it has a batch")
+        };
         transaction
     }
 
@@ -240,7 +242,9 @@ impl Leader {
         }
         let first = &cx.requests[batch.members[0]];
         let weight = if batch.members.len() > 1 {
-            Weight::of_shared(batch.members.iter().map(|id| cx.requests[*id].transaction().keys().len()).sum())
+            Weight::of_shared(
+                batch.members.iter().map(|id| cx.requests[*id].transaction().keys().len()).sum(),
+            )
         } else if first.leader.tries.as_ref().is_some_and(|tries| tries.is_oversized) {
             Weight::OVERSIZED
         } else {
@@ -270,7 +274,13 @@ impl Leader {
             Box::new(Snapshot::start(member, pools::most_in_flight(&cx.memory), now.time))
         } else {
             let members = batch.members.iter().map(|id| self.member(*id, cx)).collect();
-            Box::new(Attempt::start(self.choose_attempt_id(cx, now), age, members, batch.slow_key, now.moment))
+            Box::new(Attempt::start(
+                self.choose_attempt_id(cx, now),
+                age,
+                members,
+                batch.slow_key,
+                now.moment,
+            ))
         };
         self.begin(batch, plan, weight, cx);
         true
@@ -337,7 +347,8 @@ impl Leader {
     pub(crate) fn ran(&mut self, id: LeadId, mut draft: Box<Draft>, cx: &mut Context<impl Waiter>) {
         let Some(lead) = self.leads.get_mut(id) else { return };
         draft.check_missed(|id, extended| {
-            let Some(Pending { reply_to: ReplyTo::Waiter(waiter), request, .. }) = cx.requests.get(id).map(Box::as_ref)
+            let Some(Pending { reply_to: ReplyTo::Waiter(waiter), request, .. }) =
+                cx.requests.get(id).map(Box::as_ref)
             else {
                 return Ok(());
             };
@@ -383,7 +394,8 @@ impl Leader {
         let bytes = lead.plan.bytes();
         cx.led_bytes = cx.led_bytes + bytes - cx.bytes_by_lead.insert(id, bytes).unwrap_or(0);
         self.pools.widen(&mut lead.weight, lead.plan.keys(), &cx.memory);
-        let is_cancelled = !self.pools.grow(&mut lead.weight, bytes, &cx.memory) && lead.plan.cancel(&mut all);
+        let is_cancelled =
+            !self.pools.grow(&mut lead.weight, bytes, &cx.memory) && lead.plan.cancel(&mut all);
         if !is_cancelled {
             let times = Times {
                 now: now.moment,
@@ -587,8 +599,10 @@ fn begin_attempt(id: RequestId, cx: &mut Context<impl Waiter>, now: &Now<'_>) ->
     }
     let pending = &mut cx.requests[id];
     let age = || Version { hlc: (now.clock)().tick(now.node_ms).unwrap_or_default(), node: cx.me.low() };
-    let tries =
-        pending.leader.tries.get_or_insert_with(|| Box::new(Tries { age: age(), count: 0, is_oversized: false }));
+    let tries = pending
+        .leader
+        .tries
+        .get_or_insert_with(|| Box::new(Tries { age: age(), count: 0, is_oversized: false }));
     if let Limit::Backpressure(timeout) = pending.limit {
         pending.since = if tries.count == 0 { now.moment } else { pending.since };
         pending.deadline = now.moment + timeout;

@@ -12,9 +12,9 @@
 
 use super::Batch;
 use super::plan::{FIRST_EXPECTED, FIRST_IN_FLIGHT, MOST_IN_FLIGHT};
+use crate::coordinator::MemoryLimits;
 use crate::coordinator::context::MOST_REQUESTS;
 use crate::coordinator::round_robin::RoundRobin;
-use crate::coordinator::MemoryLimits;
 use crate::mutants::{Mutant, planted};
 use crate::ring::node::Moment;
 use crate::transaction::Transaction;

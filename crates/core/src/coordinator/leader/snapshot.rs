@@ -87,7 +87,9 @@ impl Snapshot {
     fn take_reply(&mut self, number: usize, reply: Reply) -> Result<(), Failure> {
         let Some(member) = &self.member else { return Ok(()) };
         let state = match &reply.record {
-            Some(record) => State::Record { version: record.shown_version(), has_value: record.value.is_some() },
+            Some(record) => {
+                State::Record { version: record.shown_version(), has_value: record.value.is_some() }
+            }
             None if planted(Mutant::SnapshotIgnoresCollection) => State::Nothing(0),
             None => State::Nothing(reply.epoch),
         };

@@ -86,7 +86,8 @@ impl Forming {
             return false;
         }
         let is_first = self.batch.members.is_empty();
-        let may_leave = |id: &RequestId| is_first || cx.requests.get(*id).is_none_or(|next| next.may_share_a_batch());
+        let may_leave =
+            |id: &RequestId| is_first || cx.requests.get(*id).is_none_or(|next| next.may_share_a_batch());
         let Some(id) = contention.pop_if(token, may_leave) else { return false };
         let Some(pending) = cx.requests.get(id) else { return true };
         match contention.slow_key(&pending.request).filter(|_| self.batch.slow_key.is_none()) {
@@ -210,7 +211,8 @@ impl<W: Waiter> Router<W> {
 
     fn form_batch(&mut self, token: Token, local: &Local<'_, W>, now: &Now<'_>) -> Forming {
         let may_share = local.leader.may_share(now.moment) && !planted(Mutant::ContentionIgnored);
-        let mut forming = Forming { max_members: if may_share { MAX_MEMBERS } else { 1 }, ..Forming::default() };
+        let mut forming =
+            Forming { max_members: if may_share { MAX_MEMBERS } else { 1 }, ..Forming::default() };
         forming.batch.slow_key = Some(token).filter(|token| self.contention.is_slow(*token));
         forming.tokens.insert(token);
         forming.queues.push_back(token);

@@ -102,7 +102,11 @@ impl Contention {
     }
 
     /// Takes the next transaction from the queue of a key, if it `may_leave`.
-    pub(super) fn pop_if(&mut self, token: Token, may_leave: impl FnOnce(&RequestId) -> bool) -> Option<RequestId> {
+    pub(super) fn pop_if(
+        &mut self,
+        token: Token,
+        may_leave: impl FnOnce(&RequestId) -> bool,
+    ) -> Option<RequestId> {
         let key = self.keys.get_mut(&token)?;
         let id = key.waiting.pop_if(may_leave)?;
         key.passed = 0;
@@ -116,7 +120,9 @@ impl Contention {
             match self.keys.get(&token) {
                 Some(key) if key.waiting.is_empty() && key.running == 0 => _ = self.keys.remove(&token),
                 Some(key) if key.waiting.is_empty() => {}
-                Some(key) if key.running == 0 || key.passed >= MAX_PASSED || is_ignored => return Some(token),
+                Some(key) if key.running == 0 || key.passed >= MAX_PASSED || is_ignored => {
+                    return Some(token);
+                }
                 _ => {}
             }
             self.due.pop_front();

@@ -30,9 +30,9 @@ mod suspension;
 mod timeouts;
 mod waiting;
 
-pub(crate) use suspension::BEAT;
 #[cfg(test)]
 pub(crate) use admission::{MOST_EXTRA, RESERVED};
+pub(crate) use suspension::BEAT;
 
 use super::context::{Context, MOST_REQUESTS, Pending, Place, ReplyTo};
 use super::executor::Executor;

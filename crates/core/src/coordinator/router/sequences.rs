@@ -95,8 +95,9 @@ impl Sequences {
                 pending.router.position.earlier == count,
                 "a request counts those before it in its sequence",
             )?;
-            let is_in_batch = matches!(pending.place, Place::Leader(_) | Place::Router(RouterPlace::SavedTime(_)))
-                && pending.is_admitted_transaction();
+            let is_in_batch =
+                matches!(pending.place, Place::Leader(_) | Place::Router(RouterPlace::SavedTime(_)))
+                    && pending.is_admitted_transaction();
             ensure(waits == (count > 0) || is_in_batch, "it begins when those have ended")?;
         }
         ensure(earlier.is_empty(), "no request ends before an earlier one of its sequence")?;

@@ -11,7 +11,7 @@ const FIRST: usize = 32;
 
 const BACKPRESSURE: Limit = Limit::Backpressure(Duration::from_millis(TIMEOUT_MS));
 
-fn from(id: u64, connection: u16) -> impl Fn(&mut Submitted<Caller>) {
+pub(super) fn from(id: u64, connection: u16) -> impl Fn(&mut Submitted<Caller>) {
     move |it| it.waiter.2 = Some(Client { id, connection })
 }
 
@@ -289,15 +289,15 @@ fn transactions_for_a_busy_key_wait_at_no_cost_and_take_turns_by_client() {
     let increment = |key: &str| transaction([(key, edit(Edit::Increment { by: 1, ttl: None }))]);
     let mut rig = Rig::transacting(A);
     rig.slow = vec![B, C];
-    rig.submit_as((0..PER_KEY).map(|_| increment("busy")), from(1, 0));
+    rig.submit_as([increment("busy")], from(1, 0));
     let cost = rig.coordinator.router.cost_in_progress();
-    rig.submit_as((PER_KEY..100).map(|_| increment("busy")), from(1, 0));
+    rig.submit_as((1..100).map(|_| increment("busy")), from(1, 0));
     rig.submit_as([increment("busy")], from(2, 0));
     assert_eq!(rig.coordinator.router.cost_in_progress(), cost);
     rig.slow.clear();
     rig.pass(500);
     let sum = |number: usize| rig.ok(number).replies[0].as_ref().unwrap().sum as usize;
-    assert!(sum(100) <= 3 * PER_KEY, "{}", sum(100));
+    assert!(sum(100) <= 3, "{}", sum(100));
     assert_eq!((0..=100).map(sum).max(), Some(101));
 }
 
@@ -306,9 +306,11 @@ fn transactions_that_have_waited_for_another_key_do_not_starve_one_that_waits_fo
     let increments =
         |keys: &[&str]| transaction(keys.iter().map(|key| (key, edit(Edit::Increment { by: 1, ttl: None }))));
     let mut rig = Rig::transacting(A);
-    rig.submit_as((0..100).map(|_| increments(&["b", "a"])), from(1, 0));
+    for _ in 0..100 {
+        rig.submit_as([increments(&["b", "a"])], from(1, 0));
+    }
     rig.submit_as([increments(&["a"])], from(2, 0));
     rig.pass(1_000);
     let sum = rig.ok(100).replies[0].as_ref().unwrap().sum;
-    assert!(sum <= 4 * PER_KEY as i64, "{sum}");
+    assert!(sum <= 4, "{sum}");
 }

@@ -46,7 +46,7 @@ impl Rig {
     }
 
     /// Carries out a step of another leader for the key "k".
-    fn step_of_other(&mut self, step: Step) -> Result<Reply, Failure> {
+    pub(super) fn step_of_other(&mut self, step: Step) -> Result<Reply, Failure> {
         let deferred_ms = if step == Step::Finish { 5 } else { 0 };
         let request = Request { operation: Operation::Step(OTHER, Box::new(step)), ..get("k") };
         self.submit_as([request], |submitted| submitted.is_routed = true);
@@ -54,12 +54,12 @@ impl Rig {
         self.results.last().cloned().flatten().unwrap()
     }
 
-    fn lock_for_other(&mut self) -> Version {
-        let lock = LockStep { age: version(1), position: 0, needs_value: true, condition: None };
+    pub(super) fn lock_for_other(&mut self) -> Version {
+        let lock = LockStep { age: version(1), position: 0, needs_value: true, condition: None, stamps: 1 };
         self.step_of_other(Step::Lock(lock)).unwrap().version
     }
 
-    fn text(&mut self, key: &str) -> Option<Bytes> {
+    pub(super) fn text(&mut self, key: &str) -> Option<Bytes> {
         self.run(get(key)).ok().map(|reply| reply.value)
     }
 }
@@ -73,7 +73,7 @@ pub(super) fn edit(edit: Edit) -> Item {
     Item::Change(Change { condition: None, edit })
 }
 
-fn increment(by: i64) -> Item {
+pub(super) fn increment(by: i64) -> Item {
     edit(Edit::Increment { by, ttl: None })
 }
 
@@ -82,7 +82,7 @@ pub(super) fn transfer() -> Request {
 }
 
 /// Checks that a schedule ends well, and that it doesn't with the bug.
-fn needs(mutant: Mutant, ends_well: impl Fn() -> bool) {
+pub(super) fn needs(mutant: Mutant, ends_well: impl Fn() -> bool) {
     assert!(ends_well());
     plant(Some(mutant));
     assert!(!ends_well(), "this test would not notice the mistake");

@@ -188,7 +188,7 @@ fn slow_entries(count: &[u8]) -> Result<usize, Error> {
 }
 
 fn time_in_script(_: &Script, contents: &mut Contents, arguments: &[Bytes]) -> Option<Result<Reply, Error>> {
-    arguments.is_empty().then(|| Ok(Reply::time(contents.time().clock_ms())))
+    arguments.is_empty().then(|| Ok(Reply::time(contents.shown_time().clock_ms())))
 }
 
 /// Returns the number of owners besides the coordinator that have each acknowledged write.

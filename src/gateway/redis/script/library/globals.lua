@@ -18,7 +18,8 @@ local allowed = only(_G, [[_VERSION assert error gcinfo getmetatable ipairs next
     setmetatable tonumber tostring type]])
 allowed.table = only(table, "concat foreach foreachi getn maxn setn")
 allowed.math = only(math, [[abs acos asin atan atan2 ceil cos cosh deg exp floor fmod frexp huge ldexp log log10 max min
-    mod modf pi pow rad random randomseed sin sinh sqrt tan tanh]])
+    mod modf pi pow rad sin sinh sqrt tan tanh]])
+allowed.math.random, allowed.math.randomseed = native.random, native.randomseed
 allowed.string = only(string, "byte char format len lower reverse sub upper")
 allowed.string.find, allowed.string.match, allowed.string.rep = native.find, native.match, native.rep
 allowed.bit, allowed.cjson, allowed.redis = native.bit, native.cjson, native.redis

@@ -7,6 +7,7 @@ mod bit;
 mod json;
 mod log;
 mod pattern;
+mod random;
 mod redis;
 mod strings;
 
@@ -17,6 +18,8 @@ use mlua::{Function, Lua};
 pub(super) fn load(lua: &Lua) -> mlua::Result<Function> {
     let native = strings::functions(lua)?;
     native.set("caught", lua.create_function(caught)?)?;
+    native.set("random", lua.create_function(random::random)?)?;
+    native.set("randomseed", lua.create_function(random::seed)?)?;
     native.set("bit", bit::library(lua)?)?;
     native.set("cjson", json::library(lua)?)?;
     native.set("redis", redis::library(lua)?)?;

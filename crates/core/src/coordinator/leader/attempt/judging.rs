@@ -61,7 +61,8 @@ impl Attempt {
         }
         let skipped = draft.findings().filter(|(_, finding)| matches!(finding, Finding::Skipped));
         self.go_on_without(&skipped.map(|(id, _)| id).collect(), &Exit::PutOff(PutOff::Next));
-        for member in self.members.all().iter().filter(|member| self.runs > 1 && member.transaction.is_open()) {
+        for member in self.members.all().iter().filter(|member| self.runs > 1 && member.transaction.is_open())
+        {
             self.out.push(Next::Extended(member.id, member.transaction.clone()));
         }
         draft.finish();
@@ -90,7 +91,8 @@ impl Attempt {
                 Finding::Judged(_) | Finding::Skipped => continue,
             };
             // The later members were judged by its edits, so they would need other keys.
-            let later: BTreeSet<RequestId> = self.members.all()[at + 1..].iter().map(|member| member.id).collect();
+            let later: BTreeSet<RequestId> =
+                self.members.all()[at + 1..].iter().map(|member| member.id).collect();
             self.go_on_without(&later, &Exit::PutOff(PutOff::Next));
             self.go_on_without(&BTreeSet::from([id]), &exit);
             return;

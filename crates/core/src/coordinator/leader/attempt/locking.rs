@@ -85,13 +85,15 @@ impl Attempt {
         }
         if self.locks.iter().filter_map(|locking| Some(locking.granted()?.bytes)).sum::<usize>() > MAX_BYTES {
             let first = self.members.all().first().map(|member| member.id);
-            let lacks_lock = |member: &Member| member.numbers.iter().any(|at| self.locks[*at].granted().is_none());
+            let lacks_lock =
+                |member: &Member| member.numbers.iter().any(|at| self.locks[*at].granted().is_none());
             let leaving = self.members.select(|member| Some(member.id) != first && lacks_lock(member));
             self.go_on_without(&leaving, &Exit::PutOff(PutOff::Next));
         }
         if self.requests.is_done() {
             // A node that hangs with a dropped key must not abort the attempt.
-            let holders: BTreeSet<_> = self.numbers().filter_map(|at| Some(self.locking(at).granted()?.node)).collect();
+            let holders: BTreeSet<_> =
+                self.numbers().filter_map(|at| Some(self.locking(at).granted()?.node)).collect();
             self.nodes.retain(|node, _| holders.contains(node));
         }
     }
@@ -99,7 +101,8 @@ impl Attempt {
     fn granted(&mut self, at: usize, node: NodeId, reply: Reply) -> Result<(), Failure> {
         let Reply { version, epoch, value_bytes, stamps, .. } = reply;
         let lacks_value = value_bytes > 0 && self.members.keys().get(at).is_some_and(|key| !key.needs_value);
-        *self.locking_mut(at) = Locking::Granted(Lock { node, version, epoch, bytes: value_bytes, lacks_value });
+        *self.locking_mut(at) =
+            Locking::Granted(Lock { node, version, epoch, bytes: value_bytes, lacks_value });
         self.granted_at = None;
         if at == DECISION {
             return Ok(());

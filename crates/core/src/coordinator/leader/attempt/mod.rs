@@ -156,7 +156,13 @@ impl Locking {
 
 impl Attempt {
     /// With a `slow_key`, it asks for no other lock until it has that one.
-    pub(super) fn start(id: AttemptId, age: Version, members: Vec<Member>, slow_key: Option<Token>, now: Moment) -> Self {
+    pub(super) fn start(
+        id: AttemptId,
+        age: Version,
+        members: Vec<Member>,
+        slow_key: Option<Token>,
+        now: Moment,
+    ) -> Self {
         let is_shared = members.len() > 1;
         let is_internal = !is_shared && members.iter().all(|member| member.transaction.is_internal());
         let written: usize = members.iter().map(|member| member.transaction.written().count()).sum();
@@ -304,7 +310,9 @@ impl Attempt {
         if self.stage == Stage::Lock {
             *self.locking_mut(at) = Locking::Asked;
         }
-        let (Some(Locking::Granted(lock)), Some(draft)) = (self.locks.get_mut(at), &mut self.draft) else { return };
+        let (Some(Locking::Granted(lock)), Some(draft)) = (self.locks.get_mut(at), &mut self.draft) else {
+            return;
+        };
         if self.stage == Stage::Write {
             lock.bytes += draft.sent(at);
         }
@@ -323,7 +331,8 @@ impl Attempt {
             false => self.changed().next(),
         };
         self.commits = commits;
-        let locked = self.numbers().filter(|at| self.locking(*at).granted().is_some() && Some(*at) != commits);
+        let locked =
+            self.numbers().filter(|at| self.locking(*at).granted().is_some() && Some(*at) != commits);
         self.begin(Stage::Write, locked.collect::<Vec<_>>());
     }
 
@@ -365,9 +374,15 @@ impl Attempt {
     fn has_committed(&mut self) -> bool {
         let changed: Vec<usize> = self.changed().collect();
         if let Some(draft) = &mut self.draft {
-            for (key, record) in changed.iter().filter_map(|at| Some((&self.members.keys()[*at], draft.change(*at)?))) {
+            for (key, record) in
+                changed.iter().filter_map(|at| Some((&self.members.keys()[*at], draft.change(*at)?)))
+            {
                 let may_be_absent = record.value.is_none();
-                self.out.push(Next::Wrote(Written { token: key.token, version: record.version, may_be_absent }));
+                self.out.push(Next::Wrote(Written {
+                    token: key.token,
+                    version: record.version,
+                    may_be_absent,
+                }));
             }
             draft.take_results(&mut self.out);
         }
@@ -466,7 +481,9 @@ impl Attempt {
     /// Fails the attempt, or replies that its outcome is unknown, because the deadlines of all members have passed.
     fn time_out(&mut self) {
         match self.stage {
-            Stage::Lock | Stage::Judge | Stage::Write => self.failure = Some(Failed { at: KEEP, why: self.lateness() }),
+            Stage::Lock | Stage::Judge | Stage::Write => {
+                self.failure = Some(Failed { at: KEEP, why: self.lateness() })
+            }
             Stage::Commit | Stage::Verify if !self.requests.is_done() => {
                 self.out.push(Next::Reply(Err(self.undecided())));
             }
@@ -513,8 +530,12 @@ impl Attempt {
         let Some(Keeping { yields }) = self.nodes.get_mut(&from).and_then(Option::take) else { return };
         let is_small = || self.members.all().iter().all(|member| member.numbers.len() <= FIRST_IN_FLIGHT);
         match result {
-            Ok(reply) if self.stage == Stage::Finish => positions(&reply).for_each(|at| self.requests.hurry(at)),
-            Ok(reply) if self.stage == Stage::Lock && yields => positions(&reply).for_each(|at| self.lost(at, from)),
+            Ok(reply) if self.stage == Stage::Finish => {
+                positions(&reply).for_each(|at| self.requests.hurry(at))
+            }
+            Ok(reply) if self.stage == Stage::Lock && yields => {
+                positions(&reply).for_each(|at| self.lost(at, from))
+            }
             Err(why) if is_silent && self.stage < Stage::Commit && is_small() => {
                 self.failure.get_or_insert(Failed { at: KEEP, why });
             }

@@ -1,0 +1,98 @@
+//! Lets the scripts and `MULTI`s of one connection share [batches](thrifty_core::transaction).
+//!
+//! The coordinator runs the requests of a connection for one key one after the other. Only transactions can share a write
+//! nevertheless. Two kinds of requests make use of that:
+//!
+//! - Scripts and `MULTI`s for one key become transactions while many of them follow each other, as a rate limiter's do.
+//! - A script whose keys are not known is *open* if nothing else of its connection could use them: its attempt then locks
+//!   the keys that it meets. The next such script may begin behind it if they name a common key, which keeps their order.
+
+use super::group::Group;
+use super::steps::FEW_STEPS;
+use super::{Node, Pipeline};
+use std::collections::BTreeSet;
+use std::sync::{Arc, Weak};
+use thrifty_core::quick::QuickMap;
+use thrifty_core::ring::token::Token;
+
+/// For each key, the scripts and `MULTI`s in progress that no other command for it has followed. Each of their groups has
+/// one reference.
+#[derive(Default)]
+pub(super) struct Streaks(QuickMap<Token, Weak<()>>);
+
+impl Streaks {
+    /// Notes that the request of a group for one key begins. Returns the length of its streak.
+    #[inline]
+    fn begin(&mut self, group: &mut Group) -> usize {
+        if !group.is_script_or_multi() {
+            if !self.0.is_empty() {
+                self.0.remove(&group.token);
+            }
+            return 0;
+        }
+        let known = self.0.entry(group.token).or_default();
+        let streak = known.upgrade().unwrap_or_default();
+        *known = Arc::downgrade(&streak);
+        Arc::strong_count(group.streak.insert(streak))
+    }
+
+    /// Notes that the request of a group has ended.
+    #[inline]
+    pub(super) fn end(&mut self, group: &mut Group) {
+        if group.streak.take().is_some() && self.0.get(&group.token).is_some_and(|it| it.strong_count() == 0)
+        {
+            self.0.remove(&group.token);
+        }
+    }
+}
+
+impl<N: Node> Pipeline<N> {
+    /// Makes the request of a group a transaction, if it then can share a batch.
+    #[inline]
+    pub(super) fn choose_transaction(&mut self, number: u64) {
+        let group = &mut self.grouping.groups[number];
+        if group.locking.is_some() {
+            return;
+        }
+        let is_follower = group.sum.blocks && self.blocking.len() > 1;
+        let is_hot = self.streaks.begin(group) > FEW_STEPS as usize;
+        if is_follower || (is_hot && self.may_become_transaction(number)) {
+            self.grouping.groups[number].locking = Some(Box::default());
+        }
+    }
+
+    /// Whether the transaction of this group may lock further keys: no command of the connection could use one of them
+    /// out of order.
+    pub(super) fn may_open(&self, number: u64) -> bool {
+        let groups = &self.grouping.groups;
+        let is_last = self.blocking.last() == Some(&number) && self.begun <= number + 1;
+        let is_passed =
+            || (groups.start()..number).any(|earlier| groups[earlier].reaches(groups[number].parts[0].0));
+        is_last
+            && self.limits.running == self.blocking.len()
+            && self.waiting.is_empty()
+            && (groups[number].sum.blocks || !is_passed())
+    }
+
+    /// Whether the next new request may begin although the keys of earlier ones are not known.
+    pub(super) fn is_follower_next(&self) -> bool {
+        let groups = &self.grouping.groups;
+        let Some(last) = self.blocking.last().map(|last| &groups[*last]).filter(|last| last.is_open()) else {
+            return false;
+        };
+        let is_behind_barrier = self.barriers.front().is_some_and(|(next, _)| *next == self.begun);
+        if self.begun >= self.hashed || is_behind_barrier || !groups[self.begun].sum.blocks {
+            return false;
+        }
+        let (mut keys, mut is_linked) = (BTreeSet::new(), false);
+        last.for_each_declared_key(|key| _ = keys.insert(key.clone()));
+        groups[self.begun].for_each_declared_key(|key| is_linked |= keys.contains(key));
+        is_linked && (groups[self.begun].locking.is_some() || self.may_become_transaction(self.begun))
+    }
+
+    /// A transaction needs the right to write and free space, even if it turns out to read or to delete.
+    fn may_become_transaction(&self, number: u64) -> bool {
+        let group = &self.grouping.groups[number];
+        group.sum.writes && self.node.check_write(group.key()).is_ok() && !self.node.is_any_full()
+    }
+}

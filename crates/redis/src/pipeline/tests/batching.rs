@@ -1,0 +1,69 @@
+//! Checks which scripts and `MULTI`s become transactions, and which of these are open.
+
+use super::*;
+
+fn script(source: &str, keys: &[&'static str], declares: bool) -> Sent {
+    Sent::Script { source: source.into(), keys: keys.to_vec(), declares }
+}
+
+/// A letter for each request in progress: `o` for an open transaction, `t` for another one, and `-` for the rest.
+fn kinds(connection: &Connection) -> String {
+    let kind = |work: &Work| match work {
+        Work::Request(_, Request { operation: Operation::Transact(it), .. }) if it.is_open() => 'o',
+        Work::Request(_, Request { operation: Operation::Transact(_), .. }) => 't',
+        _ => '-',
+    };
+    connection.pipeline.node.work.iter().map(kind).collect()
+}
+
+/// A connection that has had replies, and has begun what it can of these commands.
+fn begun(is_full: bool, all: impl IntoIterator<Item = Sent>) -> Connection {
+    let mut connection = Connection::new();
+    connection.pipeline.node.is_full = is_full;
+    connection.pipeline.limits.observe(1);
+    connection.read(all);
+    connection.begin(false);
+    connection
+}
+
+#[test]
+fn many_scripts_or_multis_for_one_key_become_transactions() {
+    let multi = Sent::Multi(vec![Sent::Command("INCR a".into()), Sent::Command("EXPIRE a 5".into())]);
+    for check in [script("INCR a", &["a"], true), multi] {
+        assert_eq!(kinds(&begun(false, vec![check.clone(); 7])), "----ttt");
+        assert_eq!(
+            kinds(&begun(true, vec![check.clone(); 7])),
+            "-------",
+            "a full node refuses transactions"
+        );
+        let read = Sent::Command("GET a".into());
+        let interrupted = [vec![check.clone(); 4], vec![read], vec![check; 3]].concat();
+        assert_eq!(kinds(&begun(false, interrupted)), "--------", "they could share no batch");
+    }
+}
+
+#[test]
+fn scripts_with_undeclared_keys_follow_each_other_if_they_name_a_common_key() {
+    let unknown = |keys| script("SET c 1", keys, false);
+    let linked =
+        [unknown(&["a", "b"]), unknown(&["b"]), unknown(&["b", "d"]), unknown(&["a"]), unknown(&["a"])];
+    assert_eq!(kinds(&begun(false, linked)), "ooo");
+    let with_read = [unknown(&["a", "b"]), Sent::Command("GET a".into())].into_iter().cycle().take(6);
+    assert_eq!(kinds(&begun(false, with_read)), "o");
+}
+
+#[test]
+fn a_script_is_not_open_while_an_earlier_command_may_use_its_keys() {
+    let all = commands("GET #", 4).chain([script("SET 1 1", &["a", "b"], false)]);
+    assert_eq!(kinds(&begun(false, all)), "----t");
+}
+
+#[test]
+fn a_script_for_one_key_runs_again_as_an_open_transaction() {
+    let mut connection = begun(false, vec![script("SET b 1", &["a"], false); 5]);
+    assert_eq!(kinds(&connection), "-");
+    connection.work(0);
+    connection.work(0);
+    connection.begin(false);
+    assert_eq!(kinds(&connection), "ooooo");
+}
