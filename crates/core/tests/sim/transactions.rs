@@ -291,7 +291,7 @@ impl Deals {
         for shown in &self.shown {
             let (id, run) = (shown % RUN, shown / RUN);
             let Deal { operation, transaction, is_refused, .. } = self.all.get_mut(&id).expect("it was sent");
-            if transaction.as_ref().is_some_and(|it| it.is_internal() && it.written().count() == 1) {
+            if transaction.as_ref().is_some_and(|it| it.is_internal()) && operation.writes.len() == 1 {
                 continue;
             }
             if *is_refused {

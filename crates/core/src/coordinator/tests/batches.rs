@@ -116,6 +116,7 @@ fn a_key_that_is_held_for_long_delays_only_the_transactions_that_use_it() {
             rig.pass(50);
         }
         let has_passed = rig.results[1].is_none() && rig.results[2].is_some();
+        rig.step_of_other(Step::Abort).unwrap();
         rig.finish(no_program);
         assert_eq!(rig.last_sum(1), 1);
         has_passed
