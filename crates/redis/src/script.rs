@@ -77,6 +77,17 @@ impl Script {
             || self.arguments.iter().any(|it| is_name(it))
     }
 
+    /// Whether each `call` in its text begins with the name of a command that reads. Only a run can tell for certain.
+    pub fn seems_to_read(&self) -> bool {
+        let names_read = |after_call: &str| {
+            let quoted = after_call.trim_start().strip_prefix('(')?.trim_start().strip_prefix(['"', '\''])?;
+            let (name, _) = quoted.split_once(['"', '\''])?;
+            Spec::named(name.as_bytes()).filter(|spec| spec.access == Access::Reads)
+        };
+        str::from_utf8(&self.source)
+            .is_ok_and(|text| text.split("call").skip(1).all(|it| names_read(it).is_some()))
+    }
+
     /// Appends the command that runs it.
     pub fn encode(&self, out: &mut BytesMut) {
         let name = if self.read_only { "EVAL_RO" } else { "EVAL" };

@@ -22,6 +22,7 @@ use futures_util::future::BoxFuture;
 use std::collections::VecDeque;
 use std::mem::take;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 use std::time::Duration;
 use thrifty_redis::action::{Action, WRONG_TYPE};
@@ -252,6 +253,10 @@ impl Node for Host {
 
     fn is_any_full(&self) -> bool {
         self.client.store.ring.location().is_any_full()
+    }
+
+    fn shares_batches(&self) -> bool {
+        self.client.store.requests.shares_batches.load(Ordering::Relaxed)
     }
 
     fn log_in(&mut self, access: Access) {

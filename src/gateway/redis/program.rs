@@ -1,9 +1,10 @@
 //! Runs [programs](thrifty_redis::program). A program for one key runs on its coordinator. That of a transaction
 //! runs on the node that has the client.
 //!
-//! **Time.** The first program of a judging or a batch always runs, and its scripts may use the full limits. The others get
-//! [`OTHERS`] together, because other nodes take over a lock after 100 ms. Those that don't end by then, or exceed the
-//! limits of a quick script, change nothing and wait for the next round or batch.
+//! **Time.** The first program of a judging always runs, and its scripts may use the full limits. So does that of a
+//! transaction that is alone. The others get [`OTHERS`] together, because other nodes take over a lock after 100 ms.
+//! Those that don't end by then, or exceed the limits of a quick script, change nothing and wait for the next round or
+//! batch.
 //!
 //! **Threads.** Commands run on the calling task as long as their [work](offload) is little, and then on other threads.
 
@@ -51,30 +52,30 @@ impl Interpreter for Programs {
     }
 
     fn run(&self, draft: Box<Draft>) -> BoxFuture<'static, Box<Draft>> {
-        run_batch(draft).boxed()
+        if draft.is_shared() {
+            RUNNER.quickly(move || run_shared(draft)).boxed()
+        } else {
+            run_alone(draft).boxed()
+        }
     }
 }
 
-async fn run_batch(mut draft: Box<Draft>) -> Box<Draft> {
+/// Runs the program of a batch of one.
+async fn run_alone(mut draft: Box<Draft>) -> Box<Draft> {
     let Some(program) = draft.program() else { return draft };
     let (text, keys, contents) = Contents::of_program(program, Workspace::default());
     let ended = run_on(&text, contents).await;
     let work = keys.len() * KEY_WORK + ended.1.as_ref().map_or(0, Contents::unencoded_bytes);
     let conclude = move || {
-        let (ran, workspace) = of_transaction(ended, &keys);
-        draft.ran(ran);
-        (draft, workspace)
+        draft.ran(of_transaction(ended, &keys).0);
+        draft
     };
-    let (draft, workspace) = offload::run(work, conclude).await;
-    if !draft.has_program() {
-        return draft;
-    }
-    RUNNER.quickly(move || run_others(draft, workspace)).await
+    offload::run(work, conclude).await
 }
 
-/// Runs the programs of a batch after its first one, on this thread.
-fn run_others(mut draft: Box<Draft>, mut workspace: Workspace) -> Box<Draft> {
-    let (until, mut work) = (Instant::now() + OTHERS, usize::MAX);
+/// Runs the programs of a batch on this thread.
+fn run_shared(mut draft: Box<Draft>) -> Box<Draft> {
+    let (until, mut work, mut workspace) = (Instant::now() + OTHERS, usize::MAX, Workspace::default());
     while let Some(program) = draft.program() {
         let (text, keys, contents) = Contents::of_program(program, std::mem::take(&mut workspace));
         match run_until(&text, contents, until, &mut work) {

@@ -42,7 +42,7 @@ use crate::wire::trace::Trace;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
@@ -68,6 +68,8 @@ pub(crate) struct Requests {
     pub(crate) traffic: Arc<Traffic>,
     /// How many requests were refused, because the node was overloaded.
     pub(super) refused: AtomicU64,
+    /// See [`Coordinator::shares_batches`](crate::core::coordinator::Coordinator::shares_batches), as of the last tick.
+    pub(crate) shares_batches: AtomicBool,
     in_flight: AtomicUsize,
     sequences: AtomicU64,
     /// Limit the scans that run at the same time: those that all clients share, and one for each client.
@@ -158,6 +160,7 @@ impl Requests {
             cache,
             counters: Counters::new(),
             refused: AtomicU64::new(0),
+            shares_batches: AtomicBool::new(true),
             in_flight: AtomicUsize::new(0),
             sequences: AtomicU64::new(0),
             scans: Arc::new(Semaphore::new(scan::MAX_SCANS - 1)),

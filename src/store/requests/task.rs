@@ -148,6 +148,8 @@ impl Requests {
             if ticks {
                 running.count_memory();
                 running.task.has_grown_large = running.coordinator.most_keys() > MANY_KEYS;
+                self.shares_batches
+                    .store(running.coordinator.shares_batches(running.task.now), Ordering::Relaxed);
             }
             let next = Instant::now() + running.coordinator.tick_every();
             let next = if running.coordinator.is_idle() { self.ring.location().on_beat(next) } else { next };

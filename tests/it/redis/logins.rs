@@ -60,6 +60,17 @@ fn a_script_that_runs_again_keeps_its_user() {
 }
 
 #[test]
+fn a_key_that_a_script_meets_under_its_locks_needs_the_permission_of_its_user() {
+    let rig = Rig::new();
+    certify(&rig, "certs");
+    let node = lone_node(&rig);
+    let ann = user(&rig, &node, "ann", "ann");
+    let set = r#"EVAL "redis.call('incr', KEYS[1]) return redis.call('set', ARGV[1], 1)" 2 ann/1 ann/2"#;
+    let all = replies(&rig, &node, &format!("AUTH {ann}\n{set} ann/3\n{set} bob\n{set} ann/4\nINCR ann/1"));
+    assert!(all.starts_with("+PONG +OK +OK -NOPERM") && all.ends_with(" +OK :3 +OK "), "{all}");
+}
+
+#[test]
 fn a_login_inside_a_transaction_counts_after_it() {
     let rig = Rig::new();
     certify(&rig, "certs");

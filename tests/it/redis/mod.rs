@@ -1,6 +1,7 @@
 //! Clients of Redis, as their users write programs with them.
 
 mod addresses;
+mod batches;
 mod connections;
 mod gate;
 mod keyspace;

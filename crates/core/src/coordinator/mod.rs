@@ -56,7 +56,7 @@ pub use waits::{Cause, SLOW, Waits};
 
 use crate::request::question::Answer;
 use crate::ring::layout::Layout;
-use crate::ring::node::NodeId;
+use crate::ring::node::{Moment, NodeId};
 use crate::ring::token::Token;
 use context::{Context, Due, Event, Pending, Place};
 use executor::{Executor, ExecutorPlace};
@@ -102,6 +102,11 @@ impl<W: Waiter> Coordinator<W> {
     /// The memory for the values of transactions, and for those that the requests in progress have on their way.
     pub fn bytes(&self) -> usize {
         self.context.led_bytes + self.executor.held_bytes() + self.router.cost_in_progress()
+    }
+
+    /// Whether transactions can share batches. They can't while a key's coordinator is of version 0.7.0.
+    pub fn shares_batches(&self, now: Moment) -> bool {
+        self.leader.may_share(now)
     }
 
     /// The most keys of one attempt. A script can make that more than any request has named.

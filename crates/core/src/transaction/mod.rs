@@ -53,6 +53,12 @@ const _: () = assert!(8 * MAX_KEYS <= MAX_STORED_BYTES);
 /// The most transactions in a batch. Each of its locks reserves a stamp for each of them.
 pub const MAX_MEMBERS: usize = 256;
 
+/// A transaction with more keys is *large*. It shares no batch, and has a pool of its own in the leader.
+pub(crate) const MAX_SHARED_KEYS: usize = 32;
+
+/// About the memory that a key takes in a transaction, beside its name.
+pub const KEY_BYTES: usize = 256;
+
 /// The most runs of one program. A script needs another one for each key whose name it reads from the last one.
 pub const MAX_RUNS: usize = 32;
 

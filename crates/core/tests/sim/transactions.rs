@@ -146,11 +146,11 @@ fn edit(value: Value) -> Edit {
     })
 }
 
-/// Runs the programs of a batch. Like a node that runs out of time, it skips some after the first.
+/// Runs the programs of a batch. Like a node that runs out of time, it skips some.
 pub(crate) fn run(draft: &mut Draft, env: &mut Env) {
     let mut runs = 0;
     while let Some(program) = draft.program() {
-        if runs > 0 && env.rng.chance(100) {
+        if draft.is_shared() && env.rng.chance(100) {
             draft.skip();
             continue;
         }

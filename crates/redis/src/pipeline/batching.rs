@@ -5,14 +5,17 @@
 //!
 //! - Scripts and `MULTI`s for one key become transactions while many of them follow each other, as a rate limiter's do.
 //! - A script whose keys are not known is *open* if nothing else of its connection could use them: its attempt then locks
-//!   the keys that it meets. The next such script may begin behind it if they name a common key, which keeps their order.
+//!   the keys that it meets. The next such script may begin behind such scripts if it names a key of each, which keeps their order.
+//!   A script for one key begins as such a transaction if it has needed further keys last time.
 
 use super::group::Group;
 use super::steps::FEW_STEPS;
 use super::{Node, Pipeline};
+use crate::script::Script;
 use std::collections::BTreeSet;
+use std::hash::BuildHasher;
 use std::sync::{Arc, Weak};
-use thrifty_core::quick::QuickMap;
+use thrifty_core::quick::{Quick, QuickMap};
 use thrifty_core::ring::token::Token;
 
 /// For each key, the scripts and `MULTI`s in progress that no other command for it has followed. Each of their groups has
@@ -46,6 +49,31 @@ impl Streaks {
     }
 }
 
+/// The hashes of the scripts whose last runs have used undeclared keys.
+#[derive(Default)]
+pub(super) struct Seekers {
+    hashes: Vec<u64>,
+    hasher: Quick,
+}
+
+impl Seekers {
+    /// A job queue has about so many scripts.
+    const MAX_COUNT: usize = 16;
+
+    pub(super) fn note(&mut self, script: &Script, has_sought: bool) {
+        let hash = self.hasher.hash_one(&script.source[..]);
+        self.hashes.retain(|other| *other != hash);
+        if has_sought {
+            self.hashes.insert(0, hash);
+            self.hashes.truncate(Self::MAX_COUNT);
+        }
+    }
+
+    fn has(&self, script: &Script) -> bool {
+        !self.hashes.is_empty() && self.hashes.contains(&self.hasher.hash_one(&script.source[..]))
+    }
+}
+
 impl<N: Node> Pipeline<N> {
     /// Makes the request of a group a transaction, if it then can share a batch.
     #[inline]
@@ -56,7 +84,9 @@ impl<N: Node> Pipeline<N> {
         }
         let is_follower = group.sum.blocks && self.blocking.len() > 1;
         let is_hot = self.streaks.begin(group) > FEW_STEPS as usize;
-        if is_follower || (is_hot && self.may_become_transaction(number)) {
+        let is_seeker = group.sum.blocks && group.scripts().any(|script| self.seekers.has(script));
+        let gains = is_hot || (is_seeker && self.may_open(number));
+        if is_follower || (gains && self.may_become_transaction(number)) {
             self.grouping.groups[number].locking = Some(Box::default());
         }
     }
@@ -77,22 +107,31 @@ impl<N: Node> Pipeline<N> {
     /// Whether the next new request may begin although the keys of earlier ones are not known.
     pub(super) fn is_follower_next(&self) -> bool {
         let groups = &self.grouping.groups;
-        let Some(last) = self.blocking.last().map(|last| &groups[*last]).filter(|last| last.is_open()) else {
+        if !self.blocking.last().is_some_and(|last| groups[*last].is_open()) {
             return false;
-        };
+        }
         let is_behind_barrier = self.barriers.front().is_some_and(|(next, _)| *next == self.begun);
         if self.begun >= self.hashed || is_behind_barrier || !groups[self.begun].sum.blocks {
             return false;
         }
-        let (mut keys, mut is_linked) = (BTreeSet::new(), false);
-        last.for_each_declared_key(|key| _ = keys.insert(key.clone()));
-        groups[self.begun].for_each_declared_key(|key| is_linked |= keys.contains(key));
-        is_linked && (groups[self.begun].locking.is_some() || self.may_become_transaction(self.begun))
+        let (next, mut keys) = (&groups[self.begun], BTreeSet::new());
+        next.for_each_declared_key(|key| _ = keys.insert(key.clone()));
+        // A link through a third request would not do, because the node may refuse that.
+        let is_linked = |earlier: &u64| {
+            let mut is_linked = false;
+            groups[*earlier].for_each_declared_key(|key| is_linked |= keys.contains(key));
+            is_linked
+        };
+        self.blocking.iter().all(is_linked)
+            && (next.locking.is_some() || self.may_become_transaction(self.begun))
     }
 
     /// A transaction needs the right to write and free space, even if it turns out to read or to delete.
     fn may_become_transaction(&self, number: u64) -> bool {
         let group = &self.grouping.groups[number];
-        group.sum.writes && self.node.check_write(group.key()).is_ok() && !self.node.is_any_full()
+        group.sum.writes
+            && self.node.shares_batches()
+            && self.node.check_write(group.key()).is_ok()
+            && !self.node.is_any_full()
     }
 }

@@ -6,7 +6,7 @@ use crate::action::{Action, Watched};
 use crate::commands::Part;
 use crate::error::{Code, Error};
 use crate::program;
-use crate::script::READ_ONLY;
+use crate::script::{READ_ONLY, Script};
 use crate::undeclared::Undeclared;
 use bytes::Bytes;
 use smallvec::SmallVec;
@@ -17,7 +17,7 @@ use thrifty_core::request::judge::MOST_SENT;
 use thrifty_core::ring::node::Moment;
 use thrifty_core::ring::token::Token;
 use thrifty_core::transaction::MAX_GROWTH_BYTES;
-use thrifty_core::transaction::{Item, Transaction};
+use thrifty_core::transaction::{Item, Transaction, Usage};
 
 /// The most commands of a pipeline that share a request.
 const MOST_COMMANDS: usize = 128;
@@ -221,6 +221,11 @@ impl Group {
         self.sum.has_scripts || self.name == EXEC
     }
 
+    pub(super) fn scripts(&self) -> impl Iterator<Item = &Script> {
+        self.parts()
+            .filter_map(|part| if let Action::Run(script) = &part.action { Some(script) } else { None })
+    }
+
     /// Whether its request is an [open](Transaction::is_open) transaction.
     pub(super) fn is_open(&self) -> bool {
         self.locking.as_ref().is_some_and(|locking| locking.is_open)
@@ -304,12 +309,24 @@ impl Group {
         })
     }
 
+    /// Whether it is just a script that seems to read, and has not missed a key.
+    fn is_first_run_of_reader(&self) -> bool {
+        let is_reader = |part: &Part| matches!(&part.action, Action::Run(script) if script.seems_to_read());
+        self.undeclared().is_none() && matches!(&self.parts[..], [(_, only)] if is_reader(only))
+    }
+
     /// Its transaction, which runs only if the watched keys are unchanged.
     fn transaction(&self, client: u64, node: &impl Node) -> Result<Transaction, Error> {
         let unchanged =
             |(key, watched): &(Bytes, Watched)| Some((key.clone(), Item::Require(*watched.get()?)));
         let conditions = self.watched().iter().map(unchanged).collect::<Option<_>>().ok_or(WATCH_FAILED)?;
         let keys = self.parts().flat_map(Part::keys);
+        if self.is_first_run_of_reader() {
+            // It needs no locks. If the script writes after all, it has missed that key.
+            let mut transaction = Transaction::with_program(conditions, self.program(client, node)?, []);
+            transaction.allow(keys.map(|(key, usage)| (key, Usage { writes: false, ..usage })));
+            return Ok(transaction);
+        }
         let mut transaction = Transaction::with_program(conditions, self.program(client, node)?, keys);
         if let Some(undeclared) = self.undeclared() {
             transaction.allow(undeclared.iter());

@@ -51,7 +51,7 @@ use super::pubsub::channels::Channels;
 use super::reply::{Reply, Version};
 use super::script::READ_ONLY;
 use crate::error::Error;
-use batching::Streaks;
+use batching::{Seekers, Streaks};
 use bytes::Bytes;
 use credits::OWN_CREDITS;
 use group::{EXEC, Exec, State};
@@ -99,6 +99,9 @@ pub trait Node {
 
     /// Whether some node refuses new values for lack of space.
     fn is_any_full(&self) -> bool;
+
+    /// Whether transactions for the same key can share their writes.
+    fn shares_batches(&self) -> bool;
 
     /// All further work is that of this user.
     fn log_in(&mut self, user: Self::User);
@@ -190,6 +193,7 @@ pub struct Pipeline<N: Node> {
     /// The groups in progress whose keys are not known, in order. Only a [follower](batching) may begin after them.
     blocking: Vec<u64>,
     streaks: Streaks,
+    seekers: Seekers,
     /// The slot after the last [large](MANY_KEYS) change.
     large_until: u64,
 }
@@ -218,6 +222,7 @@ impl<N: Node> Pipeline<N> {
             listing,
             blocking,
             streaks: Streaks::default(),
+            seekers: Seekers::default(),
             large_until,
         }
     }

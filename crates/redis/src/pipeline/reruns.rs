@@ -9,16 +9,12 @@
 
 use super::group::{Group, State};
 use super::{MANY_KEYS, Node, Pipeline};
-use crate::action::Action;
 use crate::commands::Part;
 use crate::error::{Code, Error, Unsupported};
 use crate::undeclared::Undeclared;
 use bytes::Bytes;
 use std::collections::BTreeSet;
-use thrifty_core::transaction::{MAX_RUNS, Usage};
-
-/// The memory that a key takes in a transaction, beside its name.
-const KEY_BYTES: usize = 256;
+use thrifty_core::transaction::{KEY_BYTES, MAX_RUNS, Usage};
 
 const TOO_MANY: Error = Error::fixed(
     Code::Err,
@@ -52,10 +48,10 @@ impl<N: Node> Pipeline<N> {
         let group = &self.grouping.groups[number];
         let missed = group.sum.has_scripts.then(|| Undeclared::of_output(output)).flatten();
         if group.undeclared().is_none() && (missed.is_some() || group.sum.blocks) {
-            for part in group.parts() {
-                if let Action::Run(script) = &part.action {
-                    self.node.script_has_run(&script.source, missed.is_none() && !has_undeclared);
-                }
+            let declares = missed.is_none() && !(has_undeclared && group.is_open());
+            for script in group.scripts() {
+                self.node.script_has_run(&script.source, declares);
+                self.seekers.note(script, !declares);
             }
         }
         let Some(missed) = missed else { return Ok(false) };

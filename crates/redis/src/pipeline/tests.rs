@@ -40,7 +40,8 @@ fn words(text: &str) -> Vec<Bytes> {
 #[derive(Clone, Debug)]
 enum Sent {
     Command(String),
-    /// Its source has commands, with `;` between them. It may claim wrongly that it declares its keys.
+    /// Its source has commands, with `;` between them. It may claim wrongly that it declares its keys. It
+    /// [seems to read](Script::seems_to_read) unless it begins with "call".
     Script {
         source: String,
         keys: Vec<&'static str>,
@@ -222,7 +223,7 @@ fn act(part: &Part, contents: &mut Contents) -> Reply {
     let Action::Run(script) = &part.action else {
         return contents.act(&part.key, &part.action).unwrap_or_else(Reply::Error);
     };
-    let commands = str::from_utf8(&script.source).unwrap().split(';');
+    let commands = str::from_utf8(&script.source).unwrap().trim_start_matches("call ").split(';');
     Reply::List(commands.map(|it| script.call(contents, &words(it)).unwrap_or_else(Reply::Error)).collect())
 }
 
@@ -299,6 +300,10 @@ impl Node for Simulated {
 
     fn is_any_full(&self) -> bool {
         self.is_full
+    }
+
+    fn shares_batches(&self) -> bool {
+        true
     }
 
     fn log_in(&mut self, user: &'static str) {
@@ -451,7 +456,11 @@ fn sent() -> impl Strategy<Value = Sent> {
     let script =
         (prop::collection::vec(command(), 1..3), prop::sample::subsequence(&KEYS[..], 0..3), any::<bool>())
             .prop_map(|(commands, keys, declares)| Sent::Script {
-                source: commands.join(";"),
+                source: format!(
+                    "{}{}",
+                    if commands[0].contains('a') { "" } else { "call " },
+                    commands.join(";")
+                ),
                 keys,
                 declares,
             });

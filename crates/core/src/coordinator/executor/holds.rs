@@ -404,12 +404,11 @@ impl Executor {
             return;
         }
         for token in self.holds.leases[&attempt].contested.clone() {
-            let oldest = self
-                .latches
-                .waiting(token)
-                .filter_map(|id| Some(cx.requests[id].request.lock()?.1.age))
-                .min();
-            if oldest.zip(self.holds.keys.get(&token)).is_some_and(|(oldest, hold)| oldest < hold.lock.age) {
+            let locks = self.latches.waiting(token).filter_map(|id| cx.requests[id].request.lock());
+            // A batch keeps its age when its oldest member goes to another one.
+            let oldest = locks.map(|(waiter, lock)| (lock.age, waiter)).min();
+            let own = self.holds.keys.get(&token).map(|hold| (hold.lock.age, attempt));
+            if oldest.zip(own).is_some_and(|(oldest, own)| oldest < own) {
                 self.take_away(token, cx, now);
             }
         }

@@ -3,7 +3,7 @@
 //! A member that fails changes nothing. Each has a stamp of its own, so two replies never name one version for different
 //! values. The last change of a key gets the version for which that is locked.
 //!
-//! The node runs the programs, and may skip those that take long. The later members of their sequences are skipped, too.
+//! The node runs the programs, and skips those that take long unless the batch has no other member. The later members of their sequences are skipped, too.
 
 use super::found::{Found, drop_value, size};
 use super::items::{View, receipt};
@@ -44,6 +44,8 @@ pub(super) enum Finding {
     Denied(Box<Failure>),
     /// It was not judged.
     Skipped,
+    /// Its program was skipped although it was the first one. So it needs a batch of its own.
+    Slow,
 }
 
 /// What a member hears if its batch commits.
@@ -73,6 +75,10 @@ pub struct Draft {
     own: Vec<Option<Record>>,
     /// Whether that member waits for its program.
     is_waiting: bool,
+    /// The number of programs so far, with that one.
+    programs: usize,
+    /// The size of the values that the next member has found.
+    read_bytes: usize,
     skipped_sequences: BTreeSet<u64>,
     /// The size of the values in `changes`.
     bytes: usize,
@@ -99,6 +105,8 @@ impl Draft {
             found,
             own: Vec::new(),
             is_waiting: false,
+            programs: 0,
+            read_bytes: 0,
             skipped_sequences: BTreeSet::new(),
             bytes: 0,
             made: 0,
@@ -107,9 +115,14 @@ impl Draft {
         draft
     }
 
-    /// Whether a program is to run next. The node always runs the first one, and the others as long as it has time.
+    /// Whether a program is to run next.
     pub fn has_program(&self) -> bool {
         self.is_waiting
+    }
+
+    /// Whether it has several members. Otherwise the node must not skip the program.
+    pub fn is_shared(&self) -> bool {
+        self.members.len() > 1
     }
 
     /// The next program. It is followed by [`Draft::ran`] or [`Draft::skip`].
@@ -168,7 +181,7 @@ impl Draft {
 
     /// Leaves the member of that program for another batch, and goes on to the next one.
     pub fn skip(&mut self) {
-        self.note_skipped();
+        self.note_skipped(if self.programs == 1 { Finding::Slow } else { Finding::Skipped });
         self.judge_items();
     }
 
@@ -293,23 +306,25 @@ impl Draft {
                 follows = false;
             }
             if follows {
-                self.note_skipped();
+                self.note_skipped(Finding::Skipped);
                 continue;
             }
             let has_program = member.transaction.program().is_some();
             self.own = vec![None; member.numbers.len()];
+            self.read_bytes = self.view().value_bytes();
             let result = self.view().judge();
             if has_program && result.is_ok() {
                 self.is_waiting = true;
+                self.programs += 1;
                 return;
             }
             self.conclude(result);
         }
     }
 
-    fn note_skipped(&mut self) {
+    fn note_skipped(&mut self, finding: Finding) {
         self.skipped_sequences.extend(self.members[self.findings.len()].sequence);
-        self.findings.push(Finding::Skipped);
+        self.findings.push(finding);
     }
 
     /// The program of the next member has missed keys. Nothing of this draft will be written.
@@ -331,7 +346,7 @@ impl Draft {
         let value_bytes = view.value_bytes();
         let mut has_changed = false;
         if let Ok(reply) = &mut result {
-            reply.value_bytes = value_bytes;
+            reply.value_bytes = value_bytes.max(self.read_bytes);
             self.made +=
                 reply.value.len() + reply.replies.iter().flatten().map(|it| it.value.len()).sum::<usize>();
             has_changed = self.keep_changes();

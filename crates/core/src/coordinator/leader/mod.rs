@@ -474,13 +474,11 @@ impl Leader {
 
     /// Begins a batch again after a pause. Members whose time is almost over end with this failure instead.
     fn back_off<W>(&mut self, mut batch: Batch, why: &Failure, cx: &mut Context<W>, now: Moment) {
-        let is_shared = batch.members.len() > 1;
         batch.members.retain(|id| {
             let pending = &cx.requests[*id];
             let has_time = has_time_for_attempt(pending, now);
             if !has_time {
-                let why = if is_shared { without_other_keys(pending, why) } else { why.clone() };
-                cx.end(*id, Err(blame(pending, why, now)));
+                cx.end(*id, Err(blame(pending, without_other_keys(pending, why), now)));
             }
             has_time
         });

@@ -11,7 +11,7 @@
 //!
 //! The leader may put a member off, which then waits here again.
 
-use super::contention::{Contention, MAX_SHARED_KEYS, tokens};
+use super::contention::{Contention, tokens};
 use super::{GONE_BY, Local, Router, RouterPlace};
 use crate::coordinator::context::{Context, Pending, Place, PutOff};
 use crate::coordinator::leader::Batch;
@@ -19,7 +19,7 @@ use crate::coordinator::{Limit, Now, RequestId, Waiter};
 use crate::mutants::{Mutant, planted};
 use crate::ring::node::Moment;
 use crate::ring::token::Token;
-use crate::transaction::MAX_MEMBERS;
+use crate::transaction::{MAX_MEMBERS, MAX_SHARED_KEYS};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// A batch with so many keys takes no further member. Its hottest key is held until all of them are written.

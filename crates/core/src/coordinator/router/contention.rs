@@ -15,15 +15,13 @@ use crate::coordinator::round_robin::RoundRobin;
 use crate::coordinator::{Request, RequestId};
 use crate::mutants::{Mutant, planted};
 use crate::ring::token::Token;
+use crate::transaction::MAX_SHARED_KEYS;
 use foldhash::fast::FixedState;
 use slotmap::{SecondaryMap, SlotMap};
 use std::collections::{HashMap, VecDeque};
 
 /// The most batches that use a key before its queue has a turn.
 const MAX_PASSED: usize = 4;
-
-/// A transaction with more keys is *large*. It shares no batch, and has a pool of its own in the leader.
-pub(super) const MAX_SHARED_KEYS: usize = 32;
 
 slotmap::new_key_type! {
     struct BatchId;

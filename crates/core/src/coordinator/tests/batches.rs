@@ -124,6 +124,41 @@ fn a_key_that_is_held_for_long_delays_only_the_transactions_that_use_it() {
 }
 
 #[test]
+fn a_transaction_that_waits_for_such_a_key_gives_up_its_other_keys() {
+    needs(Mutant::SlowKeyHoldsBatch, || {
+        let mut rig = Rig::transacting(A);
+        rig.lock_for_other();
+        rig.crowd([transfer()]);
+        rig.pass(5);
+        rig.crowd([transaction([("j", increment(1))])]);
+        while rig.ms < 1_500 {
+            rig.step_of_other(Step::Keep { yields: false }).unwrap();
+            rig.pass(50);
+        }
+        let has_passed = rig.results[1].is_none() && rig.results[2].is_some();
+        rig.step_of_other(Step::Abort).unwrap();
+        rig.finish(no_program);
+        assert_eq!(rig.last_sum(1), 1);
+        has_passed
+    });
+}
+
+#[test]
+fn a_slow_program_runs_alone_after_the_others() {
+    let mut rig = Rig::transacting(A);
+    rig.crowd([open("slow"), transaction([("counter", increment(1))])]);
+    rig.settle();
+    let (lead, mut draft) = rig.drafts.pop().unwrap();
+    draft.skip();
+    rig.step(Input::Ran(lead, draft));
+    rig.crowd([transaction([("counter", increment(1))])]);
+    rig.pass(10);
+    assert_eq!(rig.last_sum(1), 1);
+    assert!(!rig.drafts[0].1.is_shared());
+    rig.finish(count_up);
+}
+
+#[test]
 fn no_batch_is_shared_with_a_coordinator_that_reserves_one_stamp() {
     let mut rig = Rig::transacting(OUTSIDER);
     let locks = |rig: &Rig| {

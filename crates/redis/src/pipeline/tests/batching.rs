@@ -3,7 +3,7 @@
 use super::*;
 
 fn script(source: &str, keys: &[&'static str], declares: bool) -> Sent {
-    Sent::Script { source: source.into(), keys: keys.to_vec(), declares }
+    Sent::Script { source: format!("call {source}"), keys: keys.to_vec(), declares }
 }
 
 /// A letter for each request in progress: `o` for an open transaction, `t` for another one, and `-` for the rest.
@@ -46,7 +46,7 @@ fn many_scripts_or_multis_for_one_key_become_transactions() {
 fn scripts_with_undeclared_keys_follow_each_other_if_they_name_a_common_key() {
     let unknown = |keys| script("SET c 1", keys, false);
     let linked =
-        [unknown(&["a", "b"]), unknown(&["b"]), unknown(&["b", "d"]), unknown(&["a"]), unknown(&["a"])];
+        [unknown(&["a", "b"]), unknown(&["b"]), unknown(&["b", "d"]), unknown(&["d"]), unknown(&["b"])];
     assert_eq!(kinds(&begun(false, linked)), "ooo");
     let with_read = [unknown(&["a", "b"]), Sent::Command("GET a".into())].into_iter().cycle().take(6);
     assert_eq!(kinds(&begun(false, with_read)), "o");
@@ -66,4 +66,25 @@ fn a_script_for_one_key_runs_again_as_an_open_transaction() {
     connection.work(0);
     connection.begin(false);
     assert_eq!(kinds(&connection), "ooooo");
+    while connection.pipeline.is_running() {
+        connection.work(0);
+        connection.begin(false);
+    }
+    connection.read([script("SET b 1", &["a"], false)]);
+    connection.begin(false);
+    assert_eq!(kinds(&connection), "o", "the next time, it begins as one");
+}
+
+#[test]
+fn a_script_that_names_only_reads_takes_no_locks() {
+    let reads = |source: &str| {
+        let sent = Sent::Script { source: source.into(), keys: vec!["a", "b"], declares: true };
+        matches!(&begun(false, [sent]).pipeline.node.work[..], [Work::Request(_, request)] if request.reads())
+    };
+    assert!(reads("return redis.call('get', KEYS[1]) + redis.pcall ( \"HLEN\", KEYS[2])"));
+    for other in
+        ["redis.call('get', k) redis.call('del', k)", "redis.call(ARGV[1], k)", "local c = redis.call"]
+    {
+        assert!(!reads(other), "{other}");
+    }
 }

@@ -5,14 +5,13 @@
 //! gives way to older attempts while it waits for further locks, so these cause no deadlock either.
 
 use super::{Attempt, Locking, Stage};
-use crate::coordinator::RequestId;
 use crate::coordinator::context::PutOff;
 use crate::coordinator::leader::draft::{Draft, Finding, Search};
 use crate::coordinator::leader::found::Found;
 use crate::coordinator::leader::plan::{Exit, Next};
 use crate::mutants::{Mutant, planted};
 use crate::record::wall::Time;
-use crate::transaction::{MAX_KEYS, MAX_RUNS, Transaction};
+use crate::transaction::{KEY_BYTES, MAX_KEYS, MAX_RUNS, Transaction};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -20,8 +19,8 @@ use std::sync::Arc;
 /// those that still miss keys are then put off.
 const SHARED_RUNS: usize = 3;
 
-/// Beyond so many keys, only the first member gets further ones.
-const MAX_SHARED_KEYS: usize = 1024;
+/// Beyond so many keys, only the first member gets further ones, and the others leave.
+const MAX_BATCH_KEYS: usize = 1024;
 
 impl Attempt {
     /// Judges the members by the locks that it has. `time` was read after the last of them.
@@ -52,6 +51,7 @@ impl Attempt {
     pub(super) fn conclude(&mut self) {
         let Some(mut draft) = self.draft.take() else { return };
         let has_missed = |(_, finding)| matches!(finding, &Finding::Missed(_) | &Finding::Denied(_));
+        self.granted_at = None;
         if draft.findings().count() != self.members.all().len() {
             return self.begin(Stage::Lock, []);
         }
@@ -59,6 +59,8 @@ impl Attempt {
             self.add_further_keys(&draft);
             return self.begin(Stage::Lock, self.unasked());
         }
+        let slow = draft.findings().filter(|(_, finding)| matches!(finding, Finding::Slow));
+        self.go_on_without(&slow.map(|(id, _)| id).collect(), &Exit::PutOff(PutOff::Alone));
         let skipped = draft.findings().filter(|(_, finding)| matches!(finding, Finding::Skipped));
         self.go_on_without(&skipped.map(|(id, _)| id).collect(), &Exit::PutOff(PutOff::Next));
         for member in self.members.all().iter().filter(|member| self.runs > 1 && member.transaction.is_open())
@@ -79,33 +81,42 @@ impl Attempt {
         for (at, (id, finding)) in draft.findings().enumerate() {
             let exit = match finding {
                 Finding::Missed(transaction) if self.has_room_for(at, transaction) => {
-                    if self.extend(at, transaction.clone()) {
+                    if !self.extend(at, transaction.clone()) {
+                        Exit::PutOff(PutOff::Next)
+                    } else if self.locks.len() > MAX_BATCH_KEYS {
+                        return self.put_off_after(at);
+                    } else {
                         continue;
                     }
-                    Exit::PutOff(PutOff::Next)
                 }
                 Finding::Missed(_) if at > 0 => Exit::PutOff(PutOff::Next),
                 Finding::Denied(why) if at == 0 => Exit::failed((**why).clone()),
                 // The name of a key that is denied may come from a change that never takes effect.
                 Finding::Missed(_) | Finding::Denied(_) => Exit::PutOff(PutOff::Alone),
-                Finding::Judged(_) | Finding::Skipped => continue,
+                Finding::Judged(_) | Finding::Skipped | Finding::Slow => continue,
             };
             // The later members were judged by its edits, so they would need other keys.
-            let later: BTreeSet<RequestId> =
-                self.members.all()[at + 1..].iter().map(|member| member.id).collect();
-            self.go_on_without(&later, &Exit::PutOff(PutOff::Next));
+            self.put_off_after(at);
             self.go_on_without(&BTreeSet::from([id]), &exit);
             return;
         }
     }
 
+    /// Puts off the members after this position.
+    pub(super) fn put_off_after(&mut self, at: usize) {
+        let later = self.members.all()[at + 1..].iter().map(|member| member.id).collect();
+        self.go_on_without(&later, &Exit::PutOff(PutOff::Next));
+    }
+
     fn has_room_for(&self, at: usize, extended: &Transaction) -> bool {
         let further = extended.keys().len() - self.members.all()[at].numbers.len();
-        self.locks.len() + further <= if at == 0 { MAX_KEYS } else { MAX_SHARED_KEYS }
+        self.locks.len() + further <= if at == 0 { MAX_KEYS } else { MAX_BATCH_KEYS }
     }
 
     /// Gives the member at this position further keys. Returns `false` if the attempt has dropped one of them.
     fn extend(&mut self, at: usize, transaction: Arc<Transaction>) -> bool {
+        let further = &transaction.keys()[self.members.all()[at].numbers.len()..];
+        self.further_bytes += further.iter().map(|key| KEY_BYTES + key.key.len()).sum::<usize>();
         self.members.extend(at, transaction);
         let keys = self.members.keys().len();
         self.locks.resize(keys, Locking::Unasked);

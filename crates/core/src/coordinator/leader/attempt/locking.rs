@@ -1,7 +1,8 @@
 //! The locks of an attempt.
 //!
 //! A key that can't be locked, or not soon, concerns only the members that use it. They leave, and the attempt goes on
-//! with the others. So it always gets further, whichever transactions have joined it.
+//! with the others. So it always gets further, whichever transactions have joined it. If all members wait for such a key,
+//! they give up their other keys for the transactions that are still to come, and then wait for that key first.
 
 use super::{Attempt, DECISION, Failed, Lock, Locking};
 use crate::coordinator::context::PutOff;
@@ -72,18 +73,20 @@ impl Attempt {
     }
 
     /// Lets the members leave for whose locks the others should not wait.
-    pub(super) fn review_locks(&mut self, Times { now, grace, .. }: Times) {
+    pub(super) fn review_locks(&mut self, Times { now, grace, round_trip, .. }: Times) {
         if planted(Mutant::ReleasedBeforeAllLocks) {
             self.release_early();
+        }
+        // A key whose last holder has died is free by then.
+        let is_slow = now >= *self.granted_at.get_or_insert(now) + LEASE + grace + 2 * round_trip;
+        if is_slow && !planted(Mutant::SlowKeyHoldsBatch) {
+            self.put_off_blocked();
         }
         if !self.is_shared {
             return;
         }
-        // A key whose last holder has died is free by then.
-        if now >= *self.granted_at.get_or_insert(now) + LEASE + grace && !planted(Mutant::SlowKeyHoldsBatch) {
-            self.put_off_blocked();
-        }
-        if self.locks.iter().filter_map(|locking| Some(locking.granted()?.bytes)).sum::<usize>() > MAX_BYTES {
+        let bytes = self.locks.iter().filter_map(|locking| Some(locking.granted()?.bytes));
+        if self.members.all().len() > 1 && bytes.sum::<usize>() > MAX_BYTES {
             let first = self.members.all().first().map(|member| member.id);
             let lacks_lock =
                 |member: &Member| member.numbers.iter().any(|at| self.locks[*at].granted().is_none());
@@ -109,8 +112,7 @@ impl Attempt {
         }
         let found = self.found.set(at, reply);
         if self.members.all().len() > usize::from(stamps.max(1)) {
-            let others = self.members.all()[1..].iter().map(|member| member.id).collect();
-            self.go_on_without(&others, &Exit::PutOff(PutOff::Next));
+            self.put_off_after(0);
             self.out.push(Next::NoStampsReserved);
         }
         found
@@ -134,11 +136,13 @@ impl Attempt {
         }
     }
 
-    /// Puts off the members that wait for a lock, unless all do.
+    /// Puts off the members that wait for a lock, unless that would free no key or they have to stay.
     fn put_off_blocked(&mut self) {
         let is_awaited = |locks: &[Locking], at: &usize| matches!(locks[*at], Locking::Asked);
         let is_blocked = |member: &Member| member.numbers.iter().any(|at| is_awaited(&self.locks, at));
-        if self.members.all().iter().all(is_blocked) {
+        let may_all_leave =
+            || self.may_give_way && self.runs == 0 && self.locks.iter().any(|it| it.granted().is_some());
+        if self.members.all().iter().all(is_blocked) && !may_all_leave() {
             return;
         }
         for at in 0..self.locks.len() {

@@ -33,7 +33,9 @@ use crate::request::machine::Outcome;
 use crate::request::quorum::Consistency;
 use crate::ring::node::{Moment, NodeId};
 use crate::ring::token::{Epoch, Token};
-use crate::transaction::{LEASE, LockStep, MAX_KEYS, MAX_READ_BYTES, MAX_USED_BYTES, STEP_TIMEOUT, Step};
+use crate::transaction::{
+    LEASE, LockStep, MAX_KEYS, MAX_READ_BYTES, MAX_SHARED_KEYS, MAX_USED_BYTES, STEP_TIMEOUT, Step,
+};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -82,6 +84,11 @@ pub(super) struct Attempt {
     is_shared: bool,
     /// Whether its only member is [internal](crate::transaction::Transaction::is_internal).
     is_internal: bool,
+    /// Whether it may give up its keys when another one is slow. A large transaction has too much to lose, and the ring's
+    /// own must not wait behind those of clients.
+    may_give_way: bool,
+    /// The memory of the keys that its programs have met. The senders of the other keys are charged for those.
+    further_bytes: usize,
     decision: Bytes,
     stage: Stage,
     requests: InFlight,
@@ -166,6 +173,8 @@ impl Attempt {
         let is_shared = members.len() > 1;
         let is_internal = !is_shared && members.iter().all(|member| member.transaction.is_internal());
         let written: usize = members.iter().map(|member| member.transaction.written().count()).sum();
+        let is_small = members.iter().all(|member| member.transaction.keys().len() <= MAX_SHARED_KEYS);
+        let may_give_way = slow_key.is_none() && is_small && written > 0 && !is_internal;
         let members = Members::new(members);
         let keys = members.keys().len();
         let mut attempt = Attempt {
@@ -174,6 +183,8 @@ impl Attempt {
             members,
             is_shared,
             is_internal,
+            may_give_way,
+            further_bytes: 0,
             decision: id.decision(),
             stage: Stage::Lock,
             requests: InFlight::of([], 0),
@@ -658,7 +669,7 @@ impl Plan for Attempt {
     }
 
     fn bytes(&self) -> usize {
-        self.draft.as_ref().map_or(self.found.bytes(), |draft| draft.bytes())
+        self.further_bytes + self.draft.as_ref().map_or(self.found.bytes(), |draft| draft.bytes())
     }
 
     fn cancel(&mut self, out: &mut Vec<Next>) -> bool {
