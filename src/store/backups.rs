@@ -1,10 +1,10 @@
 //! A node's part in backups and exports. It serves its own snapshots, takes those of the whole ring for a tool, and
 //! passes requests on to members that the tool can't reach. The core's [`backup`] has the rules.
 
+use super::calls::check_unreserved;
 use super::error::StoreError;
 use super::links::Links;
 use super::owner::Owner;
-use super::requests::check_unreserved;
 use super::ring::Ring;
 use crate::core::backup::{self, Driver, LastBackup, Refused, Selection, Snapshots};
 use crate::core::replica::snapshots::{Priority, SnapshotAnswer, SnapshotAsk};

@@ -1,13 +1,14 @@
 //! What front ends and the other parts give to the node's coordinator, and how they get its results.
 
 use super::error::StoreError;
-use super::requests::check_keys;
 use crate::core::coordinator::{
     Client, Draft, Failure, Input, Limit, Operation, Reply, Request, Wait, Waiter,
 };
+use crate::core::group::GroupName;
 use crate::core::request::change::{Change, Condition, Edit};
 use crate::core::request::judge::{Judged, Judging};
 use crate::core::request::quorum::Consistency;
+use crate::core::ring::users::Level;
 use crate::core::transaction::{Item, Transaction};
 use crate::location::access::Access;
 use crate::wire::answers::{Answering, Frame};
@@ -264,6 +265,29 @@ pub(crate) fn check(request: &Request) -> Result<(), StoreError> {
         )));
     }
     Ok(())
+}
+
+/// Fails for a key or a prefix that is thrifty's own.
+pub(super) fn check_unreserved(key: &[u8]) -> Result<(), StoreError> {
+    convert::unreserved(key).map_err(|why| StoreError::Invalid(format!("{why}; nothing was done")))
+}
+
+/// Checks that a client may use the keys of a request in this way. Of the reserved keys, it may only compare claims.
+pub(super) fn check_keys(request: &Request, access: &Access) -> Result<(), StoreError> {
+    let check = |key: &[u8], level| check_unreserved(key).and_then(|()| Ok(access.check(level, key)?));
+    let Operation::Transact(transaction) = &request.operation else {
+        return request.keys().try_for_each(|(key, _, level)| check(key, level));
+    };
+    // The node itself has added the key of a receipt. That needs the right to write the group of the claim.
+    let has_receipt = transaction.number().is_some();
+    let named = &transaction.keys()[..transaction.keys().len() - usize::from(has_receipt)];
+    request.keys().zip(named).try_for_each(|((key, _, level), it)| {
+        let level = if has_receipt { Level::Write } else { level };
+        match GroupName::of_claim(key).filter(|_| it.is_only_compared) {
+            Some(group) => Ok(access.check_prefix(level, group.prefix().as_bytes())?),
+            None => check(key, level),
+        }
+    })
 }
 
 /// A request that is [checked](check).

@@ -27,7 +27,6 @@ use super::weak_map::WeakMap;
 use crate::cache::{Cache, CacheConfig};
 use crate::core::accounts::Purpose;
 use crate::core::coordinator::{Client, Input, Limit, Operation, Reply, Request, Submitted};
-use crate::core::group::GroupName;
 use crate::core::record::wall::Time;
 use crate::core::request::quorum::Consistency;
 use crate::core::ring::users::Level;
@@ -36,7 +35,6 @@ use crate::location::access::Access;
 use crate::storage::memory_limit::shares;
 use crate::wire::REQUEST_BYTES;
 use crate::wire::budget::{Budget, Held, LongCalls};
-use crate::wire::convert;
 use crate::wire::keepalive::Keepalive;
 use crate::wire::trace::Trace;
 use bytes::Bytes;
@@ -114,29 +112,6 @@ impl<R> Drop for Awaiting<'_, R> {
     }
 }
 
-/// Fails for a key or a prefix that is thrifty's own.
-pub(super) fn check_unreserved(key: &[u8]) -> Result<(), StoreError> {
-    convert::unreserved(key).map_err(|why| StoreError::Invalid(format!("{why}; nothing was done")))
-}
-
-/// Checks that a client may use the keys of a request in this way. Of the reserved keys, it may only compare claims.
-pub(super) fn check_keys(request: &Request, access: &Access) -> Result<(), StoreError> {
-    let check = |key: &[u8], level| check_unreserved(key).and_then(|()| Ok(access.check(level, key)?));
-    let Operation::Transact(transaction) = &request.operation else {
-        return request.keys().try_for_each(|(key, _, level)| check(key, level));
-    };
-    // The node itself has added the key of a receipt. That needs the right to write the group of the claim.
-    let has_receipt = transaction.number().is_some();
-    let named = &transaction.keys()[..transaction.keys().len() - usize::from(has_receipt)];
-    request.keys().zip(named).try_for_each(|((key, _, level), it)| {
-        let level = if has_receipt { Level::Write } else { level };
-        match GroupName::of_claim(key).filter(|_| it.is_only_compared) {
-            Some(group) => Ok(access.check_prefix(level, group.prefix().as_bytes())?),
-            None => check(key, level),
-        }
-    })
-}
-
 impl Requests {
     pub(super) fn new(
         ring: Arc<Ring>,
@@ -181,7 +156,7 @@ impl Requests {
                 Trace::from(trace)
                     .say(format_args!("this node got the {} from a client", request.kind().name()));
             }
-            match (check_keys(request, access), &is_member) {
+            match (calls::check_keys(request, access), &is_member) {
                 (Err(denied), _) => to.receive(call.number, Err(denied)),
                 (_, Err(error)) => to.receive(call.number, Err(error.clone())),
                 (_, Ok(layout)) if self.may_be_cached(call, layout) => {

@@ -14,7 +14,7 @@ mod memory;
 mod ordered;
 mod survey;
 
-use super::{Requests, check_unreserved};
+use super::Requests;
 use crate::core::coordinator::{self, Client, Operation, Request};
 use crate::core::record::database::OTHER_DATABASES;
 use crate::core::record::{Record, is_reserved};
@@ -26,6 +26,7 @@ use crate::core::ring::node::NodeId;
 use crate::core::ring::token::{Epoch, Segment};
 use crate::location::access::Access;
 use crate::location::tasks;
+use crate::store::calls::check_unreserved;
 use crate::store::error::StoreError;
 use crate::wire::convert::{self, Cursor};
 use crate::wire::status;

@@ -15,9 +15,10 @@ mod serving;
 mod starts;
 
 use super::calls::Stage;
+use super::calls::check_unreserved;
 use super::links::Links;
 use super::owner::Owner;
-use super::requests::{Requests, check_unreserved};
+use super::requests::Requests;
 use super::ring::Ring;
 use super::weak_map::WeakMap;
 use crate::core::ring::layout::Layout;

@@ -133,8 +133,8 @@ impl Store {
         output
     }
 
-    /// Does what a leader does with the program of a transaction.
-    fn run_transaction(&mut self, mut transaction: Transaction) -> Bytes {
+    /// Does what a leader does with the program of a transaction. Returns its output, and whether it had undeclared keys.
+    fn run_transaction(&mut self, mut transaction: Transaction) -> (Bytes, bool) {
         let keys = transaction.keys().iter();
         let program = Program {
             text: transaction.program().unwrap().clone(),
@@ -153,7 +153,7 @@ impl Store {
         } else if transaction.is_open() && transaction.allow(ran.missed) {
             return self.run_transaction(transaction);
         }
-        ran.output
+        (ran.output, transaction.keys().iter().any(|key| key.undeclared.is_some()))
     }
 
     /// Does what a coordinator does.
@@ -179,7 +179,8 @@ impl Store {
                 if !transaction.items().iter().all(holds) {
                     return Outcome::Unmet;
                 }
-                Stored { value: self.run_transaction(Transaction::clone(transaction)), ..done }
+                let (value, has_undeclared) = self.run_transaction(Transaction::clone(transaction));
+                Stored { value, has_undeclared, ..done }
             }
             other => panic!("{other:?}"),
         }))

@@ -95,6 +95,8 @@ pub(crate) struct Batch {
     pub(crate) members: SmallVec<[RequestId; 1]>,
     /// A key of all of them whose lock may take long. They take no other one until they have it.
     pub(crate) slow_key: Option<Token>,
+    /// Whether they come from the router's queues, and so can return there.
+    pub(crate) has_queued: bool,
 }
 
 /// The leader's part of a request.
@@ -139,7 +141,7 @@ pub(crate) struct EndedPart {
 
 impl Batch {
     pub(crate) fn of(id: RequestId) -> Self {
-        Batch { members: smallvec![id], slow_key: None }
+        Batch { members: smallvec![id], ..Batch::default() }
     }
 }
 
@@ -274,13 +276,7 @@ impl Leader {
             Box::new(Snapshot::start(member, pools::most_in_flight(&cx.memory), now.time))
         } else {
             let members = batch.members.iter().map(|id| self.member(*id, cx)).collect();
-            Box::new(Attempt::start(
-                self.choose_attempt_id(cx, now),
-                age,
-                members,
-                batch.slow_key,
-                now.moment,
-            ))
+            Box::new(Attempt::start(self.choose_attempt_id(cx, now), age, members, &batch, now.moment))
         };
         self.begin(batch, plan, weight, cx);
         true

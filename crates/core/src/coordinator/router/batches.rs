@@ -214,6 +214,7 @@ impl<W: Waiter> Router<W> {
         let mut forming =
             Forming { max_members: if may_share { MAX_MEMBERS } else { 1 }, ..Forming::default() };
         forming.batch.slow_key = Some(token).filter(|token| self.contention.is_slow(*token));
+        forming.batch.has_queued = true;
         forming.tokens.insert(token);
         forming.queues.push_back(token);
         while forming.has_room() {

@@ -111,7 +111,7 @@ fn a_key_that_is_held_for_long_delays_only_the_transactions_that_use_it() {
         let mut rig = Rig::transacting(A);
         rig.lock_for_other();
         rig.crowd([transfer(), transaction([("j", increment(1))])]);
-        while rig.ms < 1_500 {
+        while rig.ms < 600 {
             rig.step_of_other(Step::Keep { yields: false }).unwrap();
             rig.pass(50);
         }
@@ -131,7 +131,7 @@ fn a_transaction_that_waits_for_such_a_key_gives_up_its_other_keys() {
         rig.crowd([transfer()]);
         rig.pass(5);
         rig.crowd([transaction([("j", increment(1))])]);
-        while rig.ms < 1_500 {
+        while rig.ms < 600 {
             rig.step_of_other(Step::Keep { yields: false }).unwrap();
             rig.pass(50);
         }

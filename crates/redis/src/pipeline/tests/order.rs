@@ -21,7 +21,7 @@ fn parsed(texts: &str) -> Vec<Sent> {
     let one = |text: &str| match text.split_once(' ') {
         Some(("EVAL", key)) => {
             let key = KEYS.into_iter().find(|known| *known == key).unwrap();
-            Sent::Script { source: format!("INCR {key}"), keys: vec![key], declares: true }
+            Sent::Script { source: format!("call INCR {key}"), keys: vec![key], declares: true }
         }
         Some(("MULTI", inside)) => Sent::Multi(parsed(&inside.replace(", ", "; "))),
         None => Sent::Ping,

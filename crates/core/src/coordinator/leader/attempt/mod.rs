@@ -20,7 +20,7 @@ use super::draft::Draft;
 use super::found::Found;
 use super::members::{Member, Members};
 use super::plan::{Exit, FIRST_IN_FLIGHT, InFlight, Next, Part, Plan, Times};
-use super::sweep;
+use super::{Batch, sweep};
 use crate::coordinator::context::{PutOff, Written};
 use crate::coordinator::{Excess, Failure, Operation, Reply, Request, RequestId};
 use crate::mutants::{Mutant, planted};
@@ -32,7 +32,7 @@ use crate::request::change::{Change, Condition, Edit};
 use crate::request::machine::Outcome;
 use crate::request::quorum::Consistency;
 use crate::ring::node::{Moment, NodeId};
-use crate::ring::token::{Epoch, Token};
+use crate::ring::token::Epoch;
 use crate::transaction::{
     LEASE, LockStep, MAX_KEYS, MAX_READ_BYTES, MAX_SHARED_KEYS, MAX_USED_BYTES, STEP_TIMEOUT, Step,
 };
@@ -167,14 +167,14 @@ impl Attempt {
         id: AttemptId,
         age: Version,
         members: Vec<Member>,
-        slow_key: Option<Token>,
+        &Batch { slow_key, has_queued, .. }: &Batch,
         now: Moment,
     ) -> Self {
         let is_shared = members.len() > 1;
         let is_internal = !is_shared && members.iter().all(|member| member.transaction.is_internal());
         let written: usize = members.iter().map(|member| member.transaction.written().count()).sum();
         let is_small = members.iter().all(|member| member.transaction.keys().len() <= MAX_SHARED_KEYS);
-        let may_give_way = slow_key.is_none() && is_small && written > 0 && !is_internal;
+        let may_give_way = has_queued && slow_key.is_none() && is_small && !is_internal;
         let members = Members::new(members);
         let keys = members.keys().len();
         let mut attempt = Attempt {
