@@ -394,11 +394,11 @@ pub fn storage(bytes: &[u8]) {
                 codec::encode(&record, &mut again);
                 assert_eq!((again.len(), &again[..]), (codec::encoded_len(&record), bytes));
             }
-            Err(error) => assert!(matches!(error, StorageError::Corrupt { .. }), "{error}"),
+            Err(error) => std::assert_matches!(error, StorageError::Corrupt { .. }, "{error}"),
         },
         1 => match disk::split_stored_key(bytes) {
             Ok((slot, key)) => assert_eq!(disk::stored_key(slot, key), bytes),
-            Err(error) => assert!(matches!(error, StorageError::Corrupt { .. }), "{error}"),
+            Err(error) => std::assert_matches!(error, StorageError::Corrupt { .. }, "{error}"),
         },
         _ => {
             let whole = |blob: &[u8]| vault::header(blob).map(|header| [&header, blob].concat()).ok();
@@ -428,7 +428,7 @@ pub fn node_state(mut bytes: &[u8]) {
     let first = match NodeState::open(vault.clone()) {
         Ok(first) => first,
         Err(error) => {
-            assert!(matches!(error, LocationError::Damaged(_)), "{error}");
+            std::assert_matches!(error, LocationError::Damaged(_), "{error}");
             return;
         }
     };

@@ -364,6 +364,6 @@ mod tests {
         let (_commands, inbox) = mpsc::channel(1);
         let ended = tokio::time::timeout(Duration::from_secs(20), run(listener, node, inbox)).await;
         let error = ended.expect("it ends").unwrap_err();
-        assert!(matches!(&error, NodeError::Housekeeping(why) if why.contains("a mistake")), "{error}");
+        std::assert_matches!(&error, NodeError::Housekeeping(why) if why.contains("a mistake"), "{error}");
     }
 }

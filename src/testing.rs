@@ -184,7 +184,7 @@ mod tests {
         assert_eq!(ring.leave(0).await.unwrap(), Departure::Left);
         assert_eq!(ring.addresses().len(), 3);
         assert_eq!(client.get("a").await.unwrap().unwrap().value, "apple");
-        assert!(matches!(ring.stop(3).await, Err(TestingError::NoNode(3))));
+        std::assert_matches!(ring.stop(3).await, Err(TestingError::NoNode(3)));
         assert_eq!(ring.stop(0).await.unwrap(), Departure::Stopped);
         assert_eq!(client.get("a").await.unwrap().unwrap().value, "apple");
     }

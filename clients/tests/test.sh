@@ -35,7 +35,7 @@ pip install --quiet --no-compile --no-deps --force-reinstall packages/*.whl
 cp "$root/clients/node/.npmrc" .
 echo '{ "private": true }' >package.json
 rm -rf node_modules/thrifty-kv
-npm install --no-package-lock ./packages/*.tgz jest@30.5.2 @sinonjs/fake-timers@15.5.0 oxlint@1.100.0
+npm install --no-package-lock ./packages/*.tgz jest@30.5.2 @sinonjs/fake-timers@16.0.0 oxlint@1.101.0
 
 cd "$root/clients/tests"
 ruff format --no-cache --check

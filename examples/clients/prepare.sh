@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # The part of test.sh that needs no server: builds the clients in C++ and Go, and a venv, in target/clients.
 #
-# If Python, Node, C++, Go, their gRPC, curl or redis_exporter is missing, it installs them with apt-get.
+# If Python, C++, Go, their gRPC, curl or redis_exporter is missing, it installs them with apt-get.
 set -euo pipefail
 
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
@@ -16,7 +16,6 @@ apt_install() {
 
 # Some distributions have python3 without the venv module.
 python3 -c 'import ensurepip, venv' 2>/dev/null || apt_install python3 python3-venv
-{ command -v node && command -v npm; } >/dev/null || apt_install nodejs npm
 { command -v g++ && command -v make && command -v protoc && command -v grpc_cpp_plugin &&
     pkg-config --exists grpc++ protobuf libcrypto; } >/dev/null ||
     apt_install g++ make pkg-config protobuf-compiler protobuf-compiler-grpc libprotobuf-dev libgrpc++-dev \

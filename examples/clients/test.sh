@@ -51,7 +51,7 @@ mkdir -p "$work/redis"
 cp "$root/tests/clients_of_redis/check.mjs" "$work/redis/"
 npm_install() { npm install --silent --ignore-scripts --no-package-lock --no-audit --no-fund --no-update-notifier "$@"; }
 (cd "$work/node" && npm_install --no-save "$work"/packages/*.tgz)
-(cd "$work/redis" && npm_install --prefix . redis@5)
+(cd "$work/redis" && npm_install --prefix . redis@6)
 
 # ---- Helpers --------------------------------------------------------------------------------
 

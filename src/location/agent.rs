@@ -41,7 +41,6 @@ use foca::Timer;
 pub(super) use second_ring::Stranger;
 use second_ring::Surveys;
 use std::collections::{BTreeSet, HashMap};
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -96,7 +95,7 @@ pub(super) enum Event {
     /// Stop, and stay a member.
     Stop,
     /// Does nothing. The sender sees it dropped, which proves that the loop still runs.
-    Alive(oneshot::Sender<Infallible>),
+    Alive(oneshot::Sender<!>),
     /// An operator asks for another number of replicas, for the members of this epoch, and waits up to this long until
     /// the ring has agreed.
     Replicas(Replicas, Epoch, Duration),

@@ -9,7 +9,6 @@ use crate::wire::location::location_service_client::LocationServiceClient;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::MutexGuard;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -65,7 +64,7 @@ impl Location {
 
 /// Keeps the announcements up to date while this is polled. It asks a new member as soon as that is in the layout, so
 /// the answer usually arrives before the member takes over its segments.
-pub(super) async fn follow(location: &Location) -> Infallible {
+pub(super) async fn follow(location: &Location) -> ! {
     let (mut layouts, mut calls) = (location.watch(), FuturesUnordered::new());
     let (started, mut tick) = (Instant::now(), location.every(LOOK_AGAIN));
     // An earlier membership of this node has counted the time from another start.

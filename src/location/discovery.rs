@@ -491,7 +491,7 @@ mod tests {
         ];
         for answer in unclear {
             let found = decide(&seeker(&me), std::slice::from_ref(&answer)).unwrap();
-            assert!(matches!(found, Found::Wait(_)), "{answer:?} {found:?}");
+            std::assert_matches!(found, Found::Wait(_), "{answer:?} {found:?}");
         }
     }
 

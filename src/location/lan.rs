@@ -15,7 +15,6 @@ use super::Location;
 use mdns_sd::{DaemonEvent, IfKind, Receiver, ServiceInfo};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -94,7 +93,7 @@ impl Lan {
 
     /// Limits the memory of the mDNS library: when it has too many records, it is replaced by a new instance, which
     /// announces this node again. If that fails, the node continues and tries again later.
-    pub(super) async fn keep_small(&self) -> Infallible {
+    pub(super) async fn keep_small(&self) -> ! {
         loop {
             tokio::time::sleep(LOOK_AGAIN).await;
             let mut announcer = self.announcer.lock();

@@ -8,7 +8,6 @@ use crate::core::ring::node::Liveness;
 use crate::core::ring::readiness::{NotReady, readiness, unfinished_work};
 use crate::location::tasks;
 use crate::storage::StorageError;
-use std::convert::Infallible;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -105,7 +104,7 @@ impl Location {
     #[doc(hidden)]
     pub async fn alive(&self) {
         let answer = async {
-            let (ask, answered) = oneshot::channel::<Infallible>();
+            let (ask, answered) = oneshot::channel::<!>();
             drop(self.shared.events.send(Event::Alive(ask)).await);
             let _dropped = answered.await;
         };

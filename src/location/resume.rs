@@ -24,7 +24,6 @@ use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -268,7 +267,7 @@ fn advice(waited: Duration) -> Option<String> {
 }
 
 /// Looks for the other members as long as this one is not in contact with a majority of them.
-pub(super) async fn find_members(location: &Location, lan: Option<&Lan>) -> Infallible {
+pub(super) async fn find_members(location: &Location, lan: Option<&Lan>) -> ! {
     let (shared, me) = (&location.shared, location.me());
     let mut surroundings = None;
     let (mut since, mut advised) = (Instant::now(), None);

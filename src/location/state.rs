@@ -387,7 +387,7 @@ mod tests {
     fn a_member_without_an_identity_does_not_start() {
         let vault: Arc<dyn Vault> = Arc::new(MemoryVault::new());
         save_layout(&*vault, &ring_of(3, 3, 8)).unwrap();
-        assert!(matches!(NodeState::open(vault), Err(LocationError::Damaged(_))));
+        std::assert_matches!(NodeState::open(vault), Err(LocationError::Damaged(_)));
     }
 
     #[test]

@@ -288,7 +288,7 @@ mod tests {
         for call in calls() {
             let service = &call[..=call.rfind('/').unwrap()];
             let (_, others) = needs(true, &format!("{service}New"));
-            assert!(matches!(others, Needs::Action | Needs::Node), "{service}");
+            std::assert_matches!(others, Needs::Action | Needs::Node, "{service}");
             assert!(CALLS.iter().any(|(name, _)| *name == &service[1..]), "{service}");
         }
         let http = |path| needs(false, path).1;

@@ -2,7 +2,6 @@
 //! clients. All are `SERVING` while the node is [ready](Location::readiness).
 
 use crate::location::Location;
-use std::convert::Infallible;
 use std::time::Duration;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
@@ -38,7 +37,7 @@ impl Health {
     }
 
     /// Keeps the status up to date while this is polled.
-    pub(super) async fn follow(&mut self, location: &Location) -> Infallible {
+    pub(super) async fn follow(&mut self, location: &Location) -> ! {
         let (mut layouts, mut ticks) = (location.watch(), location.every(LOOK));
         loop {
             let ready = location.readiness().is_ok();

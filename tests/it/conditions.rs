@@ -40,7 +40,7 @@ fn one_of_many_callers_gets_a_free_key() {
     assert_eq!(winners, 1);
     rig.wait(client.delete_if("job", Condition::Version(found.version))).unwrap();
     let gone = rig.wait(client.delete_if("job", Condition::Version(found.version))).unwrap_err();
-    assert!(matches!(gone, ClientError::ConditionNotMet(None)), "{gone}");
+    std::assert_matches!(gone, ClientError::ConditionNotMet(None), "{gone}");
 }
 
 #[test]

@@ -251,7 +251,7 @@ fn flush_waits_for_room_and_a_table_that_does_not_fit_is_deleted() {
     // The new table fits only in part.
     let tables = || fs::read_dir(disk.0.join("engine/tree/tables")).unwrap().count();
     disk.fill_up_to(1);
-    assert!(matches!(engine.reclaim(u64::MAX), Err(StorageError::NoSpace { .. })));
+    std::assert_matches!(engine.reclaim(u64::MAX), Err(StorageError::NoSpace { .. }));
     until("its file is deleted", || (tables() == 1).then_some(()));
     drop(engine);
     let engine = DiskEngine::reopen(disk.0.join("engine")).unwrap();
@@ -273,7 +273,7 @@ fn smallest_reserve_is_enough_on_a_large_ext4() {
     let batches =
         (0..).map(|batch| rig.wait(client.batch((0..500).map(|key| put(500 * batch + key)).collect())));
     let refused = batches.flatten().find_map(Result::err).unwrap();
-    assert!(matches!(refused, ClientError::Exhausted(_)), "{refused}");
+    std::assert_matches!(refused, ClientError::Exhausted(_), "{refused}");
     drop(client);
     let node = node.start_again();
     rig.settled(std::slice::from_ref(&node));

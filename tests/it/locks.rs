@@ -298,7 +298,7 @@ fn a_user_who_is_removed_while_waiting_does_not_get_the_lock() {
     has_waiters(&rig, &admin, 1);
     user(&["rm", "jobs"]).ok();
     rig.wait(lock.release());
-    assert!(matches!(rig.wait(waiter).unwrap(), Err(ClientError::Denied(_))));
+    std::assert_matches!(rig.wait(waiter).unwrap(), Err(ClientError::Denied(_)));
 }
 
 /// So many callers wait while the coordinator of the lock meets a fault. Returns how many have had a turn.

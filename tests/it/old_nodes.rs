@@ -1,7 +1,6 @@
 //! The Rust client refuses nodes before version 0.7.0. The nodes are mocks that answer as those did.
 
 use futures_util::{StreamExt, stream};
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -59,7 +58,7 @@ async fn scan_is_refused_if_a_node_ignores_its_order() {
 
 fn assert_asks_for_upgrade(error: ClientError) {
     let step = "upgrade the ring to 0.7.0 first";
-    assert!(matches!(&error, ClientError::Refused(why) if why.contains(step)), "{error:?}");
+    std::assert_matches!(&error, ClientError::Refused(why) if why.contains(step));
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -106,7 +105,7 @@ async fn ring(releases: &[Release]) -> (Arc<Client>, Vec<Arc<Mock>>) {
 }
 
 impl Mock {
-    async fn serve(self: Arc<Self>, call: http::Request<Body>) -> Result<http::Response<Body>, Infallible> {
+    async fn serve(self: Arc<Self>, call: http::Request<Body>) -> Result<http::Response<Body>, !> {
         Ok(match call.uri().path() {
             "/thrifty.location.v1.LocationService/GetLayout" => {
                 let method = service_fn(move |_: Request<location::GetLayoutRequest>| {

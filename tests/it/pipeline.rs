@@ -100,13 +100,10 @@ fn write_that_arrives_after_its_deadline_does_nothing() {
             (frame.responses.remove(0).response.unwrap(), frame.age_us)
         };
         let (refused, age_us) = ask(1, put("a", "late"), 1).await;
-        assert!(
-            matches!(&refused, Response::Failure(it) if it.code == Code::Unavailable as i32),
-            "{refused:?}"
-        );
+        std::assert_matches!(&refused, Response::Failure(it) if it.code == Code::Unavailable as i32);
         let (read, _) = ask(2, get("a"), 1).await;
-        assert!(matches!(&read, Response::Failure(it) if it.code == Code::NotFound as i32), "{read:?}");
-        assert!(matches!(ask(3, put("a", "apple"), age_us + 60_000_000).await.0, Response::Put(_)));
+        std::assert_matches!(&read, Response::Failure(it) if it.code == Code::NotFound as i32);
+        std::assert_matches!(ask(3, put("a", "apple"), age_us + 60_000_000).await.0, Response::Put(_));
     });
 }
 
@@ -167,12 +164,10 @@ fn requests_are_answered_by_their_numbers_and_fail_one_by_one() {
             (1 << 40, Request::Increment(increment)),
         ]);
         let answers = pipeline.receive(4).await.unwrap();
-        assert!(matches!(&answers[&1], Response::Get(found) if found.value == "v499"));
-        assert!(matches!(&answers[&2], Response::Failure(failed) if failed.code == i32::from(Code::NotFound)));
-        assert!(
-            matches!(&answers[&3], Response::Failure(failed) if failed.code == i32::from(Code::InvalidArgument))
-        );
-        assert!(matches!(&answers[&(1 << 40)], Response::Increment(sum) if sum.value == 7));
+        std::assert_matches!(&answers[&1], Response::Get(found) if found.value == "v499");
+        std::assert_matches!(&answers[&2], Response::Failure(failed) if failed.code == i32::from(Code::NotFound));
+        std::assert_matches!(&answers[&3], Response::Failure(failed) if failed.code == i32::from(Code::InvalidArgument));
+        std::assert_matches!(&answers[&(1 << 40)], Response::Increment(sum) if sum.value == 7);
         // The node answers what it has received, and then ends the call.
         pipeline.send([(5, get("k1"))]);
         drop(pipeline.requests);
@@ -217,12 +212,12 @@ fn a_node_that_was_paused_does_not_begin_writes_that_were_cancelled_or_whose_cli
         tokio::time::sleep(PAUSE / 2).await;
         node.signal(Signal::CONT);
         let written = pipeline.receive(1).await.unwrap();
-        assert!(matches!(written[&2], Response::Put(_)), "{written:?}");
+        std::assert_matches!(written[&2], Response::Put(_), "{written:?}");
         pipeline.send([(3, get("wanted")), (4, get("cancelled")), (5, get("abandoned"))]);
         let found = pipeline.receive(3).await.unwrap();
-        assert!(matches!(&found[&3], Response::Get(found) if found.value == "value"), "{found:?}");
+        std::assert_matches!(&found[&3], Response::Get(found) if found.value == "value", "{found:?}");
         for number in [4, 5] {
-            assert!(matches!(&found[&number], Response::Failure(failed) if failed.code == 5), "{found:?}");
+            std::assert_matches!(&found[&number], Response::Failure(failed) if failed.code == 5, "{found:?}");
         }
     });
 }
@@ -238,11 +233,11 @@ fn a_request_that_is_too_large_harms_no_other() {
             let others = (0..50).map(|number| client.put(format!("k{number}"), format!("{round}")));
             let (large, others) =
                 future::join(client.put("large", vec![0; 5 << 20]), future::try_join_all(others)).await;
-            assert!(matches!(large, Err(ClientError::Invalid(_))), "{large:?}");
+            std::assert_matches!(large, Err(ClientError::Invalid(_)));
             others.unwrap();
         }
         let no_such_key = client.get(vec![0; 5 << 20]).await;
-        assert!(matches!(no_such_key, Err(ClientError::Invalid(_))), "{no_such_key:?}");
+        std::assert_matches!(no_such_key, Err(ClientError::Invalid(_)));
     });
 }
 

@@ -30,7 +30,7 @@ async fn put_all(client: &Client, count: usize) {
     for first in (0..count).step_by(BATCH) {
         let puts = (first..count.min(first + BATCH)).map(put);
         for result in client.batch(puts.collect()).await {
-            assert!(matches!(result.unwrap(), Done::Written(_)));
+            std::assert_matches!(result.unwrap(), Done::Written(_));
         }
     }
 }

@@ -33,7 +33,7 @@ fn user_may_use_only_its_keys_until_it_is_removed() {
     let client = Arc::new(rig.client_with(std::slice::from_ref(&at), config));
     let denied = |key: &'static str| {
         let put = rig.wait(client.put(key, "new"));
-        assert!(matches!(put, Err(ClientError::Denied(_))), "{key}: {put:?}");
+        std::assert_matches!(put, Err(ClientError::Denied(_)), "{key}: {put:?}");
     };
     rig.wait(client.put("jobs/2", "done")).unwrap();
     denied("b");

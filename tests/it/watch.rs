@@ -71,7 +71,7 @@ fn watch_reports_values_deletes_and_expiry_and_continues_from_its_marker() {
     let mut again = client.watch_with(Scope::Prefix("f/".into()), options.clone());
     assert_eq!(until_synced(&rig, &mut again), ["f/a=2", "f/b deleted", "f/t expired"]);
     let other = event(&rig, &mut client.watch_with(Scope::Prefix("g".into()), options));
-    assert!(matches!(other, Err(ClientError::Invalid(_))), "{other:?}");
+    std::assert_matches!(other, Err(ClientError::Invalid(_)));
 
     // After a restart, the node doesn't remember what has changed.
     node.kill();
@@ -238,7 +238,7 @@ fn watches_of_one_prefix_share_their_memory_and_keep_their_own_pace_and_markers(
     // This is more than the buffers of a connection hold.
     for _ in 0..40 {
         put("f/0", "x".repeat(1 << 20));
-        assert!(matches!(event(&rig, &mut quick), Ok(Event::Put(..))));
+        std::assert_matches!(event(&rig, &mut quick), Ok(Event::Put(..)));
     }
     put("f/0", "last".into());
     assert_eq!(next(&rig, &mut quick), "f/0=last");

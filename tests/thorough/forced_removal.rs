@@ -65,7 +65,7 @@ fn forced_removal_spares_a_slow_member() {
     let refused = rig.wait(client.remove(id, true));
     nodes[1].signal(Signal::CONT);
     let refused = refused.unwrap_err();
-    assert!(matches!(refused, ClientError::Unavailable(_)), "{refused:?}");
+    std::assert_matches!(refused, ClientError::Unavailable(_));
     assert!(refused.to_string().contains(&nodes[1].address()), "{refused}");
     assert_eq!(rig.wait(client.remove(id, true)).unwrap().dropped, [id]);
     assert_eq!(rig.settled(&nodes).nodes.len(), 2);

@@ -296,7 +296,7 @@ fn tools_fall_back_to_the_survivor_of_two_nodes_if_asked_and_say_so() {
         rig.tool("storeput", &["--peer", &peer, "--timeout", "1", "a", "avocado"]),
         rig.tool("storeget", &["--peer", &peer, "--strict", "--timeout", "1", "a"]),
     ] {
-        assert!(matches!(strict.code, Some(3 | 5)), "{strict:?}");
+        std::assert_matches!(strict.code, Some(3 | 5), "{strict:?}");
         assert_eq!((&*strict.stdout, strict.stderr.lines().count()), (&b""[..], 1), "{strict:?}");
     }
     let dead = nodes.pop().unwrap();

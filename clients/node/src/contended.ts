@@ -19,8 +19,7 @@ export class Contended {
    */
   async inOrder<T>(keys: string[], timeoutMs: number, work: () => Promise<T>): Promise<T> {
     const earlier = Promise.all(keys.map((key) => this.#last.get(key)));
-    let leave!: () => void;
-    const left = new Promise<void>((resolve) => (leave = resolve));
+    const { promise: left, resolve: leave } = Promise.withResolvers<void>();
     for (const key of keys) this.#last.set(key, left);
     let timer: NodeJS.Timeout | undefined;
     await Promise.race([earlier, new Promise((resolve) => (timer = setTimeout(resolve, timeoutMs)))]);

@@ -82,9 +82,9 @@ export class Waiter {
   mustPause = false;
   /** The values of its puts that may have taken effect. */
   inDoubt: Buffer[] = [];
-  #gotTicket: (ticket: string) => void = () => {};
+  readonly #ticketing = Promise.withResolvers<string>();
   /** Stays pending if it gets the lock without a ticket. */
-  readonly firstTicket = new Promise<string>((resolve) => (this.#gotTicket = resolve));
+  readonly firstTicket = this.#ticketing.promise;
 
   constructor(readonly signal: AbortSignal) {}
 
@@ -104,7 +104,7 @@ export class Waiter {
     this.isQueued = true;
     this.hasOtherTicket = false;
     this.mustPause = false;
-    this.#gotTicket(ticket);
+    this.#ticketing.resolve(ticket);
   }
 }
 

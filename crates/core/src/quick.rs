@@ -19,10 +19,10 @@ impl Default for Quick {
 }
 
 impl BuildHasher for Quick {
-    type Hasher = FoldHasher;
+    type Hasher = FoldHasher<'static>;
 
     #[inline]
-    fn build_hasher(&self) -> FoldHasher {
+    fn build_hasher(&self) -> Self::Hasher {
         self.0.build_hasher()
     }
 }

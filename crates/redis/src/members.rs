@@ -31,7 +31,7 @@ impl<P> Members<P> {
 
     /// The highest value that a majority of the voters reaches; `None` without a layout. This node has `own`.
     pub(crate) fn of_majority<V: Ord + Copy>(&self, own: V, value: impl Fn(&P) -> V) -> Option<V> {
-        let mut values: SmallVec<[V; 8]> =
+        let mut values: SmallVec<V, 8> =
             self.voters.iter().map(|id| self.peers.get(id).map_or(own, &value)).collect();
         values.sort_unstable_by_key(|value| Reverse(*value));
         values.get(majority(values.len()) - 1).copied()

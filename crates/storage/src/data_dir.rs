@@ -373,7 +373,7 @@ mod tests {
         let dir = DataDir::open(root.path()).unwrap();
         let error = DataDir::open(root.path()).unwrap_err();
         let me = std::process::id();
-        assert!(matches!(error, DataDirError::InUse { pid: Some(pid), .. } if pid == me), "{error}");
+        std::assert_matches!(error, DataDirError::InUse { pid: Some(pid), .. } if pid == me, "{error}");
         assert!(error.to_string().contains(&format!("in use by process {me};")), "{error}");
         drop(dir);
         // The lock file is still there, but is not locked.
@@ -385,7 +385,7 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         fs::write(root.path().join("thesis.tex"), "").unwrap();
         let error = DataDir::open(root.path()).unwrap_err();
-        assert!(matches!(error, DataDirError::Foreign { .. }), "{error}");
+        std::assert_matches!(error, DataDirError::Foreign { .. }, "{error}");
         assert_eq!(fs::read_dir(root.path()).unwrap().count(), 1);
     }
 
@@ -405,9 +405,9 @@ mod tests {
             fs::write(root.path().join(MARKER), marker).unwrap();
             DataDir::open(root.path()).map(drop)
         };
-        assert!(matches!(opened(b"thrifty data 3\n"), Err(DataDirError::TooNew { found: 3, .. })));
+        std::assert_matches!(opened(b"thrifty data 3\n"), Err(DataDirError::TooNew { found: 3, .. }));
         for bad in [&b""[..], b"thrifty data", b"thrifty data x", b"\xff\xfe", b"thrifty data 0\n"] {
-            assert!(matches!(opened(bad), Err(DataDirError::Damaged { .. })));
+            std::assert_matches!(opened(bad), Err(DataDirError::Damaged { .. }));
         }
         opened(b"thrifty data 1").unwrap();
         DataDir::open(root.path()).unwrap().use_this_format().unwrap();
@@ -420,7 +420,7 @@ mod tests {
         let path = root.path().join("file");
         fs::write(&path, "").unwrap();
         let error = DataDir::open(&path).unwrap_err();
-        assert!(matches!(error, DataDirError::Unreadable { .. }), "{error}");
+        std::assert_matches!(error, DataDirError::Unreadable { .. }, "{error}");
     }
 
     #[test]

@@ -365,7 +365,7 @@ mod tests {
         for bad in flipped.chain(cut).chain(grown) {
             fs::write(&file, bad).unwrap();
             let error = vault.load("id").unwrap_err();
-            assert!(matches!(error, StorageError::Corrupt { .. }), "{error}");
+            std::assert_matches!(error, StorageError::Corrupt { .. }, "{error}");
             assert!(error.to_string().contains("id.blob"), "{error}");
         }
     }

@@ -7,7 +7,6 @@ use super::options::Parsed;
 use crate::core::ring::node::Address;
 use crate::wire::channel;
 use futures_util::future::join_all;
-use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -114,12 +113,12 @@ async fn mistake(address: &Address, bound: SocketAddr, options: &Parsed) -> Opti
 }
 
 /// Logs why others can't reach this address, and then each time that the machine loses it or gets it back.
-pub(super) async fn follow(address: Address, bound: SocketAddr, options: &Parsed) -> Infallible {
+pub(super) async fn follow(address: Address, bound: SocketAddr, options: &Parsed) -> ! {
     if let Some(mistake) = mistake(&address, bound, options).await {
         tracing::warn!(target: "thrifty::news", "{mistake}");
     }
     let Some(ip) = ip_of(&address).filter(|ip| !ip.is_loopback()) else {
-        return std::future::pending().await;
+        std::future::pending::<!>().await;
     };
     let mut presence = Presence::NeverSeen;
     loop {

@@ -3,7 +3,6 @@
 use crate::location::state::{backup, installed, removed_from, whose};
 use crate::location::{FormerData, Location};
 use crate::storage::data_dir::DataDir;
-use std::convert::Infallible;
 use std::path::Path;
 use std::time::Duration;
 
@@ -24,11 +23,11 @@ pub(super) fn find(directory: &DataDir) -> Vec<FormerData> {
 }
 
 /// Keeps the node informed of those of these folders that still exist.
-pub(super) async fn follow(location: &Location, mut folders: Vec<FormerData>) -> Infallible {
+pub(super) async fn follow(location: &Location, mut folders: Vec<FormerData>) -> ! {
     loop {
         location.set_former_data(&folders);
         if folders.is_empty() {
-            return std::future::pending().await;
+            std::future::pending::<!>().await;
         }
         tokio::time::sleep(LOOK_EVERY).await;
         let left = move || folders.into_iter().filter(|folder| folder.path.exists()).collect();

@@ -8,7 +8,6 @@ use crate::location::Location;
 use crate::location::pulse::Doing;
 use sd_notify::NotifyState;
 use std::cell::{Cell, RefCell};
-use std::convert::Infallible;
 use std::time::Duration;
 use tokio::time::MissedTickBehavior;
 
@@ -58,7 +57,7 @@ impl Manager {
     }
 
     /// Reports the state of this node for as long as it is polled.
-    pub(crate) async fn follow(&self, node: &Location) -> Infallible {
+    pub(crate) async fn follow(&self, node: &Location) -> ! {
         if self.listens {
             tokio::join!(self.report_state(node), self.send_heartbeats(node));
         }

@@ -28,7 +28,6 @@ use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
 use serde_json::json;
-use std::convert::Infallible;
 use std::io::{self, Write};
 
 const EVENT_STREAM: &str = "text/event-stream";
@@ -79,7 +78,7 @@ pub(super) fn respond(request: &Request, started: Result<Parts, StoreError>) -> 
     let end = |why: StoreError| {
         format!("event: end\ndata: {}\n\n", json!({ "error": why.to_string() })).into_bytes()
     };
-    let parts = parts.map(move |part| Ok::<_, Infallible>(part.unwrap_or_else(end)));
+    let parts = parts.map(move |part| Ok::<_, !>(part.unwrap_or_else(end)));
     Ok((HEADERS, Body::from_stream(parts)).into_response())
 }
 

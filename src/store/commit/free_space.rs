@@ -280,9 +280,13 @@ mod tests {
         free.store(0, Ordering::Relaxed);
         assert_eq!(write(2).await, Answer::NoSpace, "a failed check changes nothing");
         free.store(RESERVE / 10 * 11, Ordering::Relaxed);
-        assert!(matches!(write(3).await, Answer::Accepted(_)));
+        std::assert_matches!(write(3).await, Answer::Accepted(_));
         free.store(RESERVE, Ordering::Relaxed);
-        assert!(matches!(write(4).await, Answer::Accepted(_)), "values are refused only below the reserve");
+        std::assert_matches!(
+            write(4).await,
+            Answer::Accepted(_),
+            "values are refused only below the reserve"
+        );
         free.store(RESERVE - 1, Ordering::Relaxed);
         assert_eq!(write(5).await, Answer::NoSpace);
     }

@@ -13,7 +13,6 @@ use futures_util::future::{BoxFuture, Fuse};
 use futures_util::{FutureExt, StreamExt};
 use parking_lot::Mutex;
 use std::collections::HashMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
@@ -195,7 +194,7 @@ impl Managed {
     }
 
     /// Tells the manager when the table has changed.
-    async fn pass_hints(&self, groups: &Groups, group: &GroupName) -> Infallible {
+    async fn pass_hints(&self, groups: &Groups, group: &GroupName) -> ! {
         loop {
             if let Ok(mut messages) = groups.watches.start_own(group.table()) {
                 while let Some(Ok(message)) = messages.next().await {

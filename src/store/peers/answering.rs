@@ -283,7 +283,7 @@ mod tests {
         let frame = pb::LinkRequest { questions: vec![question], ..Default::default() };
         store.peers.answer_all(NodeId(2), frame, &AnswerSender { queue }).await.unwrap();
         let answer = answers.next().await.unwrap().unwrap().answers.remove(0).answer;
-        assert!(matches!(answer, Some(answer::Answer::Silence(_))), "{answer:?}");
+        std::assert_matches!(answer, Some(answer::Answer::Silence(_)));
         let version = record.version.unwrap();
         for answer in [
             answer::Answer::Superseded(version),

@@ -128,7 +128,7 @@ mod tests {
         assert!(poll!(&mut patient).is_pending());
         let error =
             store.requests.carry_out(get(), Duration::from_millis(50), &Access::FULL).await.unwrap_err();
-        assert!(matches!(&error, StoreError::Unavailable(why) if why.contains("another read")), "{error}");
+        std::assert_matches!(&error, StoreError::Unavailable(why) if why.contains("another read"), "{error}");
         assert_eq!(store.requests.in_flight(), 1);
         assert!(poll!(&mut patient).is_pending());
     }

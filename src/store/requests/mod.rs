@@ -390,7 +390,7 @@ mod tests {
         let flood = (0..10_000).map(|key| requests.call(key, get(key), began + timeout));
         requests.submit(flood.collect(), &Access::FULL, &to);
         let refused = requests.carry_out(get(0), timeout, &Access::FULL).await;
-        assert!(matches!(refused, Err(StoreError::Overloaded)), "{refused:?}");
+        std::assert_matches!(refused, Err(StoreError::Overloaded));
         assert!(began.elapsed() >= timeout / 2);
     }
 }

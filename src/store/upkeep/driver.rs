@@ -364,7 +364,7 @@ mod tests {
         };
         let (absorbed, lifted) = tokio::join!(store.upkeep.absorb(layout.epoch, vec![page; 3]), lift);
         assert!(lifted.is_ok(), "{lifted:?}");
-        assert!(matches!(absorbed.as_deref(), Ok([Ok(0), Ok(0), Ok(0)])));
+        std::assert_matches!(absorbed.as_deref(), Ok([Ok(0), Ok(0), Ok(0)]));
     }
 
     #[tokio::test]

@@ -127,7 +127,7 @@ mod tests {
         store.owner.replica().unwrap().install(Arc::new(ring.collecting()));
         let garbage = (segment, vec![(key, version)]);
         let early = store.upkeep.forget_garbage(ring.epoch, Some(garbage.clone())).await.unwrap_err();
-        assert!(matches!(early, StoreError::Impossible(_)), "{early}");
+        std::assert_matches!(early, StoreError::Impossible(_), "{early}");
         assert_eq!(store.owner.engine.stats(slot).records, 1);
         store.upkeep.forget_garbage(ring.epoch + 1, Some(garbage)).await.unwrap();
         assert_eq!(store.owner.engine.stats(slot).records, 0);

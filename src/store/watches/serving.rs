@@ -15,7 +15,6 @@ use crate::store::calls::Stage;
 use crate::store::error::StoreError;
 use crate::wire::budget::Held;
 use futures_util::FutureExt;
-use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -78,10 +77,7 @@ impl Serving {
     }
 
     /// Serves the watch, and returns why it has ended.
-    pub(super) async fn run(
-        &mut self,
-        client: &mpsc::Sender<(Message, Held)>,
-    ) -> Result<Infallible, StoreError> {
+    pub(super) async fn run(&mut self, client: &mpsc::Sender<(Message, Held)>) -> Result<!, StoreError> {
         let (mut stage, mut sent) = (self.watches.stage.subscribe(), Instant::now());
         let mut stopping = pin!(stage.wait_for(|stage| *stage != Stage::Open).map(drop));
         let mut timer = pin!(sleep_until(sent));

@@ -6,7 +6,6 @@ mod tools;
 use crate::rig::{Rig, Signal, addresses, until};
 use futures_util::FutureExt;
 use futures_util::future::join_all;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -92,7 +91,7 @@ async fn the_next_holder_gets_the_state_and_the_former_one_cannot_write(client: 
     let b = client.group("state", signs("b")).await.unwrap();
     a.leave().await;
     assert!(has(&b, 4).await[0].token() > former.token() && !former.is_held());
-    assert!(matches!(former.put("state", "late").await, Err(TransactError::ConditionNotMet { .. })));
+    std::assert_matches!(former.put("state", "late").await, Err(TransactError::ConditionNotMet { .. }));
     let fenced = |shard: &Shard| client.commit(Transaction::new().require(shard.held()).put("other", "x"));
     assert!(fenced(&former).await.is_err() && fenced(&b.shards()[0]).await.is_ok());
     b.leave().await;
@@ -205,10 +204,13 @@ async fn the_keys_of_groups_stay_hidden(client: &Arc<Client>) {
     let compared = || Transaction::new().require(thrifty::KeyCondition::value(claim.clone(), ""));
     client.commit(compared().get("other")).await.unwrap();
     for refused in [compared().get(claim.clone()), compared().put(claim.clone(), "1")] {
-        assert!(matches!(client.commit(refused).await, Err(TransactError::Client(ClientError::Invalid(_)))));
+        std::assert_matches!(
+            client.commit(refused).await,
+            Err(TransactError::Client(ClientError::Invalid(_)))
+        );
     }
-    assert!(matches!(client.get(name.table()).await, Err(ClientError::Invalid(_))));
-    assert!(matches!(client.watch(name.table()).next().await, Err(ClientError::Invalid(_))));
+    std::assert_matches!(client.get(name.table()).await, Err(ClientError::Invalid(_)));
+    std::assert_matches!(client.watch(name.table()).next().await, Err(ClientError::Invalid(_)));
 }
 
 #[test]
@@ -248,7 +250,7 @@ fn a_worker_that_does_not_hand_over_in_time_loses_its_lease() {
     let node = rig.ring_of(1).remove(0);
     let client = client(&rig, &[node.address()]);
     rig.wait(async {
-        let hangs = worker("a").run(|_| std::future::pending::<Result<(), Infallible>>());
+        let hangs = worker("a").run(|_| std::future::pending::<Result<(), !>>());
         let a =
             client.group("work", hangs.lease(Duration::from_secs(3)).handover(Duration::ZERO)).await.unwrap();
         let (holds, mut router) =
@@ -321,7 +323,7 @@ fn a_shard_deletes_a_large_value_on_a_full_node() {
         shard.put("state", large.clone()).await.unwrap();
         for key in 0.. {
             if let Err(refused) = client.put(key.to_string(), large.clone()).await {
-                assert!(matches!(refused, ClientError::Exhausted(_)), "{refused}");
+                std::assert_matches!(refused, ClientError::Exhausted(_), "{refused}");
                 break;
             }
         }

@@ -20,7 +20,7 @@ fn no_acknowledged_increment_is_lost_when_nodes_are_killed() {
                     Ok(_) => acknowledged.fetch_add(1, Ordering::Relaxed),
                     Err(error) if error.code() == Some("UNKNOWN") => unclear.fetch_add(1, Ordering::Relaxed),
                     Err(error) => {
-                        assert!(matches!(error.code(), Some("TRYAGAIN" | "OOM")), "{error}");
+                        std::assert_matches!(error.code(), Some("TRYAGAIN" | "OOM"), "{error}");
                         0
                     }
                 };

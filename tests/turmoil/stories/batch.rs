@@ -28,7 +28,7 @@ fn batch_reports_the_outcome_of_each_item_within_its_deadline() {
         let mut request = tonic::Request::new(BatchRequest { items });
         request.set_timeout(Duration::from_secs(1));
         let results = client.store_at(&address(0)).batch(request).await.unwrap().into_inner().results;
-        assert!(matches!(results[0].result, Some(batch_result::Result::Put(_))), "{:?}", results[0]);
+        std::assert_matches!(results[0].result, Some(batch_result::Result::Put(_)), "{:?}", results[0]);
         let failed = |result: &BatchResult| matches!(result.result, Some(batch_result::Result::Failure(_)));
         assert!(results[1..].iter().all(failed), "{results:?}");
         let Some(batch_result::Result::Failure(last)) = &results[5].result else { unreachable!() };

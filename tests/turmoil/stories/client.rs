@@ -69,7 +69,7 @@ fn write_that_reached_no_node_is_reported_as_not_done() {
         let client = rig.client_with(&rig.ring_of(1).await, within(200)).await;
         rig.crash(0).await;
         let refused = client.put("a", "apple").await.unwrap_err();
-        assert!(matches!(refused, ClientError::Unavailable(_)), "{refused:?}");
+        std::assert_matches!(refused, ClientError::Unavailable(_));
     });
 }
 
@@ -110,10 +110,7 @@ fn write_with_fallback_is_not_repeated() {
             rig.resume(0);
         };
         let (written, ()) = join(client.put(key, "pear"), dies).await;
-        assert!(
-            matches!(&written, Err(ClientError::OutcomeUnknown(why)) if why.contains("broke")),
-            "{written:?}"
-        );
+        std::assert_matches!(&written, Err(ClientError::OutcomeUnknown(why)) if why.contains("broke"));
     });
 }
 
@@ -213,7 +210,7 @@ fn write_that_no_repeat_can_decide_has_an_unknown_outcome() {
         rig.crash(1).await;
         rig.pause(0);
         let ended = client.increment(key, 1, None).await;
-        assert!(matches!(ended, Err(ClientError::OutcomeUnknown(_))), "{ended:?}");
+        std::assert_matches!(ended, Err(ClientError::OutcomeUnknown(_)));
     });
 }
 
@@ -240,10 +237,7 @@ fn client_reports_the_nodes_reason_for_a_missing_quorum() {
         let client = rig.client_with(&rig.ring_of(3).await, within(2_000)).await;
         [1, 2].into_iter().for_each(|host| rig.pause(host));
         let refused = client.get(rig.keys_of(0).next().unwrap()).await.unwrap_err();
-        assert!(
-            matches!(&refused, ClientError::Unavailable(why) if why.contains("too few owners")),
-            "{refused:?}"
-        );
+        std::assert_matches!(&refused, ClientError::Unavailable(why) if why.contains("too few owners"));
     });
 }
 
@@ -296,7 +290,7 @@ fn client_avoids_another_ring_at_the_address_of_a_member() {
         }
         assert_eq!(rig.records(0), 0, "writes went to the other ring");
         let found = batches.batch(vec![Item::Get(keys[0].clone().into())]).await;
-        assert!(matches!(found[..], [Ok(Done::Got(Some(_)))]), "{found:?}");
+        std::assert_matches!(found[..], [Ok(Done::Got(Some(_)))], "{found:?}");
         // Scans go to the members in turn.
         for _ in &nodes {
             assert_eq!(count_keys(&scans).await, keys.len());
@@ -325,7 +319,7 @@ fn client_moves_from_a_ring_in_memory_only_when_that_is_gone() {
         rig.replace(0, setup(&[])).await;
         rig.settled(&[0]).await;
         let refused = impatient.get("a").await.unwrap_err();
-        assert!(matches!(refused, ClientError::Unavailable(_)), "{refused:?}");
+        std::assert_matches!(refused, ClientError::Unavailable(_));
         rig.crash(1).await;
         client.put("a", "apple").await.unwrap();
         assert_eq!(client.layout().ring, rig.node(0).layout().unwrap().ring);

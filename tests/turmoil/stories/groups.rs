@@ -54,7 +54,7 @@ fn removal_whose_reply_is_lost_is_not_repeated() {
         client.group_table("g").await.unwrap().unwrap();
         turmoil::partition_oneway(name(first_host(rig, b"g")), CLIENT);
         let removed = client.remove_group("g", false).await;
-        assert!(matches!(removed, Err(ClientError::OutcomeUnknown(_))), "{removed:?}");
+        std::assert_matches!(removed, Err(ClientError::OutcomeUnknown(_)));
         assert!(client.group_table("g").await.unwrap().is_none());
     });
 }

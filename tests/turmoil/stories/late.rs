@@ -93,7 +93,7 @@ fn two_owners_read_a_key_that_a_dead_coordinator_has_locked_at_one_of_them() {
         // The second node gets the lock, but its answer is lost. The third one gets nothing.
         turmoil::partition_oneway(name(1), name(0));
         turmoil::partition_oneway(name(0), name(2));
-        assert!(matches!(ask(&mut redis, &["INCR", key]).await, Reply::Error(_)));
+        std::assert_matches!(ask(&mut redis, &["INCR", key]).await, Reply::Error(_));
         rig.crash(0).await;
         assert_eq!(ask(&mut connect(1).await, &["GET", key]).await, text("1"));
     });
@@ -178,7 +178,7 @@ fn node_that_is_cut_off_drops_the_commands_in_progress_and_refuses_new_writes() 
         sleep(GIVEN_UP).await;
         let mut second = connect(0).await;
         let refused = ask(&mut second, &["SET", "k", "old"]).await;
-        assert!(matches!(&refused, Reply::Error(why) if why.contains("cut off")), "{refused:?}");
+        std::assert_matches!(&refused, Reply::Error(why) if why.contains("cut off"));
         insist(&mut other, &["MSET", "k", "new", own, "new"]).await;
         [1, 2].into_iter().for_each(|other| turmoil::release(name(0), name(other)));
         let mut replies = String::new();

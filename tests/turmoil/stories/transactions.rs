@@ -79,7 +79,7 @@ async fn a_failed_condition_names_its_key_and_nothing_is_done(client: &Client) {
         assert_eq!((str::from_utf8(&key).unwrap(), current, position), expected);
     }
     let failed = client.commit(write().put("f", "x").increment("f", 1, None)).await;
-    assert!(matches!(failed, Err(TransactError::Client(ClientError::Refused(_)))), "{failed:?}");
+    std::assert_matches!(failed, Err(TransactError::Client(ClientError::Refused(_))));
     assert_eq!(values(client, &["e", "f"]).await, "- -");
     let holds = write().require(KeyCondition::version("d", new)).require(KeyCondition::value("d", "2"));
     client.commit(holds).await.unwrap();
@@ -177,10 +177,8 @@ async fn the_largest_values_replace_each_other(client: &Client) {
     let found = client.get_many(["one", "two"]).await.unwrap();
     assert!(found.into_iter().flatten().map(|found| found.value).eq([large(3), large(4)]));
     let failed = client.commit(both(5, 6).put("three", large(7)).put("four", large(8))).await.unwrap_err();
-    assert!(
-        matches!(&failed, TransactError::Client(ClientError::Invalid(why)) if why.contains("at most")),
-        "{failed}"
-    );
+    std::assert_matches!(&failed, TransactError::Client(ClientError::Invalid(why)) if why.contains("at most"),
+        "{failed}");
 }
 
 async fn a_former_holder_cannot_write(client: &Arc<Client>) {
@@ -205,10 +203,7 @@ async fn a_former_holder_cannot_write(client: &Arc<Client>) {
         former.delete("orders").await.map(drop),
         function.await,
     ] {
-        assert!(
-            matches!(&refused, Err(TransactError::ConditionNotMet { key, .. }) if key == "leader"),
-            "{refused:?}"
-        );
+        std::assert_matches!(&refused, Err(TransactError::ConditionNotMet { key, .. }) if key == "leader");
     }
     assert_eq!(values(client, &["orders"]).await, "Ann's");
     successor.delete("orders").await.unwrap();
@@ -241,7 +236,7 @@ fn a_function_is_not_run_again_after_an_unknown_outcome() {
             Ok(())
         });
         let ended = function.await;
-        assert!(matches!(ended, Err(ClientError::OutcomeUnknown(_))), "{ended:?}");
+        std::assert_matches!(ended, Err(ClientError::OutcomeUnknown(_)));
         assert_eq!(runs.into_inner(), 1);
     });
 }
@@ -255,7 +250,7 @@ fn a_function_gives_up_if_its_key_always_changes() {
             client.put("busy", "again").await.map(drop)
         });
         let error = function.await.unwrap_err();
-        assert!(matches!(&error, ClientError::Unavailable(why) if why.contains("last \"busy\"")), "{error}");
+        std::assert_matches!(&error, ClientError::Unavailable(why) if why.contains("last \"busy\""), "{error}");
         assert_eq!(values(&client, &["copy"]).await, "-");
     });
 }
@@ -281,7 +276,7 @@ fn scans_and_watches_show_only_what_large_transactions_have_committed() {
         assert!(listed.iter().all(|key| matches!(key, Reply::Text(Some(key)) if is_number(key))));
         for _ in 0..KEYS {
             let event = watch.next().await.unwrap();
-            assert!(matches!(&event, Event::Put(_, found) if found.value == "v"), "{event:?}");
+            std::assert_matches!(&event, Event::Put(_, found) if found.value == "v");
         }
         until("the decision is deleted", async || {
             let stored: u64 = client.status().await.unwrap().nodes.iter().filter_map(|it| it.keys).sum();

@@ -10,9 +10,9 @@ let count = 0;
 /** Marks the functions of one shard in stack traces. */
 export class Marker {
   readonly #name = `thriftyShard${++count}Work`;
-  #settle!: () => void;
+  readonly #settling = Promise.withResolvers<void>();
   /** Resolves when the work on the shard has ended, or awaits the leaving. */
-  readonly settled = new Promise<void>((resolve) => (this.#settle = resolve));
+  readonly settled = this.#settling.promise;
 
   /** Calls a function of the user. */
   readonly call = async <T>(work: ShardFunction<T>, shard: Shard): Promise<T> => await work(shard);
@@ -22,7 +22,7 @@ export class Marker {
   }
 
   settle(): void {
-    this.#settle();
+    this.#settling.resolve();
   }
 
   /** Returns whether the work on one of these shards awaits this call. If so, it first waits for the other shards. */

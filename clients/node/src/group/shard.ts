@@ -45,9 +45,8 @@ export class HeldShard implements api.Shard, Fence {
   /** Whether `run` has begun, and has not ended. */
   #isRunning = false;
   #holds = 0;
-  #setUnused!: () => void;
   /** Resolves when the shard is no longer kept, and its last hold has ended. */
-  readonly #unused = new Promise<void>((resolve) => (this.#setUnused = resolve));
+  readonly #unused = Promise.withResolvers<void>();
 
   /** `claims` is what the key of its claim begins with. */
   constructor(holder: Holder, number: number, token: number, claims: string) {
@@ -119,7 +118,7 @@ export class HeldShard implements api.Shard, Fence {
       this.#isRunning = false;
       if (!this.#isNormalEnd(error)) await this.#failed(error);
     }
-    await this.#unused;
+    await this.#unused.promise;
     this.#stage = "released";
     this.marker.settle();
   }
@@ -171,6 +170,6 @@ export class HeldShard implements api.Shard, Fence {
     const reason = () => new ThriftyError(`${this.#name} is ${this.#stage === "lost" ? "lost" : "handed over"}`);
     if (!this.revoked.aborted) this.#revoking.abort(reason());
     if (!this.signal.aborted && (this.#stage === "lost" || this.#holds === 0)) this.#ending.abort(reason());
-    if (this.#holds === 0) this.#setUnused();
+    if (this.#holds === 0) this.#unused.resolve();
   }
 }

@@ -48,12 +48,12 @@ export class Working implements Holder {
   readonly #worker: Worker;
   readonly #orders: Order[] = [];
   readonly #failures = new Failures();
-  #leaving!: { resolve(): void; reject(error: Error): void };
+  readonly #leaving = Promise.withResolvers<void>();
   /** Why the ring refuses the worker for good, after it had joined. */
   refusal: Error | undefined;
   #failedCleanups: { count: number; shard: number; error: unknown } | undefined;
   /** Settles `joined`; `undefined` after the first lease. */
-  #joining: { resolve(): void; reject(error: Error): void } | undefined;
+  #joining: PromiseWithResolvers<void> | undefined;
   #call: Call | undefined;
   /** What the keys of the group's claims begin with. */
   #claims = "";
@@ -72,8 +72,9 @@ export class Working implements Holder {
     this.name = profile.join.name;
     this.#profile = profile;
     this.#worker = new Worker(profile.join.leaseMs);
-    this.joined = new Promise((resolve, reject) => (this.#joining = { resolve, reject }));
-    this.left = new Promise((resolve, reject) => (this.#leaving = { resolve, reject }));
+    this.#joining = Promise.withResolvers();
+    this.joined = this.#joining.promise;
+    this.left = this.#leaving.promise;
     void keepCalling(ring, this.group, {
       signal: this.ended,
       call: (node, answered) => this.#callNode(node, answered),

@@ -318,7 +318,7 @@ export class Connection {
     });
   }
 
-  /** Lets the cancellations leave first. Node 20.8 would drop the last one, and HAProxy would keep the connection. */
+  /** Lets the cancellations leave first. If the last one were lost, HAProxy would keep the connection. */
   #disconnect(): void {
     setImmediate(() => {
       this.#grpc.close();

@@ -4,11 +4,6 @@ import { join, resolve } from "node:path";
 import { createSecureContext, type SecureContext } from "node:tls";
 import { InvalidError } from "../errors";
 
-const CERTIFICATE = /-----BEGIN CERTIFICATE-----([^-]*)-----END CERTIFICATE-----/g;
-
-/** What `openssl x509 -addtrust serverAuth` appends to a certificate: a list with that one purpose, in DER. */
-const TRUSTED_FOR_SERVERS = Buffer.from("300c300a06082b06010505070301", "hex");
-
 export interface Identity {
   secureContext: SecureContext;
   /** The name in the certificates of all nodes of the ring. The client checks it instead of a node's address. */
@@ -44,31 +39,20 @@ export class Tls {
 }
 
 function readIdentity(folder: string): Identity {
-  const ca = trusted(readFileSync(join(folder, "ca.crt"), "utf8"));
+  // ca.crt may be an intermediate CA, as for nodes. By default, OpenSSL trusts only a root.
+  const trust = { ca: readFileSync(join(folder, "ca.crt")), allowPartialTrustChain: true };
   if (existsSync(join(folder, "token")) && !existsSync(join(folder, "tls.crt"))) {
     const token = readSecret(join(folder, "token"));
     const ring = /^([!-}]+)~[!-}]+~[!-}]+$/.exec(token)?.[1];
     if (!ring) throw new Error("the token does not have the form RING~USER~SECRET");
-    return { secureContext: createSecureContext({ ca }), servername: `node.${ring}.ring.internal`, token };
+    return { secureContext: createSecureContext(trust), servername: `node.${ring}.ring.internal`, token };
   }
   const cert = readFileSync(join(folder, "tls.crt"));
   const key = readSecret(join(folder, "tls.key"));
   const names = new X509Certificate(cert).subjectAltName ?? "";
   const ring = /DNS:(?:client|admin|node)\.([^,]+)\.ring\.internal(?:,|$)/.exec(names)?.[1];
   if (!ring) throw new Error("tls.crt lists no host name like client.RING.ring.internal");
-  return { secureContext: createSecureContext({ ca, cert, key }), servername: `node.${ring}.ring.internal` };
-}
-
-/**
- * Marks each certificate as trusted, so that ca.crt may be an intermediate CA, as for nodes. Otherwise OpenSSL trusts
- * only a root. The option `allowPartialTrustChain` has the same effect, but only from Node 20.18 and 22.9 on.
- */
-function trusted(pem: string): string {
-  return pem.replace(CERTIFICATE, (_, base64: string) => {
-    const marked = Buffer.concat([Buffer.from(base64, "base64"), TRUSTED_FOR_SERVERS]);
-    const lines = marked.toString("base64").replace(/.{1,64}/g, "$&\n");
-    return `-----BEGIN TRUSTED CERTIFICATE-----\n${lines}-----END TRUSTED CERTIFICATE-----`;
-  });
+  return { secureContext: createSecureContext({ ...trust, cert, key }), servername: `node.${ring}.ring.internal` };
 }
 
 function readSecret(path: string): string {

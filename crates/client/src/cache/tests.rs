@@ -2,7 +2,6 @@ use super::*;
 use futures_util::future::join_all;
 use futures_util::poll;
 use std::cell::Cell;
-use std::convert::Infallible;
 use std::pin::pin;
 use thrifty_core::record::Version;
 use tokio::sync::oneshot;
@@ -27,7 +26,7 @@ fn found(value: &str) -> Option<Found> {
 
 /// Reads a key through the cache while its owner has the value `owner`.
 async fn get(cache: &Cache, key: &'static str, owner: &str) -> String {
-    let got = cache.get(&key.into(), async { Ok::<_, Infallible>(found(owner)) }).await.unwrap();
+    let got = cache.get(&key.into(), async { Ok::<_, !>(found(owner)) }).await.unwrap();
     String::from_utf8(got.unwrap().value.to_vec()).unwrap()
 }
 
@@ -41,7 +40,7 @@ async fn the_age_of_a_value_counts_from_the_start_of_its_load() {
     let cache = cache();
     let slow = async {
         sleep(TTL * 3 / 4).await;
-        Ok::<_, Infallible>(found("old"))
+        Ok::<_, !>(found("old"))
     };
     assert_eq!(cache.get(&"k".into(), slow).await.unwrap().unwrap().value, "old");
     advance(TTL / 4 - Duration::from_millis(1)).await;
@@ -58,7 +57,7 @@ async fn the_result_of_a_load_that_takes_longer_than_the_ttl_is_not_shared() {
     let key = Bytes::from("k");
     let slow = async {
         sleep(TTL).await;
-        Ok::<_, Infallible>(found("old"))
+        Ok::<_, !>(found("old"))
     };
     let mut first = pin!(cache.get(&key, slow));
     assert!(poll!(&mut first).is_pending());
@@ -77,7 +76,7 @@ async fn concurrent_reads_share_one_load_even_if_the_key_does_not_exist() {
         let load = || async {
             loads.set(loads.get() + 1);
             tokio::task::yield_now().await;
-            Ok::<_, Infallible>(what.clone())
+            Ok::<_, !>(what.clone())
         };
         let all = join_all((0..100).map(|_| cache.get(&key, load()))).await;
         let value = |found: Option<Found>| found.map(|found| found.value);
@@ -101,7 +100,7 @@ async fn a_caller_reads_for_itself_if_the_load_that_it_waits_for_fails_or_is_can
             Err("no owner is up")
         }));
         assert!(poll!(&mut first).is_pending());
-        let mut other = pin!(cache.get(&key, async { Ok::<_, Infallible>(found("v")) }));
+        let mut other = pin!(cache.get(&key, async { Ok::<_, !>(found("v")) }));
         assert!(poll!(&mut other).is_pending());
         if fails {
             end.send(()).unwrap();
@@ -123,7 +122,7 @@ async fn a_value_is_not_cached_if_its_load_began_before_the_end_of_a_change() {
         let (end, ended) = oneshot::channel::<()>();
         let mut load = pin!(cache.get(&key, async {
             ended.await.unwrap();
-            Ok::<_, Infallible>(found("old"))
+            Ok::<_, !>(found("old"))
         }));
         assert!(poll!(&mut load).is_pending());
         change();
@@ -142,7 +141,7 @@ async fn a_value_is_not_cached_if_its_load_began_before_the_end_of_a_change() {
     assert_eq!(get(&cache, "k", "newest").await, "newest", "nothing from before the change");
     drop(changing);
     // A read after the change doesn't wait for a load that began before it.
-    let mut before = pin!(cache.get(&key, std::future::pending::<Result<Option<Found>, Infallible>>()));
+    let mut before = pin!(cache.get(&key, std::future::pending::<Result<Option<Found>, !>>()));
     assert!(poll!(&mut before).is_pending());
     drop(cache.changing(&key));
     assert_eq!(get(&cache, "k", "after").await, "after");
@@ -157,7 +156,7 @@ async fn a_value_is_not_returned_after_its_expiry() {
     let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis() as u64;
     for (expires_at_ms, kept) in [(now_ms, false), (now_ms + 3_600_000, true), (u64::MAX, true)] {
         let key = Bytes::from(expires_at_ms.to_string());
-        cache.get(&key, async { Ok::<_, Infallible>(expires(expires_at_ms)) }).await.unwrap();
+        cache.get(&key, async { Ok::<_, !>(expires(expires_at_ms)) }).await.unwrap();
         assert_eq!(cache.kept(&key).is_some(), kept, "{expires_at_ms}");
     }
 }
@@ -169,7 +168,7 @@ async fn the_given_clock_decides_whether_a_value_is_kept_or_shared() {
         let key = Bytes::from("k");
         let slow = cache.get(&key, async {
             sleep(TTL / 2).await;
-            Ok::<_, Infallible>(found("old").map(|found| Found { expires_at_ms: Some(7), ..found }))
+            Ok::<_, !>(found("old").map(|found| Found { expires_at_ms: Some(7), ..found }))
         });
         let (_, shared) = tokio::join!(slow, get(&cache, "k", "new"));
         assert_eq!([shared, get(&cache, "k", "new").await], [expected; 2], "{now_ms:?}");
@@ -191,8 +190,7 @@ async fn keys_that_are_read_once_do_not_evict_those_that_are_read_again() {
     // Enough for about a hundred values.
     let most = 100 * (1000 + OVERHEAD as u64 + 10);
     let cache = Cache::new(CacheConfig { ttl: TTL, bytes: most, often: 1 });
-    let read =
-        async |key: Bytes| cache.get(&key, async { Ok::<_, Infallible>(found(&value)) }).await.unwrap();
+    let read = async |key: Bytes| cache.get(&key, async { Ok::<_, !>(found(&value)) }).await.unwrap();
     for number in 0..20_000 {
         read(key("once", number)).await;
         if number % 4 == 0 {
@@ -204,7 +202,7 @@ async fn keys_that_are_read_once_do_not_evict_those_that_are_read_again() {
     assert!(kept >= 45, "{kept} of 50");
     // A value that is larger than the whole cache is returned, but not cached.
     let large = Bytes::from("large");
-    let load = async { Ok::<_, Infallible>(found(&"v".repeat(most as usize))) };
+    let load = async { Ok::<_, !>(found(&"v".repeat(most as usize))) };
     assert!(cache.get(&large, load).await.unwrap().is_some());
     assert!(cache.kept(&large).is_none());
 }

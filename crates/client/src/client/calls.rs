@@ -696,7 +696,7 @@ mod tests {
         let config = ClientConfig { timeout: Duration::from_millis(200), ..ClientConfig::default() };
         let client = Client { config, ring, refresher: Arc::default(), turn: Default::default() };
         let failed = client.put("a", "b").await.unwrap_err();
-        assert!(matches!(failed, ClientError::Unavailable(_)), "nothing was done: {failed:?}");
+        std::assert_matches!(failed, ClientError::Unavailable(_), "nothing was done: {failed:?}");
     }
 
     #[tokio::test(start_paused = true)]
@@ -713,7 +713,7 @@ mod tests {
         client.ring.answered(&full);
         let (_, _all_permits) = full.permit(MAX_CONNECTION_BYTES, false).await;
         let failed = client.put("a", "b").await.unwrap_err();
-        assert!(matches!(failed, ClientError::Exhausted(_)), "nothing was done: {failed:?}");
+        std::assert_matches!(failed, ClientError::Exhausted(_), "nothing was done: {failed:?}");
         assert!(node.accept().is_err(), "the client has not connected");
     }
 

@@ -33,7 +33,7 @@ impl Protocol for Pipeline {
     type Answer = Response;
     type Questions = PipelineRequest;
     type Answers = PipelineResponse;
-    type Tag = std::convert::Infallible;
+    type Tag = !;
 
     // After a pause, a node must not begin a write that its client has given up.
     const CANCELS: bool = true;

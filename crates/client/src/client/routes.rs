@@ -180,7 +180,7 @@ impl Node {
     /// Updates the node's [`Shun`] atomically. Returns `false` if `change` returned `None` and so left it as it is.
     fn judge(&self, change: impl Fn(Shun) -> Option<Shun>) -> bool {
         let change = |bits| change(Shun::from_bits(bits)).map(Shun::bits);
-        self.shun.fetch_update(Ordering::Relaxed, Ordering::Relaxed, change).is_ok()
+        self.shun.try_update(Ordering::Relaxed, Ordering::Relaxed, change).is_ok()
     }
 }
 

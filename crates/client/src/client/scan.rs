@@ -242,7 +242,7 @@ impl Scan<'_> {
         let enough = self.options.limit > 0 && self.received >= self.options.limit;
         self.ended = enough || response.page_token.is_empty();
         self.after_items = response.page_token;
-        self.stream = Some(open).filter(|_| !self.ended);
+        self.stream = (!self.ended).then_some(open);
         Ok(())
     }
 

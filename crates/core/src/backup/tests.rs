@@ -13,7 +13,6 @@ use crate::replica::snapshots::{KEPT_FOR, Priority};
 use crate::ring::token::Token;
 use crate::testing::ring_of;
 use futures_util::FutureExt;
-use std::convert::Infallible;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -79,7 +78,7 @@ impl Rig {
     /// Exports the first of two keys, and is then interrupted.
     fn interrupted_export(&self) -> File {
         let mut file = File { has_room_for: 1, ..File::default() };
-        assert!(matches!(self.export(&mut file, Consistency::Quorum), Err(Stopped::Output(()))));
+        std::assert_matches!(self.export(&mut file, Consistency::Quorum), Err(Stopped::Output(())));
         File { has_room_for: 2, ..file }
     }
 }
@@ -127,7 +126,7 @@ impl Nodes for Rig {
 
 impl Tool for Rig {
     type Writer = Part;
-    type Error = Infallible;
+    type Error = !;
 
     fn begins_again(&self, why: &Refused) {
         panic!("{why}");
@@ -141,22 +140,22 @@ impl Tool for Rig {
         (part, Vec::new())
     }
 
-    fn add(&self, (_, values): &mut Part, key: Bytes, record: Record) -> Result<(), Infallible> {
+    fn add(&self, (_, values): &mut Part, key: Bytes, record: Record) -> Result<(), !> {
         values.push((key, record));
         Ok(())
     }
 
-    fn end(&self, (part, values): Part, summary: Option<Summary>) -> Result<(), Infallible> {
+    fn end(&self, (part, values): Part, summary: Option<Summary>) -> Result<(), !> {
         *self.now.lock().unwrap() += self.part_takes;
         self.parts.lock().unwrap().insert(part, Saved { values, summary });
         Ok(())
     }
 
-    async fn scan(&self, _: &Refused) -> Result<Source, Infallible> {
+    async fn scan(&self, _: &Refused) -> Result<Source, !> {
         Ok(Source { layout: self.layout.clone(), time_ms: 0, is_one_moment: false })
     }
 
-    fn publish(&self, source: &Source) -> Result<(), Infallible> {
+    fn publish(&self, source: &Source) -> Result<(), !> {
         self.published.lock().unwrap().push(source.is_one_moment);
         Ok(())
     }
@@ -242,8 +241,8 @@ fn all_keys_of_a_transaction_follow_one_reading_of_its_decision() {
 fn a_backup_without_snapshots_scans_only_if_it_may() {
     let rig = Rig { takes_snapshots: false, ..Rig::new() };
     let backup = |fallback| run(&rig, &rig, rig.layout.ring, fallback).now_or_never().unwrap();
-    assert!(matches!(backup(Fallback::Fail), Err(Failed::Ring(_))));
-    assert!(matches!(backup(Fallback::Scan), Ok(None)));
+    std::assert_matches!(backup(Fallback::Fail), Err(Failed::Ring(_)));
+    std::assert_matches!(backup(Fallback::Scan), Ok(None));
     assert_eq!(*rig.published.lock().unwrap(), [false]);
 }
 
@@ -251,7 +250,7 @@ fn a_backup_without_snapshots_scans_only_if_it_may() {
 fn a_scan_that_ends_after_a_forced_removal_replaces_no_backup() {
     let (rig, before) = (Rig::new(), RingId(2));
     let ran = run(&rig, &rig, before, Fallback::Scan).now_or_never().unwrap();
-    assert!(matches!(ran, Err(Failed::ForcedRemoval)), "{ran:?}");
+    std::assert_matches!(ran, Err(Failed::ForcedRemoval));
     assert!(rig.published.lock().unwrap().is_empty());
 }
 

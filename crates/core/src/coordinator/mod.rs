@@ -86,7 +86,7 @@ impl<W: Waiter> Coordinator<W> {
     pub fn new(me: NodeId, layout: Arc<Layout>, secret: u64) -> Self {
         let hasher = FixedState::with_seed(secret);
         Coordinator {
-            router: Router::new(hasher),
+            router: Router::new(hasher.clone()),
             executor: Executor::new(layout.clone(), hasher),
             leader: Leader::new(me, secret),
             sampler: Sampler::default(),

@@ -40,7 +40,7 @@ const MOST_BYTES: usize = 128 << 10;
 
 /// A label that is being made. That of a plain write needs no allocation.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Label(SmallVec<[u8; 16]>);
+pub struct Label(SmallVec<u8, 16>);
 
 impl Label {
     /// The label of a record that directly follows this one. [`Version::ABSENT`] says nothing about earlier records:
@@ -77,7 +77,7 @@ impl Label {
             _ if self.0.len() >= MOST_BYTES => self.begin(id, NOT_KEPT),
             Effect::Changed(version, output) if output.len() <= MOST_OUTPUT => {
                 self.begin(id, CHANGED);
-                self.0.extend_from_slice(&version.hlc.to_be_bytes());
+                self.0.extend(&version.hlc.to_be_bytes());
                 self.put_output(output);
             }
             Effect::Unchanged(output) if output.len() <= MOST_OUTPUT => {
@@ -99,17 +99,17 @@ impl Label {
     }
 
     fn begin(&mut self, id: WriteId, kind: u8) {
-        self.0.extend_from_slice(&id.to_be_bytes());
+        self.0.extend(&id.to_be_bytes());
         self.0.push(kind);
     }
 
     fn put_version(&mut self, Version { hlc, node }: Version) {
-        self.0.extend_from_slice([hlc.to_be_bytes(), node.to_be_bytes()].as_flattened());
+        self.0.extend([hlc.to_be_bytes(), node.to_be_bytes()].as_flattened());
     }
 
     fn put_output(&mut self, output: &[u8]) {
-        self.0.extend_from_slice(&(output.len() as u16).to_be_bytes());
-        self.0.extend_from_slice(output);
+        self.0.extend(&(output.len() as u16).to_be_bytes());
+        self.0.extend(output);
     }
 }
 

@@ -196,7 +196,7 @@ impl Batch {
         tags: Vec<T>,
         mut group: impl FnMut(Item<'_>) -> G,
     ) -> Vec<(G, Batch, Vec<T>)> {
-        let (mut runs, mut end) = (SmallVec::<[(G, Run); 4]>::new(), 0);
+        let (mut runs, mut end) = (SmallVec::<(G, Run), 4>::new(), 0);
         for item in self.items() {
             let (start, kind, group) = (end, item.kind, group(item));
             end += item.all.len();
@@ -212,7 +212,7 @@ impl Batch {
         if runs.len() == 1 {
             return vec![(runs.swap_remove(0).0, self, tags)];
         }
-        let (mut parts, mut tags) = (Vec::<(G, SmallVec<[Run; 1]>, Vec<T>)>::new(), tags.into_iter());
+        let (mut parts, mut tags) = (Vec::<(G, SmallVec<Run, 1>, Vec<T>)>::new(), tags.into_iter());
         for (group, run) in runs {
             let at = parts.iter().rposition(|(other, ..)| *other == group).unwrap_or_else(|| {
                 parts.push((group, SmallVec::new(), Vec::new()));

@@ -197,6 +197,6 @@ mod tests {
         *replica.change_log() = Some(ChangeLog::new(1, 1000));
         let poll =
             Poll { scope: Scope::Prefix("".into()), from: None, list_after: Some(RING_START), waits: false };
-        assert!(matches!(replica.hints(&poll, 1000), Err(Refusal::Lost(_))));
+        std::assert_matches!(replica.hints(&poll, 1000), Err(Refusal::Lost(_)));
     }
 }

@@ -64,7 +64,7 @@ fn a_sync_does_not_cover_merges_in_progress() {
     });
     assert_eq!(replica.engine.engine.unsynced(), 1);
     let answer = ask(&replica, "k", Ask::Read);
-    assert!(matches!(answer, Handled::AfterSync(Answer::Record(Some(_)))), "{answer:?}");
+    std::assert_matches!(answer, Handled::AfterSync(Answer::Record(Some(_))));
     replica.sync().unwrap();
     assert_eq!(ask(&replica, "k", Ask::Version), Handled::Now(Answer::Version(written(5).version)));
     assert!(replica.unsynced().keys.is_empty() && replica.unsynced().merging.is_empty());
@@ -158,7 +158,7 @@ fn a_full_replica_refuses_new_values_but_accepts_deletes() {
     ask(&replica, "old", Ask::Write(written(5).into()));
     ask(&replica, "large", Ask::Write(Record::value(written(5).version, vec![0; WORTH_DELETING]).into()));
     replica.set_full(true);
-    assert!(matches!(absorb(&replica, "k", written(5)), Err(Refusal::Full)));
+    std::assert_matches!(absorb(&replica, "k", written(5)), Err(Refusal::Full));
     let deleted = Record::tombstone(written(6).version);
     let accepted = Handled::AfterSync(Answer::Accepted(deleted.version));
     assert_eq!(ask(&replica, "old", Ask::Write(deleted.clone().into())), accepted);
@@ -172,7 +172,7 @@ fn a_full_replica_refuses_new_values_but_accepts_deletes() {
     assert_eq!(ask(&replica, "read", Ask::Write(deleted.clone().into())), Handled::Now(Answer::NoSpace));
     assert_eq!(ask(&replica, "k", Ask::Write(deleted.clone().into())), Handled::Now(Answer::NoSpace));
     assert_eq!(ask(&replica, "k", Ask::WriteBack(written(5).into())), Handled::Now(Answer::NoSpace));
-    assert!(matches!(absorb(&replica, "k", deleted), Err(Refusal::Full)));
+    std::assert_matches!(absorb(&replica, "k", deleted), Err(Refusal::Full));
     assert_eq!(ask(&replica, "k", Ask::Read), Handled::Now(Answer::Record(None)));
     replica.set_exhausted(false);
     assert!(replica.set_full(false));

@@ -136,7 +136,7 @@ impl<T> Owner<T> {
 pub(crate) struct OwnerAnswers<T> {
     layout: Arc<Layout>,
     /// In preference order.
-    owners: SmallVec<[Owner<T>; 3]>,
+    owners: SmallVec<Owner<T>, 3>,
     sizes: Counts,
     /// When the owners that were not asked at first are asked, too.
     others_at: Moment,

@@ -297,7 +297,7 @@ impl Merge {
         if self.order.direction().compare(&place, &self.passed).is_gt() {
             self.passed = place;
         }
-        (self.folder, self.page_token) = (Some(name.clone()).filter(|_| is_folder), name);
+        (self.folder, self.page_token) = (is_folder.then(|| name.clone()), name);
     }
 
     /// Whether a key is still to come.

@@ -44,10 +44,10 @@ impl Consistency {
 
 /// Distinct owners of a segment, in preference order. Up to four of them need no allocation: each request makes several
 /// such lists.
-pub type Owners = SmallVec<[NodeId; 4]>;
+pub type Owners = SmallVec<NodeId, 4>;
 
 /// The sets of owners that a request needs. There are two during a transition.
-pub type OwnerSets = SmallVec<[OwnerSet; 1]>;
+pub type OwnerSets = SmallVec<OwnerSet, 1>;
 
 /// The distinct owners of a segment in one table.
 #[derive(Clone, PartialEq, Eq, Debug)]

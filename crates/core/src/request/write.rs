@@ -415,7 +415,7 @@ mod tests {
         answer(&mut write, 1, ring.epoch, Answer::Silence, T0);
         let mut out = Vec::new();
         write.tick(RETRY, &mut out);
-        assert!(matches!(out[..], [Action::Ask(NodeId(1), _, _)]), "{out:?}");
+        std::assert_matches!(out[..], [Action::Ask(NodeId(1), _, _)], "{out:?}");
         let newer = Answer::Superseded(Version { hlc: 10, node: 2 });
         answer(&mut write, 2, ring.epoch, newer.clone(), RETRY);
         assert_eq!(write.outcome(), None);

@@ -88,7 +88,7 @@ mod tests {
         let five = six.dual(&[], &BTreeSet::from([NodeId(2)])).unwrap().read_new();
         for me in [1, 3, 4, 5, 6] {
             let change = counts(me, &[Some(&six), Some(&five)])[1];
-            assert!(matches!(change, Some((33..=35, 0))), "{me}: {change:?}");
+            std::assert_matches!(change, Some((33..=35, 0)), "{me}: {change:?}");
         }
     }
 

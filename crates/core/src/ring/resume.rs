@@ -167,7 +167,7 @@ mod tests {
             let mut answers = vec![answer(4, Stage::Member, &forced), answer(5, Stage::Member, &forced)];
             answers.extend(others.iter().map(|(id, stage)| answer(*id, *stage, &ring)));
             let resumes = resumes(&ring, ME, &answers, false);
-            assert!(matches!(resumes, Resumption::Changed(_)), "{resumes:?}");
+            std::assert_matches!(resumes, Resumption::Changed(_));
             follows(ME, &ring, &forced, &answers)
         };
         assert!(follows(&[]));

@@ -19,13 +19,13 @@ impl Token {
     }
 
     /// The tokens of these keys. From three short keys on, it is quicker to hash them together.
-    pub fn of_each<'a>(mut keys: impl Iterator<Item = &'a [u8]>) -> SmallVec<[Token; LANES]> {
+    pub fn of_each<'a>(mut keys: impl Iterator<Item = &'a [u8]>) -> SmallVec<Token, LANES> {
         let (mut tokens, mut next) = (SmallVec::with_capacity(keys.size_hint().0), [&[][..]; LANES]);
         loop {
             let count = next.iter_mut().zip(&mut keys).map(|(place, key)| *place = key).count();
             let next = &next[..count];
             if count >= 3 && next.iter().all(|key| key.len() <= MAX_KEY_BYTES) {
-                tokens.extend_from_slice(&digests(next).map(Token)[..count]);
+                tokens.extend(&digests(next).map(Token)[..count]);
             } else {
                 tokens.extend(next.iter().map(|key| Token::of(key)));
             }

@@ -84,7 +84,7 @@ impl Right {
     pub fn place(&self) -> (Option<Database>, &[u8]) {
         match Database::of(&self.prefix) {
             (database, prefix) if prefix == ONLY_DATABASE_0.as_bytes() => (Some(database), &[]),
-            (database, prefix) => (Some(database).filter(|_| !self.prefix.is_empty()), prefix),
+            (database, prefix) => ((!self.prefix.is_empty()).then_some(database), prefix),
         }
     }
 

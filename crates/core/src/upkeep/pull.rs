@@ -88,7 +88,7 @@ pub(super) async fn pull_all(
 
 /// The members whose links are far slower than those of the others, or broken. Handoff avoids them if it can.
 pub(super) fn distant(node: &impl Driver) -> BTreeSet<NodeId> {
-    let reroutes = Some(node.reroutes()).filter(|_| !planted(Mutant::HandoffIgnoresLinks));
+    let reroutes = (!planted(Mutant::HandoffIgnoresLinks)).then(|| node.reroutes());
     reroutes.filter(|it| it.has_slow_link()).map(|it| it.distant).unwrap_or_default()
 }
 

@@ -23,7 +23,6 @@ use bytes::Bytes;
 use check::rng::Rng;
 use futures_channel::oneshot;
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use thrifty_core::backup::restore::Origin;
@@ -288,7 +287,7 @@ impl backup::Nodes for Tool {
 
 impl backup::Tool for Tool {
     type Writer = (usize, Part);
-    type Error = Infallible;
+    type Error = !;
 
     fn begins_again(&self, _: &Refused) {
         self.shell.count(Kind::BackupBegunAgain, 1);
@@ -305,17 +304,17 @@ impl backup::Tool for Tool {
         (part, Part::default())
     }
 
-    fn add(&self, (_, part): &mut (usize, Part), key: Bytes, record: Record) -> Result<(), Infallible> {
+    fn add(&self, (_, part): &mut (usize, Part), key: Bytes, record: Record) -> Result<(), !> {
         assert!(!record.is_intent() && part.values.insert(key, record).is_none());
         Ok(())
     }
 
-    fn end(&self, (number, part): (usize, Part), summary: Option<Summary>) -> Result<(), Infallible> {
+    fn end(&self, (number, part): (usize, Part), summary: Option<Summary>) -> Result<(), !> {
         self.folder().parts.insert(number, Part { summary, ..part });
         Ok(())
     }
 
-    fn publish(&self, &Source { ref layout, time_ms, .. }: &Source) -> Result<(), Infallible> {
+    fn publish(&self, &Source { ref layout, time_ms, .. }: &Source) -> Result<(), !> {
         let Folder { parts, ring } = &mut *self.folder();
         assert!(layout.ring != self.stranger.layout().ring, "the folder gets a backup of the second ring");
         *ring = Some(layout.ring);
@@ -338,7 +337,7 @@ impl backup::Tool for Tool {
         Ok(())
     }
 
-    async fn scan(&self, _: &Refused) -> Result<Source, Infallible> {
+    async fn scan(&self, _: &Refused) -> Result<Source, !> {
         unreachable!("these backups are of one moment")
     }
 }

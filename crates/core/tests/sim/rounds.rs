@@ -186,7 +186,7 @@ impl Round {
     }
 
     fn updates(&mut self, writing: Writing<'_>, env: &mut Env) {
-        self.sent = Some(writing.record.version).filter(|_| !writing.renews);
+        self.sent = (!writing.renews).then_some(writing.record.version);
         env.count(if writing.renews { Kind::Renewed } else { Kind::UpdateWritten });
         let reading =
             self.readings.iter().rfind(|it| it.now_ms == writing.now_ms).expect("the time of a step");

@@ -360,8 +360,7 @@ fn deal(id: u64, env: &mut Env) -> (Request, Asked, Values, Values) {
         let operation = Operation::Transact(Arc::new(it.as_if_internal(id.is_multiple_of(2))));
         Request::new(Bytes::new(), operation, Consistency::Quorum)
     };
-    let written =
-        |at: usize, env: &mut Env| (at, Some(id).filter(|_| at < FIRST_DELETED || env.rng.chance(600)));
+    let written = |at: usize, env: &mut Env| (at, (at < FIRST_DELETED || env.rng.chance(600)).then_some(id));
     let (version, holds) = env.deals.newest[at];
     let condition = if holds.is_some() { Condition::Version(version) } else { Condition::Absent };
     let (none, is_conditional) = (Vec::new, env.rng.chance(400));

@@ -39,7 +39,7 @@ const WATCH_FAILED: Error =
 
 pub(super) struct Group {
     /// Each with the slot for its reply.
-    pub(super) parts: SmallVec<[(u64, Box<Part>); 1]>,
+    pub(super) parts: SmallVec<(u64, Box<Part>), 1>,
     /// What the list of slow requests calls it.
     pub(super) name: &'static str,
     /// That of its [key](Group::key), from the end of its read on.

@@ -85,7 +85,7 @@ pub(super) struct Waiting {
 struct Entry {
     group: u64,
     /// The waiting groups that come before it for its keys.
-    behind: SmallVec<[u64; 2]>,
+    behind: SmallVec<u64, 2>,
 }
 
 impl Waiting {
@@ -148,7 +148,7 @@ impl Waiting {
 
     /// The waiting groups that come before this one for its keys.
     #[inline]
-    fn before(&self, group: &Group) -> SmallVec<[u64; 2]> {
+    fn before(&self, group: &Group) -> SmallVec<u64, 2> {
         let mut before = SmallVec::new();
         if self.is_empty() {
             return before;

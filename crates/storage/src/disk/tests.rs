@@ -186,7 +186,7 @@ fn a_damaged_bit_in_the_journal_never_loses_a_synced_write_silently() {
         match open(crashed.path()) {
             Ok(engine) => missed.extend((engine.stats(slot(1)).records != writes).then_some(at)),
             Err(error) => {
-                assert!(matches!(error, StorageError::Corrupt { .. }), "{error}");
+                std::assert_matches!(error, StorageError::Corrupt { .. }, "{error}");
                 let left = fs::read(crashed.path().join(FIRST)).unwrap();
                 assert!(left == journal, "the journal is no longer as it was found");
             }
@@ -229,7 +229,7 @@ fn journal_end(folder: &Path) -> usize {
 fn a_folder_that_is_open_already_is_in_use() {
     let (_engine, folder) = fresh();
     let error = open(folder.path()).err().unwrap();
-    assert!(matches!(error, StorageError::InUse { .. }), "{error}");
+    std::assert_matches!(error, StorageError::InUse { .. }, "{error}");
 }
 
 #[test]
@@ -237,14 +237,14 @@ fn a_folder_with_other_files_is_refused() {
     let folder = tempfile::tempdir().unwrap();
     fs::write(folder.path().join("thesis.tex"), "").unwrap();
     let error = open(folder.path()).err().unwrap();
-    assert!(matches!(error, StorageError::Foreign { .. }), "{error}");
+    std::assert_matches!(error, StorageError::Foreign { .. }, "{error}");
     assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1);
     let other = tempfile::tempdir().unwrap();
     let database = Database::builder(other.path()).open().unwrap();
     database.keyspace("theirs", KeyspaceCreateOptions::default).unwrap();
     drop(database);
     let error = open(other.path()).err().unwrap();
-    assert!(matches!(error, StorageError::Foreign { .. }), "{error}");
+    std::assert_matches!(error, StorageError::Foreign { .. }, "{error}");
 }
 
 #[test]
@@ -264,11 +264,11 @@ fn after_a_failed_write_all_writes_fail_and_reads_work() {
     let (engine, _folder) = fresh();
     engine.merge(&[entry(1, "a", 1, Some("v"))]).unwrap();
     let error = engine.data.journaled::<()>("writing to", Err(ErrorKind::Other.into())).unwrap_err();
-    assert!(matches!(error, StorageError::Io { .. }), "{error}");
+    std::assert_matches!(error, StorageError::Io { .. }, "{error}");
     let write = [entry(1, "b", 1, Some("v"))];
-    assert!(matches!(engine.merge(&write), Err(StorageError::Poisoned { .. })));
-    assert!(matches!(engine.sync(), Err(StorageError::Poisoned { .. })));
-    assert!(matches!(engine.drop_slot(slot(1)), Err(StorageError::Poisoned { .. })));
+    std::assert_matches!(engine.merge(&write), Err(StorageError::Poisoned { .. }));
+    std::assert_matches!(engine.sync(), Err(StorageError::Poisoned { .. }));
+    std::assert_matches!(engine.drop_slot(slot(1)), Err(StorageError::Poisoned { .. }));
     assert_eq!(engine.head(slot(1), b"a").unwrap().unwrap().version, Version { hlc: 1, node: 1 });
     assert_eq!(engine.stats(slot(1)).records, 1);
 }

@@ -1,7 +1,6 @@
 //! Settings as people write them, on a command line, in the environment or in a file.
 
 use clap::builder::{PathBufValueParser, TypedValueParser};
-use std::convert::Infallible;
 use std::path::{Component, Path, PathBuf};
 use thrifty_core::ring::layout::Replicas;
 
@@ -46,7 +45,7 @@ fn beside(path: PathBuf, home: Option<&Path>) -> Result<PathBuf, String> {
 }
 
 /// Reads a name. Files that were written on Windows add a character to it.
-pub fn name(text: &str) -> Result<String, Infallible> {
+pub fn name(text: &str) -> Result<String, !> {
     Ok(text.trim().to_owned())
 }
 

@@ -35,7 +35,6 @@ use futures_util::{Stream, StreamExt};
 use health::Health;
 use maud::{DOCTYPE, PreEscaped, html};
 use sampler::{Sample, Sampler};
-use std::convert::Infallible;
 use std::time::Duration;
 use tokio_stream::wrappers::WatchStream;
 
@@ -191,7 +190,7 @@ async fn events(
     State(sampler): State<Sampler>,
     Extension(access): Extension<Access>,
     uri: Uri,
-) -> Result<Sse<impl Stream<Item = Result<Event, Infallible>>>, Failed> {
+) -> Result<Sse<impl Stream<Item = Result<Event, !>>>, Failed> {
     let key = wanted(&uri)?;
     let (samples, location) = (WatchStream::new(sampler.open().await), sampler.location);
     // A page that connects again gets all parts.

@@ -95,7 +95,7 @@ fn requests_arrive_as_they_were_sent() {
         assert_eq!((&*got, timeout_ms, deadline_us), (&request, 7, 8));
     }
     let without_key = Request { key: Bytes::new(), ..put("v", None, None) };
-    assert!(matches!(only(forwarded(without_key).unwrap()).request(), Err(StoreError::Invalid(_))));
+    std::assert_matches!(only(forwarded(without_key).unwrap()).request(), Err(StoreError::Invalid(_)));
 }
 
 #[test]

@@ -12,7 +12,7 @@ use crate::request::change::Edit;
 use crate::request::machine::Terms;
 use crate::request::quorum::Consistency;
 use crate::ring::token::Token;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 use std::collections::{BTreeSet, VecDeque};
 
 impl<W> Pending<W> {
@@ -105,7 +105,7 @@ impl Executor {
             self.latches.acquire(token, mode);
             match mode {
                 LatchMode::Read => self.begin_read(id, cx, now),
-                LatchMode::Write => self.begin_writes(smallvec![id], cx, now),
+                LatchMode::Write => self.begin_writes([id].into(), cx, now),
             }
         } else if self.latches.wait(token, mode, id) {
             pending.place = Place::Executor(ExecutorPlace::Latch);
@@ -151,7 +151,7 @@ impl Executor {
         waiting: &mut VecDeque<RequestId>,
         cx: &mut Context<impl Waiter>,
         now: &Now<'_>,
-    ) -> SmallVec<[RequestId; 1]> {
+    ) -> SmallVec<RequestId, 1> {
         let (mut writes, mut repeats) = (SmallVec::new(), BTreeSet::new());
         while let Some(&id) = waiting.front() {
             let next = &cx.requests[id];

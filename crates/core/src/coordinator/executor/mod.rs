@@ -112,7 +112,7 @@ impl Executor {
     pub(crate) fn new(layout: Arc<Layout>, hasher: FixedState) -> Self {
         Executor {
             rounds: SlotMap::with_key(),
-            latches: Latches::new(hasher),
+            latches: Latches::new(hasher.clone()),
             holds: Holds::new(hasher),
             queues: Queues::default(),
             cleanup: Cleanup::default(),

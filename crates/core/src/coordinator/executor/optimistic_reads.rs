@@ -15,7 +15,6 @@ use crate::record::Record;
 use crate::request::machine::{Outcome, Terms};
 use crate::request::quorum::Consistency;
 use crate::request::read::Read;
-use smallvec::smallvec;
 
 /// A value is far from its expiry if it has this long left, by the upper bound of the ring's time. That is ten times as
 /// much as the times of two nodes differ while a clock is wrong.
@@ -67,7 +66,7 @@ impl Executor {
             cx.measure(Terms::new(Consistency::Quorum, false, now.moment, deadline), request.token, now);
         let mut read = self.start_read(request.token, terms, cx, now);
         read.make_optimistic();
-        self.begin(smallvec![id], Task::OptimisticRead(read), None, terms, cx, now);
+        self.begin([id].into(), Task::OptimisticRead(read), None, terms, cx, now);
         true
     }
 }

@@ -31,7 +31,7 @@ use crate::ring::layout::Layout;
 use crate::ring::node::{Liveness, Moment, NodeId};
 use crate::ring::token::Token;
 use bytes::Bytes;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -48,7 +48,7 @@ pub(super) struct Round {
     pub(super) key: Bytes,
     pub(super) token: Token,
     /// Its requests, in order. Some may have ended. Only the write of a key that is held may have none.
-    pub(super) requests: SmallVec<[RequestId; 1]>,
+    pub(super) requests: SmallVec<RequestId, 1>,
     /// The trace of each of its requests, or nothing if none has one.
     pub(super) traces: Box<[Option<TraceId>]>,
     pub(super) task: Task,
@@ -210,7 +210,7 @@ impl Executor {
         let terms = pending.terms(cx, now);
         let read = self.start_read(pending.request.token, terms, cx, now);
         let task = Task::Read { read, time_ms: time_of_read(id, cx, now) };
-        self.begin(smallvec![id], task, Some(LatchMode::Read), terms, cx, now);
+        self.begin([id].into(), task, Some(LatchMode::Read), terms, cx, now);
     }
 
     /// Begins a request that any node carries out itself: a scan, or a read of the own copy.
@@ -228,12 +228,12 @@ impl Executor {
                 Task::Read { read, time_ms: time_of_read(id, cx, now) }
             }
         };
-        self.begin(smallvec![id], task, None, terms, cx, now);
+        self.begin([id].into(), task, None, terms, cx, now);
     }
 
     pub(super) fn begin_writes(
         &mut self,
-        writes: SmallVec<[RequestId; 1]>,
+        writes: SmallVec<RequestId, 1>,
         cx: &mut Context<impl Waiter>,
         now: &Now<'_>,
     ) {
@@ -287,7 +287,7 @@ impl Executor {
     /// Begins a round for the key of these requests.
     pub(super) fn begin(
         &mut self,
-        requests: SmallVec<[RequestId; 1]>,
+        requests: SmallVec<RequestId, 1>,
         task: Task,
         latch: Option<LatchMode>,
         terms: Terms,

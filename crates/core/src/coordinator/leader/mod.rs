@@ -53,7 +53,7 @@ use page::Page;
 use plan::{Exit, FIRST_IN_FLIGHT, Next, Part, Plan, Times};
 use pools::{Pools, Weight};
 use slotmap::SlotMap;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 use snapshot::Snapshot;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -92,7 +92,7 @@ pub(crate) struct Leader {
 /// The requests that share a lead. Only transactions that write can be more than one.
 #[derive(Debug, Default)]
 pub(crate) struct Batch {
-    pub(crate) members: SmallVec<[RequestId; 1]>,
+    pub(crate) members: SmallVec<RequestId, 1>,
     /// A key of all of them whose lock may take long. They take no other one until they have it.
     pub(crate) slow_key: Option<Token>,
     /// Whether they come from the router's queues, and so can return there.
@@ -141,7 +141,7 @@ pub(crate) struct EndedPart {
 
 impl Batch {
     pub(crate) fn of(id: RequestId) -> Self {
-        Batch { members: smallvec![id], ..Batch::default() }
+        Batch { members: [id].into(), ..Batch::default() }
     }
 }
 

@@ -131,9 +131,9 @@ impl RouterPlace {
 impl<W: Waiter> Router<W> {
     pub(crate) fn new(hasher: FixedState) -> Self {
         Router {
-            admission: Admission::new(hasher),
-            sequences: Sequences::new(hasher),
-            contention: Contention::new(hasher),
+            admission: Admission::new(hasher.clone()),
+            sequences: Sequences::new(hasher.clone()),
+            contention: Contention::new(hasher.clone()),
             pauses: Pauses::default(),
             own_writes: OwnWrites::new(hasher),
             clock_allowance: ClockAllowance::default(),

@@ -31,7 +31,7 @@ struct Chain {
 pub(super) struct Position {
     sequence: Option<u64>,
     /// The next request in each of its chains.
-    next: SmallVec<[RequestId; 1]>,
+    next: SmallVec<RequestId, 1>,
     /// The number of its chains in which an earlier request has not ended.
     earlier: u32,
 }
@@ -46,7 +46,7 @@ impl Sequences {
         if planted(Mutant::SequenceIgnored) {
             return true;
         }
-        let mut before = SmallVec::<[RequestId; 1]>::new();
+        let mut before = SmallVec::<RequestId, 1>::new();
         for (_, token, _) in cx.requests[id].request.keys() {
             if let Some(last) = self.last.insert(Chain { sequence, token }, id).filter(|it| *it != id) {
                 before.push(last);

@@ -105,7 +105,7 @@ fn a_delete_succeeds_on_full_disks_although_it_shared_a_round() {
     rig.settle();
     assert_eq!(rig.rounds[2..], [vec![2, 3], vec![2], vec![3]]);
     assert_eq!(rig.ok(2).kind, RequestKind::Delete);
-    assert!(matches!(rig.failure(3), Failure::Owners(Outcome::NoSpace, full) if full.len() == 3));
+    std::assert_matches!(rig.failure(3), Failure::Owners(Outcome::NoSpace, full) if full.len() == 3);
 }
 
 #[test]

@@ -120,7 +120,7 @@ fn an_abort_writes_few_large_values_back_at_once() {
     let unmet = ("absent".to_owned(), Item::Require(Condition::Version(version(1))));
     rig.submit([transaction(keys(0).map(|key| (key, edit(Edit::Delete))).chain([unmet]))]);
     let peak = rig.peak(|rig| rig.on_their_way(Kind::WriteBack));
-    assert!(matches!(rig.failure(0), Failure::UnmetAt(KEYS, ..)));
+    std::assert_matches!(rig.failure(0), Failure::UnmetAt(KEYS, ..));
     assert!((16..KEYS / 2).contains(&peak), "{peak}");
     assert!(keys(0).all(|key| rig.run(get(&key)).is_ok()));
 }

@@ -152,7 +152,7 @@ fn a_repeat_gets_the_result_of_the_first_attempt_and_fences_a_late_one() {
     let first = run(1, false).unwrap();
     assert_eq!([run(1, true), run(1, true)], [Ok(first.clone()), Ok(first)]);
     assert_eq!(run(2, true).unwrap().sum, 2);
-    assert!(matches!(run(2, false), Err(Failure::Declined(Declined::AboveCeiling(_)))));
+    std::assert_matches!(run(2, false), Err(Failure::Declined(Declined::AboveCeiling(_))));
     assert_eq!(rig.run(get("k")).unwrap().value, "2");
 }
 

@@ -475,7 +475,7 @@ pub fn the_largest_keys_and_values_fit_and_larger_ones_are_refused(engine: &dyn 
     let too_large = [entry(1, [0; MAX_KEY_BYTES + 1], 2, None), entry(1, "v", 2, Some(&(large + "v")))];
     for bad in too_large {
         let refused = engine.merge(&[entry(1, "fine", 2, Some("v")), bad]);
-        assert!(matches!(refused, Err(StorageError::TooLarge { .. })));
+        std::assert_matches!(refused, Err(StorageError::TooLarge { .. }));
         assert_eq!(engine.stats(slot(1)), before);
     }
 }

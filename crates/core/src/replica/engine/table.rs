@@ -93,7 +93,7 @@ impl Table {
     ) {
         let mut lookups = lookups.enumerate().filter_map(|(at, (table, key))| Some((at, table?, key.hash)));
         loop {
-            let mut tables = SmallVec::<[_; WARMED]>::new();
+            let mut tables = SmallVec::<_, WARMED>::new();
             tables.extend(lookups.by_ref().take(WARMED).inspect(|(_, table, _)| prefetch(*table)));
             let (mut entries, mut cells) = ([None; WARMED], [None; WARMED]);
             for (entry, (_, table, hash)) in entries.iter_mut().zip(&tables) {

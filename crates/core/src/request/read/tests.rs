@@ -40,7 +40,7 @@ fn a_key_that_all_owners_agree_on_needs_one_round() {
     let ring = ring_of(3, 3, 4);
     let me = ring.coordinators(S)[0];
     let (mut read, asked) = start(&ring, Consistency::Quorum, false);
-    assert!(matches!(asked[..], [Action::Ask(a, _, Ask::Read), Action::Ask(_, _, Ask::Version)] if a == me));
+    std::assert_matches!(asked[..], [Action::Ask(a, _, Ask::Read), Action::Ask(_, _, Ask::Version)] if a == me);
     let Action::Ask(other, ..) = asked[1] else { panic!() };
     assert_eq!(answer(&mut read, me, Answer::Record(Some(record(5).into()))), []);
     assert_eq!(done(&read), None);

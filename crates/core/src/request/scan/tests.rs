@@ -147,7 +147,7 @@ fn a_scan_fails_without_enough_owners_or_at_its_deadline() {
     assert_eq!(start(Consistency::Quorum, false).outcome(), Some(&Outcome::Unavailable));
     let mut one = start(Consistency::Quorum, true);
     answer(&mut one, me, page(&[("a", 1)], true));
-    assert!(matches!(one.outcome(), Some(Outcome::Done(_, Consistency::One))), "{one:?}");
+    std::assert_matches!(one.outcome(), Some(Outcome::Done(_, Consistency::One)), "{one:?}");
     let mut late = start(Consistency::One, false);
     late.tick(Duration::from_secs(2), &mut Vec::new());
     assert_eq!(late.outcome(), Some(&Outcome::TimedOut));

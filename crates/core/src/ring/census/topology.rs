@@ -32,7 +32,7 @@ pub struct Topology {
 
 /// What a topology says about the coordinators of one segment.
 #[derive(Debug)]
-pub(crate) struct Ranking(SmallVec<[Rank; 3]>);
+pub(crate) struct Ranking(SmallVec<Rank, 3>);
 
 #[derive(Debug)]
 struct Rank {
@@ -107,7 +107,7 @@ impl Topology {
                 count(self.census.copies(segment, [**id])) > 0 && self.census.joins(from, **id)
             };
             layout.owner_sets(segment).iter().try_fold(Duration::ZERO, |longest, set| {
-                let mut times: SmallVec<[Duration; 5]> =
+                let mut times: SmallVec<Duration, 5> =
                     set.owners().iter().filter(counts).map(|id| self.distance(from, *id)).collect();
                 times.sort_unstable();
                 Some(longest.max(*times.get(majority(set.owners().len()) - 1)?))
@@ -125,7 +125,7 @@ impl Topology {
             is_slow: false,
             time_to_quorum: self.time_to_quorum(id, layout, segment),
         };
-        let mut ranks: SmallVec<_> = layout.coordinators(segment).into_iter().map(rank).collect();
+        let mut ranks: SmallVec<_, _> = layout.coordinators(segment).into_iter().map(rank).collect();
         let able = ranks.iter().filter(|it: &&Rank| census.can_coordinate(it.id));
         let mut best = able.filter_map(|it| it.time_to_quorum).min();
         if planted(Mutant::SlowOwnerCoordinates) {

@@ -243,7 +243,11 @@ mod tests {
         planner.hear_vitals(NodeId(1), Some(Vitals::default()));
         assert_eq!(next(&mut planner), None);
         let stopped = planner.next(&dual, now, &|id| if id.0 == 1 { Liveness::Down } else { Liveness::Up });
-        assert!(matches!(stopped, Some(RingChange::Abort { .. })), "it may have found damage: {stopped:?}");
+        std::assert_matches!(
+            stopped,
+            Some(RingChange::Abort { .. }),
+            "it may have found damage: {stopped:?}"
+        );
         planner.hear_report(NodeId(1), synced, now);
         assert_eq!(next(&mut planner), Some(RingChange::ReadNew));
         assert_eq!(ring_of(4, 3, 8).dual(&[], &[NodeId(2)].into()).unwrap().checks(NodeId(1)).count(), 0);

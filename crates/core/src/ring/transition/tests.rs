@@ -119,7 +119,7 @@ fn a_leave_starts_again_if_the_leaver_could_not_hand_over_its_records() {
     assert_eq!(planner.next(&dual, secs(1.0), UP), None, "it still offers them");
     planner.hear_report(NodeId(2), Report { failed: dual.epoch, ..leaver.clone() }, secs(2.0));
     let change = planner.next(&dual, secs(2.0), UP);
-    assert!(matches!(change, Some(RingChange::Abort { blame: NodeId(2), .. })), "{change:?}");
+    std::assert_matches!(change, Some(RingChange::Abort { blame: NodeId(2), .. }));
     planner.installed(&dual, &dual.aborted(), secs(2.0));
     let mut leaves = |at: f64| {
         planner.hear_report(NodeId(2), leaver.clone(), secs(at));
@@ -373,7 +373,7 @@ fn joins_are_part_of_the_change_that_fills_short_segments() {
     planner.next(&ring, secs(1.0), UP);
     planner.hear_join(member(9), secs(1.2));
     let change = planner.next(&ring, secs(1.5), UP).unwrap();
-    assert!(matches!(&change, RingChange::Dual(wishes) if wishes.joins.len() == 1), "{change:?}");
+    std::assert_matches!(&change, RingChange::Dual(wishes) if wishes.joins.len() == 1);
     assert_eq!(change.apply(&ring, &BTreeSet::new()).unwrap().read_new().settled().short(), 0);
 }
 
@@ -389,7 +389,7 @@ fn a_member_that_fails_to_gather_backs_off_exponentially() {
         planner.installed(&ring, &dual, secs(at));
         planner.hear_report(NodeId(2), Report { failed: dual.epoch, ..report(dual.epoch, 0) }, secs(at));
         let change = planner.next(&dual, secs(at), UP);
-        assert!(matches!(change, Some(RingChange::Abort { blame: NodeId(2), .. })), "{change:?}");
+        std::assert_matches!(change, Some(RingChange::Abort { blame: NodeId(2), .. }));
         planner.installed(&dual, &dual.aborted(), secs(at));
         for (after, expected) in [(0.1, false), (length - 0.1, false), (length, true), (length + 0.4, true)] {
             assert_eq!(gains(planner.next(&dual.aborted(), secs(at + after), UP)), expected, "{after}");
@@ -508,7 +508,7 @@ fn a_joiner_with_data_waits_until_a_ring_without_data_has_removed_its_dead_owner
     assert_eq!(next(no_data(&dual), 2, &down(&[3])), Some(RingChange::ReadNew));
     assert_eq!(next(with_data(), 3, UP), Some(RingChange::KeepsData(true)));
     assert_eq!(next(with_data(), 2, UP), None, "gossip may not have noticed a crash yet");
-    assert!(matches!(next(with_data(), 2, &down(&[3])), Some(RingChange::Abort { blame: NodeId(4), .. })));
+    std::assert_matches!(next(with_data(), 2, &down(&[3])), Some(RingChange::Abort { blame: NodeId(4), .. }));
     assert!(!dual.aborted().keeps_data);
 }
 

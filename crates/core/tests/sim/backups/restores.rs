@@ -14,7 +14,6 @@ use bytes::Bytes;
 use check::rng::Rng;
 use futures_util::FutureExt;
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::time::Duration;
 use thrifty_core::backup::restore::{self, Difference, Mode, Outcome, Replaces, Restores, Target};
 use thrifty_core::record::clock::{Clock, Stamp};
@@ -80,7 +79,7 @@ fn contents(values: &BTreeMap<Bytes, Record>) -> Contents {
 }
 
 impl Target for Ring<'_> {
-    type Error = Infallible;
+    type Error = !;
 
     fn now_ms(&self) -> u64 {
         self.true_ms
@@ -90,11 +89,11 @@ impl Target for Ring<'_> {
         self.skews_ms[0].unsigned_abs()
     }
 
-    async fn has_keys(&mut self) -> Result<bool, Infallible> {
+    async fn has_keys(&mut self) -> Result<bool, !> {
         Ok(!self.values.is_empty())
     }
 
-    async fn compare(&mut self) -> Result<Difference, Infallible> {
+    async fn compare(&mut self) -> Result<Difference, !> {
         let saved = &self.backup.values;
         let each = self.values.iter().map(|(key, found)| match saved.get(key) {
             None => Difference::OtherKeys,
@@ -105,25 +104,21 @@ impl Target for Ring<'_> {
         Ok(each.fold(least, Difference::max))
     }
 
-    async fn unfinished(&mut self) -> Result<Option<Stamp>, Infallible> {
+    async fn unfinished(&mut self) -> Result<Option<Stamp>, !> {
         Ok(self.unfinished)
     }
 
-    async fn restore_users(&mut self) -> Result<(), Infallible> {
+    async fn restore_users(&mut self) -> Result<(), !> {
         Ok(())
     }
 
-    async fn begin(
-        &mut self,
-        stamp: Stamp,
-        edit: impl FnOnce(&mut Restores),
-    ) -> Result<Option<Restores>, Infallible> {
+    async fn begin(&mut self, stamp: Stamp, edit: impl FnOnce(&mut Restores)) -> Result<Option<Restores>, !> {
         self.unfinished = Some(stamp);
         edit(&mut self.restores);
         Ok(Some(self.restores.clone()))
     }
 
-    async fn store(&mut self, replaces: Replaces) -> Result<u64, Infallible> {
+    async fn store(&mut self, replaces: Replaces) -> Result<u64, !> {
         let mut kept = 0;
         for (key, saved) in &self.backup.values {
             let is_same = self.value(key) == saved.value.as_ref();
@@ -137,16 +132,16 @@ impl Target for Ring<'_> {
         Ok(kept)
     }
 
-    async fn count_others(&mut self) -> Result<u64, Infallible> {
+    async fn count_others(&mut self) -> Result<u64, !> {
         Ok(self.values.keys().filter(|key| !self.backup.values.contains_key(*key)).count() as u64)
     }
 
-    async fn delete_others(&mut self) -> Result<(), Infallible> {
+    async fn delete_others(&mut self) -> Result<(), !> {
         self.values.retain(|key, _| self.backup.values.contains_key(key));
         Ok(())
     }
 
-    async fn end(&mut self, restores: &Restores) -> Result<(), Infallible> {
+    async fn end(&mut self, restores: &Restores) -> Result<(), !> {
         self.restores.clone_from(restores);
         self.unfinished = None;
         Ok(())

@@ -350,7 +350,7 @@ fn two_survivors_of(nodes: usize) -> Cluster {
 #[test]
 fn half_of_a_ring_still_names_a_master() {
     let answer = two_survivors_of(4).ask_master(0);
-    assert!(matches!(&answer, Some(MasterAnswer::Known(master)) if index_of(master.id) < 2), "{answer:?}");
+    std::assert_matches!(&answer, Some(MasterAnswer::Known(master)) if index_of(master.id) < 2);
 }
 
 #[test]

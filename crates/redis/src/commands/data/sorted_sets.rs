@@ -205,7 +205,7 @@ impl Limits {
         Ok(match self {
             Limits::Ranks => By::Rank(integer(low)?, integer(high)?),
             Limits::Scores => By::Score(score(low)?, score(high)?),
-            Limits::Names => By::Name(Some((name(low)?, name(high)?)).filter(|_| low != "+" && high != "-")),
+            Limits::Names => By::Name((low != "+" && high != "-").then_some((name(low)?, name(high)?))),
         })
     }
 }

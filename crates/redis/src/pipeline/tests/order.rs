@@ -219,7 +219,7 @@ fn script_does_not_run_again_ahead_of_an_earlier_command_that_waits() {
     connection.pipeline.node.work.push(first);
     assert_eq!(connection.round_trips(), "c < a");
     assert_eq!(connection.replies[1], Reply::Null);
-    assert!(matches!(&connection.replies[4], Reply::Error(why) if why.code() == Code::TryAgain));
+    std::assert_matches!(&connection.replies[4], Reply::Error(why) if why.code() == Code::TryAgain);
 }
 
 #[test]

@@ -120,7 +120,7 @@ fn a_damaged_value_is_replaced_by_a_copy_of_another_owner() {
     let locked_for = Version { hlc: 9, node: 1 };
     let lock = Entry { record: Record::lock(locked_for), ..damaged.clone() };
     let older = Entry { sender: Sender::Owner, ..large(2, 0, 10) };
-    assert!(matches!(engine.merge(&[lock, older]).unwrap()[..], [Merged::Newer, Merged::Older(_)]));
+    std::assert_matches!(engine.merge(&[lock, older]).unwrap()[..], [Merged::Newer, Merged::Older(_)]);
     assert_eq!(engine.damaged(), [(slot(1), damaged.key.clone())]);
     // The damaged frame was the last one, so a start needs a checkpoint after it.
     while engine.data.records.tree.shape().items == 0 {

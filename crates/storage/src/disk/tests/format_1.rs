@@ -64,7 +64,7 @@ fn an_empty_folder_of_format_1_is_taken_over() {
     let nameless = tempfile::tempdir().unwrap();
     copy(folder.path(), nameless.path());
     fs::create_dir(nameless.path().join("keyspaces/1")).unwrap();
-    assert!(matches!(open(nameless.path()).err().unwrap(), StorageError::Foreign { .. }));
+    std::assert_matches!(open(nameless.path()).err().unwrap(), StorageError::Foreign { .. });
     drop((database.keyspace("records", KeyspaceCreateOptions::default).unwrap(), database));
     for _ in 0..2 {
         let engine = DiskEngine::start(folder.path().to_owned(), true, Some(0)).unwrap();

@@ -41,7 +41,7 @@ fn opening_without_a_working_directory_fails_and_changes_nothing() {
     let error = open(folder.path()).err().unwrap();
     assert!(error.to_string().contains("the working directory is gone"), "{error}");
     assert!(below(folder.path()).unwrap().is_empty());
-    assert!(matches!(DataDir::open("../data"), Err(DataDirError::NoWorkingDirectory { .. })));
+    std::assert_matches!(DataDir::open("../data"), Err(DataDirError::NoWorkingDirectory { .. }));
     env::set_current_dir("/").unwrap();
     open(folder.path()).unwrap();
 }

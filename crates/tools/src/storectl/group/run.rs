@@ -6,7 +6,6 @@ use crate::storectl::shared::child::{Child, Ended, Signals, check, exit_as};
 use clap::Args;
 use futures_util::future::{select, select_all};
 use rustix::process::Signal;
-use std::convert::Infallible;
 use std::ffi::OsString;
 use std::future::ready;
 use std::sync::Arc;
@@ -106,7 +105,7 @@ impl Run {
         let (mut signals, (gains, mut gained)) = (Signals::caught()?, watch::channel(()));
         let options = self.options().run(move |_| {
             gains.send_replace(());
-            ready(Ok::<_, Infallible>(()))
+            ready(Ok::<_, !>(()))
         });
         let group = signals.unless_stopped(client.group(&self.group, options)).await;
         let mut group =

@@ -260,7 +260,7 @@ fn escaped(text: &[u8]) -> Option<(char, usize)> {
     if let Some((_, meant)) = ESCAPES.iter().find(|(letter, _)| text.get(1) == Some(letter)) {
         return Some((char::from(*meant), 2));
     }
-    let units = text.chunks_exact(6).map_while(|escape| {
+    let units = text.as_chunks::<6>().0.iter().map_while(|escape| {
         let mut digits = escape.strip_prefix(b"\\u")?.iter().map(|digit| char::from(*digit).to_digit(16));
         digits.try_fold(0, |unit: u16, digit| Some(unit << 4 | digit? as u16))
     });

@@ -138,7 +138,7 @@ impl<W> Queue<W> {
         Queue {
             turns: Default::default(),
             flows: SlotMap::with_key(),
-            by_name: HashMap::with_hasher(hasher),
+            by_name: HashMap::with_hasher(hasher.clone()),
             clients: HashMap::with_hasher(hasher),
             unchecked: Vec::new(),
             waiting: 0,

@@ -38,11 +38,11 @@ fn a_record_is_dropped_only_at_a_collecting_layout_and_if_it_has_not_changed() {
     let tombstone = Record::tombstone(version(7));
     write(&replica, e, &tombstone);
     let forget = |epoch, hlc| replica.forget(epoch, at, &[(KEY, version(hlc))]);
-    assert!(matches!(forget(e, 7), Err(Refusal::NotCollecting(_))));
-    assert!(matches!(forget(c, 7), Err(Refusal::Behind(_))));
-    assert!(matches!(replica.collects_at(c), Err(Refusal::Behind(_))));
+    std::assert_matches!(forget(e, 7), Err(Refusal::NotCollecting(_)));
+    std::assert_matches!(forget(c, 7), Err(Refusal::Behind(_)));
+    std::assert_matches!(replica.collects_at(c), Err(Refusal::Behind(_)));
     replica.install(Arc::new(ring.collecting()));
-    assert!(matches!(forget(e, 7), Err(Refusal::Stale(_))));
+    std::assert_matches!(forget(e, 7), Err(Refusal::Stale(_)));
     replica.collects_at(c).unwrap();
     forget(c, 6).unwrap();
     forget(c, 8).unwrap();
@@ -53,12 +53,12 @@ fn a_record_is_dropped_only_at_a_collecting_layout_and_if_it_has_not_changed() {
     assert_eq!(write(&replica, e, &Record::value(version(5), "old")), Answer::Stale(c));
     let slot = ring.slot(NodeId(1), at).unwrap();
     let page = SnapshotPage { records: vec![(KEY, Record::value(version(5), "old"))], next: None, clock: 0 };
-    assert!(matches!(replica.absorb(e, slot, page), Err(Refusal::Stale(_))));
+    std::assert_matches!(replica.absorb(e, slot, page), Err(Refusal::Stale(_)));
     // A request to drop a record comes too late after the next layout.
     write(&replica, c, &tombstone);
     replica.install(Arc::new(ring.collecting().dual(&[member(4)], &BTreeSet::new()).unwrap()));
-    assert!(matches!(forget(c, 7), Err(Refusal::Stale(_))));
-    assert!(matches!(forget(c + 1, 7), Err(Refusal::NotCollecting(_))));
+    std::assert_matches!(forget(c, 7), Err(Refusal::Stale(_)));
+    std::assert_matches!(forget(c + 1, 7), Err(Refusal::NotCollecting(_)));
     assert_eq!(held(&replica), Some(tombstone));
 }
 

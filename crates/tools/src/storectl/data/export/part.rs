@@ -126,7 +126,7 @@ impl Part {
                 let length = part.metadata().map_err(|error| unwritable(&path, &error))?.len();
                 // Such a run begins again, and keeps no key of a scan.
                 let is_discarded = resume == Some(Fallback::Fail) && note.one_moment.is_none();
-                let care = Some(care).filter(|_| !is_discarded);
+                let care = (!is_discarded).then_some(care);
                 note.must_fit(&fresh, layout, length, care).map_err(|why| {
                     let (path, note) = (path.display(), note_path.display());
                     Failure::new(

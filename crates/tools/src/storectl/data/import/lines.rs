@@ -138,7 +138,7 @@ mod tests {
             let rest = offsets::rest(io::Cursor::new(&repaired), end.bytes).unwrap();
             let resumed = collect((end, Some("line"), false), |chunks| read(rest, false, chunks));
             let lines: Vec<_> = resumed.iter().flat_map(|chunk| &chunk.lines).collect();
-            assert!(matches!(lines[..], [(3, line)] if line.key == "ö"));
+            std::assert_matches!(lines[..], [(3, line)] if line.key == "ö");
             assert_eq!(resumed.last().unwrap().end, LinePosition { lines: 3, bytes: repaired.len() as u64 });
         }
     }

@@ -15,7 +15,6 @@ use indicatif::{HumanCount, ProgressBar, ProgressStyle};
 use judge::{Journal, Tally};
 use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process};
-use std::convert::Infallible;
 use std::io::IsTerminal;
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -151,7 +150,7 @@ async fn perform(
 }
 
 /// Nodes come and go until this is dropped.
-async fn change(ring: &mut Ring, client: &Client, stage: &Stage) -> Result<Infallible, Failure> {
+async fn change(ring: &mut Ring, client: &Client, stage: &Stage) -> Result<!, Failure> {
     loop {
         ring.settle(client).await;
         let killed = ring.nodes.remove(1);

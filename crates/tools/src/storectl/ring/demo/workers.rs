@@ -4,7 +4,6 @@ use super::{SCENE, Stage, signal_to};
 use crate::cli::{Exit, Failure};
 use rustix::process::Signal;
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Instant;
@@ -27,11 +26,7 @@ struct Workers<'a> {
 }
 
 /// Workers come and go until this is dropped.
-pub(super) async fn perform(
-    client: &Arc<Client>,
-    peer: &Address,
-    stage: &Stage,
-) -> Result<Infallible, Failure> {
+pub(super) async fn perform(client: &Arc<Client>, peer: &Address, stage: &Stage) -> Result<!, Failure> {
     let mut workers =
         Workers { peer, stage, router: client.router(GROUP).await?, running: VecDeque::new(), started: 0 };
     workers.start().await?;

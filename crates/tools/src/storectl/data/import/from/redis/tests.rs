@@ -89,7 +89,7 @@ fn replies(replies: &[(&'static str, &str)]) -> impl FnMut(&[&str]) -> Option<St
 #[track_caller]
 fn succeeds(differs: impl FnMut(&[&str]) -> Option<String> + 'static, keys: usize) {
     let ended = import(differs);
-    assert!(matches!(ended, (stored, 0, None) if stored == keys), "{ended:?}");
+    std::assert_matches!(ended, (stored, 0, None) if stored == keys);
 }
 
 /// Checks the failure, and returns how many keys were stored before it.
@@ -217,7 +217,7 @@ fn a_key_whose_type_changes_is_read_again() {
     };
     succeeds(changes, 2);
     let ended = import(replies(&[("GETRANGE", other_type), ("GET", other_type)]));
-    assert!(matches!(ended, (0, 2, None)), "{ended:?}");
+    std::assert_matches!(ended, (0, 2, None));
 }
 
 #[test]
@@ -228,7 +228,7 @@ fn a_key_that_is_too_long_is_left_out_without_a_request() {
         assert!(asked <= 1);
         (command[0] == "SCAN").then(|| long.clone())
     });
-    assert!(matches!(ended, (1, 1, None)), "{ended:?}");
+    std::assert_matches!(ended, (1, 1, None));
 }
 
 #[test]
