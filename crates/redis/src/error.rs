@@ -175,6 +175,26 @@ impl Error {
         unsupported
     }
 
+    /// Whether it is a limit that Redis doesn't have.
+    pub fn is_limit(&self) -> bool {
+        use Unsupported::*;
+        matches!(
+            self.unsupported(),
+            Some(
+                LargeValue
+                    | LargeStructure
+                    | LargeMessage
+                    | LargeMessagesOfScript
+                    | LargeCommand
+                    | LargeCombination
+                    | KeyLength
+                    | ScriptTime
+                    | ScriptMemory
+                    | ManyUndeclaredKeys
+            )
+        )
+    }
+
     /// The text after the code.
     pub fn message(&self) -> &str {
         match &self.0 {

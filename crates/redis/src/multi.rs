@@ -37,6 +37,11 @@ impl Item {
     }
 }
 
+/// The error of a whole `MULTI`, one of whose commands has met a [limit](Error::is_limit).
+pub fn over_limit(why: &Error, code: Code) -> Error {
+    why.reworded(code, format!("nothing of this MULTI was done, because a command in it has met a limit: {}", why.message()))
+}
+
 /// Returns the positions of the queries and flushes that run before the transaction. The others run after it.
 pub fn run_first(items: &[Item], is_watched: bool) -> Result<BTreeSet<usize>, Error> {
     let has_flush = items.iter().any(|item| matches!(item, Item::Flush));

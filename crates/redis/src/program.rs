@@ -6,12 +6,16 @@
 //! replies in their [internal form](Version::Internal). If the program fails as a whole, the output is one error, and
 //! nothing changes. The same holds if it has missed [undeclared](super::undeclared) keys. Its next run is a transaction.
 //!
+//! The commands of a `MULTI` follow an empty line, which 0.7.0 skips. Such a program fails as a whole if one of them meets
+//! a [limit](Error::is_limit).
+//!
 //! Scripts may publish after `CHANNELS prefixes`. Their messages come with their replies.
 //! If a script has caught the error for an unknown command, its name follows the replies, between two zero bytes.
 
 use super::action::{Action, Workspace};
 use super::commands::{Eval, Part, Runs, Spec};
 use super::contents::Contents;
+use super::multi;
 use super::number::integer;
 use super::pubsub::channels::Channels;
 use super::reply::{Reply, Version, encode_command};
@@ -34,6 +38,7 @@ pub const WITH_SCRIPTS: &[u8] = b"*2\r\n$6\r\nCLIENT\r\n";
 /// The directives of the format. See the module's documentation.
 const CHANNELS: &[u8] = b"CHANNELS";
 const SELECT: &[u8] = b"SELECT";
+const MULTI: &[u8] = b"\r\n";
 
 const TOO_LARGE: Error = Error::fixed(
     Code::Oom,
@@ -83,6 +88,7 @@ pub(super) fn take_lacked(output: &mut Bytes) -> Option<String> {
 /// A program in progress. It comes from another node, so it may be anything.
 pub struct Running {
     has_scripts: bool,
+    is_multi: bool,
     database: Database,
     parser: Parser,
     rest: BytesMut,
@@ -97,6 +103,7 @@ impl Running {
     pub fn new(program: &[u8], contents: Contents) -> Self {
         Running {
             has_scripts: program.starts_with(WITH_SCRIPTS),
+            is_multi: false,
             database: Database::default(),
             parser: Parser::default(),
             rest: program.into(),
@@ -118,6 +125,7 @@ impl Running {
             return Ok(self.ahead.take());
         }
         while !self.rest.is_empty() {
+            self.is_multi |= self.rest.starts_with(MULTI);
             let Ok(Received::Command(text)) = self.parser.command(&mut self.rest, &mut self.arguments) else {
                 return Err(UNKNOWN_COMMAND);
             };
@@ -169,9 +177,17 @@ impl Running {
         self.ahead = part;
     }
 
-    /// A command that fails changes nothing, and the others still count.
+    /// A command that fails changes nothing, and the others still count. But no client expects a limit inside a `MULTI`.
     pub fn reply(&mut self, reply: Result<Reply, Error>) -> Result<(), Error> {
         self.contents.check_growth()?;
+        // A run that has missed keys saw them as empty, so its errors don't count.
+        if let Err(why) = &reply
+            && self.is_multi
+            && why.is_limit()
+            && self.contents.missed().is_empty()
+        {
+            return Err(multi::over_limit(why, why.code()));
+        }
         let (messages, reply) = (self.contents.take_messages(), reply.unwrap_or_else(Reply::Error));
         let reply = if messages.is_empty() { reply } else { Reply::Publishing(Box::new((messages, reply))) };
         reply.encode(Version::Internal, &mut self.output);
@@ -192,6 +208,7 @@ impl Running {
 /// The program for these parts. `client` is set if they have scripts, which may publish on the `channels`.
 pub(super) fn write<'a>(
     parts: impl Iterator<Item = &'a Part> + Clone,
+    is_multi: bool,
     client: Option<u64>,
     channels: impl FnOnce() -> Channels,
 ) -> Result<Bytes, Error> {
@@ -201,6 +218,9 @@ pub(super) fn write<'a>(
         if parts.clone().any(Part::may_publish) {
             encode_command(&[CHANNELS], &channels().0, &mut program);
         }
+    }
+    if is_multi && parts.clone().nth(1).is_some() {
+        program.extend_from_slice(MULTI);
     }
     let mut selected = Database::default();
     for Part { key, action, text } in parts {

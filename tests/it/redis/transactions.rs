@@ -57,6 +57,30 @@ fn commands_for_several_keys_reply_as_in_redis() {
 }
 
 #[test]
+fn a_multi_that_meets_a_limit_does_nothing() {
+    let rig = Rig::new();
+    let nodes = rig.ring_of(1);
+    let mut redis = connect(&nodes[0]);
+    let (half, long) = ("x".repeat(MAX_VALUE_BYTES / 2), "x".repeat(MAX_VALUE_BYTES + 1));
+    assert_eq!(replies(&mut redis, &format!("HSET full a {half}")), "1");
+    for (commands, reply) in [
+        (format!("SET job 1; HSET full b {half}"), "[ERR ERR]"),
+        (format!("HSET full c 1; HSET full b {half}"), "[ERR ERR]"),
+        (format!("SET job 1; EVAL return(redis.call('hset',KEYS[1],'b',ARGV[1])) 1 full {half}"), "[ERR ERR]"),
+        (format!("SET job 1; SET other {long}"), "[ERR ERR]"),
+        (format!("SET job 1; MSET other {long}"), "EXECABORT"),
+        (format!("SET job 1; SELECT 1; SET {} 1", &long[..4090]), "EXECABORT"),
+        (format!("SET job 1; PUBLISH jobs {long}"), "EXECABORT"),
+    ] {
+        let told = replies(&mut redis, &format!("MULTI; {commands}; EXEC; EXISTS job; HLEN full"));
+        assert_eq!(told, format!("OK; {reply}; 0; 1"), "{}", &commands[..30]);
+    }
+    let in_pipeline = replies(&mut redis, &format!("HSET full c 1; HSET full b {half}; HLEN full"));
+    assert_eq!(in_pipeline, "1; ERR; 2");
+    assert_eq!(replies(&mut redis, "MULTI; SET job 1; INCR full; EXEC"), "OK; [OK WRONGTYPE]");
+}
+
+#[test]
 fn a_command_for_all_keys_keeps_its_place_or_its_multi_is_refused() {
     let rig = Rig::new();
     let node = rig.ring_of(1).remove(0);

@@ -270,7 +270,8 @@ impl Group {
 
     /// The program of its commands. `client` names their connection.
     pub(super) fn program(&self, client: u64, node: &impl Node) -> Result<Bytes, Error> {
-        program::write(self.parts(), self.sum.has_scripts.then_some(client), || node.channels())
+        let client = self.sum.has_scripts.then_some(client);
+        program::write(self.parts(), self.name == EXEC, client, || node.channels())
     }
 
     /// The operation of its request, and its state meanwhile.

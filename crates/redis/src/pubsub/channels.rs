@@ -35,6 +35,15 @@ pub fn check_name(name: &[u8]) -> Result<(), Error> {
     }
 }
 
+/// Fails for a message that is too large.
+pub fn check_payload(payload: &[u8]) -> Result<(), Error> {
+    if payload.len() > MAX_VALUE_BYTES {
+        let message = format!("a message has at most {MAX_VALUE_BYTES} bytes; nothing was sent");
+        return Err(Error::new(Code::Err, message).because(Unsupported::LargeMessage));
+    }
+    Ok(())
+}
+
 /// The channels that a user may read, or those that it may write: all that begin with one of these prefixes.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Channels(pub Vec<Bytes>);
@@ -78,13 +87,7 @@ impl Channels {
         if !self.has(channel) {
             return Err(no_permission("write"));
         }
-        if payload.len() > MAX_VALUE_BYTES {
-            return Err(Error::new(
-                Code::Err,
-                format!("a message has at most {MAX_VALUE_BYTES} bytes; nothing was sent"),
-            )
-            .because(Unsupported::LargeMessage));
-        }
+        check_payload(payload)?;
         Ok(Message { channel: channel.clone(), payload: payload.clone() })
     }
 }

@@ -5,10 +5,12 @@ use crate::core::record::database::Database;
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::mem::take;
+use std::ops::RangeInclusive;
 use thrifty_redis::action::Watched;
 use thrifty_redis::commands::{Arguments, Command, Effect, InMulti, Query, Runs, Spec};
 use thrifty_redis::error::{Code, Error, Unsupported};
 use thrifty_redis::multi::{self, Item};
+use thrifty_redis::pubsub::channels::check_payload;
 use thrifty_redis::reply::Reply;
 use thrifty_redis::script::Script;
 
@@ -17,6 +19,9 @@ const MAX_REPORTS: usize = 100;
 
 /// An [`Effect::LongReport`] counts as so many.
 const LONG_REPORT: usize = 50;
+
+/// No limit concerns an argument of such a size. So most commands need no check before the transaction.
+const USUAL_BYTES: RangeInclusive<usize> = 1..=1024;
 
 pub(super) const TOO_LARGE: &str = "the commands of a MULTI have at most 32 MiB, and each counts 1 KiB more than its \
     size: send fewer at once, or a pipeline without MULTI; nothing was done";
@@ -166,11 +171,28 @@ impl Session {
         if has_conditions && (transaction.changes_settings || self.ends_in_other_database(commands)) {
             return Err(WATCHED_SETTINGS);
         }
+        self.check_limits(commands)?;
         // This spares the usual `MULTI` a second reading of its arguments.
         if !commands.iter().any(|command| matches!(command.spec.runs, Runs::Query(_))) {
             return Ok(BTreeSet::new());
         }
         multi::run_first(&self.items(commands), has_conditions)
+    }
+
+    /// Fails if the arguments of a command exceed a limit.
+    fn check_limits(&self, commands: &[Queued]) -> Result<(), Error> {
+        let mut database = self.database;
+        for command in commands {
+            database = command.database_after(database);
+            let is_unusual = command.arguments.iter().any(|argument| !USUAL_BYTES.contains(&argument.len()));
+            if is_unusual
+                && let Some(Err(why)) = command.item(database)
+                && why.is_limit()
+            {
+                return Err(multi::over_limit(&why, Code::ExecAbort));
+            }
+        }
+        Ok(())
     }
 
     fn ends_in_other_database(&self, commands: &[Queued]) -> bool {
@@ -183,7 +205,7 @@ impl Session {
         let mut items = Vec::with_capacity(commands.len());
         for command in commands {
             database = command.database_after(database);
-            items.push(command.item(database).unwrap_or(Item::Other));
+            items.push(command.item(database).and_then(Result::ok).unwrap_or(Item::Other));
         }
         items
     }
@@ -205,17 +227,18 @@ impl Queued {
         }
     }
 
-    /// What it does with keys; `None` if it will fail, or concerns none.
-    fn item(&self, database: Option<Database>) -> Option<Item> {
+    /// What it does with keys, or why it will fail; `None` if it concerns none.
+    fn item(&self, database: Option<Database>) -> Option<Result<Item, Error>> {
         let arguments = |database| Arguments::new(self.spec, database, &self.arguments, Bytes::new());
         match self.spec.runs {
-            Runs::OnKeys(parse) => parse(&mut arguments(database?)).ok().map(Item::Command),
+            Runs::OnKeys(parse) => Some(parse(&mut arguments(database?)).map(Item::Command)),
             Runs::Script(eval) => {
                 let (_source, rest) = self.arguments.split_first()?;
-                Script::command(Bytes::new(), database?, rest, eval.read_only, false).ok().map(Item::Command)
+                Some(Script::command(Bytes::new(), database?, rest, eval.read_only, false).map(Item::Command))
             }
-            Runs::Query(parse) => Some(parse(&mut arguments(database.unwrap_or_default())).ok()?.item()),
-            Runs::Publish | Runs::AtOnce(_) | Runs::Control(_) => None,
+            Runs::Query(parse) => Some(parse(&mut arguments(database.unwrap_or_default())).map(|it| it.item())),
+            Runs::Publish => Some(check_payload(self.arguments.last()?).map(|()| Item::Other)),
+            Runs::AtOnce(_) | Runs::Control(_) => None,
         }
     }
 }
