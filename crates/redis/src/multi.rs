@@ -39,7 +39,10 @@ impl Item {
 
 /// The error of a whole `MULTI`, one of whose commands has met a [limit](Error::is_limit).
 pub fn over_limit(why: &Error, code: Code) -> Error {
-    why.reworded(code, format!("nothing of this MULTI was done, because a command in it has met a limit: {}", why.message()))
+    why.reworded(
+        code,
+        format!("nothing of this MULTI was done, because a command in it has met a limit: {}", why.message()),
+    )
 }
 
 /// Returns the positions of the queries and flushes that run before the transaction. The others run after it.

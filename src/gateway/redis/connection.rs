@@ -46,6 +46,10 @@ const READ_BYTES: usize = 8 << 10;
 /// That is about 200 small commands. A large request of another client waits for several turns of every connection.
 const TAKEN_AT_ONCE: usize = 256 << 10;
 
+/// A script that has changed something gets its reply, even beyond the memory of its connection. At this total, the
+/// connection ends.
+const MAX_OVERDRAWN_BYTES: usize = 192 << 20;
+
 /// After a command of this size, the buffers that it needed are freed. Otherwise idle connections would keep them.
 const LARGE: usize = 16 << 10;
 
@@ -303,6 +307,10 @@ impl Connection {
     fn settle(&mut self) {
         let bytes = self.pipeline.bytes();
         self.reservation().settle(bytes);
+        if bytes + self.output.bytes() > MAX_OVERDRAWN_BYTES {
+            self.pipeline.node.cancel_requests();
+            self.close();
+        }
     }
 
     /// Ends the connection after the last reply. What the client still sends is read and discarded. Otherwise it would

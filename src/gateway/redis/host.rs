@@ -22,7 +22,7 @@ use futures_util::future::BoxFuture;
 use std::collections::VecDeque;
 use std::mem::take;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 use thrifty_redis::action::{Action, WRONG_TYPE};
@@ -53,6 +53,9 @@ const TOO_LONG: Error = Error::fixed(
 const INTERRUPTED: &str =
     "this node was paused or cut off, so the command may be outdated; nothing was done: connect again";
 
+const OVERDRAWN: &str = "the replies of earlier scripts have exceeded the memory of this connection; nothing was done: \
+    connect again, and send fewer at once";
+
 const CUT_OFF: &str = "this node is cut off from the owners of the key; nothing was done: use another node";
 
 const FLUSH_INTERRUPTED: Error = Error::fixed(
@@ -61,22 +64,28 @@ const FLUSH_INTERRUPTED: Error = Error::fixed(
 );
 
 /// Takes the results of a connection. After an interruption its client counts as gone, so no further request begins.
+/// The same holds once its replies have taken too much memory.
 struct Results {
     sender: ResultSender,
     period: Period,
+    is_overdrawn: Arc<AtomicBool>,
 }
 
 impl Recipient for Results {
     fn receive(&self, number: u64, mut result: Result<Box<Stored>, StoreError>) {
-        if matches!(result, Err(StoreError::Unavailable(_))) && self.period.had_ended() {
-            result = Err(StoreError::unavailable(INTERRUPTED));
+        if matches!(result, Err(StoreError::Unavailable(_))) {
+            if self.period.had_ended() {
+                result = Err(StoreError::unavailable(INTERRUPTED));
+            } else if self.is_overdrawn.load(Ordering::Relaxed) {
+                result = Err(StoreError::unavailable(OVERDRAWN));
+            }
         }
         self.sender.receive(number, result);
     }
 
     fn is_gone(&self, number: u64) -> bool {
         // The coordinator has looked for a pause at the start of its step.
-        self.sender.is_gone(number) || self.period.had_ended()
+        self.sender.is_gone(number) || self.period.had_ended() || self.is_overdrawn.load(Ordering::Relaxed)
     }
 }
 
@@ -102,6 +111,8 @@ pub(super) struct Host {
     /// The requests that are submitted together next.
     calls: Vec<Call>,
     recipient: Arc<Holding<Results>>,
+    /// See [`Host::cancel_requests`].
+    is_overdrawn: Arc<AtomicBool>,
     results: mpsc::UnboundedReceiver<(u64, Result<Box<Stored>, StoreError>)>,
     /// The results of messages; `None` until the first one.
     publications: Option<(mpsc::UnboundedSender<Published>, mpsc::UnboundedReceiver<Published>)>,
@@ -127,7 +138,8 @@ impl Host {
             (mpsc::unbounded_channel(), client.store.ring.location().sources().random());
         let (sequence, reservation) =
             (client.store.requests.new_sequence(), Reservation::new(&client.budget));
-        let recipient = Holding::new(Results { sender, period: client.period.clone() });
+        let (period, is_overdrawn) = (client.period.clone(), Arc::<AtomicBool>::default());
+        let recipient = Holding::new(Results { sender, period, is_overdrawn: is_overdrawn.clone() });
         let (calls, local, arrived, made, loan) = Default::default();
         let host = Host {
             client,
@@ -137,6 +149,7 @@ impl Host {
             now: Moment::ZERO,
             calls,
             recipient,
+            is_overdrawn,
             results,
             publications: None,
             local,
@@ -213,6 +226,11 @@ impl Host {
             arrived.shrink_to(IDLE_RESULTS);
         }
         pipeline.node.arrived = arrived;
+    }
+
+    /// Refuses all requests that the coordinator has not begun, because their replies would take still more memory.
+    pub(super) fn cancel_requests(&self) {
+        self.is_overdrawn.store(true, Ordering::Relaxed);
     }
 
     fn access(&self) -> &Access {

@@ -1,8 +1,8 @@
 //! Scripts and `MULTI`s that wait for the same keys, and so share batches.
 
 use super::transactions::replies;
-use crate::rig::Rig;
 use crate::rig::redis::connect;
+use crate::rig::{Rig, until};
 use redis::{Commands, Value, cmd, pipe};
 use std::collections::BTreeSet;
 
@@ -77,4 +77,29 @@ fn a_script_that_only_seems_to_read_can_write() {
     let nodes = rig.ring_of(1);
     let hidden = "EVAL return(redis['ca'..'ll']('incr',KEYS[2])) 2 a b";
     assert_eq!(replies(&mut connect(&nodes[0]), &format!("{hidden}; {hidden}; GET b")), "1; 2; 2");
+}
+
+#[test]
+#[ignore = "gate"]
+fn scripts_that_suddenly_return_much_end_their_connection_and_lose_no_reply() {
+    const SCRIPT: &str = "local n = redis.call('incr', KEYS[1])
+        if n <= 4 then return n end return string.rep('x', 3500000)";
+    let rig = Rig::new();
+    let nodes = rig.ring_of(1);
+    let (mut redis, mut other, mut all) = (connect(&nodes[0]), connect(&nodes[0]), pipe());
+    // From this run, the node knows that the script declares its keys.
+    cmd("EVAL").arg(SCRIPT).arg(1).arg("other").exec(&mut redis).unwrap();
+    for _ in 0..200 {
+        all.cmd("EVAL").arg(SCRIPT).arg(1).arg("n");
+    }
+    redis.send_packed_command(&all.get_packed_pipeline()).unwrap();
+    let mut before = 0;
+    until("the scripts have stopped", || {
+        let count = other.incr::<_, _, u64>("n", 0).unwrap();
+        (std::mem::replace(&mut before, count) == count && count >= 62).then_some(())
+    });
+    let replies = std::iter::from_fn(|| redis.recv_response().ok()).take(200);
+    let done = replies.filter(|reply| !matches!(reply, Value::ServerError(_))).count();
+    assert_eq!(other.get::<_, usize>("n").unwrap(), done);
+    assert!(done < 200, "{done}");
 }

@@ -66,7 +66,10 @@ fn a_multi_that_meets_a_limit_does_nothing() {
     for (commands, reply) in [
         (format!("SET job 1; HSET full b {half}"), "[ERR ERR]"),
         (format!("HSET full c 1; HSET full b {half}"), "[ERR ERR]"),
-        (format!("SET job 1; EVAL return(redis.call('hset',KEYS[1],'b',ARGV[1])) 1 full {half}"), "[ERR ERR]"),
+        (
+            format!("SET job 1; EVAL return(redis.call('hset',KEYS[1],'b',ARGV[1])) 1 full {half}"),
+            "[ERR ERR]",
+        ),
         (format!("SET job 1; SET other {long}"), "[ERR ERR]"),
         (format!("SET job 1; MSET other {long}"), "EXECABORT"),
         (format!("SET job 1; SELECT 1; SET {} 1", &long[..4090]), "EXECABORT"),

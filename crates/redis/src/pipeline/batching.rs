@@ -39,6 +39,11 @@ impl Streaks {
         Arc::strong_count(group.streak.insert(streak))
     }
 
+    /// Whether the next script or `MULTI` for this key would be in a long streak.
+    fn is_long(&self, token: Token) -> bool {
+        self.0.get(&token).is_some_and(|streak| streak.strong_count() >= FEW_STEPS as usize)
+    }
+
     /// Notes that the request of a group has ended.
     #[inline]
     pub(super) fn end(&mut self, group: &mut Group) {
@@ -89,6 +94,18 @@ impl<N: Node> Pipeline<N> {
         if is_follower || (gains && self.may_become_transaction(number)) {
             self.grouping.groups[number].locking = Some(Box::default());
         }
+    }
+
+    /// Whether a group is one more script for a key that has many in progress. Such scripts count or check, and return
+    /// little. So each counts as one value, which lets enough of them run to fill a batch.
+    #[inline]
+    pub(super) fn is_hot_script(&self, number: u64) -> bool {
+        let group = &self.grouping.groups[number];
+        group.sum.has_scripts
+            && group.parts.len() == 1
+            && group.locking.is_none()
+            && self.streaks.is_long(group.token)
+            && self.may_become_transaction(number)
     }
 
     /// Whether the transaction of this group may lock further keys: no command of the connection could use one of them

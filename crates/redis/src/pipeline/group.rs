@@ -51,7 +51,8 @@ pub(super) struct Group {
     /// See [`waves`](super::waves).
     pub(super) wave: u32,
     pub(super) state: State,
-    /// The memory that its request has reserved.
+    /// The values that the limits count for its request, and the memory that it has reserved.
+    pub(super) counted_values: usize,
     pub(super) reserved: usize,
     /// When its request began.
     pub(super) began: Moment,
@@ -141,6 +142,7 @@ impl Group {
             wait,
             wave: 0,
             state: State::Queued,
+            counted_values: 0,
             reserved: 0,
             began: Moment::ZERO,
             locking: None,

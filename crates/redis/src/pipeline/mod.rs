@@ -538,13 +538,15 @@ impl<N: Node> Pipeline<N> {
     /// Begins a request if the limits allow that. Those that wait before it may return `earlier_values`.
     #[inline]
     fn admit(&mut self, number: u64, earlier_values: usize, frees_memory: bool) -> bool {
-        let used = self.bytes();
+        let (used, is_hot) = (self.bytes(), self.is_hot_script(number));
         let group = &mut self.grouping.groups[number];
+        let (values, made) = group.demand();
+        let values = if is_hot { 1 } else { values };
         let reserve = |more| self.node.reserve(used + more).is_ok();
-        let Some(reserved) = self.limits.admit(group.demand(), earlier_values, frees_memory, reserve) else {
+        let Some(reserved) = self.limits.admit((values, made), earlier_values, frees_memory, reserve) else {
             return false;
         };
-        group.reserved = reserved;
+        (group.counted_values, group.reserved) = (values, reserved);
         group.began = self.node.now();
         if number < self.outdated {
             self.answer(number, &mut Replies::Same(Reply::Error(OUTDATED)));

@@ -211,7 +211,7 @@ impl<N: Node> Pipeline<N> {
     /// Ends a request, and gives each of its commands a reply.
     fn end(&mut self, number: u64, mut reply: impl FnMut(&Action) -> Reply) {
         let group = &mut self.grouping.groups[number];
-        let (count, values) = (group.parts.len(), group.sum.values);
+        let (count, values) = (group.parts.len(), group.counted_values);
         group.state = State::Ended;
         self.streaks.end(group);
         self.limits.release(values, group.reserved);

@@ -91,7 +91,7 @@ impl From<Failure> for Error {
         match failure {
             Failure::TooLong => TOO_LONG,
             Failure::TooLarge => TOO_LARGE,
-            Failure::Reply(line) => Error::parse(&line),
+            Failure::Reply(line) => Error::parse(&line).with_cause_from_text(),
             Failure::Lua(message) => Error::new(Code::Err, message),
         }
     }

@@ -236,7 +236,9 @@ impl Queued {
                 let (_source, rest) = self.arguments.split_first()?;
                 Some(Script::command(Bytes::new(), database?, rest, eval.read_only, false).map(Item::Command))
             }
-            Runs::Query(parse) => Some(parse(&mut arguments(database.unwrap_or_default())).map(|it| it.item())),
+            Runs::Query(parse) => {
+                Some(parse(&mut arguments(database.unwrap_or_default())).map(|it| it.item()))
+            }
             Runs::Publish => Some(check_payload(self.arguments.last()?).map(|()| Item::Other)),
             Runs::AtOnce(_) | Runs::Control(_) => None,
         }

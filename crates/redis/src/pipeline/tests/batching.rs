@@ -43,6 +43,12 @@ fn many_scripts_or_multis_for_one_key_become_transactions() {
 }
 
 #[test]
+fn enough_scripts_for_one_key_begin_to_fill_a_batch() {
+    let running = |is_full| kinds(&begun(is_full, vec![script("INCR a", &["a"], true); 200])).len();
+    assert_eq!((running(false), running(true)), (116, 32));
+}
+
+#[test]
 fn scripts_with_undeclared_keys_follow_each_other_if_they_name_a_common_key() {
     let unknown = |keys| script("SET c 1", keys, false);
     let linked =
