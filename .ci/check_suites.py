@@ -47,7 +47,7 @@ def unknown_reasons(sources: dict[Path, str]) -> Iterator[str]:
 
 def not_compiled(workspace: Any, tests: dict[Path, str]) -> Iterator[str]:
     """The compiler lists the files that it has read for each target."""
-    lists = Path(workspace["target_directory"], "debug/deps").glob("*.d")
+    lists = Path(workspace["target_directory"], "debug/build").glob("*/*/out/*.d")
     read = {os.path.normpath(word) for listed in lists for word in listed.read_text().split()}
     yield from (f"{file}: no binary has these tests: add `mod`" for file in tests if str(file) not in read)
 

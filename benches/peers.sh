@@ -143,7 +143,7 @@ lacks() { # FUNCTION SERVERS
     tuned) [ -x "${TUNED:-}" ] || echo 'run `just tuned`, and set TUNED=target/tuned/storeserver' ;;
   esac
   case $1 in
-    etcd_bench | prefix) [ -n "$etcd_bench" ] || echo "$deps lacks the program of benches/etcd, see benches/servers.sh" ;;
+    etcd_bench | prefix) [ -n "$etcd_bench" ] || echo "$built lacks the program of benches/etcd, see benches/servers.sh" ;;
     redis_benchmark) command -v redis-benchmark >/dev/null || echo 'redis-benchmark is not installed' ;;
   esac
 }

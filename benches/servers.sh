@@ -1,17 +1,17 @@
 # For benchmarks: builds the programs, and has functions that start servers on loopback. These end with the script.
 #
 # With PROGRAMS=FOLDER, cargo builds nothing. The folder must have storeserver, storebench and storectl. Comparisons
-# with etcd also need the program of benches/etcd, which `cargo bench --no-run --bench etcd` puts into target/release/deps.
+# with etcd also need the program of benches/etcd, which `cargo bench --no-run --bench etcd` builds below target/release.
 if [ -n "${PROGRAMS:-}" ]; then
-  bin=$(realpath "$PROGRAMS") deps=$bin/deps
+  bin=$(realpath "$PROGRAMS") built=$bin/build
 else
   # This comes first, because it also builds the servers, with features for tests.
   cargo bench --quiet --no-run --bench etcd
   cargo build --quiet --profile "${PROFILE:=release}" --bin storeserver --bin storebench --bin storectl
   target=$(realpath "${CARGO_TARGET_DIR:-target}")
-  bin=$target/$PROFILE deps=$target/release/deps
+  bin=$target/$PROFILE built=$target/release/build
 fi
-etcd_bench=$(ls -t "$deps"/etcd-* 2>/dev/null | grep -m 1 'etcd-[0-9a-f]*$' || true)
+etcd_bench=$(ls -t "$built"/thrifty/*/out/etcd-* 2>/dev/null | grep -m 1 'etcd-[0-9a-f]*$' || true)
 work=$(mktemp -d) pids=()
 finish() {
   { kill -9 "${pids[@]}"; wait; } 2>/dev/null || true

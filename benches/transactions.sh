@@ -12,7 +12,7 @@ cd "$(dirname "$0")/.."
 seconds=${1:-5} rounds=${2:-3} keys=${KEYS:-100000}
 command -v etcd >/dev/null || { echo 'etcd is not installed: apt-get install etcd-server' >&2; exit 2; }
 source benches/servers.sh
-[ -n "$etcd_bench" ] || { echo "$deps lacks the program of benches/etcd, see benches/servers.sh" >&2; exit 2; }
+[ -n "$etcd_bench" ] || { echo "$built lacks the program of benches/etcd, see benches/servers.sh" >&2; exit 2; }
 rustc --edition 2024 -O -o "$work/pipelines" benches/pipelines.rs
 mkdir "$work/results"
 etcd_cluster

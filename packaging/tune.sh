@@ -30,7 +30,7 @@ check_symbols() { # FILE PROFILE
   for crate in thrifty thrifty_{client,core,storage,wire}; do
     symbols() { grep -oE "_(ZN|R[[:alnum:]_]*_)${#crate}${crate}[0-9][^ :;]*" | sed 's/\.[.0-9]*$//' | sort -u; }
     # The static program itself has no symbols.
-    library=$(ls -t "${1%/*}/deps/lib$crate"-*.rlib | sed -n 1p)
+    library=$(ls -t "${1%/*}"/build/*/*/out/"lib$crate"-*.rlib | sed -n 1p)
     built=$(llvm-nm --quiet "$library" | grep -i ' t ' | symbols) || fail "$library has no symbols, so its profile can't be checked"
     missing=$(comm -23 - <(llvm-profdata show --all-functions "$2" | symbols) <<<"$built" | wc -l)
     built=$(wc -l <<<"$built")

@@ -99,7 +99,7 @@ async def succeeds(*words: str | Path) -> bool:
 
 def find_etcd_bench(folder: Path) -> Path | None:
     """The newest program that `cargo bench --no-run --bench etcd` has built."""
-    built = [path for path in folder.glob("deps/etcd-*") if re.fullmatch("etcd-[0-9a-f]+", path.name)]
+    built = [path for path in folder.glob("build/thrifty/*/out/etcd-*") if re.fullmatch("etcd-[0-9a-f]+", path.name)]
     return max(built, key=lambda path: path.stat().st_mtime, default=None)
 
 
@@ -123,7 +123,7 @@ def main() -> None:
     rows = [row for group in GROUPS for row in group]
     parser = argparse.ArgumentParser("width", description=__doc__, epilog="rows: " + " ".join(row.name for row in rows))
     parser.add_argument("--programs", type=Path, required=True, help="the folder with the programs of thrifty")
-    parser.add_argument("--etcd-bench", type=Path, help="the program of benches/etcd; default: that in PROGRAMS/deps")
+    parser.add_argument("--etcd-bench", type=Path, help="the program of benches/etcd; default: that in PROGRAMS/build")
     parser.add_argument("--python", type=Path, default=sys.executable, help="one that has our client and redis-py")
     parser.add_argument("--node-modules", type=Path, default="node_modules", help="it has our client and ioredis")
     parser.add_argument("--seconds", type=float, default=1.5, help="how long each store gets a load; default: 1.5")

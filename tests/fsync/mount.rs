@@ -6,8 +6,9 @@
 use crate::disk::{Disk, Limit, Luck};
 use fuser::{
     BackgroundSession, Config, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation,
-    INodeNo, LockOwner, OpenFlags, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory,
-    ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request, Session, TimeOrNow, WriteFlags,
+    INodeNo, LockOwner, Mode, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData,
+    ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request, SecurityContext,
+    Session, SetAttr, WriteFlags,
 };
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -15,7 +16,7 @@ use std::ffi::OsStr;
 use std::io;
 use std::path::Path;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 use tempfile::TempDir;
 
 /// How long files may stay open after the engine is dropped, because its threads must end first.
@@ -173,8 +174,8 @@ impl Fuse {
             kind: kind(len),
             perm: 0o755,
             nlink: 1,
-            uid: req.uid(),
-            gid: req.gid(),
+            uid: req.uid().unwrap_or_default(),
+            gid: req.gid().unwrap_or_default(),
             rdev: 0,
             blksize: 4096,
             flags: 0,
@@ -217,18 +218,9 @@ impl Filesystem for Fuse {
         &self,
         req: &Request,
         ino: INodeNo,
-        _mode: Option<u32>,
-        _uid: Option<u32>,
-        _gid: Option<u32>,
-        size: Option<u64>,
-        _atime: Option<TimeOrNow>,
-        _mtime: Option<TimeOrNow>,
-        _ctime: Option<SystemTime>,
+        SetAttr { size, .. }: SetAttr,
         _fh: Option<FileHandle>,
-        _crtime: Option<SystemTime>,
-        _chgtime: Option<SystemTime>,
-        _bkuptime: Option<SystemTime>,
-        _flags: Option<fuser::BsdFileFlags>,
+        _kill_suid_gid: bool,
         reply: ReplyAttr,
     ) {
         let set = size.map_or(Ok(()), |size| self.0.state().disk.set_len(ino.0, size));
@@ -243,8 +235,10 @@ impl Filesystem for Fuse {
         req: &Request,
         parent: INodeNo,
         name: &OsStr,
-        _mode: u32,
-        _umask: u32,
+        _mode: Mode,
+        _umask: Mode,
+        _owner: Owner,
+        _contexts: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         let made = self.0.state().disk.create(parent.0, name, true);
@@ -256,9 +250,12 @@ impl Filesystem for Fuse {
         req: &Request,
         parent: INodeNo,
         name: &OsStr,
-        _mode: u32,
-        _umask: u32,
-        _flags: i32,
+        _mode: Mode,
+        _umask: Mode,
+        _flags: OpenFlags,
+        _kill_suid_gid: bool,
+        _owner: Owner,
+        _contexts: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
         let made = self.0.state().disk.create(parent.0, name, false);
@@ -287,6 +284,7 @@ impl Filesystem for Fuse {
         newparent: INodeNo,
         newname: &OsStr,
         flags: RenameFlags,
+        _owner: Option<Owner>,
         reply: ReplyEmpty,
     ) {
         let done = match (flags.is_empty(), parent == newparent) {
@@ -305,7 +303,7 @@ impl Filesystem for Fuse {
         self.entry(req, linked.map(|()| ino.0), reply);
     }
 
-    fn open(&self, _req: &Request, _ino: INodeNo, _flags: OpenFlags, reply: ReplyOpen) {
+    fn open(&self, _req: &Request, _ino: INodeNo, _flags: OpenFlags, _kill_suid_gid: bool, reply: ReplyOpen) {
         let (handle, flags) = self.opened();
         reply.opened(handle, flags);
     }
