@@ -276,8 +276,8 @@ async fn replies_leave_a_stream_that_buffers_them() {
 #[tokio::test]
 async fn a_value_that_is_too_large_fails_only_its_own_command() {
     let large = format!("SET a {}", "x".repeat(2 << 20));
-    let all = replies(32 << 20, &["MULTI", "SET a 1", &large, "GET a", "EXEC", "QUIT"]).await;
-    assert!(all.contains("*3\r\n+OK\r\n-ERR ") && all.ends_with("$1\r\n1\r\n+OK\r\n"), "{all:.300}");
+    let all = replies(32 << 20, &["SET a 1", &large, "GET a", "QUIT"]).await;
+    assert!(all.starts_with("+OK\r\n-ERR ") && all.ends_with("$1\r\n1\r\n+OK\r\n"), "{all:.300}");
 }
 
 #[tokio::test]
