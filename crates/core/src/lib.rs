@@ -2,8 +2,8 @@
 //!
 //! This layer has no clock, no randomness, no I/O, no runtime and no threads. Time and random numbers are arguments.
 //! Effects are return values, which a thin driver performs: `location` and `store` in a server, or the simulator in
-//! tests. Only [`upkeep`] and [`backup`] call their drivers instead, and await the result. So the simulator runs the
-//! same code as a server, many thousand times, and repeats any run from its seed.
+//! tests. Only [`upkeep`], [`backup`] and [`tree`] call their drivers instead, and await the result. So the simulator
+//! runs the same code as a server, many thousand times, and repeats any run from its seed.
 //!
 //! These are the modules in reading order:
 //!
@@ -21,6 +21,7 @@
 //! | [`accounts`] | how much of a node's memory each client may have |
 //! | [`upkeep`] | when and in which order a node copies, mends and collects records in the background |
 //! | [`backup`] | how all nodes take snapshots of one moment, and what a backup reads from them |
+//! | [`tree`] | how a large hash or set is divided into pages, and when these may be deleted |
 //! | [`watch`] | which changes a watch reports, and from where its client can continue |
 //! | [`group`] | which worker holds which shard, and when a lease has ended |
 //!
@@ -47,5 +48,6 @@ pub mod round_trips;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 pub mod transaction;
+pub mod tree;
 pub mod upkeep;
 pub mod watch;

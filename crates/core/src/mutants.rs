@@ -636,6 +636,31 @@ mutants! {
         /// Sentinels send heartbeats for ever, although the ring has no clients.
         IdleSentinelGoesOn,
     }
+    /// The bugs that the simulation of [trees](crate::tree) has to find.
+    TREES {
+        /// A root is written although its pages were not stored.
+        RootWithoutPages,
+        /// A new tree gets no anchor.
+        TreeUnanchored,
+        /// A rename doesn't add the new key to the anchor.
+        RenameUnanchored,
+        /// A rename doesn't write an anchor that has the new key already.
+        KnownKeyNotRegistered,
+        /// A rename leaves only its own keys in the anchor, even if it has lost their locks.
+        AnchorReplaced,
+        /// A sweep reads the keys of an anchor without locking them.
+        SweepUnfenced,
+        /// A sweep lists the pages after its fence.
+        ListedAfterFence,
+        /// A fence holds even if the anchor has changed.
+        FenceIgnoresAnchor,
+        /// A sweep removes keys from an anchor that has changed since its fence.
+        AnchorPrunedBlindly,
+        /// A sweep deletes the anchor of a dead tree although pages are left.
+        AnchorDeletedFirst,
+        /// A sweep trusts an anchor after a forced removal.
+        AnchorsNotRebuilt,
+    }
     _ {
         /// A subscriber gets the result of a read that began before it joined.
         ReadFromBeforeJoining,

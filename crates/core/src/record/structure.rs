@@ -3,6 +3,8 @@
 //! A structure is one value with a [reserved content type](super::RESERVED_CONTENT_TYPE). So it has a value's
 //! guarantees, expiry, handoff and watches. No string has such a content type, so none is ever taken for a structure.
 //!
+//! A large one is a [tree](crate::tree) instead, whose root has another such content type.
+//!
 //! **Format.** The byte 1, and then at least one entry. Each entry begins with its name. In a hash, the value follows.
 //! In a sorted set, the score follows as a big-endian IEEE 754 double. Names and values begin with their length in
 //! LEB128. No two entries have the same name, and they are [in order](Structure::sort).
@@ -32,6 +34,27 @@ impl Kind {
     #[inline]
     pub fn of(content_type: &str) -> Option<Kind> {
         Kind::ALL.into_iter().find(|kind| kind.content_type() == content_type)
+    }
+
+    /// The kind of a [tree](crate::tree) whose root has this content type.
+    #[inline]
+    pub fn of_tree(content_type: &str) -> Option<Kind> {
+        Kind::ALL.into_iter().find(|kind| kind.tree_type() == content_type)
+    }
+
+    /// The kind of a value or a root.
+    #[inline]
+    pub fn of_any(content_type: &str) -> Option<Kind> {
+        Kind::of(content_type).or_else(|| Kind::of_tree(content_type))
+    }
+
+    /// The content type of its roots.
+    pub fn tree_type(self) -> &'static str {
+        match self {
+            Kind::Hash => "x-thrifty-e6015909b65650bfe1dc58a7/large-hash",
+            Kind::Set => "x-thrifty-e6015909b65650bfe1dc58a7/large-set",
+            Kind::SortedSet => "x-thrifty-e6015909b65650bfe1dc58a7/large-zset",
+        }
     }
 
     /// The content type of its values.
@@ -93,12 +116,34 @@ impl<'a> Entry<'a> {
 
     /// The length of its encoded form.
     pub fn bytes(&self, kind: Kind) -> usize {
-        let of_text = |text: &[u8]| text.len().max(1).ilog2() as usize / 7 + 1 + text.len();
         match kind {
-            Kind::Hash => of_text(self.name) + of_text(self.value),
-            Kind::Set => of_text(self.name),
-            Kind::SortedSet => of_text(self.name) + size_of::<f64>(),
+            Kind::Hash => text_bytes(self.name) + text_bytes(self.value),
+            Kind::Set => text_bytes(self.name),
+            Kind::SortedSet => text_bytes(self.name) + size_of::<f64>(),
         }
+    }
+}
+
+/// An [`Entry`] that owns its bytes.
+#[derive(Clone, PartialEq, Debug)]
+pub struct Member {
+    /// See [`Entry::name`].
+    pub name: Bytes,
+    /// See [`Entry::value`].
+    pub value: Bytes,
+    /// See [`Entry::score`].
+    pub score: f64,
+}
+
+impl Member {
+    /// A member of a set.
+    pub fn named(name: Bytes) -> Self {
+        Member { name, value: Bytes::new(), score: 1.0 }
+    }
+
+    /// The same as an entry.
+    pub fn entry(&self) -> Entry<'_> {
+        Entry { name: &self.name, value: &self.value, score: self.score }
     }
 }
 
@@ -158,7 +203,14 @@ pub fn order(kind: Kind, a: &Entry<'_>, b: &Entry<'_>) -> Ordering {
     }
 }
 
-fn put_text(text: &[u8], out: &mut Vec<u8>) {
+/// The size of a text with its length.
+#[inline]
+pub(crate) fn text_bytes(text: &[u8]) -> usize {
+    text.len().max(1).ilog2() as usize / 7 + 1 + text.len()
+}
+
+#[inline]
+pub(crate) fn put_text(text: &[u8], out: &mut Vec<u8>) {
     let mut length = text.len();
     while length >= 0x80 {
         out.push(length as u8 | 0x80);
@@ -169,7 +221,7 @@ fn put_text(text: &[u8], out: &mut Vec<u8>) {
 }
 
 #[inline]
-fn take_text<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
+pub(crate) fn take_text<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
     // Four bytes are enough for 256 MiB.
     let last = rest.iter().take(4).position(|byte| *byte < 0x80)?;
     let length = rest[..=last].iter().rfold(0, |length, byte| length << 7 | usize::from(byte & 0x7f));

@@ -139,7 +139,7 @@ pub fn number(record: &Record) -> Option<i64> {
 /// The value of a counter after this number was added.
 fn sum(there: Option<&Record>, by: i64) -> Result<i64, Unmet> {
     let Some(there) = there else { return Ok(by) };
-    if Kind::of(&there.content_type).is_some() {
+    if Kind::of_any(&there.content_type).is_some() {
         return Err(Unmet::Structure);
     }
     number(there).ok_or(Unmet::NotANumber)?.checked_add(by).ok_or(Unmet::Overflow)

@@ -35,7 +35,7 @@ pub struct Protocols {
 
 impl Protocols {
     /// What this program speaks. It reads the stored layouts of all versions.
-    pub const OWN: Protocols = Protocols { oldest: 0, newest: TRANSACTIONS };
+    pub const OWN: Protocols = Protocols { oldest: 0, newest: COLLECTIONS };
 }
 
 /// From this version on, nodes lock keys for conditional writes.
@@ -46,6 +46,9 @@ pub const USERS: u32 = 2;
 
 /// From this version on, keys may have intents of transactions.
 pub const TRANSACTIONS: u32 = 3;
+
+/// From this version on, values may be the roots of [trees](crate::tree).
+pub const COLLECTIONS: u32 = 4;
 
 impl Layout {
     /// Whether all members speak this version.

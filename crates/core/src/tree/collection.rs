@@ -1,0 +1,232 @@
+//! A hash, a set or a sorted set as the entries of a tree.
+//!
+//! Each member has an entry whose key is 53 bits of the MD5 of its name, in 7 bytes, and then the name. These bits are
+//! the cursor of a scan, which every client can keep as a number. The value is that of the field, or the score.
+//!
+//! A member of a sorted set has a second entry without a value, after all of those. Its key is the byte 255, the score in
+//! 8 bytes that sort like it, and the name.
+
+use super::ids::TreeId;
+use super::items::{Effect, Item};
+use super::pages::{Absent, Pages};
+use super::root::{Head, Root};
+use crate::record::structure::{FORMAT, Kind, Member, Structure};
+use crate::record::{MAX_VALUE_BYTES, Record};
+use crate::ring::token::Token;
+use bytes::Bytes;
+use std::ops::{ControlFlow, Range};
+
+/// The most members of a collection.
+pub const MAX_MEMBERS: usize = 100_000_000;
+
+/// The most [bytes](Collection::bytes) of a collection. A sweep has the ids of all its pages in memory.
+pub const MAX_BYTES: usize = 16 << 30;
+
+/// A step of a scan ends after members of this size.
+const SCAN_BYTES: usize = MAX_VALUE_BYTES;
+
+const CURSOR_BITS: u32 = 53;
+const CURSOR_BYTES: usize = 7;
+const BY_SCORE: u8 = 255;
+
+/// The change of one member.
+#[derive(Clone, PartialEq, Debug)]
+pub struct Replacement {
+    /// The member as it is now.
+    pub old: Option<Member>,
+    /// What it becomes. It has the same name.
+    pub new: Option<Member>,
+}
+
+/// See the module's documentation.
+#[derive(Clone, Debug)]
+pub struct Collection {
+    kind: Kind,
+    pub(super) root: Root,
+}
+
+fn cursor_key(cursor: u64) -> [u8; CURSOR_BYTES] {
+    let [_, key @ ..] = cursor.min(1 << CURSOR_BITS).to_be_bytes();
+    key
+}
+
+fn cursor_of(key: &[u8]) -> u64 {
+    key.iter().take(CURSOR_BYTES).fold(0, |cursor, byte| cursor << 8 | u64::from(*byte))
+}
+
+fn name_key(name: &[u8]) -> Vec<u8> {
+    [&cursor_key((Token::of(name).0 >> (u128::BITS - CURSOR_BITS)) as u64), name].concat()
+}
+
+fn score_key(score: f64, name: &[u8]) -> Vec<u8> {
+    // Adding 0 turns -0 into 0.
+    let bits = (score + 0.0).to_bits();
+    let sortable = if bits >> 63 == 1 { !bits } else { bits | 1 << 63 };
+    [&[BY_SCORE], &sortable.to_be_bytes()[..], name].concat()
+}
+
+impl Collection {
+    /// A new one without members.
+    pub fn new(kind: Kind, pages: &mut Pages) -> Self {
+        let (id, flat_bytes) = (TreeId(pages.new_ids(1)), size_of_val(&FORMAT) as u64);
+        let head = Head { id, entries: 0, flat_bytes, written_bytes: 0, top: None };
+        Collection { kind, root: Root::new::<Bytes>(&head, &[]) }
+    }
+
+    /// The collection whose root is this value; `None` for any other value.
+    pub fn of(content_type: &str, value: &Bytes) -> Option<Self> {
+        Some(Collection { kind: Kind::of_tree(content_type)?, root: Root::decode(value)? })
+    }
+
+    /// The same for a record.
+    pub fn of_record(record: &Record) -> Option<Self> {
+        Collection::of(&record.content_type, record.value.as_ref()?)
+    }
+
+    /// The [id](Collection::id) and the [bytes](Collection::bytes) of that collection. This reads no buffer.
+    pub fn peek(record: &Record) -> Option<(TreeId, usize)> {
+        let value = Kind::of_tree(&record.content_type).and(record.value.as_ref())?;
+        Head::decode(value, &mut &value[..]).map(|head| (head.id, head.flat_bytes as usize))
+    }
+
+    /// Its root, as a value with the content type [`Kind::tree_type`].
+    pub fn value(&self) -> &Bytes {
+        &self.root.encoded
+    }
+
+    /// Its type.
+    pub fn kind(&self) -> Kind {
+        self.kind
+    }
+
+    /// The id of its tree.
+    pub fn id(&self) -> TreeId {
+        self.root.head.id
+    }
+
+    /// The number of its members.
+    pub fn len(&self) -> usize {
+        self.root.head.entries as usize / if self.kind == Kind::SortedSet { 2 } else { 1 }
+    }
+
+    /// Whether it has no members. No key has such a one.
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// The size that it would have as [one value](crate::record::structure).
+    pub fn bytes(&self) -> usize {
+        self.root.head.flat_bytes as usize
+    }
+
+    /// The member with this name.
+    pub fn find(&self, pages: &mut Pages, name: &Bytes) -> Result<Option<Member>, Absent> {
+        Ok(self.root.get(pages, &name_key(name))?.map(|value| self.member(name.clone(), value)))
+    }
+
+    /// The number of members of a sorted set that come before this score and name.
+    pub fn rank(&self, pages: &mut Pages, score: f64, name: &[u8]) -> Result<usize, Absent> {
+        Ok((self.root.rank(pages, &score_key(score, name))? as usize).saturating_sub(self.len()))
+    }
+
+    /// The members with these ranks; `None` if their names and values exceed `most_bytes`. Those of a sorted set are in its
+    /// order, and others in that of a scan.
+    pub fn members(
+        &self,
+        pages: &mut Pages,
+        ranks: Range<usize>,
+        most_bytes: usize,
+    ) -> Result<Option<Vec<Member>>, Absent> {
+        let first = if self.kind == Kind::SortedSet { self.len() } else { 0 };
+        let ranks = (first + ranks.start) as u64..(first + ranks.end) as u64;
+        let (mut members, mut bytes) = (Vec::new(), 0);
+        self.root.visit(pages, ranks, most_bytes, &mut |key, value| {
+            let member = self.entry(key, value);
+            bytes += member.name.len() + member.value.len();
+            members.push(member);
+            if bytes > most_bytes { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        })?;
+        Ok((bytes <= most_bytes).then_some(members))
+    }
+
+    /// About `count` members from a cursor on, but little more than 1 MiB, and the next cursor. A scan begins and ends with
+    /// the cursor 0. It returns each member once that exists all the time, whatever else changes.
+    pub fn scan(&self, pages: &mut Pages, cursor: u64, count: usize) -> Result<(Vec<Member>, u64), Absent> {
+        let first = self.root.rank(pages, &cursor_key(cursor))?;
+        let ahead = count.saturating_mul(2 * self.bytes() / self.len().max(1) + 16).min(SCAN_BYTES);
+        let (mut members, mut bytes, mut last, mut next) = (Vec::new(), 0, None, 0);
+        self.root.visit(pages, first..self.len() as u64, ahead, &mut |key, value| {
+            let cursor = cursor_of(key);
+            // Members with one cursor stay together.
+            if last.replace(cursor).is_some_and(|last| last != cursor)
+                && (members.len() >= count || bytes >= SCAN_BYTES)
+            {
+                next = cursor;
+                return ControlFlow::Break(());
+            }
+            bytes += key.len() + value.len();
+            members.push(self.entry(key, value));
+            ControlFlow::Continue(())
+        })?;
+        Ok((members, next))
+    }
+
+    /// All of it as one value. The caller has checked its [size](Collection::bytes).
+    pub fn flat(&self, pages: &mut Pages) -> Result<Bytes, Absent> {
+        let members = self.members(pages, 0..self.len(), usize::MAX)?.unwrap_or_default();
+        Ok(Structure { kind: self.kind, entries: members.iter().map(Member::entry).collect() }.encode())
+    }
+
+    /// Makes changes, each of which concerns another name.
+    pub fn edit(&mut self, pages: &mut Pages, replacements: &[Replacement]) -> Result<(), Absent> {
+        let (mut changes, mut bytes) = (Vec::new(), self.bytes());
+        let size = |member: &Option<Member>| member.as_ref().map_or(0, |it| it.entry().bytes(self.kind));
+        for Replacement { old, new } in replacements.iter().filter(|it| it.old != it.new) {
+            bytes = (bytes + size(new)).saturating_sub(size(old));
+            let (effect, member, value) = match (old, new) {
+                (None, Some(new)) => (Effect::Add, new, self.stored(new)),
+                (Some(_), Some(new)) => (Effect::Replace, new, self.stored(new)),
+                (Some(old), None) => (Effect::Remove, old, Bytes::new()),
+                (None, None) => continue,
+            };
+            changes.push(Item { effect, key: name_key(&member.name).into(), value });
+            for (effect, member) in [(Effect::Remove, old), (Effect::Add, new)] {
+                if let (Kind::SortedSet, Some(Member { score, name, .. })) = (self.kind, member) {
+                    changes.push(Item { effect, key: score_key(*score, name).into(), value: Bytes::new() });
+                }
+            }
+        }
+        changes.sort_unstable_by(|one: &Item<Bytes>, other| one.key.cmp(&other.key));
+        self.root = self.root.changed(pages, &changes, bytes as u64)?;
+        Ok(())
+    }
+
+    /// The value of a member's first entry.
+    fn stored(&self, member: &Member) -> Bytes {
+        match self.kind {
+            Kind::SortedSet => Bytes::copy_from_slice(&member.score.to_be_bytes()),
+            Kind::Hash | Kind::Set => member.value.clone(),
+        }
+    }
+
+    /// The member whose first entry has this value.
+    fn member(&self, name: Bytes, value: Bytes) -> Member {
+        match (self.kind, value.first_chunk()) {
+            (Kind::SortedSet, Some(score)) => {
+                Member { score: f64::from_be_bytes(*score), ..Member::named(name) }
+            }
+            _ => Member { value, ..Member::named(name) },
+        }
+    }
+
+    /// The member that has this entry.
+    fn entry(&self, key: &[u8], value: &[u8]) -> Member {
+        if let Some((score, name)) = key.strip_prefix(&[BY_SCORE]).and_then(<[u8]>::split_first_chunk) {
+            let sortable = u64::from_be_bytes(*score);
+            let bits = if sortable >> 63 == 1 { sortable & !(1 << 63) } else { !sortable };
+            return Member { score: f64::from_bits(bits), ..Member::named(Bytes::copy_from_slice(name)) };
+        }
+        let name = key.get(CURSOR_BYTES..).unwrap_or_default();
+        self.member(Bytes::copy_from_slice(name), Bytes::copy_from_slice(value))
+    }
+}

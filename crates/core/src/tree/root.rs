@@ -1,0 +1,67 @@
+//! The root of a tree.
+//!
+//! **Format.** The byte 1, the tree's id (16 bytes), and three numbers of 8 bytes: its entries, its size as one value, and
+//! the size of all pages that it has ever had. Then the number of top pages, 0 or 1, that [child](super::page), and the
+//! [items](super::items) of the buffer.
+
+use super::ids::TreeId;
+use super::items::{self, Item, Items};
+use super::page::Child;
+use crate::record::structure::FORMAT;
+use bytes::{Buf, BufMut, Bytes};
+
+/// All of a root except its buffer.
+#[derive(Clone, Debug)]
+pub(super) struct Head {
+    pub(super) id: TreeId,
+    pub(super) entries: u64,
+    pub(super) flat_bytes: u64,
+    /// A sweep tells by this how much garbage there is.
+    pub(super) written_bytes: u64,
+    pub(super) top: Option<Child>,
+}
+
+/// See the module's documentation.
+#[derive(Clone, Debug)]
+pub(super) struct Root {
+    pub(super) head: Head,
+    pub(super) buffer: Items,
+    pub(super) encoded: Bytes,
+}
+
+impl Head {
+    /// Takes it from the beginning of `rest`, which is all of `whole`.
+    pub(super) fn decode(whole: &Bytes, rest: &mut &[u8]) -> Option<Head> {
+        *rest = rest.strip_prefix(&[FORMAT])?;
+        let id = TreeId(rest.try_get_u128().ok()?);
+        let mut number = || rest.try_get_u64().ok();
+        let (entries, flat_bytes, written_bytes) = (number()?, number()?, number()?);
+        let top = match rest.try_get_u8().ok()? {
+            0 => None,
+            _ => Some(Child::decode(id, whole, rest)?),
+        };
+        Some(Head { id, entries, flat_bytes, written_bytes, top })
+    }
+}
+
+impl Root {
+    pub(super) fn new<B: AsRef<[u8]>>(head: &Head, buffer: &[Item<B>]) -> Root {
+        let mut out = Vec::with_capacity(80 + items::bytes(buffer));
+        out.put_u8(FORMAT);
+        out.put_u128(head.id.0);
+        [head.entries, head.flat_bytes, head.written_bytes]
+            .into_iter()
+            .for_each(|number| out.put_u64(number));
+        out.put_u8(head.top.is_some().into());
+        head.top.iter().for_each(|top| top.encode(&mut out));
+        buffer.iter().for_each(|item| item.encode(&mut out));
+        Root::decode(&out.into()).unwrap_or_else(|| unreachable!("it has the format"))
+    }
+
+    /// `None` if it doesn't have the format.
+    pub(super) fn decode(encoded: &Bytes) -> Option<Root> {
+        let mut rest = &encoded[..];
+        let head = Head::decode(encoded, &mut rest)?;
+        Some(Root { head, buffer: Items::decode(encoded.slice_ref(rest))?, encoded: encoded.clone() })
+    }
+}
