@@ -353,6 +353,7 @@ fn store_seeds() -> Vec<Seed> {
     let scan = sp::ScanRequest {
         include_lost: false,
         all_databases: false,
+        knows_large: false,
         order: None,
         prefix: key(),
         page_token: page_token.clone(),

@@ -315,6 +315,34 @@ impl StoreService for Service {
         self.store.backups.note(request.into_inner()).await?;
         Ok(Response::new(pb::NoteBackupResponse {}))
     }
+
+    async fn read_members(
+        &self,
+        request: Request<pb::ReadMembersRequest>,
+    ) -> Result<Response<pb::ReadMembersResponse>, Status> {
+        let (timeout, held, access) = (timeout(&request), held(&request), Access::of(request.extensions())?);
+        let response = self.store.members.read(request.into_inner(), timeout, &access).await?;
+        held.map_or(Ok(()), |held| held.grow(response.value.len()))?;
+        Ok(Response::new(response))
+    }
+
+    async fn stage_members(
+        &self,
+        request: Request<pb::StageMembersRequest>,
+    ) -> Result<Response<pb::StageMembersResponse>, Status> {
+        let (timeout, access) = (timeout(&request), Access::of(request.extensions())?);
+        self.store.members.stage(request.into_inner(), timeout, &access).await?;
+        Ok(Response::new(pb::StageMembersResponse {}))
+    }
+
+    async fn commit_members(
+        &self,
+        request: Request<pb::CommitMembersRequest>,
+    ) -> Result<Response<pb::CommitMembersResponse>, Status> {
+        let (timeout, access) = (timeout(&request), Access::of(request.extensions())?);
+        self.store.members.commit(request.into_inner(), timeout, &access).await?;
+        Ok(Response::new(pb::CommitMembersResponse {}))
+    }
 }
 
 #[cfg(test)]

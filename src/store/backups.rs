@@ -9,6 +9,7 @@ use super::ring::Ring;
 use crate::core::backup::{self, Driver, LastBackup, Refused, Selection, Snapshots};
 use crate::core::replica::snapshots::{Priority, SnapshotAnswer, SnapshotAsk};
 use crate::core::ring::node::{Moment, NodeId, RingId};
+use crate::core::ring::protocol::COLLECTIONS;
 use crate::core::ring::users::Level;
 use crate::location::access::Access;
 use crate::wire::budget::Held;
@@ -30,6 +31,9 @@ const TAKE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The name in the vault of the last backup: the id of its ring, and its two times. Versions up to 0.4.0 know only the
 /// first.
 const SAVED: &str = "backed-up";
+
+const OLD_TOOL: &str =
+    "this storectl is older than the ring, and can't read its large hashes and sets: upgrade it";
 
 /// See the module's documentation.
 pub(crate) struct Backups {
@@ -81,6 +85,10 @@ impl Backups {
         let priority = priority(access);
         permitted(request.keys, access)?;
         let (time_ms, layout) = (self.owner.time_for_all().await?, self.ring.layout()?);
+        // Such a tool would save the roots of trees without their members, and report success.
+        if layout.speaks(COLLECTIONS) && !request.knows_trees {
+            return Err(StoreError::Unsupported(OLD_TOOL.into()));
+        }
         match backup::take(self, &layout, priority).await {
             Ok(ids) => Ok(Snapshots { layout, time_ms, ids }),
             Err(Refused::ForNow(why)) => Err(StoreError::Unavailable(why)),

@@ -9,6 +9,7 @@
 //! | [`pipeline`] | turns the commands of a connection into requests, and their results into replies |
 //! | [`multi`] | decides when the commands for all keys in a `MULTI` run, so that they don't split it |
 //! | [`program`] | writes and reads the commands of one change |
+//! | [`staging`] | writes the programs that restore a large collection |
 //! | [`commands`] | declares each command: its arguments, its keys, and how it runs |
 //! | [`action`] | decides what a command does with a string, or with a key of any type |
 //! | [`structures`] | the same for hashes, sets and sorted sets |
@@ -47,5 +48,6 @@ pub mod reply;
 pub mod resp;
 pub mod script;
 pub mod sentinel;
+pub mod staging;
 pub mod structures;
 pub mod undeclared;

@@ -21,6 +21,7 @@ use super::pubsub::channels::Channels;
 use super::reply::{Reply, Version, encode_command};
 use super::resp::{Parser, Received};
 use super::script::Script;
+use super::staging::{self, STAGED};
 use crate::error::{Code, Error};
 use bytes::{Bytes, BytesMut};
 use thrifty_core::record::database::Database;
@@ -130,6 +131,10 @@ impl Running {
                 return Err(UNKNOWN_COMMAND);
             };
             let (name, arguments) = self.arguments.split_first().ok_or(UNKNOWN_COMMAND)?;
+            if name == STAGED {
+                let part = staging::part(arguments, text).filter(|part| self.contents.has(&part.key));
+                return part.map(Some).ok_or(UNKNOWN_COMMAND);
+            }
             let command = match (Spec::named(name).map(|spec| (spec, spec.runs)), arguments) {
                 (Some((spec, Runs::OnKeys(_))), _) => spec.command(self.database, arguments, text),
                 (Some((_, Runs::Script(Eval { by_hash: false, read_only }))), [source, rest @ ..])

@@ -115,6 +115,11 @@ pub fn ring_id(bytes: &[u8]) -> Result<RingId, Malformed> {
     sixteen(bytes, "a ring id").map(RingId)
 }
 
+/// The id of an upload of members.
+pub fn upload(bytes: &[u8]) -> Result<u128, Malformed> {
+    sixteen(bytes, "the id of an upload")
+}
+
 /// A segment's digest.
 pub fn digest(bytes: &[u8]) -> Result<Digest, Malformed> {
     sixteen(bytes, "a digest").map(Digest)

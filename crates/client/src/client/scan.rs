@@ -88,6 +88,7 @@ pub struct Scan<'a> {
     ended: bool,
     include_lost: bool,
     all_databases: bool,
+    include_large: bool,
     order: Option<Order>,
 }
 
@@ -117,6 +118,7 @@ impl Client {
             ended,
             include_lost,
             all_databases,
+            include_large: false,
             order: None,
         }
     }
@@ -153,6 +155,14 @@ impl Scan<'_> {
     #[doc(hidden)]
     pub fn all_databases(self) -> Self {
         Scan { all_databases: true, ..self }
+    }
+
+    /// Also returns the keys of collections above 1 MiB, without their values. Otherwise a scan with values fails at the
+    /// first of them.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn include_large(self) -> Self {
+        Scan { include_large: true, ..self }
     }
 
     /// The next key; `None` at the end. After a failure the scan retries with other nodes. It returns an error if
@@ -291,6 +301,7 @@ impl Scan<'_> {
             keys_only: self.options.keys_only,
             include_lost: self.include_lost,
             all_databases: self.all_databases,
+            knows_large: self.include_large,
             order: self.order.clone().map(convert::order_to),
             local: self.options.local.is_some(),
             options: self.client.options(),

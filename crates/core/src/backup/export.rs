@@ -5,6 +5,7 @@
 //! snapshots may differ in them.
 
 use super::reading::{Reader, Values};
+use super::trees::{self, Unfolding};
 use super::{ATTEMPTS, Decisions, Fallback, Nodes, READINGS, Refused, Snapshots, Wanted, drop_all, open};
 use crate::mutants::{Mutant, planted};
 use crate::record::Record;
@@ -31,7 +32,8 @@ pub trait Output {
     /// Discards all that it has, because the values of new snapshots follow.
     fn discard(&mut self) -> Result<(), Self::Error>;
 
-    /// Adds the next values, which may be [lost](Record::lost). `bookmark` says how to continue after them.
+    /// Adds the next values, which may be [lost](Record::lost). `bookmark` says how to continue after them, unless the
+    /// last one is a [piece](super::pieces) that doesn't complete its key.
     fn write(
         &mut self,
         records: Vec<(Bytes, Record)>,
@@ -154,10 +156,37 @@ async fn write_all<O: Output>(
                     reading.extend(unread.next().map(|segment| read(*segment, Bytes::new())));
                 }
             }
-            write(reader, output, values.records).map_err(Stopped::Output)?;
+            // Answers that nobody takes could fill the connections that the pages of a tree need.
+            if values.records.iter().any(|(_, record)| trees::is_root(record)) {
+                while let Some((segment, values)) = reading.next().await {
+                    arrived.insert(segment, values.map_err(Stopped::Ring)?);
+                }
+            }
+            write_unfolded(reader, output, values.records).await?;
         }
     }
     Ok(())
+}
+
+/// Writes values, with the members of each tree in place of its root.
+async fn write_unfolded<O: Output>(
+    reader: &Reader<'_, impl Nodes>,
+    output: &mut O,
+    records: Vec<(Bytes, Record)>,
+) -> Result<(), Stopped<O::Error>> {
+    let mut unwritten = Vec::with_capacity(records.len());
+    for (key, record) in records {
+        if !trees::is_root(&record) {
+            unwritten.push((key, record));
+            continue;
+        }
+        let mut unfolding = Unfolding::new(record);
+        while let Some(record) = unfolding.next(reader).await.map_err(Stopped::Ring)? {
+            unwritten.push((key.clone(), record));
+            write(reader, output, std::mem::take(&mut unwritten)).map_err(Stopped::Output)?;
+        }
+    }
+    write(reader, output, unwritten).map_err(Stopped::Output)
 }
 
 fn write<O: Output>(

@@ -5,7 +5,7 @@
 //! transaction completely or not at all. A request that was in progress may count or not, whatever its client hears
 //! later.
 //!
-//! Eight rules make that true. No clock is trusted, and coordinators know nothing of backups.
+//! Nine rules make that true. No clock is trusted, and coordinators know nothing of backups.
 //!
 //! 1. A node takes its snapshot behind a *barrier*, which holds its writes back for a short time. It notices if its
 //!    records change all the same ([`snapshots`](crate::replica::snapshots)).
@@ -23,20 +23,24 @@
 //! 7. The new parts replace the last backup only when all of them are complete ([`run`]).
 //! 8. The last backup, the tool and the snapshots are all of one ring ([`may_replace`]). So are the tool's peers when it
 //!    begins a new folder ([`may_begin`]).
+//! 9. The pages of a [tree](crate::tree) are read from the same snapshots as its root. Only its members are saved, as one
+//!    value or as [`pieces`]. If a page is lost, so is the value of its key. Pages never change, so rule 6 holds for it.
 //!
 //! [`restore`] brings a backup into a ring, and [`LastBackup`] is what the nodes remember of it. An [`export`] reads a
-//! [`Selection`] of the keys by rules 1 to 6.
+//! [`Selection`] of the keys by rules 1 to 6, and 9.
 //!
 //! Like [`upkeep`](crate::upkeep), these are `async` functions that call a driver. So the simulator runs them, too.
 
 pub mod export;
 mod last;
+pub mod pieces;
 mod reading;
 pub mod restore;
 mod selection;
 mod taking;
 #[cfg(test)]
 mod tests;
+mod trees;
 
 pub use last::LastBackup;
 pub use selection::Selection;
@@ -58,6 +62,7 @@ use reading::Reader;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
+use trees::Unfolding;
 
 /// The most parts of a backup.
 const MOST_PARTS: usize = 256;
@@ -122,7 +127,7 @@ pub trait Tool {
     /// Begins to write a part of the new backup.
     fn begin(&self, part: usize) -> Self::Writer;
 
-    /// Adds a value to it, which may be [lost](Record::lost).
+    /// Adds a value or a [piece](pieces) to it. A value may be [lost](Record::lost), also after pieces of its key.
     fn add(&self, writer: &mut Self::Writer, key: Bytes, record: Record) -> Result<(), Self::Error>;
 
     /// Completes it. With a summary, later backups may reuse it.
@@ -343,7 +348,15 @@ async fn save_part<T: Tool>(
             expired_at_ms = values.expired_at_ms.max(expired_at_ms);
             for (key, record) in values.records {
                 expires_at_ms = record.expires_at_ms.into_iter().chain(expires_at_ms).min();
-                tool.add(&mut writer, key, record).map_err(Failed::Tool)?;
+                if !trees::is_root(&record) {
+                    tool.add(&mut writer, key, record).map_err(Failed::Tool)?;
+                    continue;
+                }
+                let mut unfolding = Unfolding::new(record);
+                while let Some(record) = unfolding.next(reader).await.map_err(Failed::Ring)? {
+                    digests.take_if(|_| record.is_lost());
+                    tool.add(&mut writer, key.clone(), record).map_err(Failed::Tool)?;
+                }
             }
             after = values.next;
         }

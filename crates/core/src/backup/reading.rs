@@ -1,5 +1,6 @@
 //! Reads the values of a segment from the snapshots of its owners: rules 3 to 6.
 
+use super::selection::skipping_pages;
 use super::{Decisions, Nodes, Refused, Snapshots, Wanted, drop_all};
 use crate::mutants::{Mutant, planted};
 use crate::record::Record;
@@ -10,6 +11,7 @@ use crate::request::question::{Direction, ScanPage, Stretch};
 use crate::request::quorum::{Consistency, all_meet, everyone};
 use crate::ring::node::{Moment, NodeId};
 use crate::ring::token::Segment;
+use crate::tree::Fetch;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use std::collections::BTreeMap;
@@ -22,6 +24,9 @@ const RETRY_AFTER: Duration = Duration::from_millis(200);
 /// Each snapshot is used this many times within the time for which its node keeps it.
 const USES_PER_LIFETIME: u32 = 10;
 
+/// So many pages of trees are read at once. A node reads four times as many for all its clients.
+const TREE_PAGES_AT_ONCE: usize = 16;
+
 /// See the module's documentation.
 pub(super) struct Reader<'a, D> {
     driver: &'a D,
@@ -31,6 +36,8 @@ pub(super) struct Reader<'a, D> {
     digests: BTreeMap<(NodeId, Segment), Digest>,
     /// Locked while a decision is read.
     deciding: futures_util::lock::Mutex<()>,
+    /// One of them is locked while a page of a tree is read.
+    lanes: [futures_util::lock::Mutex<()>; TREE_PAGES_AT_ONCE],
     state: Mutex<State>,
 }
 
@@ -62,8 +69,8 @@ impl<'a, D: Nodes> Reader<'a, D> {
         wanted: &'a Wanted,
     ) -> Result<Self, Refused> {
         let state = Mutex::new(State { failures: BTreeMap::new(), used_at: driver.now(), decisions });
-        let (digests, deciding) = Default::default();
-        let mut reader = Reader { driver, snapshots, wanted, digests, deciding, state };
+        let (digests, deciding, lanes) = Default::default();
+        let mut reader = Reader { driver, snapshots, wanted, digests, deciding, lanes, state };
         for (node, answer) in reader.ask_digests().await {
             match answer {
                 Ok(SnapshotAnswer::Digests(all)) => {
@@ -122,7 +129,7 @@ impl<'a, D: Nodes> Reader<'a, D> {
         let selection = &self.wanted.selection;
         let (page, mut fit_digest) =
             self.page(segment, selection.prefix.clone(), after, self.driver.page_bytes()).await?;
-        let next = page.records.last().filter(|_| !page.last).map(|(key, _)| key.clone());
+        let next = page.records.last().filter(|_| !page.last).map(|(key, _)| skipping_pages(key));
         let (mut records, mut expired_at_ms) = (Vec::with_capacity(page.records.len()), 0);
         for (key, mut record) in page.records.into_iter().filter(|(key, _)| selection.has(key)) {
             if let Some(intent) = record.intent() {
@@ -164,7 +171,9 @@ impl<'a, D: Nodes> Reader<'a, D> {
         after: Bytes,
         max_bytes: usize,
     ) -> Result<(ScanPage, bool), Refused> {
-        let agreed = self.agreed(segment);
+        // A segment without selected keys counts as empty, but may have decisions and pages of trees.
+        let is_selected = prefix.starts_with(&self.wanted.selection.prefix);
+        let agreed = self.agreed(segment).filter(|digest| is_selected || *digest != Digest::default());
         if agreed == Some(Digest::default()) {
             return Ok((ScanPage { records: Vec::new(), last: true }, true));
         }
@@ -248,5 +257,17 @@ impl<'a, D: Nodes> Reader<'a, D> {
 
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl<D: Nodes> Fetch for Reader<'_, D> {
+    type Error = Refused;
+
+    async fn page(&self, key: Bytes, _: usize) -> Result<Option<Bytes>, Refused> {
+        let segment = self.snapshots.layout.segment(&key);
+        let _lane = self.lanes[segment.index() % TREE_PAGES_AT_ONCE].lock().await;
+        let (found, _) = self.page(segment, key, Bytes::new(), 0).await?;
+        let good = found.records.into_iter().find(|(_, record)| !record.is_lost());
+        Ok(good.and_then(|(_, record)| record.value))
     }
 }

@@ -9,6 +9,7 @@ use crate::record::is_reserved;
 use crate::replica::digest::Digest;
 use crate::replica::snapshots::{SnapshotAnswer, SnapshotAsk};
 use crate::ring::node::NodeId;
+use crate::tree::{PageId, page_prefix};
 use bytes::Bytes;
 
 /// The keys that a backup or an export reads. thrifty's own are never among them.
@@ -46,6 +47,7 @@ impl Selection {
             SnapshotAsk::Ping | SnapshotAsk::Raise(..) | SnapshotAsk::Lift(_) => false,
             SnapshotAsk::Digests(_, prefix) => *prefix == self.prefix && !is_internal(prefix),
             SnapshotAsk::Page(_, stretch) if is_one_decision(&stretch.prefix) => true,
+            SnapshotAsk::Page(_, stretch) if is_one_page(&stretch.prefix) => true,
             SnapshotAsk::Page(_, stretch) => stretch.prefix == self.prefix && !is_internal(&stretch.prefix),
             SnapshotAsk::Drop(_) => true,
         }
@@ -76,9 +78,10 @@ impl Selection {
                 }
                 None
             }
+            (SnapshotAsk::Page(_, stretch), _) if is_one_page(&stretch.prefix) => None,
             (SnapshotAsk::Page(id, stretch), SnapshotAnswer::Page(page)) => {
                 let mut next = stretch.clone();
-                next.after = page.records.last()?.0.clone();
+                next.after = skipping_pages(&page.records.last()?.0);
                 page.records.retain(|(key, _)| self.has(key));
                 (page.records.is_empty() && !page.last).then_some(SnapshotAsk::Page(*id, next))
             }
@@ -92,6 +95,19 @@ fn is_one_decision(prefix: &[u8]) -> bool {
     is_decision(prefix) && prefix.len() == AttemptId(0).decision().len()
 }
 
+/// Whether a prefix is the whole key of a page of a tree. That is random, so a user learns it only from a root.
+fn is_one_page(prefix: &[u8]) -> bool {
+    PageId::of_key(prefix).is_some_and(|id| id.key() == prefix)
+}
+
+/// The key after which a segment goes on, if it was read up to this one. Pages of trees are read only by their keys.
+pub(super) fn skipping_pages(key: &Bytes) -> Bytes {
+    match PageId::of_key(key) {
+        Some(_) => [page_prefix().as_bytes(), &[u8::MAX]].concat().into(),
+        None => key.clone(),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -101,6 +117,7 @@ mod tests {
     use crate::request::question::{Direction, ScanPage, Stretch};
     use crate::ring::node::RingId;
     use crate::ring::token::Segment;
+    use crate::tree::TreeId;
 
     const ID: SnapshotId = SnapshotId(1);
 
@@ -137,6 +154,20 @@ mod tests {
         assert!(!jobs.permits(&SnapshotAsk::Digests(ID, "secret".into())));
         assert!(!jobs.permits(&SnapshotAsk::Raise(RingId(1), 1, Priority::User)));
         assert!(!of(RESERVED_KEY).permits(&SnapshotAsk::Digests(ID, RESERVED_KEY.into())));
+    }
+
+    #[test]
+    fn user_reads_a_page_of_a_tree_only_by_its_whole_key() {
+        let key = PageId { tree: TreeId(7), serial: 1 }.key();
+        assert!(of("jobs/").permits(&ask_page(key.clone(), "")));
+        assert!(!of("jobs/").permits(&ask_page(key.slice(..key.len() - 1), "")));
+        let mut answer = page(&[&key], "members");
+        assert_eq!(of("jobs/").redact(NodeId(1), &ask_page(key.clone(), ""), &mut answer), None);
+        assert_eq!(answer, page(&[&key], "members"));
+
+        let next = of("").redact(NodeId(1), &ask_page("", ""), &mut answer);
+        let last = PageId { tree: TreeId(u128::MAX), serial: u128::MAX }.key();
+        std::assert_matches!(next, Some(SnapshotAsk::Page(_, stretch)) if stretch.after > last);
     }
 
     #[test]

@@ -601,6 +601,10 @@ pub struct ScanRequest {
     /// folder, so any key works as one.
     #[prost(message, optional, tag = "9")]
     pub order: ::core::option::Option<ScanOrder>,
+    /// Says that the caller knows collections of more than 1 MiB, which come without their values. Otherwise a scan with
+    /// values fails at such a key.
+    #[prost(bool, tag = "10")]
+    pub knows_large: bool,
 }
 /// Which keys an ordered scan returns, and in which direction. Keys are compared byte by byte. Each text has at most
 /// 4096 bytes.
@@ -971,6 +975,9 @@ pub struct TakeSnapshotsRequest {
     /// The keys that the caller is going to read. It needs the right to read all of them.
     #[prost(message, optional, tag = "1")]
     pub keys: ::core::option::Option<SnapshotKeys>,
+    /// Says that the caller reads the members of large collections. A ring that can have those refuses other callers.
+    #[prost(bool, tag = "2")]
+    pub knows_trees: bool,
 }
 /// The keys that are read from snapshots. The default is all keys of all databases.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1106,6 +1113,88 @@ pub struct NoteBackupRequest {
 /// See StoreService.NoteBackup.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NoteBackupResponse {}
+/// See StoreService.ReadMembers.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadMembersRequest {
+    /// The key.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    /// 0 for the first step, and then that of the last answer.
+    #[prost(uint64, tag = "2")]
+    pub cursor: u64,
+    /// Leaves out the value, and reads no member.
+    #[prost(bool, tag = "3")]
+    pub head_only: bool,
+    /// How many owners of the key have to answer.
+    #[prost(enumeration = "Consistency", tag = "4")]
+    pub consistency: i32,
+}
+/// See StoreService.ReadMembers.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadMembersResponse {
+    /// Names the collection for as long as it is stored as a tree. Empty if the key has a single value.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub tree: ::prost::bytes::Bytes,
+    /// The next members of a tree, in the format of a small collection; there may be none. Otherwise the whole value.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub value: ::prost::bytes::Bytes,
+    /// The content type of `value`.
+    #[prost(string, tag = "3")]
+    pub content_type: ::prost::alloc::string::String,
+    /// The cursor of the next step; 0 after the last one.
+    #[prost(uint64, tag = "4")]
+    pub cursor: u64,
+    /// The version of the key's value.
+    #[prost(message, optional, tag = "5")]
+    pub version: ::core::option::Option<Version>,
+    /// When it expires, in milliseconds since 1970. Absent = never.
+    #[prost(uint64, optional, tag = "6")]
+    pub expires_at_ms: ::core::option::Option<u64>,
+}
+/// See StoreService.StageMembers.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StageMembersRequest {
+    /// The key that will get the collection. The caller needs the right to write it.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    /// A random id of 16 bytes. All calls for one collection have the same.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub upload: ::prost::bytes::Bytes,
+    /// At most 4096 members, in the format of a small collection.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub value: ::prost::bytes::Bytes,
+    /// The content type of such a collection.
+    #[prost(string, tag = "4")]
+    pub content_type: ::prost::alloc::string::String,
+    /// Whether these are the first members. Otherwise the hidden collection has to exist.
+    #[prost(bool, tag = "5")]
+    pub is_first: bool,
+}
+/// See StoreService.StageMembers.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StageMembersResponse {}
+/// See StoreService.CommitMembers.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CommitMembersRequest {
+    /// The key.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    /// As in StageMembersRequest.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub upload: ::prost::bytes::Bytes,
+    /// If set, the collection has to have so many members.
+    #[prost(uint64, optional, tag = "3")]
+    pub members: ::core::option::Option<u64>,
+    /// If set, the key gets the collection only if this holds.
+    #[prost(message, optional, tag = "4")]
+    pub condition: ::core::option::Option<Condition>,
+    /// When the collection expires, in milliseconds since 1970. Absent = never.
+    #[prost(uint64, optional, tag = "5")]
+    pub expires_at_ms: ::core::option::Option<u64>,
+}
+/// See StoreService.CommitMembers.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CommitMembersResponse {}
 /// A version of a key: a value, or a tombstone that marks the key as deleted.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Record {
@@ -2821,6 +2910,88 @@ pub mod store_service_client {
                 .insert(GrpcMethod::new("thrifty.store.v1.StoreService", "NoteBackup"));
             self.inner.unary(req, path, codec).await
         }
+        /// For `storectl`: reads a hash, a set or a sorted set of any size in steps. While `tree` stays the same, the steps
+        /// return each member once that exists all the time. NOT_FOUND if the key has no value.
+        pub async fn read_members(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReadMembersRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReadMembersResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::bounded::Bounded::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/thrifty.store.v1.StoreService/ReadMembers",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("thrifty.store.v1.StoreService", "ReadMembers"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// For `storectl restore` and `import`: adds members to a hidden collection, which expires ten minutes after the last
+        /// such call. It is safe to repeat. UNIMPLEMENTED until all nodes have large collections.
+        pub async fn stage_members(
+            &mut self,
+            request: impl tonic::IntoRequest<super::StageMembersRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::StageMembersResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::bounded::Bounded::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/thrifty.store.v1.StoreService/StageMembers",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("thrifty.store.v1.StoreService", "StageMembers"),
+                );
+            self.inner.unary(req, path, codec).await
+        }
+        /// For `storectl restore` and `import`: makes that collection the value of its key, at one moment. It is safe to
+        /// repeat. Both calls fail with NOT_FOUND if the hidden collection has expired.
+        pub async fn commit_members(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CommitMembersRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CommitMembersResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::bounded::Bounded::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/thrifty.store.v1.StoreService/CommitMembers",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("thrifty.store.v1.StoreService", "CommitMembers"),
+                );
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -2987,6 +3158,33 @@ pub mod store_service_server {
             request: tonic::Request<super::NoteBackupRequest>,
         ) -> std::result::Result<
             tonic::Response<super::NoteBackupResponse>,
+            tonic::Status,
+        >;
+        /// For `storectl`: reads a hash, a set or a sorted set of any size in steps. While `tree` stays the same, the steps
+        /// return each member once that exists all the time. NOT_FOUND if the key has no value.
+        async fn read_members(
+            &self,
+            request: tonic::Request<super::ReadMembersRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReadMembersResponse>,
+            tonic::Status,
+        >;
+        /// For `storectl restore` and `import`: adds members to a hidden collection, which expires ten minutes after the last
+        /// such call. It is safe to repeat. UNIMPLEMENTED until all nodes have large collections.
+        async fn stage_members(
+            &self,
+            request: tonic::Request<super::StageMembersRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::StageMembersResponse>,
+            tonic::Status,
+        >;
+        /// For `storectl restore` and `import`: makes that collection the value of its key, at one moment. It is safe to
+        /// repeat. Both calls fail with NOT_FOUND if the hidden collection has expired.
+        async fn commit_members(
+            &self,
+            request: tonic::Request<super::CommitMembersRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CommitMembersResponse>,
             tonic::Status,
         >;
     }
@@ -3818,6 +4016,141 @@ pub mod store_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = NoteBackupSvc(inner);
+                        let codec = crate::bounded::Bounded::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/thrifty.store.v1.StoreService/ReadMembers" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReadMembersSvc<T: StoreService>(pub Arc<T>);
+                    impl<
+                        T: StoreService,
+                    > tonic::server::UnaryService<super::ReadMembersRequest>
+                    for ReadMembersSvc<T> {
+                        type Response = super::ReadMembersResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReadMembersRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as StoreService>::read_members(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReadMembersSvc(inner);
+                        let codec = crate::bounded::Bounded::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/thrifty.store.v1.StoreService/StageMembers" => {
+                    #[allow(non_camel_case_types)]
+                    struct StageMembersSvc<T: StoreService>(pub Arc<T>);
+                    impl<
+                        T: StoreService,
+                    > tonic::server::UnaryService<super::StageMembersRequest>
+                    for StageMembersSvc<T> {
+                        type Response = super::StageMembersResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::StageMembersRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as StoreService>::stage_members(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = StageMembersSvc(inner);
+                        let codec = crate::bounded::Bounded::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/thrifty.store.v1.StoreService/CommitMembers" => {
+                    #[allow(non_camel_case_types)]
+                    struct CommitMembersSvc<T: StoreService>(pub Arc<T>);
+                    impl<
+                        T: StoreService,
+                    > tonic::server::UnaryService<super::CommitMembersRequest>
+                    for CommitMembersSvc<T> {
+                        type Response = super::CommitMembersResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::CommitMembersRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as StoreService>::commit_members(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = CommitMembersSvc(inner);
                         let codec = crate::bounded::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -19,13 +19,14 @@ use thrifty_wire::location::location_service_server::LocationServiceServer;
 use thrifty_wire::pipe::TAKES_WINDOWS;
 use thrifty_wire::store::store_service_server::{StoreService, StoreServiceServer};
 use thrifty_wire::store::{
-    AskSnapshotRequest, AskSnapshotResponse, BatchRequest, BatchResponse, Consistency, DeleteRequest,
-    DeleteResponse, DigestsRequest, DigestsResponse, GetRequest, GetResponse, IncrementRequest,
-    IncrementResponse, NoteBackupRequest, NoteBackupResponse, PipelineRequest, PipelineResponse,
-    PipelinedRequest, PipelinedResponse, PutRequest, PutResponse, RepairRequest, RepairResponse, ScanRequest,
-    ScanResponse, ScrubRequest, ScrubResponse, TakeSnapshotsRequest, TakeSnapshotsResponse, TouchRequest,
-    TouchResponse, TrafficRequest, TrafficResponse, TransactRequest, TransactResponse, Version, WatchRequest,
-    WatchResponse, pipelined_request, pipelined_response,
+    AskSnapshotRequest, AskSnapshotResponse, BatchRequest, BatchResponse, CommitMembersRequest,
+    CommitMembersResponse, Consistency, DeleteRequest, DeleteResponse, DigestsRequest, DigestsResponse,
+    GetRequest, GetResponse, IncrementRequest, IncrementResponse, NoteBackupRequest, NoteBackupResponse,
+    PipelineRequest, PipelineResponse, PipelinedRequest, PipelinedResponse, PutRequest, PutResponse,
+    ReadMembersRequest, ReadMembersResponse, RepairRequest, RepairResponse, ScanRequest, ScanResponse,
+    ScrubRequest, ScrubResponse, StageMembersRequest, StageMembersResponse, TakeSnapshotsRequest,
+    TakeSnapshotsResponse, TouchRequest, TouchResponse, TrafficRequest, TrafficResponse, TransactRequest,
+    TransactResponse, Version, WatchRequest, WatchResponse, pipelined_request, pipelined_response,
 };
 use tokio::sync::mpsc;
 use tonic::transport::Server;
@@ -218,6 +219,27 @@ impl StoreService for NullStore {
         &self,
         _: Request<NoteBackupRequest>,
     ) -> Result<Response<NoteBackupResponse>, Status> {
+        location::nothing()
+    }
+
+    async fn read_members(
+        &self,
+        _: Request<ReadMembersRequest>,
+    ) -> Result<Response<ReadMembersResponse>, Status> {
+        location::nothing()
+    }
+
+    async fn stage_members(
+        &self,
+        _: Request<StageMembersRequest>,
+    ) -> Result<Response<StageMembersResponse>, Status> {
+        location::nothing()
+    }
+
+    async fn commit_members(
+        &self,
+        _: Request<CommitMembersRequest>,
+    ) -> Result<Response<CommitMembersResponse>, Status> {
         location::nothing()
     }
 }

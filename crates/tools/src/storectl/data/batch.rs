@@ -1,8 +1,10 @@
 //! Batches of requests that are safe to repeat, with retries.
 
+use super::collections::ring;
 use std::cell::RefCell;
 use std::time::Duration;
 use thrifty_client::client::{Client, ClientError, Done, Item};
+use thrifty_core::record::Version;
 
 /// The most tries in a row without any success. Then a failure ends the command, unless it is overload.
 const TRIES: u32 = 7;
@@ -20,6 +22,8 @@ pub(super) enum Ended {
     Overtaken,
     /// The key's value is lost.
     Lost,
+    /// The key has a collection of this version, which is too large for a get.
+    Large(Version),
 }
 
 /// Carries out these requests, and retries those that fail. The error has the position of its request.
@@ -47,6 +51,13 @@ pub(super) async fn carry_out(
                 Err(error) if error.is_value_lost() && matches!(items[at], Item::Get(_)) => {
                     ended[at] = Some(Ended::Lost);
                 }
+                Err(ClientError::Refused(_) | ClientError::Invalid(_))
+                    if let Item::Get(key) = &items[at]
+                        && let Ok(Some(ring::Head { version, is_tree: true })) =
+                            ring::head(client, key).await =>
+                {
+                    ended[at] = Some(Ended::Large(version));
+                }
                 Err(error) if (tries == TRIES && !error.is_overload()) || is_final(&error) => {
                     return Err((at, error));
                 }
@@ -59,7 +70,7 @@ pub(super) async fn carry_out(
 }
 
 /// Whether a retry would fail in the same way.
-fn is_final(error: &ClientError) -> bool {
+pub(super) fn is_final(error: &ClientError) -> bool {
     !matches!(
         error,
         ClientError::Unavailable(_)

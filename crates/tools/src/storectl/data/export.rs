@@ -6,8 +6,8 @@
 mod part;
 mod writer;
 
-use super::restores;
 use super::snapshots::RemoteNodes;
+use super::{collections, restores};
 use crate::cli::key::typed;
 use crate::cli::options::{Care, Level};
 use crate::cli::setting::path;
@@ -42,9 +42,10 @@ const NOTES: &str = r#"Examples:
 
 Each line is a JSON object with key and value, or key_base64 and value_base64 if they are not UTF-8. Some
 have content_type and expires_at_ms (milliseconds since 1970), and with --versions all have version. Keys of
-Redis's databases 1 to 15 have database. Its hashes and sets keep their stored form and content_type. An
-import refuses an expiry that looks like seconds, microseconds or nanoseconds, unless its line has a version.
-So the export always adds the version to such a line.
+Redis's databases 1 to 15 have database. Its hashes and sets keep their stored form and content_type. One
+above 1 MiB has several lines, which have to stay together and in order. An import refuses an expiry that looks
+like seconds, microseconds or nanoseconds, unless its line has a version. So the export always adds the version
+to such a line.
 
 An export is point-in-time, and has each transaction completely or not at all. It reads snapshots of the nodes
 for that. If it gets none, or too few owners answer, it waits for 30 seconds, or for --timeout if given, and
@@ -53,7 +54,7 @@ and FILE.resume hold what is done so far. --resume begins again if the snapshots
 or after restarts.
 
 --allow-scan goes on with a scan if there are no snapshots. --consistency one always scans, and needs only one
-owner of each key. In a scan, a key that is added or deleted meanwhile may be missing.
+owner of each key. In a scan, a key or a member that is added or deleted meanwhile may be missing.
 
 Exit codes: 0 all exported, 2 wrong usage, 3 unavailable, no snapshots, or the disk is full (continue with --resume),
 4 FILE.part belongs to another export, or was read at a lower consistency; or all keys
@@ -168,7 +169,14 @@ async fn scan(
     let mut scan = nodes.scan(writer.page_token());
     while let Some(found) = next(&mut scan, wanted.retry_for, |why| writer.show(Some(why))).await {
         let found = found.map_err(|error| writer.stopped(care.listing_failure(error)))?;
-        writer.add_scanned(found)?;
+        if !collections::is_large(&found) {
+            writer.add_scanned(found)?;
+            continue;
+        }
+        let mut reading = nodes.read_large(found.key, wanted.consistency);
+        while let Some(found) = reading.next().await.map_err(|error| writer.stopped(care.failure(error)))? {
+            writer.add_scanned(found)?;
+        }
     }
     Ok(())
 }

@@ -5,7 +5,8 @@
 //! key, the later one must win. So a chunk sends one line for each key, and no two chunks that are being sent share a
 //! key.
 //!
-//! Progress counts chunks in their order: it is the line up to which everything is stored.
+//! Progress counts chunks in their order: it is the line up to which everything is stored. Each piece of a large
+//! collection is a chunk of its own, and only the last one of these [`uploads`] counts.
 //!
 //! A key is stored as it is, or [left out](left_out). An import from Redis then looks for the ring's [`surplus`].
 
@@ -17,7 +18,9 @@ mod offsets;
 mod sending;
 mod surplus;
 mod text;
+mod uploads;
 
+use super::collections::Fingerprints;
 use super::note::{self, START_AGAIN};
 use crate::cli::options::{Care, Level};
 use crate::cli::setting::path;
@@ -34,20 +37,23 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesOrdered;
 use left_out::LeftOut;
 pub(super) use sending::Tally;
-use sending::{Sent, Trouble};
+use sending::{Rules, Sent, Trouble};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::collections::HashSet;
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use surplus::{Action, SourceKeys};
 use thrifty_client::client::Client;
+use thrifty_core::backup::pieces;
 use thrifty_core::backup::restore::Replaces;
 use thrifty_core::record::clock::Stamp;
 use thrifty_core::request::quorum::Consistency;
 use thrifty_core::ring::layout::Layout;
+use thrifty_core::ring::protocol::COLLECTIONS;
 use thrifty_core::ring::token::Token;
 use thrifty_wire::text::counted;
 use thrifty_wire::text::of_step;
@@ -85,8 +91,10 @@ time. --only-newer never replaces the same or a newer version, even one that is 
 restores keys that were deleted since the export. The import stops at a broken line: all lines before it
 are stored, and none after it. Until the import is complete, FILE.imported holds its progress.
 
+A hash, a set or a sorted set of any size appears whole or not at all.
+
 From Redis come strings, hashes, sets and sorted sets, with their expiry. Keys of Redis, etcd and Consul that
-the ring can't store as they are, such as lists, keys with a lease, or values of more than 1 MiB, are left
+the ring can't store as they are, such as lists, keys with a lease, or strings of more than 1 MiB, are left
 out and named, the largest first. The import fails unless it has scanned every requested database of a
 Redis that has all keys. It then says how many keys of the ring this Redis lacks.
 
@@ -133,6 +141,10 @@ pub(crate) struct Import {
     /// What it replaces, if it restores a backup.
     #[arg(skip)]
     restores: Option<Replaces>,
+
+    /// The large collections of that backup.
+    #[arg(skip)]
+    fingerprints: Arc<Fingerprints>,
 
     /// How many batches to send at the same time
     #[arg(long, value_name = "COUNT", default_value_t = 4, value_parser = clap::value_parser!(u8).range(1..=64))]
@@ -249,7 +261,7 @@ impl Import {
     }
 
     /// The import of a backup. Repeating it does no harm, because it skips what is stored already.
-    pub(crate) fn of_backup(replaces: Replaces) -> Self {
+    pub(crate) fn of_backup(replaces: Replaces, fingerprints: Arc<Fingerprints>) -> Self {
         let care = Care { consistency: Level::Quorum, fallback: None, strict: true };
         let (resume, keep_going, only_newer, json) = (false, true, replaces != Replaces::Different, false);
         Import {
@@ -262,6 +274,7 @@ impl Import {
             exactly: false,
             dry_run: false,
             restores: Some(replaces),
+            fingerprints,
             concurrency: 4,
             care,
             json,
@@ -273,11 +286,17 @@ impl Import {
     }
 
     /// Reads the input after this place in a thread.
-    fn read(&self, input: Box<dyn Read + Send>, place: LinePosition) -> mpsc::Receiver<Chunk> {
+    fn read(
+        &self,
+        input: Box<dyn Read + Send>,
+        place: LinePosition,
+        layout: &Layout,
+    ) -> mpsc::Receiver<Chunk> {
         let ((sender, receiver), from, versions) = (mpsc::channel(1), self.from.clone(), self.only_newer);
         let certificates = self.certificates.clone();
         let exactly = self.exactly;
-        let chunks = Chunks::new(sender, place, self.unit(), self.keep_going);
+        let chunks =
+            Chunks::new(sender, place, self.unit(), self.keep_going).takes_pieces(layout.speaks(COLLECTIONS));
         std::thread::spawn(move || {
             chunks.fill(|chunks| match from {
                 Some(from) => from.read(input, &certificates, exactly, chunks),
@@ -357,7 +376,14 @@ impl Import {
         source: Option<&Source>,
         length: Option<u64>,
     ) {
-        let mut chunks = self.read(input, state.place);
+        let mut chunks = self.read(input, state.place, &client.layout());
+        let rules = Rules {
+            clock,
+            replaces: self.replaces(),
+            is_dry_run: self.dry_run,
+            fingerprints: &self.fingerprints,
+            repeats_members: matches!(self.from, Some(Origin::Redis(_))),
+        };
         let part = |place: LinePosition| length.map(|length| place.bytes as f64 / length.max(1) as f64);
         let (mut progress, trouble) = (Progress::new("import", length.is_some()), Trouble::default());
         let (before, begun, mut noted) = (state.tally.stored, state.place, None);
@@ -371,10 +397,8 @@ impl Import {
                 keys.extend(chunk.lines.iter().map(|(_, line)| line.key.clone()));
                 under_way.push_back(sending::send(
                     client,
-                    clock,
                     (chunk, self.unit()),
-                    self.replaces(),
-                    self.dry_run,
+                    &rules,
                     &trouble,
                     &self.care,
                 ));
@@ -518,8 +542,10 @@ impl State {
     fn take(&mut self, sent: Sent, now_ms: u64) {
         if let Some(source_keys) = &mut self.source_keys {
             // A value that has expired on its way may not be stored, so the ring may have an older one.
-            for (_, line) in sent.lines.iter().filter(|(_, line)| !line.has_expired(now_ms)) {
-                source_keys.add(Token::of(&line.key));
+            for (_, line) in sent.lines.iter() {
+                if !line.has_expired(now_ms) && pieces::completes_key(&line.content_type) {
+                    source_keys.add(Token::of(&line.key));
+                }
             }
         }
         if let Some(achieved) = sent.achieved {
@@ -529,7 +555,7 @@ impl State {
         if self.stopped.is_none() {
             self.stopped = sent.failure.map(|failure| Failure::new(failure.exit, of_step(failure.message)));
             if !sent.failed {
-                self.place = sent.end;
+                self.place = sent.end.unwrap_or(self.place);
                 self.tally.add(&sent.tally);
             }
         }

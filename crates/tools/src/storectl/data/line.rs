@@ -8,6 +8,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Number;
 use serde_json::value::RawValue;
 use thrifty_client::client::{Found, Scanned};
+use thrifty_core::backup::pieces::{self, Piece};
 use thrifty_core::record::database::Database;
 use thrifty_core::record::{MAX_KEY_BYTES, Version};
 use thrifty_wire::convert::{self, Malformed};
@@ -90,11 +91,15 @@ impl Line {
         Line::storable(database, key, value, content_type.into())
     }
 
-    /// A value that doesn't expire, if the ring [accepts](convert::storable) it.
+    /// A value that doesn't expire, if the ring [accepts](convert::storable) it, or a [piece](pieces).
     fn storable(database: u64, key: Bytes, value: Bytes, content_type: String) -> Result<Self, String> {
         let database = Database::new(database).ok_or("there are only the databases 0 to 15")?;
         let (length, key) = (key.len(), database.stored(key));
-        match convert::storable(&key, &value, &content_type) {
+        if Piece::of(&content_type).is_some_and(|piece| !piece.fits(&value)) {
+            return Err("its value doesn't have the members that its content_type names".into());
+        }
+        let stored_type = if pieces::is_of_pieces(&content_type) { "" } else { &content_type };
+        match convert::storable(&key, &value, stored_type) {
             Ok(()) => Ok(Line { key, value, content_type, expires_at_ms: None, version: None }),
             Err(Malformed::Key(_)) if database != Database::default() => {
                 let most = MAX_KEY_BYTES - database.prefix().len();

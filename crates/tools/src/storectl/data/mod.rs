@@ -2,6 +2,7 @@
 
 pub(crate) mod backup;
 mod batch;
+mod collections;
 pub(crate) mod export;
 pub(crate) mod import;
 mod line;

@@ -1,5 +1,6 @@
 //! Gives the core's backups and exports the clock and the nodes.
 
+use super::collections::ring::Reading;
 use crate::cli::{Exit, Failure};
 use crate::storectl::shared::target::Target;
 use bytes::Bytes;
@@ -11,6 +12,7 @@ use thrifty_client::client::{Client, Scan, ScanOptions, Scanned};
 use thrifty_core::backup::{Driver, Nodes, Refused, Selection, Snapshots};
 use thrifty_core::record::Record;
 use thrifty_core::replica::snapshots::{BARRIER, SnapshotAnswer, SnapshotAsk};
+use thrifty_core::request::quorum::Consistency;
 use thrifty_core::ring::node::{Address, Moment, NodeId};
 use thrifty_wire::channel::{self, Channel};
 use thrifty_wire::store::store_service_client::StoreServiceClient;
@@ -62,9 +64,17 @@ impl<'a> RemoteNodes<'a> {
     /// A scan of the same keys, from this page token on.
     pub(super) fn scan(&self, page_token: Bytes) -> Scan<'a> {
         let prefix = self.selection.prefix.clone();
-        let scan =
-            self.client.scan(ScanOptions { prefix, page_token, ..ScanOptions::default() }).include_lost();
+        let scan = self
+            .client
+            .scan(ScanOptions { prefix, page_token, ..ScanOptions::default() })
+            .include_lost()
+            .include_large();
         if self.selection.is_one_database { scan } else { scan.all_databases() }
+    }
+
+    /// Reads a collection whose value that scan has left out.
+    pub(super) fn read_large(&self, key: Bytes, consistency: Consistency) -> Reading<'a> {
+        Reading::new(self.client, key, consistency)
     }
 
     /// The failure of a command that has got no snapshots. It names a scan, unless the tool may not read the keys.
@@ -194,7 +204,10 @@ impl Nodes for RemoteNodes<'_> {
                 Err(none) => return Err(why.unwrap_or_else(|| convert::refused(&none))),
             };
             let mut node = self.client.store_at(&address);
-            let request = TakeSnapshotsRequest { keys: Some(convert::selection_to(&self.selection)) };
+            let request = TakeSnapshotsRequest {
+                keys: Some(convert::selection_to(&self.selection)),
+                knows_trees: true,
+            };
             let status = match channel::within(TIMEOUT, node.take_snapshots(request)).await {
                 Ok(taken) => {
                     self.routes.lock().taker = Some(address);

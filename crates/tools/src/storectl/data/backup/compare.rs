@@ -5,11 +5,13 @@
 
 use super::index::Index;
 use crate::cli::Failure;
+use crate::storectl::data::collections::{self, Fingerprints};
 use bytes::Bytes;
 use std::collections::{BTreeMap, HashMap};
 use std::hash::{BuildHasher, RandomState};
 use std::path::Path;
-use thrifty_client::client::Scanned;
+use thrifty_client::client::{Client, Scanned};
+use thrifty_core::backup::pieces;
 use thrifty_core::backup::restore::Difference;
 use thrifty_core::record::Version;
 use thrifty_core::ring::token::{Segment, SegmentCount, Token};
@@ -39,7 +41,7 @@ pub(super) struct Unmatched<'a> {
 pub(super) enum Saved {
     /// Its value was lost at the time of the backup, and may have been mended since.
     Lost,
-    /// The hash of its value and content type, its version, and when it expires.
+    /// The hash of its value or last piece and of the content type, its version, and when it expires.
     Value { hash: u64, version: Option<Version>, expires_at_ms: Option<u64> },
 }
 
@@ -92,12 +94,23 @@ impl<'a> Unmatched<'a> {
         Ok(self.open.get_mut(&number).and_then(|keys| keys.remove(key)))
     }
 
-    /// Removes the next key of the scan, and compares its value.
-    pub(super) fn compare(&mut self, found: &Scanned) -> Result<Difference, Failure> {
+    /// Removes the next key of the scan, and compares its value. It reads a large collection from the ring.
+    pub(super) async fn compare(
+        &mut self,
+        found: &Scanned,
+        client: &Client,
+        large: &Fingerprints,
+    ) -> Result<Difference, Failure> {
         let Some(saved) = self.take(&found.key)? else { return Ok(Difference::OtherKeys) };
         let Saved::Value { hash, version, expires_at_ms } = saved else { return Ok(Difference::None) };
         if found.is_lost() && version == Some(found.version) {
             return Ok(Difference::LostValues);
+        }
+        if collections::is_large(found) {
+            return Ok(match large.compare(client, &found.key).await? {
+                Difference::LostValues if version != Some(found.version) => Difference::OtherValues,
+                difference => difference,
+            });
         }
         let is_same =
             hash == self.hash(&found.value, &found.content_type) && expires_at_ms == found.expires_at_ms;
@@ -134,7 +147,9 @@ impl<'a> Unmatched<'a> {
         let Some(part) = &self.index.parts[number] else { return Ok(()) };
         let mut keys: HashMap<Bytes, Saved> = part.lost().map(|key| (key, Saved::Lost)).collect();
         part.read(self.folder, |_, line| {
-            if let Ok(line) = line {
+            if let Ok(line) = line
+                && pieces::completes_key(&line.content_type)
+            {
                 let hash = self.hash(&line.value, &line.content_type);
                 keys.insert(
                     line.key,

@@ -6,17 +6,20 @@
 use super::NOT_SAVED;
 use super::index::{INDEX, Index, Part, SUFFIX, lock, rescue};
 use crate::cli::{Exit, Failure};
+use crate::storectl::data::collections::Sequence;
 use crate::storectl::data::export::unwritable;
 use crate::storectl::data::{line, lost, note, private};
 use crate::storectl::shared::progress::Progress;
 use bytes::Bytes;
 use std::collections::{BTreeSet, HashMap};
 use std::fs::{self, File};
-use std::io::{self, BufRead, BufReader, BufWriter, Seek, SeekFrom, Write};
+use std::io::{self, BufRead, BufReader, BufWriter, Read, Seek, SeekFrom, Write};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 use thrifty_client::client::Scanned;
 use thrifty_core::backup::Summary;
+use thrifty_core::backup::pieces::{self, Piece};
 use thrifty_core::backup::restore::Restores;
 use thrifty_core::ring::layout::Layout;
 use thrifty_wire::text;
@@ -51,7 +54,8 @@ pub(super) struct Writer {
     part: Part,
     lost: u64,
     /// Where each key is in this part of the last backup. It is read at the first lost value.
-    earlier: Option<HashMap<Bytes, u64>>,
+    earlier: Option<HashMap<Bytes, Range<u64>>>,
+    sequence: Sequence,
 }
 
 /// What a complete backup has done.
@@ -149,14 +153,13 @@ impl Folder {
         same.map(|part| self.set(number, part)).is_some()
     }
 
-    /// Adds a value to a part. For a lost one, it keeps the line of the last backup, which may be the last copy.
+    /// Adds a value to a part. For a lost one, it keeps the lines of the last backup, which may be the last copy.
     pub(super) fn add(&mut self, writer: &mut Writer, found: &Scanned) -> Result<(), Failure> {
-        let line = match found.is_lost() {
-            true => self.earlier_line(writer, &found.key),
-            false => line::write(found, true).map(Some).map_err(io::Error::from),
-        };
-        let written = line.and_then(|line| line.map_or(Ok(()), |line| writer.add(&self.path, &line)));
-        self.done.0 += 1;
+        let written = writer.withdraw(&self.path, Some(found)).and_then(|()| match found.is_lost() {
+            true => self.keep_earlier(writer, &found.key),
+            false => writer.add(&self.path, &line::write(found, true)?, &found.content_type),
+        });
+        self.done.0 += u64::from(pieces::completes_key(&found.content_type));
         self.show(None);
         written.map_err(|error| self.give_up(&error))
     }
@@ -165,7 +168,7 @@ impl Folder {
     pub(super) fn end(&mut self, writer: Writer, summary: Option<Summary>) -> Result<(), Failure> {
         let number = writer.number;
         self.read.insert(number, writer.lost);
-        let part = writer.end().map_err(|error| self.give_up(&error))?;
+        let part = writer.end(&self.path).map_err(|error| self.give_up(&error))?;
         self.set(number, part.with_summary(summary));
         if note::is_due(Some(self.noted)) {
             self.noted = Instant::now();
@@ -229,27 +232,32 @@ impl Folder {
         Ok(())
     }
 
-    /// Reports a lost value, and returns the line that the last backup has for its key.
-    fn earlier_line(&self, writer: &mut Writer, key: &Bytes) -> io::Result<Option<String>> {
+    /// Reports a lost value, and copies the lines that the last backup has for its key.
+    fn keep_earlier(&self, writer: &mut Writer, key: &Bytes) -> io::Result<()> {
         let earlier = self.last.parts[writer.number].as_ref();
         let open = |part: &Part| File::open(self.path.join(&part.file)).map(BufReader::new);
         let places = match &mut writer.earlier {
             Some(places) => places,
             none => {
-                let whole = earlier.filter(|part| part.keys > 0 && part.damage(&self.path).is_none());
+                let whole = earlier.filter(|part| part.keys.count() > 0 && part.damage(&self.path).is_none());
                 none.insert(whole.map_or(Ok(HashMap::new()), |part| places(open(part)?))?)
             }
         };
         writer.lost += 1;
-        let Some((part, at)) = earlier.zip(places.get(key).copied()) else {
+        let Some((part, place)) = earlier.zip(places.get(key).cloned()) else {
             lost::report(key, NOT_SAVED);
             writer.part.lost_base64.push(text::bytes::base64(key));
-            return Ok(None);
+            return Ok(());
         };
         lost::report(key, "the backup keeps the value that it had");
         let mut file = open(part)?;
-        file.seek(SeekFrom::Start(at))?;
-        file.lines().next().transpose()
+        file.seek(SeekFrom::Start(place.start))?;
+        for text in file.take(place.end - place.start).lines() {
+            let text = text?;
+            let line = line::read(text.as_bytes()).map_err(io::Error::other)?;
+            writer.add(&self.path, &text, &line.content_type)?;
+        }
+        Ok(())
     }
 }
 
@@ -258,10 +266,24 @@ impl Writer {
         // Never the name of an existing file: a copy of the folder may share it.
         let part =
             Part { file: format!("{number:03}.{:016x}{SUFFIX}", rand::random::<u64>()), ..Part::default() };
-        Writer { number, file: None, crc32: crc32fast::Hasher::new(), part, lost: 0, earlier: None }
+        Writer {
+            number,
+            file: None,
+            crc32: crc32fast::Hasher::new(),
+            part,
+            lost: 0,
+            earlier: None,
+            sequence: Sequence::default(),
+        }
     }
 
-    fn add(&mut self, folder: &Path, line: &str) -> io::Result<()> {
+    /// Ends the pieces of a collection that `next` doesn't continue.
+    fn withdraw(&mut self, folder: &Path, next: Option<&Scanned>) -> io::Result<()> {
+        let line = self.sequence.withdrawal(next)?;
+        line.map_or(Ok(()), |line| self.add(folder, &line, pieces::WITHDRAWN))
+    }
+
+    fn add(&mut self, folder: &Path, line: &str, content_type: &str) -> io::Result<()> {
         let file = match &mut self.file {
             Some(file) => file,
             none => {
@@ -276,12 +298,13 @@ impl Writer {
             self.crc32.update(bytes);
             self.part.bytes += bytes.len() as u64;
         }
-        self.part.keys += 1;
+        self.part.keys.add(content_type);
         Ok(())
     }
 
     /// Makes the file durable.
-    fn end(self) -> io::Result<Part> {
+    fn end(mut self, folder: &Path) -> io::Result<Part> {
+        self.withdraw(folder, None)?;
         let Some(mut file) = self.file else { return Ok(Part { file: String::new(), ..self.part }) };
         file.flush()?;
         file.get_ref().sync_all()?;
@@ -289,13 +312,21 @@ impl Writer {
     }
 }
 
-/// Where each key is in the file of a part.
-fn places(file: impl BufRead) -> io::Result<HashMap<Bytes, u64>> {
-    let (mut places, mut at) = (HashMap::new(), 0);
+/// Where the lines of each key are in the file of a part.
+fn places(file: impl BufRead) -> io::Result<HashMap<Bytes, Range<u64>>> {
+    let (mut places, mut start, mut at) = (HashMap::new(), 0, 0);
     for text in file.split(b'\n') {
         let text = text?;
-        places.extend(line::read(&text).map(|line| (line.key, at)));
-        at += text.len() as u64 + 1;
+        let end = at + text.len() as u64 + 1;
+        if let Ok(line) = line::read(&text) {
+            if Piece::of(&line.content_type).is_none_or(|piece| piece.members.start == 0) {
+                start = at;
+            }
+            if pieces::completes_key(&line.content_type) {
+                places.insert(line.key, start..end);
+            }
+        }
+        at = end;
     }
     Ok(places)
 }

@@ -4,6 +4,7 @@
 //! `storectl export`. The file `backup.json` names the files of all parts, with their checksums.
 
 use crate::cli::{Exit, Failure};
+use crate::storectl::data::collections::Sequence;
 use crate::storectl::data::line::{self, Line};
 use crate::storectl::data::note;
 use bytes::Bytes;
@@ -12,7 +13,7 @@ use std::fs::{File, TryLockError};
 use std::io::{self, BufRead, BufReader, Write};
 use std::path::Path;
 use thrifty_core::backup::restore::Restores;
-use thrifty_core::backup::{self, Summary};
+use thrifty_core::backup::{self, Summary, pieces};
 use thrifty_core::ring::layout::Layout;
 use thrifty_core::ring::node::{NodeId, RingId};
 use thrifty_core::ring::token::Segment;
@@ -60,7 +61,8 @@ pub(super) struct Part {
     pub(super) file: String,
     pub(super) bytes: u64,
     pub(super) crc32: u32,
-    pub(super) keys: u64,
+    #[serde(flatten)]
+    pub(super) keys: Keys,
     /// The digests of its segments, or empty. They stand for its content only in a backup of one moment.
     pub(super) digests_base64: String,
     /// When the last of the values expired that it leaves out, if it has digests. Versions up to 0.4.0 never write this,
@@ -75,10 +77,41 @@ pub(super) struct Part {
     pub(super) lost_base64: Vec<String>,
 }
 
+/// The number of keys in a part.
+#[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Keys {
+    #[serde(rename = "keys")]
+    Plain(u64),
+    /// The part has pieces of collections. Versions up to 0.7.0 refuse a backup that has this. Otherwise their `restore
+    /// --exactly` would delete those collections.
+    #[serde(rename = "keys_with_pieces")]
+    WithPieces(u64),
+}
+
+impl Default for Keys {
+    fn default() -> Self {
+        Keys::Plain(0)
+    }
+}
+
+impl Keys {
+    pub(super) fn count(self) -> u64 {
+        let (Keys::Plain(count) | Keys::WithPieces(count)) = self;
+        count
+    }
+
+    /// Counts a line with this content type.
+    pub(super) fn add(&mut self, content_type: &str) {
+        let count = self.count() + u64::from(pieces::completes_key(content_type));
+        let has_pieces = matches!(self, Keys::WithPieces(_)) || pieces::is_of_pieces(content_type);
+        *self = if has_pieces { Keys::WithPieces(count) } else { Keys::Plain(count) };
+    }
+}
+
 impl Part {
     /// Reads the file. Returns the reason if it can't be used.
     pub(super) fn damage(&self, folder: &Path) -> Option<String> {
-        if self.keys == 0 {
+        if self.keys.count() == 0 {
             return None;
         }
         let mut crc32 = Checksum(crc32fast::Hasher::new());
@@ -97,7 +130,7 @@ impl Part {
         folder: &Path,
         mut each: impl FnMut(u64, Result<Line, String>),
     ) -> Result<(), Failure> {
-        if self.keys == 0 {
+        if self.keys.count() == 0 {
             return Ok(());
         }
         let unreadable = |error: io::Error| {
@@ -107,8 +140,18 @@ impl Part {
             )
         };
         let file = File::open(folder.join(&self.file)).map_err(unreadable)?;
-        for (number, text) in (1..).zip(BufReader::new(file).split(b'\n')) {
-            each(number, line::read(&text.map_err(unreadable)?));
+        let mut sequence = Sequence::default();
+        let mut number = 0;
+        for text in BufReader::new(file).split(b'\n') {
+            number += 1;
+            let line = line::read(&text.map_err(unreadable)?);
+            if let Some(why) = line.as_ref().ok().and_then(|line| sequence.cut_off(Some(line))) {
+                each(number - 1, Err(why));
+            }
+            each(number, line.and_then(|line| sequence.accept(&line).map(|()| line)));
+        }
+        if let Some(why) = sequence.cut_off(None) {
+            each(number, Err(why));
         }
         Ok(())
     }
@@ -175,7 +218,7 @@ impl Index {
     }
 
     pub(super) fn keys(&self) -> u64 {
-        self.parts.iter().flatten().map(|part| part.keys).sum()
+        self.parts.iter().flatten().map(|part| part.keys.count()).sum()
     }
 }
 

@@ -7,6 +7,7 @@ use crate::cli::setting::path;
 use crate::cli::{self, Exit, Failure, notice};
 use crate::storectl::TOOL;
 use crate::storectl::data::batch::{self, Trouble};
+use crate::storectl::data::collections::Fingerprints;
 use crate::storectl::data::export::next;
 use crate::storectl::data::import::{Import, Tally};
 use crate::storectl::data::lost;
@@ -20,6 +21,7 @@ use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 use thrifty_client::client::{Client, ClientError, Item, Scan, ScanOptions};
 use thrifty_core::backup::restore::{self, Difference, Mode, Origin, Outcome, Replaces, Restores};
@@ -80,6 +82,7 @@ struct Checked {
     invalid: u64,
     origin: Origin,
     users: Option<Users>,
+    large: Arc<Fingerprints>,
 }
 
 /// The files of a backup, one after the other.
@@ -238,7 +241,8 @@ impl Restore {
             newest: 0,
             restores: index.restores.clone(),
         };
-        let mut checked = Checked { segments, bytes: 0, invalid: 0, origin, users };
+        let mut checked = Checked { segments, bytes: 0, invalid: 0, origin, users, large: Arc::default() };
+        let mut large = Fingerprints::default();
         for part in &index.parts {
             let Some(part) = part else {
                 return Err(self.unusable("the backup is incomplete: run `storectl backup` again"));
@@ -250,6 +254,9 @@ impl Restore {
             }
             checked.bytes += part.bytes;
             part.read(&self.folder, |number, line| {
+                if let Ok(line) = &line {
+                    large.add(line);
+                }
                 match line.and_then(|it| it.version.ok_or("it has no version".into())) {
                     Ok(version) => checked.origin.newest = checked.origin.newest.max(version.hlc),
                     Err(why) => {
@@ -261,7 +268,7 @@ impl Restore {
                 }
             })?;
         }
-        Ok(checked)
+        Ok(Checked { large: Arc::new(large), ..checked })
     }
 
     fn unusable(&self, why: &str) -> Failure {
@@ -284,7 +291,10 @@ struct Restoring<'a> {
 
 impl Restoring<'_> {
     fn keys(&self) -> Scan<'_> {
-        self.client.scan(ScanOptions { keys_only: true, ..ScanOptions::default() }).all_databases()
+        self.client
+            .scan(ScanOptions { keys_only: true, ..ScanOptions::default() })
+            .include_large()
+            .all_databases()
     }
 
     fn unmatched(&self) -> Unmatched<'_> {
@@ -346,14 +356,15 @@ impl restore::Target for Restoring<'_> {
     }
 
     async fn compare(&mut self) -> Result<Difference, Failure> {
-        let mut scan = self.client.scan(ScanOptions::default()).include_lost().all_databases();
+        let mut scan =
+            self.client.scan(ScanOptions::default()).include_lost().include_large().all_databases();
         let mut unmatched = self.unmatched();
         let mut progress = Progress::new("comparison", false);
         let mut largest = Difference::None;
         let mut count = 0;
         while let Some(found) = next(&mut scan, RETRY_FOR, |why| progress.at(count, None, Some(why))).await {
             let found = found.map_err(|error| self.unchecked(error))?;
-            largest = largest.max(unmatched.compare(&found)?);
+            largest = largest.max(unmatched.compare(&found, self.client, &self.checked.large).await?);
             if largest > Difference::MissingKeys {
                 return Ok(largest);
             }
@@ -381,9 +392,10 @@ impl restore::Target for Restoring<'_> {
     }
 
     async fn store(&mut self, replaces: Replaces) -> Result<u64, Failure> {
-        let parts = self.index.parts.iter().flatten().filter(|part| part.keys > 0);
+        let parts = self.index.parts.iter().flatten().filter(|part| part.keys.count() > 0);
         let paths = parts.map(|part| self.command.folder.join(&part.file)).collect();
-        let (import, files) = (Import::of_backup(replaces), Box::new(Files { paths, open: None }));
+        let import = Import::of_backup(replaces, self.checked.large.clone());
+        let files = Box::new(Files { paths, open: None });
         self.stored = import.store_all(self.client, self.clock, files, self.checked.bytes).await?;
         Ok(self.stored.differing)
     }

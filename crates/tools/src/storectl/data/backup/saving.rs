@@ -5,14 +5,15 @@ use super::folder::{Folder, Writer};
 use crate::cli::{Exit, Failure, notice};
 use crate::storectl::TOOL;
 use crate::storectl::data::export::next;
-use crate::storectl::data::restores;
 use crate::storectl::data::snapshots::{RemoteNodes, scanned};
+use crate::storectl::data::{collections, restores};
 use crate::storectl::shared::clock::RingClock;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use thrifty_client::client::{Client, Scanned};
 use thrifty_core::backup::{self, Refused, Source, Summary, Tool};
 use thrifty_core::record::Record;
+use thrifty_core::request::quorum::Consistency;
 use thrifty_wire::text::of_step;
 
 /// See the module's documentation.
@@ -76,7 +77,14 @@ impl Tool for Saving<'_> {
                 let is_here =
                     |found: &mut Scanned| folder().next().part_of(layout.segment(&found.key)) == part;
                 let Some(found) = ahead.take_if(is_here) else { break };
-                folder().add(&mut writer, &found)?;
+                if !collections::is_large(&found) {
+                    folder().add(&mut writer, &found)?;
+                    continue;
+                }
+                let mut reading = self.nodes.read_large(found.key, Consistency::Quorum);
+                while let Some(found) = reading.next().await? {
+                    folder().add(&mut writer, &found)?;
+                }
             }
             folder().end(writer, None)?;
         }

@@ -4,6 +4,7 @@ use super::part::{Part, Reached};
 use super::unwritable;
 use crate::cli::{self, Exit, Failure, Lines, notice};
 use crate::storectl::TOOL;
+use crate::storectl::data::collections::Sequence;
 use crate::storectl::data::snapshots::scanned;
 use crate::storectl::data::{line, lost, restores};
 use crate::storectl::shared::progress::Progress;
@@ -12,6 +13,7 @@ use std::io::{self, IsTerminal};
 use std::sync::Arc;
 use thrifty_client::client::Scanned;
 use thrifty_core::backup::export::{Bookmark, Output};
+use thrifty_core::backup::pieces;
 use thrifty_core::record::Record;
 use thrifty_core::request::quorum::Consistency;
 use thrifty_core::ring::layout::Layout;
@@ -27,10 +29,13 @@ pub(super) struct Writer {
     consistency: Consistency,
     /// What earlier runs have written.
     earlier: Option<Reached>,
-    /// What this run has written: its last key, its lines, and the values that it has left out as lost.
+    /// What this run has written: its last complete key, its keys, and the values that it has left out as lost.
     last_key: Option<Bytes>,
     keys: u64,
     lost: u64,
+    sequence: Sequence,
+    /// Whether it has written any line.
+    has_lines: bool,
     progress: Progress,
 }
 
@@ -74,6 +79,8 @@ impl Writer {
             last_key: None,
             keys: 0,
             lost: 0,
+            sequence: Sequence::default(),
+            has_lines: false,
             progress,
         }
     }
@@ -115,7 +122,7 @@ impl Writer {
     /// Adds to a failure of the ring what has become of the output.
     pub(super) fn stopped(&self, Failure { exit, message }: Failure) -> Stop {
         let so_far = match &self.destination {
-            Destination::Stdout(_) if self.keys > 0 => "; the output is incomplete".into(),
+            Destination::Stdout(_) if self.has_lines => "; the output is incomplete".into(),
             Destination::File(part) if part.noted_keys() > 0 => {
                 format!(
                     "; {} has {} so far: continue with --resume",
@@ -129,7 +136,12 @@ impl Writer {
     }
 
     /// Completes the output. For a file, prints the number of keys.
-    pub(super) fn finish(self) -> Result<(), Failure> {
+    pub(super) fn finish(mut self) -> Result<(), Failure> {
+        match self.withdraw(None) {
+            Ok(()) => {}
+            Err(Stop::ReaderLeft) => return Ok(()),
+            Err(Stop::Failed(failure)) => return Err(failure),
+        }
         let Reached { keys, lost, .. } = self.reached(None);
         drop(self.progress);
         match self.destination {
@@ -150,21 +162,32 @@ impl Writer {
     }
 
     fn add(&mut self, found: Scanned) -> Result<(), Stop> {
+        self.withdraw(Some(&found))?;
+        let is_complete = pieces::completes_key(&found.content_type);
         if found.is_lost() {
             lost::report(&found.key, "it is left out");
             self.lost += 1;
         } else if !restores::is_own(&found.key) {
-            let line = line::write(&found, self.versions)
-                .map_err(|error| Failure::new(Exit::Conflict, error.to_string()))?;
-            self.destination.add(&line)?;
-            self.keys += 1;
+            self.destination.add(&line::write(&found, self.versions).map_err(unencodable)?)?;
+            self.has_lines = true;
+            self.keys += u64::from(is_complete);
         }
-        self.last_key = Some(found.key);
+        if is_complete {
+            self.last_key = Some(found.key);
+        }
         Ok(())
+    }
+
+    /// Ends the pieces of a collection that `next` doesn't continue.
+    fn withdraw(&mut self, next: Option<&Scanned>) -> Result<(), Stop> {
+        let line = self.sequence.withdrawal(next).map_err(unencodable)?;
+        line.map_or(Ok(()), |line| self.destination.add(&line))
     }
 
     fn note_if_due(&mut self, bookmark: impl FnOnce() -> Option<Bookmark>) -> Result<(), Stop> {
         let is_due = matches!(&self.destination, Destination::File(part) if part.is_due());
+        // A later run begins with a whole key.
+        let is_due = is_due && !self.sequence.is_open();
         if let Some(reached) = is_due.then(|| self.reached(bookmark()))
             && let Destination::File(part) = &mut self.destination
         {
@@ -195,11 +218,11 @@ impl Output for Writer {
     }
 
     fn can_discard(&self) -> bool {
-        self.is_resumable() || self.keys == 0
+        self.is_resumable() || !self.has_lines
     }
 
     fn discard(&mut self) -> Result<(), Stop> {
-        let has_begun = self.earlier.is_some() || self.last_key.is_some();
+        let has_begun = self.earlier.is_some() || self.last_key.is_some() || self.has_lines;
         if has_begun && let Destination::File(part) = &mut self.destination {
             notice(
                 TOOL,
@@ -214,6 +237,8 @@ impl Output for Writer {
         self.last_key = None;
         self.keys = 0;
         self.lost = 0;
+        self.sequence = Sequence::default();
+        self.has_lines = false;
         Ok(())
     }
 
@@ -237,6 +262,10 @@ impl Destination {
             Destination::File(part) => part.add(line).map_err(|error| full(part, &error)),
         }
     }
+}
+
+fn unencodable(error: serde_json::Error) -> Failure {
+    Failure::new(Exit::Conflict, error.to_string())
 }
 
 fn full(part: &Part, error: &io::Error) -> Stop {

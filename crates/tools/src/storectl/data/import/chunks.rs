@@ -1,11 +1,15 @@
 //! Collects the entries of an input into chunks, for the task that sends them.
 
 use super::left_out::LeftOut;
+use super::uploads::Upload;
 use crate::cli::{Exit, Failure, notice};
 use crate::storectl::TOOL;
+use crate::storectl::data::collections::Sequence;
 use crate::storectl::data::line::Line;
 use serde::{Deserialize, Serialize};
 use std::panic::{self, AssertUnwindSafe};
+use std::sync::Arc;
+use thrifty_core::backup::pieces::{self, Piece};
 use tokio::sync::mpsc::Sender;
 
 /// The most lines in a chunk.
@@ -30,6 +34,10 @@ pub(super) struct Chunk {
     pub(super) lines: Vec<(u64, Line)>,
     /// The position after the last line.
     pub(super) end: LinePosition,
+    /// Whether that position is between the pieces of a collection, where no later run can begin.
+    pub(super) ends_inside: bool,
+    /// Set if its only line is a piece.
+    pub(super) upload: Option<Arc<Upload>>,
     /// The number of entries that were left out.
     pub(super) broken: u64,
     /// Those of them that are keys of another store.
@@ -51,13 +59,32 @@ pub(super) struct Chunks {
     chunk: Chunk,
     /// Where the chunk begins.
     begun: LinePosition,
+    sequence: Sequence,
+    /// That of the last piece.
+    upload: Option<Arc<Upload>>,
+    /// Whether the ring has large collections.
+    pub(super) takes_pieces: bool,
 }
 
 impl Chunks {
     /// Chunks of the entries after `from`.
     pub(super) fn new(sender: Sender<Chunk>, from: LinePosition, unit: Unit, keep_going: bool) -> Self {
         let chunk = Chunk { end: from, ..Chunk::default() };
-        Chunks { sender, unit, keep_going, chunk, begun: from }
+        Chunks {
+            sender,
+            unit,
+            keep_going,
+            chunk,
+            begun: from,
+            sequence: Sequence::default(),
+            upload: None,
+            takes_pieces: true,
+        }
+    }
+
+    /// Says whether the ring has large collections.
+    pub(super) fn takes_pieces(self, takes_pieces: bool) -> Self {
+        Chunks { takes_pieces, ..self }
     }
 
     /// Lets `read` add the entries of an input. Its failure ends the import after the entries before it.
@@ -67,13 +94,20 @@ impl Chunks {
         let crashed = |_panic| {
             Err(Failure::new(Exit::Unknown, "a bug in storectl has stopped the reading: please report it"))
         };
-        self.chunk.stop = read.unwrap_or_else(crashed).err();
+        let read = read.unwrap_or_else(crashed).and_then(|()| self.check_cut_off(None));
+        self.chunk.stop = read.err();
+        self.chunk.ends_inside = self.sequence.is_open();
         let _nobody_waits = self.sender.blocking_send(self.chunk);
     }
 
     /// The position after the last entry.
     pub(super) fn end(&self) -> LinePosition {
         self.chunk.end
+    }
+
+    /// Whether the next piece of a collection has to come.
+    pub(super) fn is_inside_collection(&self) -> bool {
+        self.sequence.is_open()
     }
 
     /// Whether the import goes on after a broken entry of a file.
@@ -85,14 +119,37 @@ impl Chunks {
     pub(super) fn add(&mut self, entry: Result<Option<Line>, String>, bytes: u64) -> Result<(), Failure> {
         let number = self.end().lines + 1;
         match entry {
-            Ok(Some(line)) => self.chunk.lines.push((number, line)),
+            Ok(Some(line)) => self.add_line(number, line)?,
             Ok(None) => {}
             Err(why) => self.skip_broken(number, &why)?,
         }
         self.chunk.end = LinePosition { lines: number, bytes: self.end().bytes + bytes };
         let is_full =
             self.chunk.lines.len() >= CHUNK_LINES || self.end().bytes - self.begun.bytes >= CHUNK_BYTES;
-        if is_full { self.send() } else { Ok(()) }
+        if is_full || self.chunk.upload.is_some() { self.send() } else { Ok(()) }
+    }
+
+    fn add_line(&mut self, number: u64, line: Line) -> Result<(), Failure> {
+        self.check_cut_off(Some(&line))?;
+        let is_of_pieces = pieces::is_of_pieces(&line.content_type);
+        if is_of_pieces {
+            self.send()?;
+        }
+        if let Err(why) = self.sequence.accept(&line) {
+            return self.skip_broken(number, &why);
+        }
+        if is_of_pieces {
+            self.upload
+                .take_if(|_| Piece::of(&line.content_type).is_some_and(|piece| piece.members.start == 0));
+            self.chunk.upload = Some(self.upload.get_or_insert_with(|| Arc::new(Upload::new())).clone());
+        }
+        self.chunk.lines.push((number, line));
+        Ok(())
+    }
+
+    /// Treats the last piece as broken if the next one should come, and `next` is something else.
+    fn check_cut_off(&mut self, next: Option<&Line>) -> Result<(), Failure> {
+        self.sequence.cut_off(next).map_or(Ok(()), |why| self.skip_broken(self.end().lines, &why))
     }
 
     /// Adds a key of another store that the ring can't have.
@@ -120,6 +177,7 @@ impl Chunks {
         if std::mem::replace(&mut self.begun, end) == end {
             return Ok(());
         }
+        self.chunk.ends_inside = self.sequence.is_open();
         let chunk = std::mem::replace(&mut self.chunk, Chunk { end, ..Chunk::default() });
         self.sender
             .blocking_send(chunk)

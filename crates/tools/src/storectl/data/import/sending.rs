@@ -5,6 +5,7 @@ use crate::cli::Failure;
 use crate::cli::options::Care;
 pub(super) use crate::storectl::data::batch::Trouble;
 use crate::storectl::data::batch::{self, Ended};
+use crate::storectl::data::collections::Fingerprints;
 use crate::storectl::data::line::{Line, named};
 use crate::storectl::data::lost;
 use crate::storectl::shared::clock::RingClock;
@@ -14,11 +15,13 @@ use std::collections::HashMap;
 use std::fmt;
 use thrifty_client::client::{Client, ClientError, Done, Item, PutOptions, ScanOptions};
 use thrifty_core::backup::restore::Replaces;
+use thrifty_core::record::Version;
 use thrifty_core::record::database::Database;
 use thrifty_core::record::ttl::Ttl;
 use thrifty_core::request::change::Condition;
 use thrifty_core::request::quorum::Consistency;
 use thrifty_wire::convert::{self, Cursor};
+use thrifty_wire::status;
 use thrifty_wire::text::counted;
 
 /// The numbers of lines by outcome.
@@ -73,6 +76,18 @@ impl fmt::Display for Tally {
     }
 }
 
+/// How an import stores its lines.
+pub(super) struct Rules<'a> {
+    pub(super) clock: RingClock,
+    pub(super) replaces: Replaces,
+    /// Whether it only counts what it would store.
+    pub(super) is_dry_run: bool,
+    /// The large collections of the backup that it restores.
+    pub(super) fingerprints: &'a Fingerprints,
+    /// Whether the pieces of a collection may have a member twice, as after a scan of Redis.
+    pub(super) repeats_members: bool,
+}
+
 /// An error, with the number of its line.
 type OnLine = (u64, ClientError);
 
@@ -80,8 +95,8 @@ type OnLine = (u64, ClientError);
 pub(super) struct Sent {
     /// Its lines, with their numbers.
     pub(super) lines: Vec<(u64, Line)>,
-    /// The place after its last line.
-    pub(super) end: LinePosition,
+    /// The place after its last line, unless that is inside a collection.
+    pub(super) end: Option<LinePosition>,
     pub(super) tally: Tally,
     /// The lowest consistency of its writes.
     pub(super) achieved: Option<Consistency>,
@@ -91,19 +106,23 @@ pub(super) struct Sent {
     pub(super) failed: bool,
 }
 
-/// Stores a chunk, with retries. A dry run only counts what it would store.
+/// Stores a chunk, with retries.
 pub(super) async fn send(
     client: &Client,
-    clock: RingClock,
     (chunk, unit): (Chunk, Unit),
-    replaces: Replaces,
-    is_dry_run: bool,
+    rules: &Rules<'_>,
     trouble: &Trouble,
     care: &Care,
 ) -> Sent {
-    let Chunk { lines, end, broken, stop, left_out: _ } = chunk;
+    let Chunk { lines, end, ends_inside, upload, broken, stop, left_out: _ } = chunk;
+    let end = (!ends_inside).then_some(end);
     let mut tally = Tally { broken, ..Tally::default() };
-    let stored = store(client, clock, &lines, replaces, is_dry_run, &mut tally, trouble).await;
+    let stored = match (upload, &lines[..]) {
+        (Some(upload), [(number, piece)]) => {
+            upload.send(client, piece, rules, &mut tally).await.map_err(|error| (*number, error))
+        }
+        _ => store(client, &lines, rules, &mut tally, trouble).await,
+    };
     let (achieved, failed) = match stored {
         Ok(achieved) => (achieved, None),
         Err((number, error)) => {
@@ -121,10 +140,8 @@ pub(super) async fn send(
 
 async fn store(
     client: &Client,
-    clock: RingClock,
     lines: &[(u64, Line)],
-    replaces: Replaces,
-    is_dry_run: bool,
+    &Rules { clock, replaces, is_dry_run, .. }: &Rules<'_>,
     tally: &mut Tally,
     trouble: &Trouble,
 ) -> Result<Option<Consistency>, OnLine> {
@@ -145,6 +162,13 @@ async fn store(
                         continue;
                     }
                     Condition::Version(found.version)
+                }
+                Ended::Large(version) if replaces.replaces(line.version, version, false) => {
+                    Condition::Version(version)
+                }
+                Ended::Large(_) => {
+                    tally.add(&Tally { newer: 1, differing: 1, ..Tally::default() });
+                    continue;
                 }
                 _ => Condition::Absent,
             };
@@ -167,7 +191,7 @@ async fn store(
                 tally.stored += 1;
                 achieved = Some(achieved.map_or(written.consistency, |least| written.consistency.min(least)));
             }
-            Ended::Done(Done::Got(_)) | Ended::Lost => {}
+            Ended::Done(Done::Got(_)) | Ended::Lost | Ended::Large(_) => {}
             Ended::Overtaken => tally.newer += 1,
         }
     }
@@ -203,28 +227,50 @@ fn one_for_each_key<'a>(
 
 /// The condition under which a line replaces a value that is lost. Fails if that could be newer, and a member that is
 /// down may have a good copy.
-async fn lost_version(client: &Client, line: &Line, replaces: Replaces) -> Result<Condition, ClientError> {
+pub(super) async fn lost_version(
+    client: &Client,
+    line: &Line,
+    replaces: Replaces,
+) -> Result<Condition, ClientError> {
     // A listing has the version. A key is the first one with itself as prefix, after the start of its segment.
     let page_token =
         convert::page_token_to(&Cursor { segment: client.layout().segment(&line.key), after: Bytes::new() });
     let options =
         ScanOptions { prefix: line.key.clone(), keys_only: true, limit: 1, page_token, local: None };
-    let listed = client.scan(options).next().await.transpose()?.filter(|listed| listed.key == line.key);
+    let listed = client
+        .scan(options)
+        .include_large()
+        .next()
+        .await
+        .transpose()?
+        .filter(|listed| listed.key == line.key);
     let Some(version) = listed.map(|listed| listed.version) else { return Ok(Condition::Absent) };
     let may_be_newer = Some(version) != line.version && !replaces.replaces(line.version, version, false);
     match client.get(line.key.clone()).await {
-        Err(lost) if lost.is_value_lost() && may_be_newer => {
-            if client.status().await?.nodes.iter().any(|node| node.clock_ms.is_none()) {
-                return Err(lost);
-            }
-            lost::report(&line.key, "it gets the value that was saved, which may be older");
-        }
+        Err(lost) if lost.is_value_lost() && may_be_newer => give_up_newer(client, line, lost).await?,
         Err(error) if !error.is_value_lost() => return Err(error),
         Err(_) => {}
         // It was mended or replaced meanwhile.
         Ok(_) => return Ok(Condition::Absent),
     }
     Ok(Condition::Version(version))
+}
+
+/// The same for a collection of this version that has lost a page, and that the line would not replace otherwise.
+pub(super) async fn lost_page(client: &Client, line: &Line, version: Version) -> Result<(), ClientError> {
+    if Some(version) == line.version {
+        return Ok(());
+    }
+    give_up_newer(client, line, ClientError::Refused(status::lost_value(&line.key, false))).await
+}
+
+/// Fails with `lost` unless all members are up.
+async fn give_up_newer(client: &Client, line: &Line, lost: ClientError) -> Result<(), ClientError> {
+    if client.status().await?.nodes.iter().any(|node| node.clock_ms.is_none()) {
+        return Err(lost);
+    }
+    lost::report(&line.key, "it gets the value that was saved, which may be older");
+    Ok(())
 }
 
 /// The request that stores a line if this condition holds; `None` if its value has expired by `now_ms`.
@@ -255,7 +301,6 @@ async fn carried_out(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use thrifty_core::record::Version;
 
     const NOW_MS: u64 = 1_800_000_000_000;
 

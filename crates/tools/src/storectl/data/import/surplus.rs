@@ -102,7 +102,7 @@ impl SourceKeys {
             }
             None => client.scan(options).all_databases(),
         };
-        Some(scan.include_lost())
+        Some(scan.include_lost().include_large())
     }
 }
 

@@ -1,21 +1,22 @@
-//! Reads the values of keys. It never keeps much more of one than the ring can store.
+//! Reads the values of keys. It never keeps much more than 1 MiB of one, and leaves larger collections to [`large`].
 
 use super::connection::{Command, Connection};
 use super::reply::{Reply, foreign};
 use super::scan::{Cursor, KEYS, PAUSE};
-use super::{Checks, fields};
+use super::{Checks, fields, large};
 use crate::cli::Failure;
 use crate::storectl::data::import::chunks::Chunks;
 use crate::storectl::data::import::left_out::LeftOut;
 use crate::storectl::data::line::Line;
 use bytes::Bytes;
 use std::collections::HashSet;
+use thrifty_core::backup::pieces::{Cut, WITHDRAWN};
 use thrifty_core::record::structure::{Entry, Kind, Structure};
 use thrifty_core::record::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use thrifty_wire::text::{excerpt, now_ms};
 
 /// The entries of a structure that are read at once.
-const ENTRIES: usize = 1000;
+pub(super) const ENTRIES: usize = 1000;
 
 /// How often a key is read, if a writer changes its type each time.
 const TRIES: u32 = 30;
@@ -28,16 +29,20 @@ const MAX_WAITING_HASH_BYTES: usize = (8 << 20) / KEYS;
 
 const HYPERLOGLOG: &str = "it is a HyperLogLog, which thrifty can't count";
 
-const EXPIRING_FIELDS: &str = "its fields have an expiry of their own, which thrifty can't store";
+pub(super) const EXPIRING_FIELDS: &str = "its fields have an expiry of their own, which thrifty can't store";
+
+const OLD_RING: &str = "it has more than 1 MiB, and the ring is too old for that: upgrade all its nodes";
 
 /// The result of reading a key.
-enum Content {
+pub(super) enum Content {
     /// The value and its content type.
     Value(Bytes, &'static str),
+    /// The rest of a large collection.
+    Rest(Cut),
     /// Why the ring can't store it.
     Unfit(String),
-    /// It has more than a value may have.
-    TooLarge,
+    /// It has more than a value may have, and is a collection of this kind or a string.
+    TooLarge(Option<Kind>),
     /// It was deleted, or has expired, since it was listed.
     Gone,
     /// It needs further requests, or has another type by now.
@@ -97,7 +102,7 @@ impl Copier<'_> {
         for (key, type_name) in keys.iter().zip(&types) {
             let (reply, left_ms) = (self.server.receive()?, self.server.receive()?.integer("PTTL")?);
             match first_content(type_name, reply)? {
-                Content::Unfinished => unfinished.push(*key),
+                Content::Unfinished | Content::TooLarge(Some(_)) => unfinished.push(*key),
                 Content::Value(value, kind) if self.may_have_expiring_fields(kind) => {
                     if value.len() > MAX_WAITING_HASH_BYTES {
                         unfinished.push(*key);
@@ -129,12 +134,15 @@ impl Copier<'_> {
         }
         let began_ms = now_ms();
         let left_ms = self.server.ask(Command::new(&[&"PTTL", &key]))?.integer("PTTL")?;
-        self.add(key, content, began_ms, left_ms)
+        self.add(key, content, began_ms, left_ms)?;
+        self.withdraw(key)
     }
 
-    /// The whole content of a key. That of a hash has only lasting fields.
+    /// The whole content of a key, or the rest of a large one. That of a hash has only lasting fields.
     fn checked_content(&mut self, key: &[u8]) -> Result<Content, Failure> {
+        self.withdraw(key)?;
         match whole_content(self.server, key)? {
+            Content::TooLarge(Some(kind)) if self.chunks.takes_pieces => self.copy_large(key, kind),
             Content::Value(value, kind) if self.may_have_expiring_fields(kind) => {
                 let reply = self.server.ask(fields::request(key, &decode_hash(&value)?))?;
                 checked_hash(&value, reply)
@@ -143,26 +151,53 @@ impl Copier<'_> {
         }
     }
 
+    /// Adds all pieces of a collection but the last one.
+    fn copy_large(&mut self, key: &[u8], kind: Kind) -> Result<Content, Failure> {
+        let empty = match Line::new(self.database, Bytes::copy_from_slice(key), Bytes::new(), "") {
+            Ok(empty) => empty,
+            Err(why) => return Ok(Content::Unfit(why)),
+        };
+        let may_expire = self.may_have_expiring_fields(kind.content_type());
+        large::read(self.server, key, kind, may_expire, |Cut { value, content_type }| {
+            let bytes = value.len() as u64;
+            self.chunks.add(Ok(Some(Line { value, content_type, ..empty.clone() })), bytes)
+        })
+    }
+
+    /// Takes back the pieces that were added for a key, if there are any.
+    fn withdraw(&mut self, key: &[u8]) -> Result<(), Failure> {
+        if !self.chunks.is_inside_collection() {
+            return Ok(());
+        }
+        self.chunks
+            .add(Line::new(self.database, Bytes::copy_from_slice(key), Bytes::new(), WITHDRAWN).map(Some), 0)
+    }
+
     fn may_have_expiring_fields(&self, content_type: &str) -> bool {
         self.checks.field_expiry && content_type == Kind::Hash.content_type()
     }
 
     /// Adds a key. `left_ms` is the reply to a `PTTL` that was sent after `began_ms`.
     fn add(&mut self, key: &[u8], content: Content, began_ms: u64, left_ms: i64) -> Result<(), Failure> {
+        let mut add = |value: Bytes, content_type: &str| {
+            let bytes = (key.len() + value.len()) as u64;
+            let expires_at_ms = u64::try_from(left_ms).ok().map(|left_ms| began_ms.saturating_add(left_ms));
+            match Line::new(self.database, Bytes::copy_from_slice(key), value, content_type) {
+                Ok(line) => self.chunks.add(Ok(Some(Line { expires_at_ms, ..line })), bytes),
+                Err(why) => {
+                    self.unfit.push((key.to_vec(), LeftOut::new(self.database, key, why, Some(bytes))));
+                    Ok(())
+                }
+            }
+        };
         let (why, least_bytes) = match content {
             _ if left_ms == MISSING => return Ok(()),
             Content::Gone => return Ok(()),
-            Content::Value(value, kind) => {
-                let bytes = (key.len() + value.len()) as u64;
-                let expires_at_ms =
-                    u64::try_from(left_ms).ok().map(|left_ms| began_ms.saturating_add(left_ms));
-                match Line::new(self.database, Bytes::copy_from_slice(key), value, kind) {
-                    Ok(line) => return self.chunks.add(Ok(Some(Line { expires_at_ms, ..line })), bytes),
-                    Err(why) => (why, Some(bytes)),
-                }
-            }
+            Content::Value(value, content_type) => return add(value, content_type),
+            Content::Rest(Cut { value, content_type }) => return add(value, &content_type),
             Content::Unfit(why) => (why, None),
-            Content::TooLarge => ("it has more than 1 MiB".into(), Some(MAX_VALUE_BYTES as u64)),
+            Content::TooLarge(None) => ("it has more than 1 MiB".into(), Some(MAX_VALUE_BYTES as u64)),
+            Content::TooLarge(Some(_)) => (OLD_RING.into(), Some(MAX_VALUE_BYTES as u64)),
             Content::Unfinished => ("its type has changed each time that it was read".into(), None),
         };
         self.unfit.push((key.to_vec(), LeftOut::new(self.database, key, why, least_bytes)));
@@ -236,13 +271,13 @@ fn whole_content(server: &mut Connection, key: &[u8]) -> Result<Content, Failure
     })
 }
 
-fn has_other_type(reply: &Reply) -> bool {
+pub(super) fn has_other_type(reply: &Reply) -> bool {
     matches!(reply, Reply::Error(refusal) if refusal.code() == "WRONGTYPE")
 }
 
 fn string(value: Vec<u8>) -> Content {
     if value.len() > MAX_VALUE_BYTES {
-        return Content::TooLarge;
+        return Content::TooLarge(None);
     }
     if is_hyperloglog(&value) {
         return Content::Unfit(HYPERLOGLOG.into());
@@ -280,6 +315,27 @@ fn other(type_name: &str) -> Content {
     }
 }
 
+pub(super) fn scan_command(kind: Kind) -> &'static str {
+    match kind {
+        Kind::Hash => "HSCAN",
+        Kind::Set => "SSCAN",
+        Kind::SortedSet => "ZSCAN",
+    }
+}
+
+/// The entry with this name, and this value or score; `None` if that is no number.
+pub(super) fn entry<'a>(kind: Kind, name: &'a [u8], value: &'a [u8]) -> Option<Entry<'a>> {
+    let named = Entry::named(name);
+    Some(match kind {
+        Kind::Hash => Entry { value, ..named },
+        Kind::Set => named,
+        Kind::SortedSet => {
+            let score = str::from_utf8(value).ok()?.parse().ok().filter(|score: &f64| !score.is_nan())?;
+            Entry { score, ..named }
+        }
+    })
+}
+
 /// The entries of a structure that a scan has returned so far.
 struct Entries {
     kind: Kind,
@@ -297,11 +353,7 @@ impl Entries {
     }
 
     fn command(&self) -> &'static str {
-        match self.kind {
-            Kind::Hash => "HSCAN",
-            Kind::Set => "SSCAN",
-            Kind::SortedSet => "ZSCAN",
-        }
+        scan_command(self.kind)
     }
 
     /// The request for the next page.
@@ -312,7 +364,7 @@ impl Entries {
     /// Takes the reply to the request. The result is `None` if there is a further page.
     fn take(&mut self, reply: Reply) -> Result<Option<Content>, Failure> {
         let (next, texts) = match reply {
-            Reply::TooLarge => return Ok(Some(Content::TooLarge)),
+            Reply::TooLarge => return Ok(Some(Content::TooLarge(Some(self.kind)))),
             reply if has_other_type(&reply) => return Ok(Some(Content::Unfinished)),
             reply => reply.page(self.command())?,
         };
@@ -329,7 +381,7 @@ impl Entries {
                 self.texts.push((name, value));
             }
             if self.bytes > MAX_VALUE_BYTES {
-                return Ok(Some(Content::TooLarge));
+                return Ok(Some(Content::TooLarge(Some(self.kind))));
             }
         }
         match next {
@@ -340,20 +392,14 @@ impl Entries {
     }
 
     fn content(&self) -> Content {
-        let entries = self.texts.iter().map(|(name, value)| {
-            let named = Entry::named(name);
-            Some(match self.kind {
-                Kind::Hash => Entry { value, ..named },
-                Kind::Set => named,
-                Kind::SortedSet => Entry { score: str::from_utf8(value).ok()?.parse().ok()?, ..named },
-            })
-        });
+        let entries = self.texts.iter().map(|(name, value)| entry(self.kind, name, value));
         match entries.collect::<Option<Vec<_>>>() {
             None => Content::Unfit("a score is no number".into()),
             Some(entries) if entries.is_empty() => Content::Gone,
-            Some(entries) => {
-                Content::Value(Structure { kind: self.kind, entries }.encode(), self.kind.content_type())
-            }
+            Some(entries) => match (Structure { kind: self.kind, entries }).encode() {
+                value if value.len() > MAX_VALUE_BYTES => Content::TooLarge(Some(self.kind)),
+                value => Content::Value(value, self.kind.content_type()),
+            },
         }
     }
 }

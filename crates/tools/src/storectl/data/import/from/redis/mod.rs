@@ -10,6 +10,7 @@
 mod connection;
 mod fields;
 mod keys;
+mod large;
 mod reply;
 mod scan;
 mod source;

@@ -1,0 +1,238 @@
+//! The calls that read and write the members of a collection. All of them are safe to repeat.
+
+use crate::storectl::data::batch::is_final;
+use bytes::Bytes;
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+use thrifty_client::client::{Client, ClientError, Scanned};
+use thrifty_core::backup::pieces::{Cut, Cutter, Piece};
+use thrifty_core::record::structure::{Entry, Kind, Member, Structure};
+use thrifty_core::record::{LOST_CONTENT_TYPE, Version};
+use thrifty_core::request::change::Condition;
+use thrifty_core::request::quorum::Consistency;
+use thrifty_core::ring::token::Token;
+use thrifty_wire::channel::{Channel, within};
+use thrifty_wire::convert;
+use thrifty_wire::store::store_service_client::StoreServiceClient;
+use thrifty_wire::store::{
+    CommitMembersRequest, ReadMembersRequest, ReadMembersResponse, StageMembersRequest,
+};
+use tonic::{Code, Request, Response, Status};
+
+/// How long a node may take for a call. It may have to read or write thousands of pages.
+const TIMEOUT: Duration = Duration::from_secs(20);
+
+/// How long a call is repeated while the ring is unavailable: about the time that a node needs to restart.
+const RETRY_FOR: Duration = Duration::from_secs(30);
+
+/// The pause before a retry.
+const PAUSE: Duration = Duration::from_millis(500);
+
+/// The most members that one call adds. Each may need a page.
+const STAGED_MEMBERS: usize = 2048;
+
+/// How often the reading of a collection begins, if clients replace it each time.
+const READINGS: u32 = 10;
+
+const OLD_RING: &str =
+    "the ring is too old for collections above 1 MiB: upgrade all its nodes; the key is as it was";
+
+/// What a key has, without its value.
+pub(crate) struct Head {
+    pub(crate) version: Version,
+    /// Whether it is stored as a tree. A get refuses no other value.
+    pub(crate) is_tree: bool,
+}
+
+/// `None` if the key has no value.
+pub(crate) async fn head(client: &Client, key: &Bytes) -> Result<Option<Head>, ClientError> {
+    let request = ReadMembersRequest { key: key.clone(), head_only: true, ..Default::default() };
+    let found = read(client, request).await.map_err(read_error)?;
+    Ok(found.map(|found| Head { version: convert::version(found.version), is_tree: !found.tree.is_empty() }))
+}
+
+/// Reads a key as the values that are saved for it. These have each member that exists all the time.
+///
+/// If clients replace the collection meanwhile, its pieces begin again. If they delete it, the pieces just stop. If a
+/// page is lost, a lost value follows them.
+pub(crate) struct Reading<'a> {
+    client: &'a Client,
+    request: ReadMembersRequest,
+    /// The id of the tree that is being read, and its members that are in no piece yet.
+    tree: Option<(Bytes, Cutter)>,
+    readings: u32,
+    ready: VecDeque<Scanned>,
+    has_ended: bool,
+}
+
+impl<'a> Reading<'a> {
+    pub(crate) fn new(client: &'a Client, key: Bytes, consistency: Consistency) -> Self {
+        let consistency = convert::consistency_to(consistency);
+        let request = ReadMembersRequest { key, consistency, ..Default::default() };
+        Reading { client, request, tree: None, readings: 1, ready: VecDeque::new(), has_ended: false }
+    }
+
+    /// The next value; `None` at the end.
+    pub(crate) async fn next(&mut self) -> Result<Option<Scanned>, ClientError> {
+        while self.ready.is_empty() && !self.has_ended {
+            match read(self.client, self.request.clone()).await {
+                Ok(Some(step)) => self.take(step)?,
+                Ok(None) => self.has_ended = true,
+                Err(status) if status.code() == Code::DataLoss => {
+                    self.has_ended = true;
+                    let lost = Cut { value: Bytes::new(), content_type: LOST_CONTENT_TYPE.into() };
+                    self.push(lost, &ReadMembersResponse::default());
+                }
+                Err(status) => return Err(read_error(status)),
+            }
+        }
+        Ok(self.ready.pop_front())
+    }
+
+    fn take(&mut self, step: ReadMembersResponse) -> Result<(), ClientError> {
+        if step.tree.is_empty() {
+            self.has_ended = true;
+            self.push(Cut { value: step.value.clone(), content_type: step.content_type.clone() }, &step);
+            return Ok(());
+        }
+        let members = Kind::of(&step.content_type).and_then(|kind| Structure::decode(kind, &step.value));
+        let members =
+            members.ok_or_else(|| ClientError::Refused("a node has sent no valid members".into()))?;
+        let (tree, mut cutter) =
+            self.tree.take().unwrap_or_else(|| (step.tree.clone(), Cutter::new(members.kind)));
+        if tree != step.tree {
+            return self.begin_again();
+        }
+        for Entry { name, value, score } in members.entries {
+            let member =
+                Member { name: step.value.slice_ref(name), value: step.value.slice_ref(value), score };
+            if let Some(piece) = cutter.push(member) {
+                self.push(piece, &step);
+            }
+        }
+        self.request.cursor = step.cursor;
+        if step.cursor != 0 {
+            self.tree = Some((tree, cutter));
+            return Ok(());
+        }
+        match cutter.finish() {
+            Some(last) => self.push(last, &step),
+            // Clients have moved all members to the part that was read.
+            None => return self.begin_again(),
+        }
+        self.has_ended = true;
+        Ok(())
+    }
+
+    fn begin_again(&mut self) -> Result<(), ClientError> {
+        self.request.cursor = 0;
+        self.readings += 1;
+        if self.readings <= READINGS {
+            return Ok(());
+        }
+        let key = thrifty_wire::status::quoted(&self.request.key);
+        Err(ClientError::Unavailable(format!("clients have replaced {key} each time that it was read")))
+    }
+
+    fn push(&mut self, Cut { value, content_type }: Cut, step: &ReadMembersResponse) {
+        let (key, version) = (self.request.key.clone(), convert::version(step.version));
+        self.ready.push_back(Scanned {
+            key,
+            value,
+            version,
+            content_type,
+            expires_at_ms: step.expires_at_ms,
+        });
+    }
+}
+
+/// Adds the members of a piece to the hidden collection of an upload.
+pub(crate) async fn stage(
+    client: &Client,
+    key: &Bytes,
+    upload: u128,
+    piece: &Piece,
+    value: &[u8],
+) -> Result<(), ClientError> {
+    let mut entries = Structure::decode(piece.kind, value).map(|all| all.entries).unwrap_or_default();
+    // In the order of the tree, each call changes only a few pages.
+    entries.sort_by_cached_key(|entry| (Token::of(entry.name), entry.name));
+    entries.dedup_by_key(|entry| entry.name);
+    for (number, some) in entries.chunks(STAGED_MEMBERS).enumerate() {
+        let request = StageMembersRequest {
+            key: key.clone(),
+            upload: convert::id_bytes(upload),
+            value: Structure { kind: piece.kind, entries: some.into() }.encode(),
+            content_type: piece.kind.content_type().into(),
+            is_first: piece.members.start == 0 && number == 0,
+        };
+        let staged = call(client, request, async |mut node, request| node.stage_members(request).await);
+        // Whatever has happened, the key is as it was.
+        staged.await.map_err(read_error)?;
+    }
+    Ok(())
+}
+
+/// Gives a key the collection of an upload. Returns whether the condition held.
+pub(crate) async fn commit(
+    client: &Client,
+    key: &Bytes,
+    upload: u128,
+    members: Option<u64>,
+    condition: Option<Condition>,
+    expires_at_ms: Option<u64>,
+) -> Result<bool, ClientError> {
+    let request = CommitMembersRequest {
+        key: key.clone(),
+        upload: convert::id_bytes(upload),
+        members,
+        condition: condition.map(convert::condition_to),
+        expires_at_ms,
+    };
+    let committed = call(client, request, async |mut node, request| node.commit_members(request).await);
+    match committed.await.map_err(ClientError::from) {
+        Ok(_) => Ok(true),
+        Err(ClientError::ConditionNotMet(_)) => Ok(false),
+        Err(error) => Err(error),
+    }
+}
+
+async fn read(client: &Client, request: ReadMembersRequest) -> Result<Option<ReadMembersResponse>, Status> {
+    match call(client, request, async |mut node, request| node.read_members(request).await).await {
+        Err(status) if status.code() == Code::NotFound => Ok(None),
+        found => found.map(Some),
+    }
+}
+
+/// The error of a call that changes no key.
+fn read_error(status: Status) -> ClientError {
+    if status.code() == Code::Unimplemented {
+        return ClientError::Refused(OLD_RING.into());
+    }
+    ClientError::of_read(status)
+}
+
+/// Makes a call at any node, with retries.
+async fn call<M: Clone, T>(
+    client: &Client,
+    message: M,
+    method: impl AsyncFn(StoreServiceClient<Channel>, Request<M>) -> Result<Response<T>, Status>,
+) -> Result<T, Status> {
+    let mut first_failure = None;
+    loop {
+        let at = |address| {
+            let mut request = Request::new(message.clone());
+            request.set_timeout(TIMEOUT);
+            within(TIMEOUT, method(client.store_at(&address), request))
+        };
+        let status = match client.ask_any(at).await {
+            Ok(response) => return Ok(response.into_inner()),
+            Err(status) => status,
+        };
+        let is_late = first_failure.get_or_insert_with(Instant::now).elapsed() > RETRY_FOR;
+        if is_late || is_final(&status.clone().into()) {
+            return Err(status);
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+}
