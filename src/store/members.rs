@@ -25,6 +25,7 @@ use std::time::Duration;
 use thrifty_redis::error::Code;
 use thrifty_redis::reply::Reply as RedisReply;
 use thrifty_redis::staging;
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 /// The most members that one call adds. Each may need a page, and the key is locked meanwhile.
@@ -32,6 +33,9 @@ const MAX_STAGED_MEMBERS: usize = 4096;
 
 /// The most members that one call reads, unless they reach 1 MiB before.
 const READ_MEMBERS: usize = 16 << 10;
+
+/// So many requests with hidden keys run at once. They bypass the queue of clients, like the renewals of leases.
+const AT_ONCE: usize = 8;
 
 /// How the programs use their hidden key.
 const HIDDEN: Usage = Usage { writes: true, needs_value: true };
@@ -41,11 +45,12 @@ pub(crate) struct Members {
     ring: Arc<Ring>,
     requests: Arc<Requests>,
     trees: Arc<Trees>,
+    running: Semaphore,
 }
 
 impl Members {
     pub(super) fn new(ring: Arc<Ring>, requests: Arc<Requests>, trees: Arc<Trees>) -> Self {
-        Members { ring, requests, trees }
+        Members { ring, requests, trees, running: Semaphore::new(AT_ONCE) }
     }
 
     /// Reads the next members of a tree, or any other value as a whole.
@@ -161,8 +166,10 @@ impl Members {
         Ok(staging::key(target, convert::upload(upload)?))
     }
 
-    /// Carries out a request with a hidden key, in the queue of the client.
+    /// Carries out a request with a hidden key.
     async fn own(&self, request: Request, deadline: Instant, access: &Access) -> Result<Reply, StoreError> {
+        let turn = tokio::time::timeout_at(deadline, self.running.acquire()).await;
+        let _turn = turn.map_err(|_late| StoreError::Overloaded)?;
         self.requests.carry_out_own(self.requests.call(0, request, deadline), Some(access.client())).await
     }
 }

@@ -89,7 +89,9 @@ fn without_snapshots_only_a_flag_allows_a_scan() {
     let client = rig.client(std::slice::from_ref(&peer));
     let mut store = rig.wait(async { client.store_at(&peer.parse().unwrap()) });
     let mut asks = Vec::new();
-    while let Ok(taken) = rig.wait(store.take_snapshots(TakeSnapshotsRequest::default())) {
+    while let Ok(taken) =
+        rig.wait(store.take_snapshots(TakeSnapshotsRequest { keys: None, knows_trees: true }))
+    {
         let ids = convert::snapshots(taken.into_inner()).unwrap().ids;
         asks.extend(
             ids.into_iter()
@@ -164,7 +166,8 @@ fn user_gets_nothing_else_from_a_snapshot() {
     let all = rig.wait(store.take_snapshots(TakeSnapshotsRequest::default()));
     assert_eq!(all.unwrap_err().code(), Code::PermissionDenied);
     let taken = until("the nodes take snapshots", || {
-        rig.wait(store.take_snapshots(TakeSnapshotsRequest { keys: Some(own.clone()) })).ok()
+        rig.wait(store.take_snapshots(TakeSnapshotsRequest { keys: Some(own.clone()), knows_trees: true }))
+            .ok()
     });
     let snapshots = convert::snapshots(taken.into_inner()).unwrap();
     assert!(snapshots.layout.users.all.is_empty());

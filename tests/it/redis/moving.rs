@@ -313,7 +313,7 @@ fn an_import_trusts_a_pinned_certificate_until_it_expires() {
 
 #[test]
 #[ignore = "gate"]
-fn an_import_leaves_out_a_large_hash_without_holding_it() {
+fn an_import_leaves_out_a_hash_with_large_fields_without_holding_it() {
     let rig = Rig::new();
     let Some((_redis, address)) = rig.redis_server() else { return };
     let (nodes, mut theirs) = (rig.ring_of(1), connect_to(&address));
@@ -322,7 +322,7 @@ fn an_import_leaves_out_a_large_hash_without_holding_it() {
     let command = format!("\"$0\" --peer {} import --from redis://{address}", nodes[0].address());
     let ended = with_little_memory(&rig, "storectl", &command, b"");
     assert_eq!((ended.code, &ended.stdout[..]), (Some(4), &b"stored 1 key\n"[..]), "{ended:?}");
-    assert!(ended.stderr.contains("\"films\": it has more than 1 MiB"), "{ended:?}");
+    assert!(ended.stderr.contains("\"films\": it has a member of more than 1 MiB"), "{ended:?}");
 }
 
 #[test]

@@ -1,17 +1,21 @@
 //! What the simulator's schedules hardly ever reach.
 
 use super::export::{Bookmark, Output, Stopped};
+use super::pieces::Piece;
 use super::*;
 use crate::mutants::plant;
 use crate::record::Version;
 use crate::record::clock::Clock;
 use crate::record::intent::{AttemptId, Intent, is_decision};
+use crate::record::structure::{Kind, Member, Structure};
 use crate::replica::Replica;
 use crate::replica::engine::memory::MemoryEngine;
 use crate::replica::engine::{Engine, Entry, Sender};
 use crate::replica::snapshots::{KEPT_FOR, Priority};
+use crate::request::change::Condition;
 use crate::ring::token::Token;
 use crate::testing::ring_of;
+use crate::tree::{self, Collection, PageId, Pages, Placement, Replacement, Sizes};
 use futures_util::FutureExt;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -69,8 +73,16 @@ impl Rig {
 
     /// Runs an export, or continues the one in this file.
     fn export(&self, file: &mut File, consistency: Consistency) -> Result<(), Stopped<()>> {
-        let wanted =
-            Wanted { ring: self.layout.ring, selection: Selection::all(), consistency, retry_for: RETRY_FOR };
+        self.export_of(Selection::all(), file, consistency)
+    }
+
+    fn export_of(
+        &self,
+        selection: Selection,
+        file: &mut File,
+        consistency: Consistency,
+    ) -> Result<(), Stopped<()>> {
+        let wanted = Wanted { ring: self.layout.ring, selection, consistency, retry_for: RETRY_FOR };
         let bookmark = file.bookmark.clone();
         export::run(self, file, &wanted, Fallback::Fail, bookmark).now_or_never().unwrap()
     }
@@ -320,4 +332,112 @@ fn export_at_all_has_a_value_that_only_one_owner_has() {
     let mut file = File { has_room_for: 1, ..File::default() };
     rig.export(&mut file, Consistency::All).unwrap();
     assert_eq!(file.values, ["written at one"]);
+}
+
+/// Collects the pages and the anchor of a new tree.
+#[derive(Default)]
+struct Written(Mutex<Vec<(Bytes, Bytes)>>);
+
+impl tree::Fetch for Written {
+    type Error = !;
+
+    async fn page(&self, _: Bytes, _: usize) -> Result<Option<Bytes>, !> {
+        Ok(None)
+    }
+}
+
+impl tree::Driver for Written {
+    fn ring(&self) -> RingId {
+        RingId(1)
+    }
+
+    async fn get(&self, _: Bytes) -> Result<Record, !> {
+        Ok(Record::tombstone(Version::ABSENT))
+    }
+
+    async fn write(&self, key: Bytes, value: Option<Bytes>, _: Option<Condition>) -> Result<bool, !> {
+        self.0.lock().unwrap().extend(value.map(|value| (key, value)));
+        Ok(true)
+    }
+}
+
+impl Rig {
+    fn store_everywhere(&self, key: &Bytes, record: &Record) {
+        self.store(&Vec::from_iter(self.layout.ids()), key.clone(), record);
+    }
+
+    /// Stores a hash with so many fields of 10 KB under the key `k`. Returns the keys of its pages.
+    fn store_tree(&self, fields: u32) -> Vec<Bytes> {
+        let mut pages = Pages::new(None, Sizes::USUAL, 1);
+        let mut hash = Collection::new(Kind::Hash, &mut pages);
+        let field =
+            |name: u32| Member { value: vec![0; 10_000].into(), ..Member::named(name.to_string().into()) };
+        let fields =
+            Vec::from_iter((0..fields).map(|name| Replacement { old: None, new: Some(field(name)) }));
+        hash.edit(&mut pages, &fields).unwrap();
+        let written = Written::default();
+        let unstored = pages.unstored([Placement { tree: hash.id(), from: None, to: "k".into() }]);
+        tree::store(&written, unstored).now_or_never().unwrap().unwrap();
+        let with = |bytes: &Bytes| Record { value: Some(bytes.clone()), ..value("") };
+        self.store_everywhere(
+            &"k".into(),
+            &Record { content_type: Kind::Hash.tree_type().into(), ..with(hash.value()) },
+        );
+        let written = written.0.into_inner().unwrap();
+        for (key, page) in &written {
+            self.store_everywhere(key, &with(page));
+        }
+        written.into_iter().map(|(key, _)| key).filter(|key| PageId::of_key(key).is_some()).collect()
+    }
+
+    /// The records of the last backup, and whether all its parts may be reused.
+    fn saved(&self) -> (Vec<Record>, bool) {
+        let parts = self.parts.lock().unwrap();
+        let records = parts.values().flat_map(|part| &part.values).map(|(_, record)| record.clone());
+        (records.collect(), parts.values().all(|part| part.summary.is_some()))
+    }
+}
+
+fn count_fields(value: &Bytes) -> usize {
+    Structure::decode(Kind::Hash, value).unwrap().entries.len()
+}
+
+#[test]
+fn a_tree_is_saved_as_its_members_and_a_lost_page_as_a_lost_value() {
+    let rig = Rig::new();
+    let pages = rig.store_tree(250);
+    assert_eq!(Vec::from_iter(rig.backup().iter().map(count_fields)), [104, 104, 42]);
+    let (records, is_reusable) = rig.saved();
+    let last = Piece { kind: Kind::Hash, members: 208..250, is_last: true };
+    assert_eq!((Piece::of(&records[2].content_type), is_reusable), (Some(last), true));
+
+    for damage in [value("").lost(), Record::tombstone(Version::ABSENT)] {
+        let rig = Rig::new();
+        rig.store_tree(250);
+        rig.store_everywhere(&pages[100], &Record { version: Version { hlc: 6, node: 1 }, ..damage });
+        rig.backup();
+        let (records, is_reusable) = rig.saved();
+        assert!(records.last().unwrap().is_lost() && !is_reusable);
+        assert!(
+            records.iter().filter_map(|record| Piece::of(&record.content_type)).all(|piece| !piece.is_last)
+        );
+    }
+}
+
+#[test]
+fn export_of_a_prefix_reads_pages_and_decisions_in_segments_without_that_prefix() {
+    let export = |rig: &Rig| {
+        let mut file = File { has_room_for: 1, ..File::default() };
+        let selection = Selection { prefix: "k".into(), is_one_database: true };
+        rig.export_of(selection, &mut file, Consistency::Quorum).unwrap();
+        file.values.remove(0)
+    };
+    let rig = Rig::new();
+    rig.store_tree(50);
+    assert_eq!(count_fields(&export(&rig)), 50);
+
+    let (rig, attempt) = (Rig::new(), AttemptId(7));
+    rig.store_everywhere(&"k".into(), &Intent { attempt, old: value("old"), new: value("new") }.to_record());
+    rig.store_everywhere(&attempt.decision(), &value("committed"));
+    assert_eq!(export(&rig), "new");
 }

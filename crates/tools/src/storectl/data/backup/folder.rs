@@ -354,3 +354,53 @@ fn must_be_empty(folder: &Path) -> Result<(), Failure> {
     };
     Err(Failure::new(Exit::Usage, format!("{} {why}", folder.display())))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use thrifty_core::record::structure::Kind;
+    use thrifty_core::record::{LOST_CONTENT_TYPE, Version};
+    use thrifty_core::testing::ring_of;
+
+    /// Makes a backup whose first part has these content types for one key. Returns those in its file.
+    fn back_up(path: &Path, content_types: &[&str]) -> Vec<String> {
+        let mut folder = Folder::open(path, &ring_of(1, 1, 8)).unwrap();
+        let mut writer = Writer::new(0);
+        for content_type in content_types {
+            let (version, content_type) = (Version { hlc: 1, node: 1 }, content_type.to_string());
+            let found = Scanned {
+                key: "k".into(),
+                value: "\x01\x01a".into(),
+                version,
+                content_type,
+                expires_at_ms: None,
+            };
+            folder.add(&mut writer, &found).unwrap();
+        }
+        folder.end(writer, None).unwrap();
+        folder.publish(0, true).unwrap();
+        drop(folder);
+        let index = Index::read(path).unwrap().unwrap();
+        assert_eq!(index.keys(), 1);
+        let mut saved = Vec::new();
+        index.parts[0]
+            .as_ref()
+            .unwrap()
+            .read(path, |_, line| saved.push(line.unwrap().content_type))
+            .unwrap();
+        saved
+    }
+
+    #[test]
+    fn a_collection_that_loses_a_page_keeps_all_its_pieces_of_the_last_backup() {
+        let folder = tempfile::tempdir().unwrap();
+        let piece = |members, is_last| Piece { kind: Kind::Set, members, is_last }.content_type();
+        let (first, last) = (&*piece(0..1, false), &*piece(1..2, true));
+        assert_eq!(back_up(folder.path(), &[first, last]), [first, last]);
+        assert_eq!(
+            back_up(folder.path(), &[first, LOST_CONTENT_TYPE]),
+            [first, pieces::WITHDRAWN, first, last]
+        );
+        assert_eq!(back_up(folder.path(), &[LOST_CONTENT_TYPE]), [first, last]);
+    }
+}

@@ -71,3 +71,39 @@ fn name(stored: &[u8]) -> String {
     let (database, key) = Database::of(stored);
     named(database.number().into(), key)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use thrifty_core::record::Version;
+    use thrifty_core::record::structure::Kind;
+
+    /// A set with one member at this position.
+    fn piece(position: u64, is_last: bool) -> Scanned {
+        let content_type = Piece { kind: Kind::Set, members: position..position + 1, is_last }.content_type();
+        let version = Version { hlc: 1, node: 1 };
+        Scanned { key: "k".into(), value: "\x01\x01a".into(), version, content_type, expires_at_ms: None }
+    }
+
+    #[test]
+    fn a_reader_accepts_what_a_writer_makes_of_collections_that_stop_or_begin_again() {
+        let other = Scanned { key: "other".into(), content_type: String::new(), ..piece(0, false) };
+        let values =
+            [piece(0, false), piece(0, false), piece(1, true), piece(0, false), other, piece(0, false)];
+        let mut writer = Sequence::default();
+        let mut lines = Vec::new();
+        for value in &values {
+            lines.extend(writer.withdrawal(Some(value)).unwrap());
+            lines.push(line::write(value, false).unwrap());
+        }
+        lines.extend(writer.withdrawal(None).unwrap());
+        assert_eq!(lines.iter().filter(|line| line.contains(WITHDRAWN)).count(), 3);
+
+        let mut reader = Sequence::default();
+        for text in lines {
+            let line = line::read(text.as_bytes()).unwrap();
+            assert_eq!((reader.cut_off(Some(&line)), reader.accept(&line)), (None, Ok(())));
+        }
+        assert_eq!(reader.cut_off(None), None);
+    }
+}

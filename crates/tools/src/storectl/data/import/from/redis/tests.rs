@@ -6,6 +6,7 @@ use crate::storectl::data::import::chunks::{Chunk, LinePosition};
 use redis::{Parser, from_redis_value};
 use std::collections::VecDeque;
 use std::io::{self, Read, Write};
+use thrifty_core::backup::pieces::{WITHDRAWN, completes_key};
 use thrifty_core::record::structure::{Kind, Structure};
 
 const MASTER: &str = "redis_mode:standalone\r\nrole:master\r\n";
@@ -266,4 +267,32 @@ fn a_hash_is_stored_only_with_fields_that_never_expire() {
         assert_eq!(import("*2\r\n:-2\r\n:-1\r\n"), (Some(1), false));
         assert_eq!(import("*2\r\n:-2\r\n:-2\r\n"), (None, false));
     }
+}
+
+#[test]
+fn the_pieces_of_a_large_hash_are_withdrawn_unless_all_of_it_can_be_stored() {
+    // Returns the content type of the last line, and whether the key is named as left out.
+    let import = |last_page: String, time_left: &'static str| {
+        let value = "x".repeat(600_000);
+        let first_page = page(7, &["first", &value, "second", &value, "first", &value]);
+        let all = chunks(false, move |command| match command {
+            ["SCAN", ..] => Some(page(0, &["a"])),
+            ["DBSIZE"] => Some(":1\r\n".into()),
+            ["TYPE", _] => Some("+hash\r\n".into()),
+            ["HSCAN", _, "0", ..] => Some(first_page.clone()),
+            ["HSCAN", ..] => Some(last_page.clone()),
+            ["PTTL", _] => Some(time_left.into()),
+            _ => None,
+        });
+        assert!(all.last().unwrap().stop.is_none(), "{:?}", all.last().unwrap().stop);
+        let mut types =
+            Vec::from_iter(all.iter().flat_map(|chunk| &chunk.lines).map(|(_, line)| &line.content_type));
+        let last = types.pop().unwrap().clone();
+        assert!(!types.is_empty() && !types.iter().any(|earlier| completes_key(earlier)));
+        (last, all.iter().any(|chunk| !chunk.left_out.is_empty()))
+    };
+    let (lasting, gone) = (":-1\r\n", ":-2\r\n");
+    assert!(import(page(0, &["third", "x"]), lasting).0.ends_with(";last"));
+    assert_eq!(import(page(0, &[]), gone), (WITHDRAWN.into(), false));
+    assert_eq!(import(page(0, &["third", &"x".repeat(2 << 20)]), lasting), (WITHDRAWN.into(), true));
 }
