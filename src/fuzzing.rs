@@ -537,7 +537,7 @@ fn in_no_ring() -> Vec<Router> {
         Arc::new(MemoryEngine::new()),
         None,
         CacheConfig::default(),
-        crate::gateway::redis::interpreter(),
+        crate::gateway::redis::interpreter,
     );
     let address = Address::from(std::net::SocketAddr::from(([127, 0, 0, 1], 1)));
     let config = LocationConfig::default();

@@ -173,6 +173,9 @@ pub struct LocationConfig {
     pub allow_second_ring: bool,
     /// How often a store reads all its data to find damage.
     pub scrub_every: Duration,
+    /// For tests: a store makes pages of a few entries, and sweeps them each second.
+    #[doc(hidden)]
+    pub tiny_pages: bool,
     /// Listen for an old ring also with `bootstrap`, which may have stayed in a command line.
     #[doc(hidden)]
     pub listen_despite_bootstrap: bool,
@@ -206,6 +209,7 @@ impl Default for LocationConfig {
             strict: false,
             allow_second_ring: false,
             scrub_every: DEFAULT_SCRUB_EVERY,
+            tiny_pages: false,
             listen_despite_bootstrap: false,
             expect_to_be_alone: false,
         }
@@ -606,6 +610,11 @@ impl Location {
     #[cfg(feature = "store")]
     pub(crate) fn collect_every(&self) -> Duration {
         self.shared.config.patience.collect_every
+    }
+
+    /// See [`LocationConfig::tiny_pages`].
+    pub(crate) fn has_tiny_pages(&self) -> bool {
+        self.shared.config.tiny_pages
     }
 
     /// See [`LocationConfig::scrub_every`].

@@ -76,7 +76,7 @@ impl StoreSettings {
     }
 
     pub(super) fn open(self, state: &NodeState) -> Store {
-        Store::new(state, self.engine, self.free_space, self.cache, crate::gateway::redis::interpreter())
+        Store::new(state, self.engine, self.free_space, self.cache, crate::gateway::redis::interpreter)
     }
 }
 

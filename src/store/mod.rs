@@ -26,6 +26,7 @@
 //! | `owner` | answers questions from this node's replica |
 //! | `links` | asks other nodes |
 //! | `requests` | runs the coordinator, and so all requests of clients |
+//! | `trees` | reads, writes and sweeps the pages of large hashes and sets |
 //! | `watches` | sends changes of keys to clients |
 //! | `groups` | divides work among clients |
 //! | `redis` | runs pub/sub and Sentinel, and shares scripts |
@@ -51,6 +52,7 @@ pub(crate) mod redis;
 pub(crate) mod requests;
 mod ring;
 pub(crate) mod traffic;
+pub(crate) mod trees;
 mod unsupported;
 pub(crate) mod upkeep;
 pub(crate) mod watches;
@@ -80,11 +82,12 @@ use peers::Peers;
 use redis::Redis;
 use requests::Requests;
 use ring::Ring;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
+use trees::Trees;
 use unsupported::Unsupported;
 use upkeep::Upkeep;
 use watches::Watches;
@@ -96,6 +99,7 @@ pub struct Store {
     pub(crate) owner: Arc<Owner>,
     links: Arc<Links>,
     pub(crate) requests: Arc<Requests>,
+    pub(crate) trees: Arc<Trees>,
     pub(crate) watches: Arc<Watches>,
     pub(crate) groups: Arc<Groups>,
     pub(crate) redis: Arc<Redis>,
@@ -121,15 +125,23 @@ impl Store {
         engine: AnyEngine,
         free_space: Option<FreeSpace>,
         cache: CacheConfig,
-        interpreter: Arc<dyn Interpreter>,
+        interpreter: impl FnOnce(Weak<Trees>) -> Arc<dyn Interpreter>,
     ) -> Self {
         let (ring, stage, (inbox, events)) =
             (Arc::new(Ring::new(state.id)), watch::Sender::default(), mpsc::unbounded_channel());
         let owner = Arc::new(Owner::new(ring.clone(), state, engine, free_space));
-        let links = Arc::new(Links::new(ring.clone(), Inbox(inbox.clone()), interpreter.clone()));
-        let inbox = (Inbox(inbox), events);
-        let requests =
-            Arc::new(Requests::new(ring.clone(), owner.clone(), links.clone(), inbox, interpreter, cache));
+        // Programs use trees, whose pages need requests.
+        let mut parts = None;
+        let trees = Arc::new_cyclic(|trees| {
+            let interpreter = interpreter(trees.clone());
+            let links = Arc::new(Links::new(ring.clone(), Inbox(inbox.clone()), interpreter.clone()));
+            let inbox = (Inbox(inbox), events);
+            let requests =
+                Requests::new(ring.clone(), owner.clone(), links.clone(), inbox, interpreter, cache);
+            let (_, requests) = parts.insert((links, Arc::new(requests)));
+            Trees::new(ring.clone(), requests.clone())
+        });
+        let (links, requests) = parts.unwrap_or_else(|| unreachable!("they were made just now"));
         let watches = Arc::new(Watches::new(
             ring.clone(),
             owner.clone(),
@@ -154,6 +166,7 @@ impl Store {
             owner,
             links,
             requests,
+            trees,
             watches,
             groups,
             redis,
@@ -185,7 +198,7 @@ impl Store {
         // So has the part for Redis, because each message wakes it.
         let redis = self.redis.clone();
         coordinating.spawn(async move { redis.run().await });
-        let Store { owner, links, requests, watches, upkeep, .. } = &self;
+        let Store { owner, links, requests, trees, watches, upkeep, .. } = &self;
         let full_keys = requests.review_full_keys();
         tokio::join!(
             coordinating.join_all(),
@@ -193,6 +206,7 @@ impl Store {
             links.run(),
             full_keys,
             watches.run(),
+            trees.run(),
             upkeep.run()
         );
     }
@@ -347,7 +361,7 @@ pub(crate) mod tests {
     }
 
     pub(super) fn new_store(state: &NodeState, engine: AnyEngine, space: Option<FreeSpace>) -> Store {
-        Store::new(state, engine, space, CacheConfig::default(), Arc::new(Idle))
+        Store::new(state, engine, space, CacheConfig::default(), |_| Arc::new(Idle))
     }
 
     /// The store of node 1, in memory, in the ring of this layout. The other members don't answer.

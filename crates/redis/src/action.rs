@@ -4,7 +4,7 @@ use super::contents::Across;
 use super::number::{NOT_AN_INTEGER, OVERFLOW, Random, decimal_sum};
 use super::reply::Reply;
 use super::script::Script;
-use super::structures::{self, Indexes, Read, Write};
+use super::structures::{self, Indexes, Read, TreeChanges, Write};
 use crate::error::{Code, Error, Unsupported};
 use bytes::{Bytes, BytesMut};
 use std::sync::{Arc, OnceLock};
@@ -13,6 +13,7 @@ use thrifty_core::record::ttl::Ttl;
 use thrifty_core::record::wall::Time;
 use thrifty_core::record::{MAX_VALUE_BYTES, Record};
 use thrifty_core::request::change::{Change, Condition, Edit, number};
+use thrifty_core::tree::{Collection, Pages};
 
 pub const WRONG_TYPE: Error =
     Error::fixed(Code::WrongType, "Operation against a key holding the wrong kind of value");
@@ -135,17 +136,26 @@ pub type Watched = Arc<OnceLock<Condition>>;
 pub struct Workspace {
     pub(super) random: Random,
     pub(super) indexes: Indexes,
+    /// Those of the present program. Without them, trees can't be read.
+    pub pages: Option<Box<Pages>>,
+    pub tree_changes: TreeChanges,
 }
 
 impl Workspace {
     pub fn new(random: Random) -> Self {
-        Workspace { random, indexes: Indexes::default() }
+        Workspace { random, ..Workspace::default() }
+    }
+
+    /// Whether the last command has failed because pages were absent. It runs again when they are there.
+    #[inline]
+    pub fn lacks_pages(&self) -> bool {
+        self.pages.as_ref().is_some_and(|pages| pages.misses() > 0)
     }
 }
 
 /// What `TYPE` calls a value.
 pub fn type_name(record: &Record) -> &'static str {
-    Kind::of(&record.content_type).map_or("string", Kind::name)
+    Kind::of_any(&record.content_type).map_or("string", Kind::name)
 }
 
 fn value(there: Option<&Record>) -> Reply {
@@ -271,7 +281,7 @@ impl Action {
             Action::Set { says, .. } | Action::Delete { says, .. } => *says == Says::OldValue,
             Action::Read(_, read) => read.returns_value(),
             Action::Write(_, write) => write.returns_value(),
-            Action::Across(across) => across.only_reads(),
+            Action::Across(across) => across.only_reads() || matches!(**across, Across::PopFirst { .. }),
             _ => false,
         }
     }
@@ -291,6 +301,17 @@ impl Action {
         }
     }
 
+    /// The same if its key has this record, which is a root; otherwise `None`.
+    pub fn tree_work(&self, there: Option<&Record>) -> Option<usize> {
+        let (_, bytes) = Collection::peek(there?)?;
+        Some(match self {
+            Action::Read(_, read) => read.tree_work(bytes),
+            Action::Write(_, write) => write.tree_work(bytes),
+            Action::Across(across) => across.tree_work(bytes),
+            _ => 0,
+        })
+    }
+
     /// Whether it fails for a structure.
     fn needs_string(&self) -> bool {
         use Action::{Expire, GetIfString, Read, Watch, Write};
@@ -307,7 +328,7 @@ impl Action {
         if there.is_some_and(Record::is_lost) && self.needs_value() {
             return Err(LOST);
         }
-        let (now_ms, kind) = (time.now_ms, there.and_then(|record| Kind::of(&record.content_type)));
+        let (now_ms, kind) = (time.now_ms, there.and_then(|record| Kind::of_any(&record.content_type)));
         if kind.is_some() && self.needs_string() {
             return Err(WRONG_TYPE);
         }

@@ -5,17 +5,21 @@ use super::number::Random;
 use super::pubsub::Message;
 use super::pubsub::channels::Channels;
 use super::reply::Reply;
-use super::structures::{Combination, Indexed, Output, Range, Read, Shown, Write};
+use super::structures::{
+    Combination, Form, Indexed, Members, Output, Range, Read, Shown, Step, Write, tree_work,
+};
 use super::undeclared::Undeclared;
 use crate::error::{Code, Error, Unsupported};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use thrifty_core::record::database::Database;
 use thrifty_core::record::structure::Kind;
 use thrifty_core::record::wall::Time;
 use thrifty_core::record::{Record, Version};
 use thrifty_core::request::change::{Change, Edit};
 use thrifty_core::transaction::{MAX_GROWTH_BYTES, Program, Usage};
+use thrifty_core::tree::{Collection, MAX_WORK_BYTES, Pages, Placement, TreeId, Unstored};
 
 /// The most bytes of structures that wait to be encoded, because each keeps its index. Further ones are encoded after
 /// each change.
@@ -25,6 +29,21 @@ const GROWN_TOO_MUCH: Error = Error::fixed(
     Code::Oom,
     "the commands of one change add at most 64 MiB to their values; nothing was done: send fewer at once",
 );
+
+const TOO_MANY_PAGES: Error = Error::fixed(
+    Code::Err,
+    "the commands of one change write at most 128 MiB of pages; nothing was done: change fewer members at once",
+)
+.because(Unsupported::MuchWork);
+
+/// The most bytes of a tree that `COPY` reads and writes while its keys are locked.
+const MAX_COPIED_BYTES: usize = 4 << 20;
+
+const TOO_LARGE_TO_COPY: Error = Error::fixed(
+    Code::Err,
+    "COPY takes a collection of at most 4 MiB; nothing was done: use RENAME, or copy it with HSCAN, SSCAN or ZSCAN",
+)
+.because(Unsupported::MuchWork);
 
 /// The most bytes of the messages of one script.
 const MAX_MESSAGES_BYTES: usize = 2 << 20;
@@ -74,6 +93,12 @@ pub enum Across {
         range: Range,
     },
     Combine(Combination),
+    /// `ZMPOP`.
+    PopFirst {
+        keys: Vec<Bytes>,
+        highest: bool,
+        count: usize,
+    },
 }
 
 impl Across {
@@ -90,11 +115,25 @@ impl Across {
                 vec![source(from, false), target(to)]
             }
             Across::MoveMember { from, to, .. } => vec![source(from, true), source(to, true)],
+            Across::PopFirst { keys, .. } => keys.iter().map(|key| source(key, true)).collect(),
             Across::Combine(Combination { sources, output, .. }) => {
                 let stored = if let Output::Store(key) = output { Some(target(key)) } else { None };
                 sources.iter().map(|(key, _)| source(key, false)).chain(stored).collect()
             }
         }
+    }
+
+    /// Its [work](Action::work) for one of its keys, which has a tree of this size.
+    pub(super) fn tree_work(&self, bytes: usize) -> usize {
+        let members = match self {
+            Across::SetAllIfAbsent(_)
+            | Across::Rename { .. }
+            | Across::Move { .. }
+            | Across::MoveMember { .. } => Some(1),
+            Across::PopFirst { count, .. } => Some(*count),
+            Across::Copy { .. } | Across::StoreRange { .. } | Across::Combine(_) => None,
+        };
+        tree_work(members, bytes)
     }
 
     pub(super) fn only_reads(&self) -> bool {
@@ -133,9 +172,21 @@ struct Content {
     /// Its structure, if that has changed since it was encoded. The record then has an empty value.
     unencoded: Option<Arc<Indexed>>,
     has_changed: bool,
+    /// The tree that the key had before the change.
+    first_tree: Option<TreeId>,
 }
 
 impl Content {
+    fn of(record: Option<Record>) -> Self {
+        let mut content = Content { record, unencoded: None, has_changed: false, first_tree: None };
+        content.first_tree = content.tree();
+        content
+    }
+
+    fn tree(&self) -> Option<TreeId> {
+        Collection::peek(self.record.as_ref()?).map(|(tree, _)| tree)
+    }
+
     fn unencoded_bytes(&self) -> usize {
         self.unencoded.as_ref().map_or(0, |structure| structure.bytes())
     }
@@ -156,9 +207,7 @@ impl Contents {
         time: Time,
         workspace: Workspace,
     ) -> Self {
-        let keys = keys
-            .into_iter()
-            .map(|(key, record)| (key, Content { record, unencoded: None, has_changed: false }));
+        let keys = keys.into_iter().map(|(key, record)| (key, Content::of(record)));
         let (undeclared, missed, growth, unencoded_bytes, channels, messages, lacked) = Default::default();
         let keys = keys.collect();
         Contents {
@@ -224,13 +273,51 @@ impl Contents {
         };
         if !is_locked {
             self.missed.add(key.clone(), usage);
-            self.keys.entry(key).or_insert(Content { record: None, unencoded: None, has_changed: false });
+            self.keys.entry(key).or_insert(Content::of(None));
         }
     }
 
     /// With this, later commands needn't decode the same structures again.
     pub fn into_workspace(self) -> Workspace {
-        self.workspace
+        Workspace { pages: None, ..self.workspace }
+    }
+
+    /// The pages of its trees.
+    pub fn pages(&mut self) -> Option<&mut Pages> {
+        self.workspace.pages.as_deref_mut()
+    }
+
+    /// How often the present command or script has lacked a page.
+    pub fn misses(&self) -> usize {
+        self.workspace.pages.as_ref().map_or(0, |pages| pages.misses())
+    }
+
+    /// The key that had this tree before the change.
+    pub fn key_of(&self, tree: TreeId) -> Option<&Bytes> {
+        self.keys.iter().find(|(_, content)| content.first_tree == Some(tree)).map(|(key, _)| key)
+    }
+
+    /// The first key that has a root.
+    pub fn first_root(&self) -> Option<&Bytes> {
+        self.keys.iter().find(|(_, content)| content.tree().is_some()).map(|(key, _)| key)
+    }
+
+    /// What has to be stored before its [edits](Contents::edit), if anything.
+    pub fn unstored(&self) -> Option<Unstored> {
+        let changed = self.keys.iter().filter(|(_, content)| content.has_changed);
+        let roots = changed.filter_map(|(key, content)| {
+            let tree = content.tree()?;
+            let from = if content.first_tree == Some(tree) { Some(key) } else { self.key_of(tree) };
+            Some(Placement { tree, from: from.cloned(), to: key.clone() })
+        });
+        let mut roots = roots.peekable();
+        roots.peek()?;
+        Some(self.workspace.pages.as_ref()?.unstored(roots)).filter(|unstored| !unstored.is_empty())
+    }
+
+    /// The source of its random numbers.
+    pub(super) fn source(&mut self) -> &mut Random {
+        &mut self.workspace.random
     }
 
     pub fn has(&self, key: &[u8]) -> bool {
@@ -241,20 +328,31 @@ impl Contents {
     pub fn part(&self, declared: &[Bytes]) -> Self {
         let keys = declared.iter().cloned().chain(self.undeclared.iter().map(|(key, _)| key));
         let keys = keys.filter_map(|key| self.keys.get(&key).map(|content| (key, content.clone()))).collect();
-        let (undeclared, channels, workspace) =
+        let (undeclared, channels, mut workspace) =
             (self.undeclared.clone(), self.channels.clone(), self.workspace.clone());
+        workspace.pages.iter_mut().for_each(|pages| drop(pages.take_missing()));
         let (missed, messages, lacked) = Default::default();
         Contents { keys, undeclared, missed, workspace, channels, messages, lacked, ..*self }
     }
 
     /// Takes over what a [part](Contents::part) has missed. That also counts if its script has failed.
     pub fn merge_missed(&mut self, part: &mut Contents) {
-        self.missed.merge(std::mem::take(&mut part.missed));
+        if let (Some(pages), Some(of_part)) = (self.pages(), part.pages()) {
+            pages.merge_missing(of_part);
+        }
+        // Without its pages, a script may have named keys that it doesn't need.
+        let missed = std::mem::take(&mut part.missed);
+        if self.misses() == 0 {
+            self.missed.merge(missed);
+        }
     }
 
-    /// Takes back a [part](Contents::part).
+    /// Takes back a [part](Contents::part). If that has lacked pages, its script will run again.
     pub fn merge(&mut self, mut part: Contents) {
         self.merge_missed(&mut part);
+        if self.misses() > 0 {
+            return;
+        }
         self.keys.extend(part.keys);
         (self.messages, self.lacked) = (part.messages, part.lacked.or(self.lacked.take()));
         (self.workspace, self.growth, self.unencoded_bytes) =
@@ -263,13 +361,17 @@ impl Contents {
 
     /// The [work](Action::work) of an action.
     pub fn work(&self, key: &[u8], action: &Action) -> usize {
-        let bytes = |key: &[u8]| self.keys.get(key).map_or(0, Content::value_bytes);
-        action.work(match action {
+        let of_key = |key: &[u8]| {
+            let content = self.keys.get(key);
+            let of_tree = action.tree_work(content.and_then(|content| content.record.as_ref()));
+            of_tree.unwrap_or_else(|| action.work(content.map_or(0, Content::value_bytes)))
+        };
+        match action {
             Action::Across(across) => {
-                across.keys().iter().map(|(key, _)| bytes(key)).fold(0, usize::saturating_add)
+                across.keys().iter().map(|(key, _)| of_key(key)).fold(0, usize::saturating_add)
             }
-            _ => bytes(key),
-        })
+            _ => of_key(key),
+        }
     }
 
     /// The work that is left for all [edits](Contents::edit).
@@ -279,6 +381,9 @@ impl Contents {
 
     /// Fails if the values have grown by more than [`MAX_GROWTH_BYTES`]. The whole change must fail then.
     pub fn check_growth(&self) -> Result<(), Error> {
+        if self.workspace.pages.as_ref().is_some_and(|pages| pages.made_bytes() > MAX_WORK_BYTES) {
+            return Err(TOO_MANY_PAGES);
+        }
         if self.growth > MAX_GROWTH_BYTES as isize { Err(GROWN_TOO_MUCH) } else { Ok(()) }
     }
 
@@ -305,29 +410,57 @@ impl Contents {
         }
     }
 
-    fn write(&mut self, key: &[u8], kind: Kind, write: &Write) -> Result<Reply, Error> {
+    /// The structure that a key has.
+    fn form(&mut self, key: &[u8], kind: Kind) -> Result<Form, Error> {
         let content = self.keys.get(key).ok_or(UNLOCKED)?;
-        let mut structure = match content.unencoded(kind) {
-            Some(structure) => structure.clone(),
-            None => self.workspace.indexes.of(kind, content.record.as_ref())?,
+        match content.unencoded(kind) {
+            Some(structure) => Ok(Form::Flat(structure.clone())),
+            None => self.workspace.indexes.of(kind, content.record.as_ref()),
+        }
+    }
+
+    fn write(&mut self, key: &[u8], kind: Kind, write: &Write) -> Result<Reply, Error> {
+        let form = self.form(key, kind)?;
+        let (reply, changes) =
+            write.plan(&mut form.members(&mut self.workspace.pages)?, &mut self.workspace.random)?;
+        let Some(changes) = changes else { return Ok(reply) };
+        let expires_at_ms = self.there(key)?.and_then(|record| record.expires_at_ms);
+        let form = match (form.step(changes, &mut self.workspace)?, form) {
+            (Step::Splice(plan), Form::Flat(mut structure)) => {
+                // The workspace and the key drop their references, so that `make_mut` needs no copy.
+                self.workspace.indexes.forget(&structure);
+                self.set(key, None);
+                Arc::make_mut(&mut structure).apply(plan);
+                Form::Flat(structure)
+            }
+            (Step::Splice(_), Form::Tree(_)) => unreachable!("a tree has no splices"),
+            (Step::Replace(form), _) => form,
         };
-        let (reply, plan) = write.plan(&structure, &mut self.workspace.random)?;
-        let Some(plan) = plan else { return Ok(reply) };
-        let expires_at_ms = content.record.as_ref().and_then(|record| record.expires_at_ms);
-        // The workspace and the key drop their references, so that `make_mut` needs no copy.
-        self.workspace.indexes.forget(&structure);
-        self.set(key, None);
-        Arc::make_mut(&mut structure).apply(plan);
-        if structure.len() > 0 {
-            let content_type = kind.content_type().into();
-            let record =
-                Record { content_type, expires_at_ms, ..Record::value(Version::ABSENT, Bytes::new()) };
-            self.replace(key, Some(record), Some(structure));
+        self.store(key, form, expires_at_ms);
+        Ok(reply)
+    }
+
+    /// Gives a key a structure. One without members deletes it.
+    fn store(&mut self, key: &[u8], form: Form, expires_at_ms: Option<u64>) {
+        let record = |content_type: &str, value| {
+            Some(Record {
+                content_type: content_type.into(),
+                expires_at_ms,
+                ..Record::value(Version::ABSENT, value)
+            })
+        };
+        match form {
+            Form::Flat(flat) if flat.len() == 0 => self.replace(key, None, None),
+            Form::Flat(flat) => {
+                self.replace(key, record(flat.kind().content_type(), Bytes::new()), Some(flat))
+            }
+            Form::Tree(tree) => {
+                self.replace(key, record(tree.kind().tree_type(), tree.value().clone()), None)
+            }
         }
         if self.unencoded_bytes > MAX_UNENCODED_BYTES {
             self.encode(key);
         }
-        Ok(reply)
     }
 
     /// Gives the record of a key its value, if that waits to be encoded.
@@ -344,7 +477,7 @@ impl Contents {
         if let Action::Read(kind, read) = action
             && let Some(structure) = content.unencoded(*kind)
         {
-            return Ok((read.reply(structure, &mut self.workspace.random)?, None));
+            return Ok((read.reply(&mut Members::Flat(structure), &mut self.workspace.random)?, None));
         }
         action.judge(content.record.as_ref(), self.time, &mut self.workspace)
     }
@@ -362,8 +495,8 @@ impl Contents {
     fn across(&mut self, across: &Across) -> Result<Reply, Error> {
         for (key, _) in across.keys() {
             self.there(&key)?;
-            // `SMOVE` edits the indexes. All other commands need the encoded values.
-            if !matches!(across, Across::MoveMember { .. }) {
+            // These edit the indexes. All other commands need the encoded values.
+            if !matches!(across, Across::MoveMember { .. } | Across::PopFirst { .. }) {
                 self.encode(&key);
             }
         }
@@ -389,56 +522,91 @@ impl Contents {
             Across::Copy { from, to, replaces } => self.copy(from, to, *replaces).map(as_number),
             Across::MoveMember { from, to, member } => self.move_member(from, to, member),
             Across::StoreRange { from, to, range } => {
-                let there = self.there(from)?.cloned();
-                let source = self.workspace.indexes.of(Kind::SortedSet, there.as_ref())?;
-                let chosen = range.select(&source).map(|at| source.entry(at));
-                let (count, edit) = Indexed::edit(Kind::SortedSet, chosen)?;
-                self.apply(to, Some(edit)).map(|()| Reply::count(count))
+                let source = self.form(from, Kind::SortedSet)?;
+                let chosen = range.select(&mut source.members(&mut self.workspace.pages)?)?;
+                let (count, form) = (chosen.len(), Form::of(Kind::SortedSet, chosen, &mut self.workspace)?);
+                self.store(to, form, None);
+                Ok(Reply::count(count))
             }
             Across::Combine(combination) => {
                 let sources = combination.sources.iter().map(|(key, _)| self.keys.get(key)?.record.as_ref());
-                let (reply, edit) =
-                    combination.judge(&sources.collect::<Vec<_>>(), &mut self.workspace.indexes)?;
-                if let Output::Store(key) = &combination.output {
-                    self.apply(key, edit)?;
+                let (reply, form) = combination.judge(&sources.collect::<Vec<_>>(), &mut self.workspace)?;
+                if let (Output::Store(key), Some(form)) = (&combination.output, form) {
+                    self.store(key, form, None);
                 }
                 Ok(reply)
+            }
+            Across::PopFirst { keys, highest, count } => {
+                self.pop_first(keys, &Write::Pop { count: Some(*count), highest: *highest })
             }
         }
     }
 
-    /// Returns whether the value was copied.
-    fn copy(&mut self, from: &[u8], to: &[u8], replaces: bool) -> Result<bool, Error> {
+    fn pop_first(&mut self, keys: &[Bytes], pop: &Write) -> Result<Reply, Error> {
+        for key in keys {
+            if let Reply::Pairs(popped) = self.write(key, Kind::SortedSet, pop)?
+                && !popped.is_empty()
+            {
+                let popped = popped.into_iter().map(|(name, score)| Reply::List(vec![name, score])).collect();
+                return Ok(Reply::List(vec![
+                    Reply::Text(key.slice_ref(Database::of(key).1)),
+                    Reply::List(popped),
+                ]));
+            }
+        }
+        Ok(Reply::NullList)
+    }
+
+    /// The record that a copy or a rename gives its target; `None` if it does nothing.
+    fn source_of(&mut self, from: &[u8], to: &[u8], replaces: bool) -> Result<Option<Record>, Error> {
         // This fails for a lost value.
         self.judge(from, &Action::GetIfString)?;
-        let source = self.there(from)?.cloned();
-        let is_done = source.is_some() && from != to && (replaces || self.there(to)?.is_none());
-        if is_done {
-            self.set(to, source);
+        let is_free = replaces || self.there(to)?.is_none();
+        Ok(self.there(from)?.filter(|_| from != to && is_free).cloned())
+    }
+
+    /// Returns whether the value was copied. Two trees never share pages.
+    fn copy(&mut self, from: &[u8], to: &[u8], replaces: bool) -> Result<bool, Error> {
+        let Some(source) = self.source_of(from, to, replaces)? else { return Ok(false) };
+        match Kind::of_tree(&source.content_type) {
+            Some(kind) => {
+                let form = self.form(from, kind)?;
+                if form.bytes() > MAX_COPIED_BYTES {
+                    return Err(TOO_LARGE_TO_COPY);
+                }
+                let members = form.members(&mut self.workspace.pages)?.all()?;
+                let copy = Form::of(kind, members, &mut self.workspace)?;
+                self.store(to, copy, source.expires_at_ms);
+            }
+            None => self.set(to, Some(source)),
         }
-        Ok(is_done)
+        Ok(true)
     }
 
     fn rename(&mut self, from: &[u8], to: &[u8], replaces: bool) -> Result<bool, Error> {
-        let is_done = self.copy(from, to, replaces)?;
-        if is_done {
-            self.set(from, None);
-        }
-        Ok(is_done)
+        let Some(source) = self.source_of(from, to, replaces)? else { return Ok(false) };
+        self.set(to, Some(source));
+        self.set(from, None);
+        Ok(true)
     }
 
-    fn move_member(&mut self, from: &[u8], to: &[u8], member: &Bytes) -> Result<Reply, Error> {
+    fn move_member(&mut self, from: &Bytes, to: &Bytes, member: &Bytes) -> Result<Reply, Error> {
         let has_it = Action::Read(Kind::Set, Box::new(Read::One(member.clone(), Shown::Presence)));
         let (reply, _) = self.judge(from, &has_it)?;
         if self.there(from)?.is_some() {
             self.judge(to, &has_it)?;
         }
         if reply == Reply::Integer(1) && from != to {
-            // Adding comes first, because only that can fail.
+            // Either step may fail, so they work on a copy.
+            let mut part = self.part(&[from.clone(), to.clone()]);
             let add =
                 Write::Put { entries: vec![(member.clone(), Bytes::new())], replaces: false, says_ok: false };
-            self.write(to, Kind::Set, &add)?;
-            self.write(from, Kind::Set, &Write::Remove(vec![member.clone()]))?;
+            let added = part.write(to, Kind::Set, &add);
+            let moved = added.and_then(|_| part.write(from, Kind::Set, &Write::Remove(vec![member.clone()])));
+            self.merge_missed(&mut part);
+            moved?;
+            part.messages = std::mem::take(&mut self.messages);
+            self.merge(part);
         }
         Ok(reply)
     }
@@ -456,7 +624,9 @@ impl Contents {
 
     fn replace(&mut self, key: &[u8], record: Option<Record>, unencoded: Option<Arc<Indexed>>) {
         if let Some(content) = self.keys.get_mut(key) {
-            let old = std::mem::replace(content, Content { record, unencoded, has_changed: true });
+            let first_tree = content.first_tree;
+            let old =
+                std::mem::replace(content, Content { record, unencoded, has_changed: true, first_tree });
             self.growth += content.value_bytes() as isize - old.value_bytes() as isize;
             self.unencoded_bytes = self.unencoded_bytes + content.unencoded_bytes() - old.unencoded_bytes();
         }

@@ -91,6 +91,8 @@ pub enum Unsupported {
     LargeMessagesOfScript,
     LargeCommand,
     LargeCombination,
+    /// A command for a tree would take too long.
+    MuchWork,
     KeyLength,
     ScriptTime,
     ScriptMemory,
@@ -104,13 +106,17 @@ pub enum Unsupported {
 }
 
 /// Nodes send each other only the text of an error. These phrases tell what was unsupported.
-const PHRASES: [(&str, Unsupported); 12] = [
+const PHRASES: [(&str, Unsupported); 16] = [
     ("Unknown Redis command '", Unsupported::CommandInScript),
     ("a value has at most", Unsupported::LargeValue),
     ("bytes: divide it among several keys", Unsupported::LargeStructure),
     ("a message has at most", Unsupported::LargeMessage),
     ("the messages of a script have at most", Unsupported::LargeMessagesOfScript),
     ("that one command combines have at most", Unsupported::LargeCombination),
+    ("one command removes at most", Unsupported::MuchWork),
+    ("one command picks at most", Unsupported::MuchWork),
+    ("COPY takes a collection", Unsupported::MuchWork),
+    ("MiB of pages", Unsupported::MuchWork),
     ("a key of database", Unsupported::KeyLength),
     ("the script takes too long", Unsupported::ScriptTime),
     ("the script needs too much memory", Unsupported::ScriptMemory),
@@ -187,6 +193,7 @@ impl Error {
                     | LargeMessagesOfScript
                     | LargeCommand
                     | LargeCombination
+                    | MuchWork
                     | KeyLength
                     | ScriptTime
                     | ScriptMemory

@@ -16,7 +16,7 @@ use super::action::{Action, Workspace};
 use super::commands::{Eval, Part, Runs, Spec};
 use super::contents::Contents;
 use super::multi;
-use super::number::integer;
+use super::number::{Random, integer};
 use super::pubsub::channels::Channels;
 use super::reply::{Reply, Version, encode_command};
 use super::resp::{Parser, Received};
@@ -25,6 +25,7 @@ use crate::error::{Code, Error};
 use bytes::{Bytes, BytesMut};
 use thrifty_core::record::database::Database;
 use thrifty_core::transaction::Ran;
+use thrifty_core::tree::Pages;
 
 /// The most bytes of a program, and of its output. A connection has no more memory.
 pub const MAX_PROGRAM_BYTES: usize = 32 << 20;
@@ -96,6 +97,8 @@ pub struct Running {
     /// The next command, if it has been read already.
     ahead: Option<Part>,
     pub contents: Contents,
+    /// The source of random numbers before the present command.
+    random: Random,
     output: BytesMut,
 }
 
@@ -110,6 +113,7 @@ impl Running {
             arguments: Vec::new(),
             ahead: None,
             contents,
+            random: Random::default(),
             output: BytesMut::new(),
         }
     }
@@ -121,6 +125,7 @@ impl Running {
     }
 
     pub fn next_part(&mut self) -> Result<Option<Part>, Error> {
+        self.random = *self.contents.source();
         if self.ahead.is_some() {
             return Ok(self.ahead.take());
         }
@@ -167,9 +172,9 @@ impl Running {
     }
 
     /// Carries out a command other than a script.
-    pub fn act(&mut self, part: &Part) -> Result<(), Error> {
+    pub fn act(&mut self, part: Part) -> Result<(), Error> {
         let reply = self.contents.act(&part.key, &part.action);
-        self.reply(reply)
+        self.reply(part, reply)
     }
 
     /// Lets [`Running::next_part`] return this command again.
@@ -177,8 +182,25 @@ impl Running {
         self.ahead = part;
     }
 
+    /// Whether the next command needs the pages that are [missing](thrifty_core::tree::Pages::take_missing).
+    pub fn lacks_pages(&self) -> bool {
+        self.contents.misses() > 0
+    }
+
+    /// That command fails, because it can't get them.
+    pub fn give_up(&mut self, why: Error) -> Result<(), Error> {
+        self.ahead.take().map_or(Ok(()), |part| self.reply(part, Err(why)))
+    }
+
+    /// Takes the result of a command. One that has lacked pages becomes the next one again, with the same random numbers.
+    ///
     /// A command that fails changes nothing, and the others still count. But no client expects a limit inside a `MULTI`.
-    pub fn reply(&mut self, reply: Result<Reply, Error>) -> Result<(), Error> {
+    pub fn reply(&mut self, part: Part, reply: Result<Reply, Error>) -> Result<(), Error> {
+        if self.lacks_pages() {
+            (self.ahead, *self.contents.source()) = (Some(part), self.random);
+            return Ok(());
+        }
+        self.contents.pages().into_iter().for_each(Pages::release);
         self.contents.check_growth()?;
         // A run that has missed keys saw them as empty, so its errors don't count.
         if let Err(why) = &reply

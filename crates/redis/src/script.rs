@@ -11,6 +11,10 @@ use super::reply::{Reply, encode_command};
 use crate::error::{Code, Error, Unsupported};
 use bytes::{Bytes, BytesMut};
 use thrifty_core::record::database::Database;
+use thrifty_core::tree::Absent;
+
+/// A script that lacks pages of trees goes on until it has missed so many.
+const MAX_MISSES: usize = 1024;
 
 pub(crate) const READ_ONLY: Error =
     Error::fixed(Code::Err, "a read-only script can't change its keys: use EVAL");
@@ -118,10 +122,18 @@ impl Script {
         if self.read_only && spec.access == Access::Writes {
             return Err(READ_ONLY);
         }
+        if contents.misses() >= MAX_MISSES {
+            return Err(Absent.into());
+        }
         let command = spec.command(self.database, arguments, Bytes::new())?;
         command.parts().flat_map(Part::keys).for_each(|(key, usage)| contents.admit(key, usage));
         let replies = command.parts().map(|part| Ok((contents.act(&part.key, &part.action)?, false)));
-        Ok(command.reply.gather(replies.collect::<Result<Vec<_>, Error>>()?.into_iter()))
+        let replies = replies.collect::<Result<Vec<_>, Error>>();
+        // This run is in vain, but it may show further pages that the next one needs.
+        if replies.is_err() && contents.misses() > 0 {
+            return Ok(Reply::Null);
+        }
+        Ok(command.reply.gather(replies?.into_iter()))
     }
 }
 

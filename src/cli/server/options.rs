@@ -251,6 +251,10 @@ pub(crate) struct Options {
     #[arg(long, value_name = "TIME", default_value = "7d", env = "THRIFTY_SCRUB_EVERY", value_parser = at_least::<1>)]
     pub(crate) scrub_every: Duration,
 
+    /// For tests: makes pages of a few entries, and sweeps them each second.
+    #[arg(long, hide = true)]
+    tiny_pages: bool,
+
     /// How far versions from other nodes may be ahead of this node's clock, in days as in 73000d. If a node with a
     /// wrong clock wrote keys that can't be read any more, restart all nodes with a larger limit, one after the other,
     /// and keep that limit. [default: 100 years]
@@ -738,6 +742,7 @@ impl Parsed {
             strict: self.strict,
             allow_second_ring: self.allow_second_ring,
             scrub_every: self.scrub_every,
+            tiny_pages: self.tiny_pages,
             listen_despite_bootstrap: true,
             expect_to_be_alone: self.expect == Some(1),
             ..LocationConfig::default()

@@ -1,16 +1,15 @@
 //! What the node does for the [`Pipeline`] of a connection.
-//!
-//! A request of a few bytes can have replies that take seconds and gigabytes. Those are made on
-//! [other threads](offload), within a time limit, and count against the connection's memory as they are made.
 
 use super::listing::Listing;
+use super::paging::Paging;
+use super::replies::Making;
 use super::reservation::Reservation;
 use super::{Client, TIMEOUT, program};
 use crate::core::coordinator::{Limit, Reply as Stored, Request};
 use crate::core::prefetch::prefetch;
 use crate::core::ring::node::Moment;
 use crate::core::ring::users::Level;
-use crate::gateway::offload::{self, processor_time};
+use crate::gateway::offload;
 use crate::location::access::Access;
 use crate::location::interruptions::Period;
 use crate::store::calls::{Call, Holding, Recipient, ResultSender, check};
@@ -24,7 +23,6 @@ use std::mem::take;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
-use std::time::Duration;
 use thrifty_redis::action::{Action, WRONG_TYPE};
 use thrifty_redis::commands::Query;
 use thrifty_redis::error::{Code, Error};
@@ -41,14 +39,6 @@ use tokio::time::Instant;
 
 /// The capacity for results that an idle connection keeps.
 const IDLE_RESULTS: usize = 32;
-
-/// The processor time for the commands that share one read.
-const READ_TIME: Duration = Duration::from_secs(2);
-
-const TOO_LONG: Error = Error::fixed(
-    Code::Err,
-    "this command and those before it need more than 2 s of CPU time: send fewer at once",
-);
 
 const INTERRUPTED: &str =
     "this node was paused or cut off, so the command may be outdated; nothing was done: connect again";
@@ -302,6 +292,7 @@ impl Node for Host {
     fn run(&mut self, number: u64, LocalProgram { name, text, key, found, denied }: LocalProgram) {
         let (requests, access) = (self.client.store.requests.clone(), self.access().clone());
         let (location, (there, time)) = (self.client.store.ring.location().clone(), found.unzip());
+        let mut paging = Paging::new(Some(self.client.store.trees.clone()), false);
         let ran = async move {
             // A read has no time if its node doesn't know that, and its record never expires.
             let time = match time.filter(|time| time.now_ms > 0) {
@@ -310,44 +301,26 @@ impl Node for Host {
                 None if key.is_empty() && may_read_time(&text) => requests.confirmed_time().await,
                 None => location.learn_time().await,
             };
-            let run = program::run(&text, &key, there.as_ref(), time);
+            let run = program::run(&text, &key, there.as_ref(), time, &mut paging);
             let (output, edit) = requests.traffic.timed(Work::Script(name, &key), &access, run).await.0;
             Made::Output(number, if edit.is_some() { failed(denied).0 } else { output })
         };
         self.local.push_back(ran.boxed());
     }
 
-    /// The replies of a read take the rest of their memory from the connection. If they lack memory or time, the
-    /// remaining commands fail.
     fn make_replies(
         &mut self,
         number: u64,
-        mut replies: Replies,
+        key: Bytes,
+        replies: Replies,
         commands: Vec<(Action, Version)>,
-        mut reserved: usize,
+        reserved: usize,
     ) {
-        let work = replies.work(commands.iter().map(|(action, _)| action));
         let output_bytes = if let Replies::Output(output, _) = &replies { output.len() } else { 0 };
-        let (held, mut spent) =
-            (self.reservation.separate(output_bytes.saturating_sub(reserved)), Duration::ZERO);
-        let next = move |(action, version): (Action, Version)| {
-            let began =
-                (matches!(replies, Replies::Read(..)) && work > offload::INLINE_WORK).then(processor_time);
-            let reply = replies.next(&action).compact(version);
-            let Some(began) = began else { return reply };
-            spent += processor_time().saturating_sub(began);
-            let lacking = reply.bytes().saturating_sub(reserved);
-            reserved = reserved.saturating_sub(reply.bytes());
-            let failure = match held.grow(lacking) {
-                Err(status) => Reply::Error(Error::new(Code::Oom, status.message())),
-                Ok(()) if spent > READ_TIME => Reply::Error(TOO_LONG),
-                Ok(()) => return reply,
-            };
-            replies = Replies::Same(failure.clone());
-            failure
-        };
-        self.local
-            .push_back(offload::map(work, commands, next).map(move |it| Made::Replies(number, it)).boxed());
+        let held = self.reservation.separate(output_bytes.saturating_sub(reserved));
+        let made =
+            Making::new(replies, commands, reserved, held).finish(self.client.store.trees.clone(), key);
+        self.local.push_back(made.map(move |it| Made::Replies(number, it)).boxed());
     }
 
     fn list(&mut self, listing: Listing, version: Version) {

@@ -6,6 +6,9 @@
 //! Those that don't end by then, or exceed the limits of a quick script, change nothing and wait for the next round or
 //! batch.
 //!
+//! **Trees.** A program that lacks pages waits for them, and one that has made pages waits until they are stored. Its keys
+//! stay locked meanwhile.
+//!
 //! **Threads.** Commands run on the calling task as long as their [work](offload) is little, and then on other threads.
 
 #![expect(
@@ -14,17 +17,22 @@
 )]
 
 use super::TIMEOUT;
+use super::paging::{Paging, unstored};
 use super::script::{RUNNER, run_quickly};
 use crate::core::coordinator::Draft;
-use crate::core::record::Record;
 use crate::core::record::wall::Time;
+use crate::core::record::{Record, Version};
+use crate::core::request::change::Edit;
 use crate::core::request::judge::{Judged, Judging, Ran};
+use crate::core::transaction::Program;
+use crate::core::tree::Unstored;
 use crate::gateway::offload::{self, INLINE_WORK, KEY_WORK, SLICE};
 use crate::store::calls::Interpreter;
+use crate::store::trees::Trees;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use thrifty_redis::action::{Action, Workspace};
 use thrifty_redis::commands::Part;
@@ -36,35 +44,36 @@ use thrifty_redis::program::{Ended, Running, UNKNOWN_COMMAND, WITH_SCRIPTS, fail
 /// See the module's documentation.
 const OTHERS: Duration = Duration::from_millis(20);
 
+/// A round judges no further program once the changes of the earlier ones have so many bytes.
+const ROUND_BYTES: usize = 32 << 20;
+
 const LATE: Error =
     Error::fixed(Code::TryAgain, "this command and those before it took more than 2 s; nothing was done");
 
 /// Runs the programs of the keys that a node coordinates.
-pub(crate) fn interpreter() -> Arc<dyn Interpreter> {
-    Arc::new(Programs)
+pub(crate) fn interpreter(trees: Weak<Trees>) -> Arc<dyn Interpreter> {
+    Arc::new(Programs(trees))
 }
 
-struct Programs;
+struct Programs(Weak<Trees>);
 
 impl Interpreter for Programs {
     fn judge(&self, judging: Judging) -> BoxFuture<'static, Judged> {
-        judge(Arc::new(judging)).boxed()
+        let paging = Paging::new(self.0.upgrade(), judging.version != Version::ABSENT);
+        judge(judging, paging).boxed()
     }
 
     fn run(&self, draft: Box<Draft>) -> BoxFuture<'static, Box<Draft>> {
-        if draft.is_shared() {
-            RUNNER.quickly(move || run_shared(draft)).boxed()
-        } else {
-            run_alone(draft).boxed()
-        }
+        let paging = Paging::new(self.0.upgrade(), true);
+        if draft.is_shared() { run_shared(draft, paging).boxed() } else { run_alone(draft, paging).boxed() }
     }
 }
 
 /// Runs the program of a batch of one.
-async fn run_alone(mut draft: Box<Draft>) -> Box<Draft> {
+async fn run_alone(mut draft: Box<Draft>, mut paging: Paging) -> Box<Draft> {
     let Some(program) = draft.program() else { return draft };
-    let (text, keys, contents) = Contents::of_program(program, Workspace::default());
-    let ended = run_on(&text, contents).await;
+    let (text, keys, contents) = Contents::of_program(program, paging.equip(Workspace::default()));
+    let ended = run_on(&text, contents, &mut paging).await;
     let work = keys.len() * KEY_WORK + ended.1.as_ref().map_or(0, Contents::unencoded_bytes);
     let conclude = move || {
         draft.ran(of_transaction(ended, &keys).0);
@@ -73,58 +82,199 @@ async fn run_alone(mut draft: Box<Draft>) -> Box<Draft> {
     offload::run(work, conclude).await
 }
 
-/// Runs the programs of a batch on this thread.
-fn run_shared(mut draft: Box<Draft>) -> Box<Draft> {
-    let (until, mut work, mut workspace) = (Instant::now() + OTHERS, usize::MAX, Workspace::default());
-    while let Some(program) = draft.program() {
-        let (text, keys, contents) = Contents::of_program(program, std::mem::take(&mut workspace));
-        match run_until(&text, contents, until, &mut work) {
-            Some(ended) => {
-                let ran;
-                (ran, workspace) = of_transaction(ended, &keys);
-                draft.ran(ran);
-            }
-            None => draft.skip(),
-        }
-    }
-    draft
+/// The programs that share [`OTHERS`]. Each gets the workspace of the one before, so a structure is decoded once.
+struct Others {
+    paging: Paging,
+    workspace: Option<Workspace>,
+    until: Instant,
+    /// The work that they may still do on this thread.
+    work: usize,
+    /// Why the last one has no result yet.
+    wait: Option<Wait>,
 }
 
-async fn judge(judging: Arc<Judging>) -> Judged {
+/// What a program waits for.
+enum Wait {
+    /// It runs again when these contents have got their pages.
+    Pages(Box<Contents>),
+    /// It has ended like this, which counts when its pages are stored.
+    Store(Box<Ended>, (Unstored, Option<Bytes>)),
+    /// That wait is over.
+    Ended(Box<Ended>),
+}
+
+impl Others {
+    fn new(paging: Paging, workspace: Option<Workspace>, work: usize) -> Self {
+        Others { paging, workspace, until: Instant::now() + OTHERS, work, wait: None }
+    }
+
+    /// Runs the next program on this thread. Returns `None` if it has to [wait](Others::wait), or if it needs more time
+    /// or memory, or more work than is left.
+    fn run(&mut self, program: &Bytes, contents: impl FnOnce(Workspace) -> Contents) -> Option<Ended> {
+        if let Some(Wait::Ended(ended)) = self.wait.take() {
+            return Some(*ended);
+        }
+        self.work = self.work.checked_sub(program.len())?;
+        let workspace = self.paging.equip(self.workspace.take().unwrap_or_else(new_workspace));
+        let mut running = Running::new(program, contents(workspace));
+        running.client();
+        while Instant::now() < self.until {
+            let part = match running.next_part() {
+                Ok(Some(part)) => part,
+                Ok(None) => return self.if_stored(running.end()),
+                Err(why) => return Some(failed(why)),
+            };
+            let reply = if let Action::Run(script) = &part.action {
+                run_quickly(script, &mut running.contents)?
+            } else {
+                self.work = self.work.checked_sub(running.work(&part))?;
+                running.contents.act(&part.key, &part.action)
+            };
+            if let Err(why) = running.reply(part, reply) {
+                return Some(failed(why));
+            }
+            if running.lacks_pages() {
+                self.wait = Some(Wait::Pages(Box::new(running.contents)));
+                break;
+            }
+        }
+        None
+    }
+
+    fn if_stored(&mut self, ended: Ended) -> Option<Ended> {
+        let Some(unstored) = ended.1.as_ref().and_then(unstored) else { return Some(ended) };
+        self.wait = Some(Wait::Store(Box::new(ended), unstored));
+        None
+    }
+
+    /// Does what the last program waits for. Returns whether it should get another turn. One that can't get its pages
+    /// finds out why when it is the first.
+    async fn wait(&mut self) -> bool {
+        match self.wait.take() {
+            Some(Wait::Pages(mut contents)) => self.paging.fetch(&mut contents).await.is_ok(),
+            Some(Wait::Store(ended, unstored)) => {
+                let stored = self.paging.store(unstored).await;
+                self.wait = Some(Wait::Ended(stored.map_or_else(|why| Box::new(failed(why)), |()| ended)));
+                true
+            }
+            Some(Wait::Ended(_)) | None => false,
+        }
+    }
+}
+
+/// The programs of a batch.
+struct Batch {
+    draft: Box<Draft>,
+    others: Others,
+    /// The one that waits.
+    next: Option<Program>,
+}
+
+async fn run_shared(draft: Box<Draft>, paging: Paging) -> Box<Draft> {
+    let mut batch = Box::new(Batch { draft, others: Others::new(paging, None, usize::MAX), next: None });
+    // The wait for a thread doesn't count.
+    batch = RUNNER.quickly(move || batch.begin().run()).await;
+    while batch.next.is_some() {
+        if !batch.others.wait().await {
+            batch.next = None;
+            batch.draft.skip();
+        }
+        batch = RUNNER.quickly(move || batch.run()).await;
+    }
+    batch.draft
+}
+
+impl Batch {
+    fn begin(mut self: Box<Self>) -> Box<Self> {
+        self.others.until = Instant::now() + OTHERS;
+        self
+    }
+
+    /// Runs programs on this thread, up to one that has to wait.
+    fn run(mut self: Box<Self>) -> Box<Self> {
+        while let Some(program) = self.next.take().or_else(|| self.draft.program()) {
+            let contents = |workspace| Contents::of_program(program.clone(), workspace).2;
+            match self.others.run(&program.text, contents) {
+                Some(ended) => {
+                    let keys = Vec::from_iter(program.keys.into_iter().map(|(key, _)| key));
+                    let (ran, workspace) = of_transaction(ended, &keys);
+                    self.others.workspace = Some(workspace);
+                    self.draft.ran(ran);
+                }
+                None if self.others.wait.is_some() => {
+                    self.next = Some(program);
+                    break;
+                }
+                None => self.draft.skip(),
+            }
+        }
+        self
+    }
+}
+
+/// The programs of a round.
+struct Round {
+    judging: Judging,
+    others: Others,
+    /// What the first ones have done, and the size of that.
+    ran: Vec<Ran>,
+    bytes: usize,
+}
+
+async fn judge(judging: Judging, mut paging: Paging) -> Judged {
     let mut first = None;
     let before = judging.judge(|program, there| {
         first = Some((program.clone(), there.cloned()));
         None
     });
     let Some((program, there)) = first else { return before };
-    let first = run(&program, &judging.key, there.as_ref(), judging.time).await;
-    if judging.programs().skip(1).any(|program| program.starts_with(WITH_SCRIPTS)) {
-        return RUNNER.quickly(move || judge_after(first, &judging, usize::MAX)).await;
+    let (first, workspace) = run(&program, &judging.key, there.as_ref(), judging.time, &mut paging).await;
+    let has_scripts = judging.programs().skip(1).any(|program| program.starts_with(WITH_SCRIPTS));
+    let others = Others::new(paging, workspace, if has_scripts { usize::MAX } else { INLINE_WORK });
+    let mut round = Box::new(Round { judging, others, ran: vec![first], bytes: 0 });
+    let mut is_first_turn = true;
+    loop {
+        let is_inline = !has_scripts && round.others.work <= INLINE_WORK;
+        let begins = std::mem::take(&mut is_first_turn);
+        let turn = move || round.judge(begins);
+        let judged;
+        (judged, round) = match has_scripts {
+            true => RUNNER.quickly(turn).await,
+            false => offload::run(if is_inline { 0 } else { usize::MAX }, turn).await,
+        };
+        if judged.effects.len() == round.judging.mutations.len() {
+            return judged;
+        }
+        if round.others.wait.is_none() && is_inline {
+            // The work of a program shows only while it runs.
+            (round.others.work, is_first_turn) = (usize::MAX, true);
+        } else if !round.others.wait().await {
+            return judged;
+        }
     }
-    // The work of a program shows only while it runs.
-    let judged = judge_after(first.clone(), &judging, INLINE_WORK);
-    if judged.effects.len() == judging.mutations.len() {
-        return judged;
-    }
-    offload::run(usize::MAX, move || judge_after(first, &judging, usize::MAX)).await
 }
 
-/// Judges on this thread, with the result of the first program. The others may take so much work together. Each gets
-/// the workspace of the one before, so a structure is decoded once.
-fn judge_after(
-    (first, mut workspace): (Ran, Option<Workspace>),
-    judging: &Judging,
-    mut work: usize,
-) -> Judged {
-    let (mut first, until) = (Some(first), Instant::now() + OTHERS);
-    judging.judge(|program, there| {
-        first.take().or_else(|| {
-            let contents = contents_of(&judging.key, there, judging.time, workspace.take());
-            let ran;
-            (ran, workspace) = of_key(run_until(program, contents, until, &mut work)?, &judging.key);
-            Some(ran)
-        })
-    })
+impl Round {
+    /// Judges on this thread, as far as the programs get. Their time may begin anew.
+    fn judge(mut self: Box<Self>, begins: bool) -> (Judged, Box<Self>) {
+        let Round { judging, others, ran, bytes } = &mut *self;
+        if begins {
+            others.until = Instant::now() + OTHERS;
+        }
+        let mut count = 0;
+        let judged = judging.judge(|program, there| {
+            if count == ran.len() && *bytes < ROUND_BYTES {
+                let contents = |workspace| contents_of(&judging.key, there, judging.time, workspace);
+                let next;
+                (next, others.workspace) = of_key(others.run(program, contents)?, &judging.key);
+                *bytes += if let Some(Edit::Put { value, .. }) = &next.1 { value.len() } else { 0 };
+                ran.push(next);
+            }
+            count += 1;
+            ran.get(count - 1).cloned()
+        });
+        (judged, self)
+    }
 }
 
 /// Runs a program on a key with this record.
@@ -133,12 +283,14 @@ pub(super) async fn run(
     key: &Bytes,
     there: Option<&Record>,
     time: Time,
+    paging: &mut Paging,
 ) -> (Ran, Option<Workspace>) {
-    of_key(run_on(program, contents_of(key, there, time, None)).await, key)
+    let contents = contents_of(key, there, time, paging.equip(new_workspace()));
+    of_key(run_on(program, contents, paging).await, key)
 }
 
-fn contents_of(key: &Bytes, there: Option<&Record>, time: Time, workspace: Option<Workspace>) -> Contents {
-    Contents::new([(key.clone(), there.cloned())], time, workspace.unwrap_or_else(new_workspace))
+fn contents_of(key: &Bytes, there: Option<&Record>, time: Time, workspace: Workspace) -> Contents {
+    Contents::new([(key.clone(), there.cloned())], time, workspace)
 }
 
 fn new_workspace() -> Workspace {
@@ -150,8 +302,8 @@ fn of_key((output, mut contents): Ended, key: &[u8]) -> (Ran, Option<Workspace>)
     ((output, edit), contents.map(Contents::into_workspace))
 }
 
-/// Runs a program. Its scripts and its long commands wait for other threads.
-async fn run_on(program: &Bytes, contents: Contents) -> Ended {
+/// Runs a program, and stores its pages. Its scripts and its long commands wait for other threads.
+async fn run_on(program: &Bytes, contents: Contents, paging: &mut Paging) -> Ended {
     let ran = async {
         let until = Instant::now() + TIMEOUT;
         let text = program.clone();
@@ -168,52 +320,41 @@ async fn run_on(program: &Bytes, contents: Contents) -> Ended {
             if let Action::Run(script) = &part.action {
                 let reply =
                     RUNNER.run(script, &mut running.contents, turn.as_mut().ok_or(UNKNOWN_COMMAND)?).await;
-                running.reply(reply)?;
-                continue;
-            }
-            let more = running.work(&part);
-            work = more.saturating_add(work);
-            if work <= INLINE_WORK {
-                offload::pace(more).await;
-                running.act(&part)?;
+                running.reply(part, reply)?;
             } else {
-                running = offload::run(std::mem::take(&mut work), move || run_slice(running, part)).await?;
+                let more = running.work(&part);
+                work = more.saturating_add(work);
+                if work <= INLINE_WORK {
+                    offload::pace(more).await;
+                    running.act(part)?;
+                } else {
+                    running =
+                        offload::run(std::mem::take(&mut work), move || run_slice(running, part)).await?;
+                }
             }
+            if running.lacks_pages() {
+                match Box::pin(paging.fetch(&mut running.contents)).await {
+                    Err(why) if why.code() == Code::Lost || why.is_limit() => running.give_up(why)?,
+                    fetched => fetched?,
+                }
+            }
+        }
+        if let Some(unstored) = unstored(&running.contents) {
+            Box::pin(paging.store(unstored)).await?;
         }
         Ok(running.end())
     };
     ran.await.unwrap_or_else(failed)
 }
 
-/// Runs a program on this thread. Returns `None` if it needs more time or memory, or more work than is left.
-fn run_until(program: &Bytes, contents: Contents, until: Instant, work: &mut usize) -> Option<Ended> {
-    *work = work.checked_sub(program.len())?;
-    let mut running = Running::new(program, contents);
-    running.client();
-    while Instant::now() < until {
-        let reply = match running.next_part() {
-            Ok(Some(Part { action: Action::Run(script), .. })) => {
-                run_quickly(&script, &mut running.contents)?
-            }
-            Ok(Some(part)) => {
-                *work = work.checked_sub(running.work(&part))?;
-                running.contents.act(&part.key, &part.action)
-            }
-            Ok(None) => return Some(running.end()),
-            Err(why) => return Some(failed(why)),
-        };
-        if let Err(why) = running.reply(reply) {
-            return Some(failed(why));
-        }
-    }
-    None
-}
-
-/// Carries out this command and the next ones, for one [`SLICE`] or up to a script.
+/// Carries out this command and the next ones, for one [`SLICE`], or up to a script or one that lacks pages.
 fn run_slice(mut running: Running, first: Part) -> Result<Running, Error> {
     let (until, mut next) = (Instant::now() + SLICE, Some(first));
     while let Some(part) = next.take_if(|it| !matches!(it.action, Action::Run(_)) && Instant::now() < until) {
-        running.act(&part)?;
+        running.act(part)?;
+        if running.lacks_pages() {
+            return Ok(running);
+        }
         next = running.next_part()?;
     }
     running.put_back(next);
@@ -223,7 +364,7 @@ fn run_slice(mut running: Running, first: Part) -> Result<Running, Error> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::record::{MAX_VALUE_BYTES, Version};
+    use crate::core::record::MAX_VALUE_BYTES;
     use crate::core::request::judge::{Effect, Mutation};
     use bytes::BytesMut;
     use thrifty_redis::reply::{Reply, encode_command};
@@ -243,7 +384,7 @@ mod tests {
     }
 
     fn judged(value: &str, programs: &[Bytes]) -> BoxFuture<'static, (Vec<Vec<Reply>>, Option<Bytes>)> {
-        let judged = Programs.judge(Judging {
+        let judged = Programs(Weak::new()).judge(Judging {
             key: "k".into(),
             mutations: programs
                 .iter()
@@ -301,7 +442,7 @@ mod tests {
             let contents =
                 Contents::new(keys.iter().map(|key| (key.clone(), None)), Time::default(), new_workspace());
             let text = program(&commands.collect::<Vec<_>>());
-            let (ran, _) = of_transaction(run_on(&text, contents).await, &keys);
+            let (ran, _) = of_transaction(run_on(&text, contents, &mut Paging::new(None, true)).await, &keys);
             assert_eq!(ran.output.starts_with(b"-OOM"), !is_done, "{ran:?}");
             assert!(ran.edits.iter().all(|edit| edit.is_some() == is_done));
         }

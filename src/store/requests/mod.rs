@@ -315,7 +315,11 @@ impl Requests {
     }
 
     /// Carries out one request that this node [makes itself](Requests::begin).
-    async fn carry_out_own(&self, call: Call, client: Option<Client>) -> Result<Reply, StoreError> {
+    pub(super) async fn carry_out_own(
+        &self,
+        call: Call,
+        client: Option<Client>,
+    ) -> Result<Reply, StoreError> {
         let (sender, result) = oneshot::channel::<Result<Box<Reply>, StoreError>>();
         self.begin(client, vec![call], &(Arc::new(Mutex::new(Some(sender))) as Arc<dyn Recipient>));
         result.await.map_err(|_dropped| stopped())?.map(|reply| *reply)

@@ -356,6 +356,16 @@ impl Requests {
         self.scan_any(request, Some(deadline), &Access::FULL).await
     }
 
+    /// Lists keys without their values for this node itself, also lost ones. Without a prefix, it lists all databases.
+    pub(in crate::store) async fn list_own(self: &Arc<Self>, prefix: Bytes) -> Result<Scanning, StoreError> {
+        let (now, all_databases) = (Instant::now(), prefix.is_empty());
+        let wanted =
+            Wanted { include_lost: true, all_databases, deadline: None, ..Wanted::keys(prefix, now) };
+        let permit = self.turn_to_scan(&Access::FULL, now + TURN_TIMEOUT).await?;
+        let from = Start::BySegment(Cursor { segment: Segment(0), after: Bytes::new() });
+        self.spawn_scan(wanted, from, u64::MAX, &Access::FULL, permit).await
+    }
+
     async fn scan_any(
         self: &Arc<Self>,
         request: ScanRequest,

@@ -26,6 +26,7 @@ const TEMPLATES: &str = "
     ZADD z f m | f m; ZADD z f m f m f m; ZADD z o f m; ZADD z o o f m | f m; ZINCRBY z f m; ZREM z m | m; ZSCORE z m
     ZMSCORE z m m; ZCARD z; ZPOPMIN z | i; ZPOPMAX z | i; ZSCAN z 0 | MATCH g; ZREMRANGEBYRANK z i i
     ZRANGE z i i | REV | WITHSCORES | LIMIT i i; ZREVRANGE z i i | WITHSCORES; ZRANGESTORE z z i i | REV | WITHSCORES
+    ZMPOP 2 z z MIN | COUNT i; ZMPOP 1 z MAX | COUNT i
     ZDIFF 2 z z | WITHSCORES; ZDIFFSTORE k 2 z s; ZINTERCARD 2 z s | LIMIT i; PING | v; ECHO v; DBSIZE; KEYS g
 ";
 

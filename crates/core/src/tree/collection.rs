@@ -104,6 +104,11 @@ impl Collection {
         self.root.head.id
     }
 
+    /// Whether both reach the same pages.
+    pub fn has_pages_of(&self, other: &Collection) -> bool {
+        self.root.head.top == other.root.head.top
+    }
+
     /// The number of its members.
     pub fn len(&self) -> usize {
         self.root.head.entries as usize / if self.kind == Kind::SortedSet { 2 } else { 1 }

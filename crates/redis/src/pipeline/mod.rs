@@ -118,10 +118,12 @@ pub trait Node {
     /// Runs a program on this node, for [`Pipeline::ran`].
     fn run(&mut self, number: u64, program: LocalProgram);
 
-    /// Makes replies that take much work, for [`Pipeline::made`]. So many bytes are `reserved` for them.
+    /// Makes replies that take much work, for [`Pipeline::made`]. So many bytes are `reserved` for them. A read of
+    /// `key` may need pages.
     fn make_replies(
         &mut self,
         number: u64,
+        key: Bytes,
         replies: Replies,
         commands: Vec<(Action, Version)>,
         reserved: usize,

@@ -87,7 +87,9 @@ impl Replies {
                 let bytes = there.as_ref().map_or(0, Record::value_bytes);
                 // The reply for a string shares the bytes of the record.
                 let of_structures = actions.filter(|action| matches!(action, Action::Read(..)));
-                of_structures.map(|action| action.work(bytes)).fold(0, usize::saturating_add)
+                of_structures
+                    .map(|action| action.tree_work(there.as_ref()).unwrap_or_else(|| action.work(bytes)))
+                    .fold(0, usize::saturating_add)
             }
             Replies::Output(output, _) => output.len(),
             Replies::Same(_) => 0,
@@ -205,7 +207,8 @@ impl<N: Node> Pipeline<N> {
         let parts = || group.parts.iter().map(|(slot, part)| (&self.replies.slots[*slot], part));
         let commands = parts().map(|(slot, part)| (part.action.clone(), slot.version)).collect();
         let reserved = group.reserved + parts().map(|(slot, _)| slot.bytes).sum::<usize>();
-        self.node.make_replies(number, replace(replies, Replies::Same(Reply::Null)), commands, reserved);
+        let key = group.parts.first().map(|(_, part)| part.key.clone()).unwrap_or_default();
+        self.node.make_replies(number, key, replace(replies, Replies::Same(Reply::Null)), commands, reserved);
     }
 
     /// Ends a request, and gives each of its commands a reply.

@@ -333,6 +333,7 @@ impl Node for Simulated {
     fn make_replies(
         &mut self,
         number: u64,
+        _: Bytes,
         mut replies: Replies,
         commands: Vec<(Action, Version)>,
         _: usize,

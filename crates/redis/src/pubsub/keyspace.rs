@@ -158,7 +158,7 @@ fn channel(named_by: NamedBy, database: Database, name: &[u8]) -> Bytes {
 /// The event for a key that has this record now. A record doesn't tell which command has written it. `set` is true of any
 /// string that was stored. But `sadd` for a set that has lost a member would mislead.
 fn event(record: &Record) -> &'static str {
-    match (&record.value, Kind::of(&record.content_type)) {
+    match (&record.value, Kind::of_any(&record.content_type)) {
         (None, _) if record.expires_at_ms.is_some() => "expired",
         (None, _) => "del",
         (Some(_), None) => "set",

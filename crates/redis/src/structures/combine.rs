@@ -1,13 +1,14 @@
 //! Unions, intersections and differences of sets and sorted sets.
 
-use super::{Indexed, Indexes, Shown, Texts};
+use super::{Form, Shown};
+use crate::action::Workspace;
 use crate::error::{Code, Error, Unsupported};
 use crate::reply::Reply;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use thrifty_core::record::Record;
-use thrifty_core::record::structure::{Entry, Kind, Structure};
-use thrifty_core::request::change::Edit;
+use thrifty_core::record::structure::{Kind, Member, order};
+use thrifty_core::tree::Collection;
 
 /// The most bytes of all sources together. It limits the time for which a command keeps its keys locked.
 const MAX_SOURCE_BYTES: usize = 4 << 20;
@@ -58,29 +59,32 @@ pub enum Output {
 }
 
 impl Combination {
-    /// The reply for sources with these records, and the change of the key that stores the result.
+    /// The reply for sources with these records, and the structure to store.
     pub(crate) fn judge(
         &self,
         sources: &[Option<&Record>],
-        indexes: &mut Indexes,
-    ) -> Result<(Reply, Option<Edit>), Error> {
-        if sources.iter().flatten().map(|record| record.value_bytes()).sum::<usize>() > MAX_SOURCE_BYTES {
+        workspace: &mut Workspace,
+    ) -> Result<(Reply, Option<Form>), Error> {
+        let bytes =
+            |record: &&Record| Collection::peek(record).map_or(record.value_bytes(), |(_, bytes)| bytes);
+        if sources.iter().flatten().map(bytes).sum::<usize>() > MAX_SOURCE_BYTES {
             return Err(TOO_LARGE);
         }
-        let structure = |there: &Option<&Record>| {
-            let is_set = there.is_some_and(|record| Kind::of(&record.content_type) == Some(Kind::Set));
-            indexes.of(if is_set { Kind::Set } else { self.kind }, *there)
+        let members = |there: &Option<&Record>| {
+            let is_set = there.is_some_and(|record| Kind::of_any(&record.content_type) == Some(Kind::Set));
+            let form = workspace.indexes.of(if is_set { Kind::Set } else { self.kind }, *there)?;
+            form.members(&mut workspace.pages)?.all()
         };
-        let sources = sources.iter().map(structure).collect::<Result<Vec<_>, _>>()?;
+        let sources = sources.iter().map(members).collect::<Result<Vec<_>, _>>()?;
         // For each member: its score so far, how many sources have it, and which one was the first.
-        let mut members: BTreeMap<&[u8], (f64, usize, usize)> = BTreeMap::new();
+        let mut members: BTreeMap<&Bytes, (f64, usize, usize)> = BTreeMap::new();
         for (number, (source, (_, weight))) in sources.iter().zip(&self.sources).enumerate() {
-            for entry in source.entries() {
+            for entry in source {
                 let score = or_zero(entry.score * weight);
                 let add = |(so_far, count, _): &mut (f64, usize, usize)| {
                     (*so_far, *count) = (self.aggregate.of(*so_far, score), *count + 1);
                 };
-                members.entry(entry.name).and_modify(add).or_insert((score, 1, number));
+                members.entry(&entry.name).and_modify(add).or_insert((score, 1, number));
             }
         }
         members.retain(|_, (_, count, first)| match self.operation {
@@ -88,17 +92,17 @@ impl Combination {
             Operation::Intersection => *count == sources.len(),
             Operation::Difference => (*count, *first) == (1, 0),
         });
-        let entries = members.into_iter().map(|(name, (score, ..))| Entry { score, ..Entry::named(name) });
+        let members =
+            members.into_iter().map(|(name, (score, ..))| Member { score, ..Member::named(name.clone()) });
         Ok(match self.output {
             Output::Reply(shown) => {
-                let mut result = Structure { kind: self.kind, entries: entries.collect() };
-                result.sort();
-                (shown.all(result.entries.into_iter(), &Texts::default()), None)
+                let mut members = Vec::from_iter(members);
+                members.sort_by(|one, other| order(self.kind, &one.entry(), &other.entry()));
+                (shown.all(members), None)
             }
-            Output::Count(most) => (Reply::count(entries.len().min(most)), None),
+            Output::Count(most) => (Reply::count(members.len().min(most)), None),
             Output::Store(_) => {
-                let (count, edit) = Indexed::edit(self.kind, entries)?;
-                (Reply::count(count), Some(edit))
+                (Reply::count(members.len()), Some(Form::of(self.kind, members.collect(), workspace)?))
             }
         })
     }

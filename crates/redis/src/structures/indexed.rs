@@ -11,7 +11,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::BuildHasher;
 use thrifty_core::record::MAX_VALUE_BYTES;
 use thrifty_core::record::structure::{Entry, FORMAT, Kind, order};
-use thrifty_core::request::change::Edit;
 
 /// Up to so many names are searched one by one. For more, it is faster to read all entries once.
 const FEW_NAMES: usize = 64;
@@ -77,12 +76,10 @@ pub(crate) struct Plan {
     added: Vec<u8>,
     /// The size of the value afterwards.
     bytes: usize,
-    /// The number of entries afterwards.
-    pub(super) entries: usize,
 }
 
 impl Indexed {
-    pub(super) fn empty(kind: Kind) -> Self {
+    pub(crate) fn empty(kind: Kind) -> Self {
         let (stored, added, spans, hashes) = Default::default();
         Indexed { kind, stored, added, spans, hashes, bytes: size_of_val(&FORMAT), changes: 0, filter: None }
     }
@@ -97,17 +94,6 @@ impl Indexed {
             structure.spans.push(Span { start, end: (value.len() - rest.len()) as u32 });
         }
         Some(structure)
-    }
-
-    /// The change that gives a key a new structure with these entries, whose names differ. Also returns their number.
-    pub(crate) fn edit<'a>(
-        kind: Kind,
-        entries: impl Iterator<Item = Entry<'a>>,
-    ) -> Result<(usize, Edit), Error> {
-        let mut new = Indexed::empty(kind);
-        new.apply(new.plan(entries.map(Splice::Add))?);
-        let put = Edit::Put { value: new.encode(), content_type: kind.content_type().into(), ttl: None };
-        Ok((new.len(), if new.len() == 0 { Edit::Delete } else { put }))
     }
 
     pub(crate) fn kind(&self) -> Kind {
@@ -195,11 +181,9 @@ impl Indexed {
         });
         if bytes > MAX_VALUE_BYTES {
             let name = kind.name();
-            return Err(Error::new(Code::Err, format!("a {name} has at most {MAX_VALUE_BYTES} bytes: divide it among several keys; nothing was done"
+            return Err(Error::new(Code::Err, format!("a {name} has at most {MAX_VALUE_BYTES} bytes: divide it among several keys, or upgrade all nodes; nothing was done"
             )).because(Unsupported::LargeStructure));
         }
-        let inserted = steps.iter().filter(|(_, new)| new.is_some()).count();
-        let entries = self.len() + inserted - (steps.len() - inserted);
         let (before, mut added) = (self.stored.len() + self.added.len(), Vec::new());
         let mut add = |new: Entry<'_>| {
             let start = (before + added.len()) as u32;
@@ -207,11 +191,11 @@ impl Indexed {
             (Span { start, end: (before + added.len()) as u32 }, hash(new.name))
         };
         let steps = steps.into_iter().map(|(at, new)| (at, new.map(&mut add))).collect();
-        Ok(Plan { steps, added, bytes, entries })
+        Ok(Plan { steps, added, bytes })
     }
 
     /// Carries out a plan that was made for it as it is now.
-    pub(crate) fn apply(&mut self, Plan { steps, added, bytes, .. }: Plan) {
+    pub(crate) fn apply(&mut self, Plan { steps, added, bytes }: Plan) {
         let first = steps.first().map_or(0, |(at, _)| *at);
         let (mut spans, mut hashes, mut next) = (Vec::new(), Vec::new(), first);
         for (at, new) in steps {
@@ -323,7 +307,6 @@ mod tests {
                     }
                 }
                 let plan = structure.plan(splices).unwrap();
-                prop_assert_eq!(plan.entries, entries.len());
                 structure.apply(plan);
                 let naive = Indexed::decode(kind, &Structure { kind, entries: entries.clone() }.encode()).unwrap();
                 prop_assert!(structure.entries().eq(naive.entries()));

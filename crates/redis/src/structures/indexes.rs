@@ -1,12 +1,13 @@
 //! Finds the structure in a record. The indexes of the last values are kept, so consecutive commands share them.
 
-use super::Indexed;
+use super::{Form, Indexed};
 use crate::action::{LOST, WRONG_TYPE};
 use crate::error::{Code, Error};
 use bytes::Bytes;
 use std::sync::Arc;
 use thrifty_core::record::Record;
 use thrifty_core::record::structure::{Entry, FORMAT, Kind};
+use thrifty_core::tree::Collection;
 
 /// The number of indexes that are kept.
 const KEPT: usize = 8;
@@ -22,7 +23,14 @@ pub(crate) struct Indexes {
 
 impl Indexes {
     /// The structure that a key has.
-    pub(crate) fn of(&mut self, kind: Kind, there: Option<&Record>) -> Result<Arc<Indexed>, Error> {
+    pub(crate) fn of(&mut self, kind: Kind, there: Option<&Record>) -> Result<Form, Error> {
+        match there.filter(|record| record.content_type == kind.tree_type()) {
+            Some(root) => Collection::of_record(root).map(Form::Tree).ok_or(LOST),
+            None => self.flat(kind, there).map(Form::Flat),
+        }
+    }
+
+    fn flat(&mut self, kind: Kind, there: Option<&Record>) -> Result<Arc<Indexed>, Error> {
         let Some(value) = value(kind, there)? else { return Ok(Arc::new(Indexed::empty(kind))) };
         if let Some(known) = self.known(kind, value) {
             return Ok(known.clone());
@@ -38,6 +46,7 @@ impl Indexes {
         kind: Kind,
         there: Option<&'a Record>,
     ) -> Result<Option<&'a Bytes>, Error> {
+        let there = there.filter(|record| record.content_type != kind.tree_type());
         let is_new = |value: &&Bytes| !is_same(value, &self.searched) && self.known(kind, value).is_none();
         Ok(value(kind, there)?.filter(is_new).inspect(|value| self.searched = Bytes::clone(value)))
     }
@@ -103,7 +112,10 @@ mod tests {
         let (mut indexes, there) = (Indexes::default(), Some(&there));
         assert!(indexes.first_use(Kind::Set, there).unwrap().is_some());
         assert!(indexes.first_use(Kind::Set, there).unwrap().is_none());
-        assert!(Arc::ptr_eq(&indexes.of(Kind::Set, there).unwrap(), &indexes.of(Kind::Set, there).unwrap()));
+        assert!(Arc::ptr_eq(
+            &indexes.flat(Kind::Set, there).unwrap(),
+            &indexes.flat(Kind::Set, there).unwrap()
+        ));
     }
 
     #[test]

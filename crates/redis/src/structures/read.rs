@@ -1,12 +1,18 @@
 //! Commands that read one structure.
 
-use super::{Indexed, MAX_REPLY_BYTES, REPLY_TOO_LARGE, Range, Texts, sample};
+use super::members::MAX_REPLY_MEMBERS;
+use super::{MAX_REPLY_BYTES, Members, REPLY_TOO_LARGE, Range, sample, tree_work};
 use crate::error::Error;
 use crate::number::{Random, score_text};
 use crate::pattern::Pattern;
 use crate::reply::Reply;
 use bytes::Bytes;
-use thrifty_core::record::structure::Entry;
+use std::ops::RangeInclusive;
+use thrifty_core::record::MAX_VALUE_BYTES;
+use thrifty_core::record::structure::Member;
+
+/// The members that a step of a scan looks at, whatever its client asks for. Each step costs a read of the root.
+const SCAN_MEMBERS: RangeInclusive<usize> = 128..=20_000;
 
 /// See the module's documentation.
 #[derive(Clone, PartialEq, Debug)]
@@ -17,8 +23,13 @@ pub enum Read {
     One(Bytes, Shown),
     Some(Vec<Bytes>, Shown),
     All(Shown),
-    /// `SSCAN` and its relatives. They return all that matches at once, as Redis does for small structures.
-    Scan(Pattern, Shown),
+    /// `SSCAN` and its relatives.
+    Scan {
+        cursor: u64,
+        count: usize,
+        pattern: Pattern,
+        shown: Shown,
+    },
     /// One random entry, or so many. If the number is negative, an entry may come several times.
     Random(Option<i64>, Shown),
     Range(Range, Shown),
@@ -48,25 +59,25 @@ pub enum Shown {
 
 impl Shown {
     /// For an entry that may be missing. Of a pair, this is the second half.
-    pub(super) fn one(self, entry: Option<Entry<'_>>, texts: &Texts) -> Reply {
-        match (self, entry) {
-            (Shown::Presence, _) => Reply::Integer(entry.is_some().into()),
-            (Shown::Length, _) => Reply::count(entry.map_or(0, |entry| entry.value.len())),
+    pub(super) fn one(self, member: Option<Member>) -> Reply {
+        match (self, member) {
+            (Shown::Presence, member) => Reply::Integer(member.is_some().into()),
+            (Shown::Length, member) => Reply::count(member.map_or(0, |member| member.value.len())),
             (_, None) => Reply::Null,
-            (Shown::Name | Shown::Member, Some(entry)) => texts.reply(entry.name),
-            (Shown::Value | Shown::NameAndValue, Some(entry)) => texts.reply(entry.value),
-            (Shown::Score | Shown::NameAndScore, Some(entry)) => Reply::Score(score_text(entry.score)),
+            (Shown::Name | Shown::Member, Some(member)) => Reply::Text(member.name),
+            (Shown::Value | Shown::NameAndValue, Some(member)) => Reply::Text(member.value),
+            (Shown::Score | Shown::NameAndScore, Some(member)) => Reply::Score(score_text(member.score)),
         }
     }
 
-    pub(super) fn all<'a>(self, entries: impl Iterator<Item = Entry<'a>>, texts: &Texts) -> Reply {
-        let one = |entry| self.one(Some(entry), texts);
+    pub(super) fn all(self, members: impl IntoIterator<Item = Member>) -> Reply {
+        let (members, one) = (members.into_iter(), |member| self.one(Some(member)));
         match self {
-            Shown::NameAndValue | Shown::NameAndScore => {
-                Reply::Pairs(entries.map(|entry| (texts.reply(entry.name), one(entry))).collect())
-            }
-            Shown::Member => Reply::Set(entries.map(one).collect()),
-            _ => Reply::List(entries.map(one).collect()),
+            Shown::NameAndValue | Shown::NameAndScore => Reply::Pairs(
+                members.map(|mut it| (Reply::Text(std::mem::take(&mut it.name)), one(it))).collect(),
+            ),
+            Shown::Member => Reply::Set(members.map(one).collect()),
+            _ => Reply::List(members.map(one).collect()),
         }
     }
 }
@@ -86,54 +97,68 @@ impl Read {
             Read::Some(names, Shown::Value) => repeated(names.len()),
             Read::Some(names, _) => value_bytes + names.len() * size_of::<Reply>(),
             Read::Random(Some(count @ ..0), _) => repeated(wanted(*count)),
-            Read::Scan(pattern, _) => pattern.work(value_bytes),
+            Read::Scan { pattern, .. } => pattern.work(value_bytes),
             _ => value_bytes,
         }
     }
 
-    pub(crate) fn reply(&self, structure: &Indexed, random: &mut Random) -> Result<Reply, Error> {
-        let reply = self.reply_of_any_size(structure, random)?;
+    /// The same for a tree of this size.
+    pub(crate) fn tree_work(&self, bytes: usize) -> usize {
+        let members = match self {
+            Read::Count | Read::One(..) | Read::Rank { .. } | Read::Random(None, _) => Some(1),
+            Read::CountRange(Range { by: super::By::Score(..), .. }) => Some(2),
+            Read::Some(names, _) => Some(names.len()),
+            Read::Random(Some(count), _) => Some(wanted(*count).saturating_mul(16)),
+            Read::Range(range, _) => range.most(),
+            Read::All(_) | Read::CountRange(_) => None,
+            Read::Scan { pattern, .. } => return tree_work(None, pattern.work(bytes.min(MAX_VALUE_BYTES))),
+        };
+        tree_work(members, bytes)
+    }
+
+    pub(crate) fn reply(&self, members: &mut Members<'_>, random: &mut Random) -> Result<Reply, Error> {
+        let reply = self.reply_of_any_size(members, random)?;
         if reply.bytes() > MAX_REPLY_BYTES { Err(REPLY_TOO_LARGE) } else { Ok(reply) }
     }
 
-    fn reply_of_any_size(&self, structure: &Indexed, random: &mut Random) -> Result<Reply, Error> {
-        let texts = &Texts::of(structure.stored());
-        let (entries, entry) = (structure.len(), |at| structure.entry(at));
+    fn reply_of_any_size(&self, members: &mut Members<'_>, random: &mut Random) -> Result<Reply, Error> {
+        let len = members.len();
         Ok(match self {
-            Read::Count => Reply::count(entries),
-            Read::One(name, shown) => shown.one(structure.position(name).map(entry), texts),
+            Read::Count => Reply::count(len),
+            Read::One(name, shown) => shown.one(members.find(name)?),
             Read::Some(names, shown) => {
-                let found = structure.positions(names);
-                let one = |name: &Bytes| shown.one(found.get(&name[..]).copied().map(entry), texts);
-                Reply::List(names.iter().map(one).collect())
+                let found = members.find_all(names)?;
+                Reply::List(names.iter().map(|name| shown.one(found.get(&name[..]).cloned())).collect())
             }
-            Read::All(shown) => match shown.all(structure.entries(), texts) {
+            Read::All(shown) => match shown.all(members.all()?) {
                 Reply::Pairs(fields) => Reply::Map(fields),
                 all => all,
             },
-            Read::Scan(pattern, shown) => {
-                let matching = structure.entries().filter(|it| pattern.matches(it.name));
-                Reply::List(vec![Reply::text("0"), shown.all(matching, texts).in_version_two()])
+            Read::Scan { cursor, count, pattern, shown } => {
+                let count = *count.clamp(SCAN_MEMBERS.start(), SCAN_MEMBERS.end());
+                let (found, next) = members.scan(*cursor, count)?;
+                let matching = found.into_iter().filter(|it| pattern.matches(&it.name));
+                Reply::List(vec![Reply::text(next.to_string()), shown.all(matching).in_version_two()])
             }
-            Read::Random(None, shown) => shown.one(sample(entries, 1, random).next().map(entry), texts),
-            Read::Random(Some(count), shown) if *count >= 0 || entries == 0 => {
-                shown.all(sample(entries, wanted(*count), random).map(entry), texts)
+            Read::Random(None, shown) => shown.one(members.pick(&sample(len, 1, random)?)?.pop()),
+            Read::Random(Some(count), shown) if *count >= 0 || len == 0 => {
+                shown.all(members.pick(&sample(len, wanted(*count), random)?)?)
             }
-            Read::Random(Some(count), _) if wanted(*count) > MAX_REPLY_BYTES / size_of::<Reply>() => {
+            Read::Random(Some(count), _) if wanted(*count) > MAX_REPLY_MEMBERS => {
                 return Err(REPLY_TOO_LARGE);
             }
             Read::Random(Some(count), shown) => {
-                shown.all((0..wanted(*count)).map(|_| entry(random.below(entries))), texts)
+                shown.all(members.pick(&Vec::from_iter((0..wanted(*count)).map(|_| random.below(len))))?)
             }
-            Read::Range(range, shown) => shown.all(range.select(structure).map(entry), texts),
-            Read::CountRange(range) => Reply::count(range.select(structure).count()),
+            Read::Range(range, shown) => shown.all(range.select(members)?),
+            Read::CountRange(range) => Reply::count(range.count(members)?),
             Read::Rank { name, is_reversed, with_score } => {
-                let Some(at) = structure.position(name) else {
+                let Some(member) = members.find(name)? else {
                     return Ok(if *with_score { Reply::NullList } else { Reply::Null });
                 };
-                let rank = Reply::count(if *is_reversed { entries - 1 - at } else { at });
-                let score = || Shown::Score.one(Some(entry(at)), texts);
-                if *with_score { Reply::List(vec![rank, score()]) } else { rank }
+                let at = members.rank(member.score, name)?;
+                let rank = Reply::count(if *is_reversed { len - 1 - at } else { at });
+                if *with_score { Reply::List(vec![rank, Shown::Score.one(Some(member))]) } else { rank }
             }
         })
     }

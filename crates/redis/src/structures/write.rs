@@ -1,13 +1,24 @@
 //! Commands that change one structure.
 
-use super::{By, Indexed, Plan, Range, Shown, Splice, Texts, sample};
-use crate::error::{Code, Error};
+use super::{By, Changes, Members, Range, Shown, sample, tree_work};
+use crate::error::{Code, Error, Unsupported};
 use crate::number::{OVERFLOW, Random, decimal_sum, float, integer, score_text};
 use crate::reply::Reply;
 use bytes::Bytes;
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
-use thrifty_core::record::structure::Entry;
+use thrifty_core::record::structure::Member;
+use thrifty_core::tree::Replacement;
+
+/// The most members of a tree that one command removes without naming them. It has to end within its time.
+const MAX_REMOVED: usize = 100_000;
+
+const TOO_MANY_REMOVED: Error = Error::fixed(
+    Code::Err,
+    "one command removes at most 100000 members, or all; nothing was done: remove them in parts, as with \
+     ZREMRANGEBYRANK",
+)
+.because(Unsupported::MuchWork);
 
 /// See the module's documentation.
 #[derive(Clone, PartialEq, Debug)]
@@ -54,45 +65,72 @@ impl Write {
         matches!(self, Write::PopRandom(_) | Write::Pop { .. })
     }
 
+    /// Its [work](crate::action::Action::work) for a tree of this size.
+    pub(crate) fn tree_work(&self, bytes: usize) -> usize {
+        let members = match self {
+            Write::Put { entries, .. } => Some(entries.len()),
+            Write::Score(scores, _) => Some(scores.len()),
+            Write::Remove(names) => Some(names.len()),
+            Write::Increment(..) | Write::IncrementDecimal(..) => Some(1),
+            Write::PopRandom(count) | Write::Pop { count, .. } => Some(count.unwrap_or(1)),
+            Write::RemoveRange(range) => range.most(),
+        };
+        tree_work(members, bytes)
+    }
+
     /// Returns the reply, and the changes to make, if any.
-    pub(crate) fn plan(&self, old: &Indexed, random: &mut Random) -> Result<(Reply, Option<Plan>), Error> {
-        let texts = &Texts::of(old.stored());
-        let entry = |at: &usize| old.entry(*at);
-        let value = |name: &Bytes| old.position(name).map_or(&b"0"[..], |at| old.entry(at).value);
-        let counted = |removed: Vec<usize>| (Reply::count(removed.len()), removed);
+    pub(crate) fn plan(&self, old: &mut Members<'_>, random: &mut Random) -> Result<Planned, Error> {
+        let (len, is_tree) = (old.len(), old.is_tree());
+        let check = |count: usize| {
+            if is_tree && count.min(len) > MAX_REMOVED { Err(TOO_MANY_REMOVED) } else { Ok(()) }
+        };
+        let counted = |removed: Vec<Member>| (Reply::count(removed.len()), removed);
         let (reply, removed) = match self {
             Write::Put { entries, replaces, says_ok } => {
-                let new = put(old, entries, *replaces)?;
-                let added = new.as_ref().map_or(0, |new| new.entries - old.len());
-                return Ok((if *says_ok { Reply::OK } else { Reply::count(added) }, new));
+                let mut puts = Puts::new(old, entries.iter().map(|(name, _)| name))?;
+                for (name, value) in entries {
+                    if *replaces || puts.get(name).is_none() {
+                        puts.put(name, Member { value: value.clone(), ..Member::named(name.clone()) });
+                    }
+                }
+                let added = puts.new.iter().filter(|it| it.old.is_none()).count();
+                return Ok((if *says_ok { Reply::OK } else { Reply::count(added) }, puts.changes()));
             }
             Write::Increment(name, by) => {
-                let before = integer(value(name))
-                    .map_err(|_not_one| Error::fixed(Code::Err, "hash value is not an integer"))?;
-                let sum = before.checked_add(*by).ok_or(OVERFLOW)?;
-                return Ok((Reply::Integer(sum), put(old, &[(name.clone(), sum.to_string().into())], true)?));
+                return change_field(old, name, |value| {
+                    let before = integer(value)
+                        .map_err(|_not_one| Error::fixed(Code::Err, "hash value is not an integer"))?;
+                    let sum = before.checked_add(*by).ok_or(OVERFLOW)?;
+                    Ok((Reply::Integer(sum), sum.to_string().into()))
+                });
             }
             Write::IncrementDecimal(name, by) => {
-                float(value(name)).ok_or(Error::fixed(Code::Err, "hash value is not a float"))?;
-                let sum = decimal_sum(value(name), by)?;
-                return Ok((Reply::Text(sum.clone()), put(old, &[(name.clone(), sum)], true)?));
+                return change_field(old, name, |value| {
+                    float(value).ok_or(Error::fixed(Code::Err, "hash value is not a float"))?;
+                    decimal_sum(value, by).map(|sum| (Reply::Text(sum.clone()), sum))
+                });
             }
             Write::Score(scores, scoring) => return scoring.plan(old, scores),
-            Write::Remove(names) => counted(old.positions(names).into_values().collect()),
-            Write::RemoveRange(range) => counted(range.select(old).collect()),
+            Write::Remove(names) => counted(old.find_all(names)?.into_values().collect()),
+            Write::RemoveRange(range) => match range.count(old)? {
+                count if count == len && len > 0 => return Ok((Reply::count(len), Some(Changes::All))),
+                count => check(count).and_then(|()| range.select(old)).map(counted)?,
+            },
             Write::PopRandom(count) => {
-                let chosen: Vec<_> = sample(old.len(), count.unwrap_or(1), random).collect();
+                check(count.unwrap_or(1))?;
+                let chosen = old.pick(&sample(len, count.unwrap_or(1), random)?)?;
                 let reply = match count {
-                    None => chosen.first().map_or(Reply::Null, |at| texts.reply(entry(at).name)),
-                    Some(_) => Shown::Member.all(chosen.iter().map(entry), texts),
+                    None => Shown::Member.one(chosen.first().cloned()),
+                    Some(_) => Shown::Member.all(chosen.iter().cloned()),
                 };
                 (reply, chosen)
             }
             Write::Pop { count, highest } => {
+                check(count.unwrap_or(1))?;
                 let range =
                     Range { by: By::Rank(0, -1), is_reversed: *highest, limit: (0, count.unwrap_or(1)) };
-                let chosen: Vec<_> = range.select(old).collect();
-                let reply = match (Shown::NameAndScore.all(chosen.iter().map(entry), texts), count) {
+                let chosen = range.select(old)?;
+                let reply = match (Shown::NameAndScore.all(chosen.iter().cloned()), count) {
                     (Reply::Pairs(one), None) => {
                         Reply::List(one.into_iter().flat_map(<[_; 2]>::from).collect())
                     }
@@ -101,14 +139,30 @@ impl Write {
                 (reply, chosen)
             }
         };
-        let plan = (!removed.is_empty()).then(|| old.plan(removed.into_iter().map(Splice::Remove)));
-        Ok((reply, plan.transpose()?))
+        let removed =
+            Vec::from_iter(removed.into_iter().map(|old| Replacement { old: Some(old), new: None }));
+        Ok((reply, (!removed.is_empty()).then_some(Changes::Some(removed))))
     }
 }
 
+/// A reply, and the changes to make, if any.
+type Planned = (Reply, Option<Changes>);
+
+/// Gives a field the value that `change` makes of its present one. A missing field has 0.
+fn change_field(
+    members: &mut Members<'_>,
+    name: &Bytes,
+    change: impl FnOnce(&[u8]) -> Result<(Reply, Bytes), Error>,
+) -> Result<Planned, Error> {
+    let old = members.find(name)?;
+    let (reply, value) = change(old.as_ref().map_or(b"0", |old| &old.value))?;
+    let new = Some(Member { value, ..Member::named(name.clone()) });
+    Ok((reply, Some(Changes::Some(vec![Replacement { old, new }]))))
+}
+
 impl Scoring {
-    fn plan(self, old: &Indexed, scores: &[(Bytes, f64)]) -> Result<(Reply, Option<Plan>), Error> {
-        let mut puts = Puts::new(old, scores.iter().map(|(name, _)| name));
+    fn plan(self, old: &mut Members<'_>, scores: &[(Bytes, f64)]) -> Result<Planned, Error> {
+        let mut puts = Puts::new(old, scores.iter().map(|(name, _)| name))?;
         let (mut added, mut changed, mut last) = (0, 0, None);
         for (name, score) in scores {
             let score = match puts.get(name) {
@@ -116,7 +170,7 @@ impl Scoring {
                     added += 1;
                     *score
                 }
-                Some(Entry { score: before, .. }) if !self.only_new => {
+                Some(&Member { score: before, .. }) if !self.only_new => {
                     let new = if self.increments { before + score } else { *score };
                     let order = new
                         .partial_cmp(&before)
@@ -129,58 +183,43 @@ impl Scoring {
                 }
                 _ => continue,
             };
-            puts.put(Entry { score, ..Entry::named(name) });
+            puts.put(name, Member { score, ..Member::named(name.clone()) });
             last = Some(score);
         }
         let reply = match self.increments {
             true => last.map_or(Reply::Null, |score| Reply::Score(score_text(score))),
             false => Reply::count(if self.counts_changed { added + changed } else { added }),
         };
-        Ok((reply, (added + changed > 0).then(|| puts.plan()).transpose()?))
+        Ok((reply, puts.changes().filter(|_| added + changed > 0)))
     }
 }
 
-fn put(old: &Indexed, entries: &[(Bytes, Bytes)], replaces: bool) -> Result<Option<Plan>, Error> {
-    let mut puts = Puts::new(old, entries.iter().map(|(name, _)| name));
-    for (name, value) in entries {
-        if replaces || puts.get(name).is_none() {
-            puts.put(Entry { value, ..Entry::named(name) });
-        }
-    }
-    (!puts.new.is_empty()).then(|| puts.plan()).transpose()
-}
-
-/// The entries that one command adds or replaces. It may name one several times.
+/// The members that one command adds or replaces. It may name one several times.
 struct Puts<'a> {
-    old: &'a Indexed,
-    in_old: BTreeMap<&'a [u8], usize>,
-    /// In the order of the command, which a hash keeps.
-    new: Vec<Entry<'a>>,
+    old: BTreeMap<&'a [u8], Member>,
+    /// In the order of the command, which a small hash keeps.
+    new: Vec<Replacement>,
     in_new: BTreeMap<&'a [u8], usize>,
 }
 
 impl<'a> Puts<'a> {
-    fn new(old: &'a Indexed, names: impl Iterator<Item = &'a Bytes>) -> Self {
-        Puts { old, in_old: old.positions(names), new: Vec::new(), in_new: BTreeMap::new() }
+    fn new(members: &mut Members<'_>, names: impl Iterator<Item = &'a Bytes>) -> Result<Self, Error> {
+        Ok(Puts { old: members.find_all(names)?, new: Vec::new(), in_new: BTreeMap::new() })
     }
 
-    fn get(&self, name: &[u8]) -> Option<Entry<'a>> {
-        let old = || self.in_old.get(name).map(|at| self.old.entry(*at));
-        self.in_new.get(name).map(|at| self.new[*at]).or_else(old)
+    fn get(&self, name: &[u8]) -> Option<&Member> {
+        self.in_new.get(name).and_then(|at| self.new[*at].new.as_ref()).or_else(|| self.old.get(name))
     }
 
-    fn put(&mut self, entry: Entry<'a>) {
-        let at = *self.in_new.entry(entry.name).or_insert(self.new.len());
+    fn put(&mut self, name: &'a [u8], member: Member) {
+        let at = *self.in_new.entry(name).or_insert(self.new.len());
         match self.new.get_mut(at) {
-            Some(earlier) => *earlier = entry,
-            None => self.new.push(entry),
+            Some(earlier) => earlier.new = Some(member),
+            None => self.new.push(Replacement { old: self.old.remove(name), new: Some(member) }),
         }
     }
 
-    fn plan(self) -> Result<Plan, Error> {
-        let splice = |new: Entry<'a>| {
-            self.in_old.get(new.name).map_or(Splice::Add(new), |at| Splice::Replace(*at, new))
-        };
-        self.old.plan(self.new.into_iter().map(splice))
+    fn changes(self) -> Option<Changes> {
+        (!self.new.is_empty()).then_some(Changes::Some(self.new))
     }
 }

@@ -22,7 +22,7 @@ use tokio::task::JoinSet;
 async fn store() -> Store {
     let mut state = NodeState::open(Arc::new(MemoryVault::new())).unwrap();
     (state.id, state.layout) = (NodeId(1), Some(Arc::new(ring_of(1, 1, 4))));
-    let store = Store::new(&state, Arc::new(MemoryEngine::new()), None, Default::default(), interpreter());
+    let store = Store::new(&state, Arc::new(MemoryEngine::new()), None, Default::default(), interpreter);
     let config = LocationConfig { kind: Kind::Store, ..LocationConfig::default() };
     let address = "127.0.0.1:1".parse().unwrap();
     let sources = crate::location::Sources::default();

@@ -36,6 +36,7 @@ pub(in crate::commands) const COMMANDS: &[Spec] = &[
     Spec::reads("zlexcount", 4, |args| {
         args.reads(SortedSet, |args| args.between(Limits::Names).map(Read::CountRange))
     }),
+    Spec::writes("zmpop", -4, Stage::Release, |args| args.across(Arguments::pop_first)).keys(Keys::Counted),
     Spec::reads("zmscore", -3, |args| {
         args.reads(SortedSet, |args| Ok(Read::Some(args.texts(), Shown::Score)))
     }),
@@ -178,6 +179,23 @@ impl Arguments<'_> {
 
     fn read_range(&mut self, named: Option<(Limits, bool)>) -> Result<Command, Error> {
         self.reads(Kind::SortedSet, |args| args.range(named).map(|(range, shown)| Read::Range(range, shown)))
+    }
+
+    fn pop_first(&mut self) -> Result<Across, Error> {
+        let positive = |args: &mut Self, error| {
+            let number =
+                args.text().map(|text| integer(&text).ok().and_then(|it| usize::try_from(it).ok()))?;
+            number.filter(|number| *number > 0).ok_or(Error::fixed(Code::Err, error))
+        };
+        let keys = positive(self, "numkeys should be greater than 0")?;
+        let keys = (0..keys).map(|_| self.key()).collect::<Result<_, _>>()?;
+        let highest = match self.option().as_deref() {
+            Some("MIN") => false,
+            Some("MAX") => true,
+            _ => return Err(SYNTAX),
+        };
+        let count = if self.flag("COUNT") { positive(self, "count should be greater than 0")? } else { 1 };
+        Ok(Across::PopFirst { keys, highest, count })
     }
 
     fn store_range(&mut self) -> Result<Across, Error> {

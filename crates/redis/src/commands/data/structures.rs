@@ -55,17 +55,16 @@ impl Arguments<'_> {
 
     pub(super) fn scan(&mut self, mut shown: Shown) -> Result<Read, Error> {
         let has_values = shown == Shown::NameAndValue;
-        self.cursor()?;
-        let mut pattern = Pattern::ANY;
+        let (cursor, mut count, mut pattern) = (self.cursor()?, 0, Pattern::ANY);
         while let Some(option) = self.option() {
             match &*option {
                 "MATCH" => pattern = Pattern::new(self.text()?, MAX_PATTERN_BYTES)?,
-                "COUNT" if self.number()? > 0 => {}
+                "COUNT" => count = usize::try_from(self.number()?).ok().filter(|it| *it > 0).ok_or(SYNTAX)?,
                 "NOVALUES" if has_values => shown = Shown::Name,
                 _ => return Err(SYNTAX),
             }
         }
-        Ok(Read::Scan(pattern, shown))
+        Ok(Read::Scan { cursor, count, pattern, shown })
     }
 
     /// `SUNION`, `ZINTERSTORE` and all their relatives.
