@@ -109,7 +109,8 @@ fn run_row(rig: &Rig, nodes: &[Node<'_>], modest: &Modest, load: Load) -> Vec<St
     }
     let stopped = Instant::now();
     until(format!("the memory of {load:?} is free"), || {
-        nodes.iter().all(|node| counted(node) == 0 && used(node) <= IDLE_MIB).then_some(())
+        let now = Vec::from_iter(nodes.iter().map(|node| Peaks { used: used(node), counted: counted(node) }));
+        now.iter().all(|it| it.counted == 0 && it.used <= IDLE_MIB).ok_or(now)
     });
 
     let uses = rig.wait(uses).unwrap();
