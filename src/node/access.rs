@@ -39,7 +39,7 @@ const WRITE: Needs = Needs::Right(Level::Write);
 const ADMIN: Needs = Needs::Right(Level::Admin);
 
 /// The gRPC calls. A name that ends in `/` stands for all calls of that service that are not listed above it.
-const CALLS: [(&str, Needs); 43] = [
+const CALLS: [(&str, Needs); 46] = [
     ("grpc.health.v1.Health/", Needs::Nothing),
     ("grpc.reflection.v1.ServerReflection/", READ),
     ("grpc.reflection.v1alpha.ServerReflection/", READ),

@@ -60,7 +60,8 @@ impl Members {
         timeout: Duration,
         access: &Access,
     ) -> Result<pb::ReadMembersResponse, StoreError> {
-        let get = calls::checked(request.key.clone(), Operation::Get, convert::consistency(request.consistency)?)?;
+        let get =
+            calls::checked(request.key.clone(), Operation::Get, convert::consistency(request.consistency)?)?;
         let found = self.requests.carry_out(get, timeout, access).await?;
         let mut response = pb::ReadMembersResponse {
             version: Some(convert::version_to(found.version)),
@@ -79,7 +80,8 @@ impl Members {
         if !request.head_only {
             let step = |pages: &mut _| collection.scan(pages, request.cursor, READ_MEMBERS);
             let (members, cursor) = self.trees.read(&request.key, &collection, step).await?;
-            response.value = Structure { kind, entries: members.iter().map(Member::entry).collect() }.encode();
+            response.value =
+                Structure { kind, entries: members.iter().map(Member::entry).collect() }.encode();
             response.cursor = cursor;
         }
         Ok(response)
@@ -94,14 +96,16 @@ impl Members {
     ) -> Result<(), StoreError> {
         let hidden = self.hidden_key(&request.key, &request.upload, access)?;
         convert::value(&request.value, &request.content_type)?;
-        let members = Kind::of(&request.content_type).and_then(|kind| Structure::decode(kind, &request.value));
+        let members =
+            Kind::of(&request.content_type).and_then(|kind| Structure::decode(kind, &request.value));
         let Some(members) = members.filter(|members| members.entries.len() <= MAX_STAGED_MEMBERS) else {
             return Err(StoreError::Invalid(format!(
                 "the value has to be a hash, a set or a sorted set of at most {MAX_STAGED_MEMBERS} members; nothing was done"
             )));
         };
         // Otherwise an upload that has expired would go on without its first members.
-        let items = Vec::from_iter((!request.is_first).then(|| (hidden.clone(), Item::Require(Condition::Present))));
+        let items =
+            Vec::from_iter((!request.is_first).then(|| (hidden.clone(), Item::Require(Condition::Present))));
         let add = Transaction::with_program(items, staging::add(&hidden, &members), [(hidden, HIDDEN)]);
         match self.own(calls::checked_transaction(add)?, Instant::now() + timeout, access).await {
             Err(StoreError::ConditionNotMetAt { .. }) => Err(expired()),
@@ -140,9 +144,9 @@ impl Members {
             Err(StoreError::ConditionNotMetAt { key, current, .. }) if key == request.key => {
                 Err(StoreError::ConditionNotMet(current))
             }
-            Err(StoreError::ConditionNotMetAt { .. }) => {
-                Err(StoreError::unavailable("another call has changed the collection meanwhile; nothing was done"))
-            }
+            Err(StoreError::ConditionNotMetAt { .. }) => Err(StoreError::unavailable(
+                "another call has changed the collection meanwhile; nothing was done",
+            )),
             renamed => {
                 let output = renamed?.value;
                 let (time, _) = self.ring.location().read_time();
@@ -160,7 +164,8 @@ impl Members {
         access.check(Level::Write, target)?;
         if !self.ring.layout()?.speaks(COLLECTIONS) {
             return Err(StoreError::Unsupported(
-                "some nodes are too old for collections above 1 MiB: upgrade all of them; nothing was done".into(),
+                "some nodes are too old for collections above 1 MiB: upgrade all of them; nothing was done"
+                    .into(),
             ));
         }
         Ok(staging::key(target, convert::upload(upload)?))

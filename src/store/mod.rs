@@ -32,6 +32,7 @@
 //! | `redis` | runs pub/sub and Sentinel, and shares scripts |
 //! | `upkeep` | hands off, repairs, scrubs, heals and collects garbage, in the background |
 //! | `backups` | takes and serves the snapshots of backups |
+//! | `members` | lets tools read and write large hashes and sets |
 //! | `peers` | serves other nodes |
 //! | `metrics` | reports to Prometheus |
 
@@ -44,6 +45,7 @@ pub(crate) mod error;
 mod full_keys;
 pub(crate) mod groups;
 pub(crate) mod links;
+mod members;
 pub(crate) mod messages;
 pub(crate) mod metrics;
 pub(crate) mod owner;
@@ -77,6 +79,7 @@ use commit::committer::AnyEngine;
 use commit::free_space::FreeSpace;
 use groups::Groups;
 use links::Links;
+use members::Members;
 use owner::Owner;
 use peers::Peers;
 use redis::Redis;
@@ -105,6 +108,7 @@ pub struct Store {
     pub(crate) redis: Arc<Redis>,
     pub(crate) upkeep: Arc<Upkeep>,
     pub(crate) backups: Arc<Backups>,
+    pub(crate) members: Arc<Members>,
     pub(crate) peers: Arc<Peers>,
     unsupported: Arc<Unsupported>,
     /// How this node serves streams of requests. It stops only after all receivers are dropped, or a limited time.
@@ -153,6 +157,7 @@ impl Store {
         let redis = Arc::new(Redis::new(ring.clone(), owner.clone(), links.clone(), requests.budget.clone()));
         let upkeep = Arc::new(Upkeep::new(ring.clone(), owner.clone(), links.clone(), requests.clone()));
         let backups = Arc::new(Backups::new(ring.clone(), owner.clone(), links.clone()));
+        let members = Arc::new(Members::new(ring.clone(), requests.clone(), trees.clone()));
         let peers = Peers::new(
             ring.clone(),
             owner.clone(),
@@ -172,6 +177,7 @@ impl Store {
             redis,
             upkeep,
             backups,
+            members,
             peers: Arc::new(peers),
             unsupported: Arc::default(),
             stage,
