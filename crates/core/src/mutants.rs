@@ -656,10 +656,18 @@ mutants! {
         FenceIgnoresAnchor,
         /// A sweep removes keys from an anchor that has changed since its fence.
         AnchorPrunedBlindly,
-        /// A sweep deletes the anchor of a dead tree although pages are left.
-        AnchorDeletedFirst,
-        /// A sweep trusts an anchor after a forced removal.
+        /// No sweep looks for pages that were stored after their anchor was deleted.
+        PagesWithoutAnchorKept,
+        /// A sweep trusts an anchor that is lost, or older than a forced removal.
         AnchorsNotRebuilt,
+        /// An anchor that a rename makes anew counts as complete.
+        RenewedAnchorTrusted,
+        /// A sweep keeps only the pages of a tree's first root.
+        SecondRootIgnored,
+        /// A fence doesn't delete a root that has expired.
+        ExpiredRootKept,
+        /// A key without a value counts as deleted, although it may have expired by only one clock.
+        AbsenceUnconfirmed,
     }
     _ {
         /// A subscriber gets the result of a read that began before it joined.

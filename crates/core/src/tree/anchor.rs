@@ -21,6 +21,11 @@ pub struct Anchor {
 }
 
 impl Anchor {
+    /// What stands in for an anchor that is missing or lost. It is complete in no ring.
+    pub(super) fn unknown() -> Anchor {
+        Anchor { ring: RingId(0), keys: Vec::new() }
+    }
+
     /// `None` if the value doesn't have the format.
     pub fn decode(value: &Bytes) -> Option<Anchor> {
         let mut rest = value.strip_prefix(&[FORMAT])?;

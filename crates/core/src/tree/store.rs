@@ -188,7 +188,10 @@ pub(super) async fn register<D: Driver>(driver: &D, root: &Placement) -> Result<
     for _ in 0..ANCHOR_ATTEMPTS {
         let record = driver.get(root.tree.anchor()).await.map_err(Fault::Driver)?;
         let known = record.value.as_ref().and_then(Anchor::decode);
-        let mut anchor = known.unwrap_or_else(|| Anchor { ring: driver.ring(), keys: Vec::new() });
+        let mut anchor = known.unwrap_or_else(Anchor::unknown);
+        if planted(Mutant::RenewedAnchorTrusted) {
+            anchor.ring = driver.ring();
+        }
         if anchor.keys.contains(&root.to) && planted(Mutant::KnownKeyNotRegistered) {
             return Ok(());
         }
@@ -199,8 +202,12 @@ pub(super) async fn register<D: Driver>(driver: &D, root: &Placement) -> Result<
         if anchor.is_too_large() {
             break;
         }
-        let condition =
-            record.value.as_ref().map_or(Condition::Absent, |_| Condition::Version(record.shown_version()));
+        let condition = match &record.value {
+            None => Condition::Absent,
+            // A read doesn't tell the version of a lost value.
+            Some(_) if record.is_lost() => Condition::Present,
+            Some(_) => Condition::Version(record.shown_version()),
+        };
         let written = driver.write(root.tree.anchor(), Some(anchor.encode()), Some(condition));
         if written.await.map_err(Fault::Driver)? {
             return Ok(());

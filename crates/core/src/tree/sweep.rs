@@ -3,10 +3,16 @@
 //! In each *cycle*, a node visits the trees whose anchors it coordinates. It deletes what it has found in the last cycle.
 //! That delay only lets readers of an old root finish. Two nodes may sweep one tree at once, and whatever can't be read
 //! deletes nothing.
+//!
+//! Two repairs keep the anchors right:
+//!
+//! - A change that has lost its locks may store pages after the anchor of a dead tree is gone. So one node lists all pages
+//!   now and then, and gives each tree without an anchor an [unknown](Anchor::unknown) one.
+//! - An anchor that is unknown, lost or older than a forced removal may lack keys. So it is *rebuilt* from the roots first.
 
 use super::anchor::Anchor;
 use super::collection::Collection;
-use super::ids::{PageId, PageRef, TreeId, anchor_prefix};
+use super::ids::{PageId, PageRef, TreeId, anchor_prefix, page_prefix};
 use super::store::{self, AT_ONCE, Fault, Placement, fetch_page, register};
 use crate::mutants::{Mutant, planted};
 use crate::record::{Record, Version};
@@ -15,7 +21,7 @@ use crate::ring::node::RingId;
 use crate::transaction::Item;
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A tree is swept when its garbage is this part of its size. So a sweep reads less than the changes have written.
 const GARBAGE_SHARE: u64 = 8;
@@ -28,7 +34,7 @@ pub trait Driver: store::Driver {
     /// Whether this node is the first owner of the key that is up.
     fn coordinates(&self, key: &[u8]) -> bool;
 
-    /// Gives `each` the internal keys with this prefix that have a value at a quorum.
+    /// Gives `each` the internal keys with this prefix that have a value at a quorum, also a lost one.
     fn list(
         &self,
         prefix: Bytes,
@@ -64,15 +70,17 @@ pub struct Sweeper {
     /// After so many cycles, a tree is swept although it has no new pages. A change that has failed may have left some.
     every: u32,
     ring: Option<RingId>,
-    /// Whether the anchors have got the keys of all roots in this ring.
+    /// Whether the anchors have got the keys of all roots in this cycle.
     has_rebuilt: bool,
+    /// The cycles until it looks for pages without an anchor.
+    adopts_in: u32,
     trees: BTreeMap<TreeId, Known>,
 }
 
 impl Sweeper {
     /// One that sweeps each tree at least once in so many cycles.
     pub fn new(every: u32) -> Self {
-        Sweeper { every, ring: None, has_rebuilt: false, trees: BTreeMap::new() }
+        Sweeper { every, ring: None, has_rebuilt: false, adopts_in: 0, trees: BTreeMap::new() }
     }
 
     /// Visits each tree once. A failure concerns only its tree, and the last one is returned.
@@ -81,8 +89,12 @@ impl Sweeper {
         if self.ring != Some(ring) {
             *self = Sweeper { ring: Some(ring), ..Sweeper::new(self.every) };
         }
-        let mut own = Vec::new();
-        let mut note = |key: &[u8]| own.extend(TreeId::of_key(key).filter(|_| driver.coordinates(key)));
+        self.has_rebuilt = false;
+        let (mut anchored, mut own) = (BTreeSet::new(), Vec::new());
+        let mut note = |key: &[u8]| {
+            anchored.extend(TreeId::of_key(key));
+            own.extend(TreeId::of_key(key).filter(|_| driver.coordinates(key)));
+        };
         driver.list(anchor_prefix().into(), &mut note).await.map_err(Fault::Driver)?;
         let (mut before, mut result) = (std::mem::take(&mut self.trees), Ok(()));
         for tree in own {
@@ -92,6 +104,11 @@ impl Sweeper {
             }
             self.trees.insert(tree, known);
             driver.pace().await;
+        }
+        self.adopts_in = self.adopts_in.saturating_sub(1);
+        if self.adopts_in == 0 && driver.coordinates(page_prefix().as_bytes()) {
+            adopt(driver, &anchored).await?;
+            self.adopts_in = self.every;
         }
         result
     }
@@ -110,43 +127,46 @@ impl Sweeper {
         if known.is_dead {
             // A change that the fence has ended may have stored more.
             known.garbage = list(driver, tree).await?;
-            if known.garbage.is_empty() || planted(Mutant::AnchorDeletedFirst) {
+            if known.garbage.is_empty() {
                 driver.write(tree.anchor(), None, None).await.map_err(Fault::Driver)?;
             }
             return Ok(());
         }
-        let Some((mut anchor, mut version)) = read_anchor(driver, tree).await? else { return Ok(()) };
-        if anchor.ring != ring && !self.has_rebuilt && !planted(Mutant::AnchorsNotRebuilt) {
+        let mut sight = look(driver, tree).await?;
+        let is_incomplete = sight.as_ref().is_some_and(|sight| sight.anchor.ring != ring);
+        if is_incomplete && !self.has_rebuilt && !planted(Mutant::AnchorsNotRebuilt) {
             rebuild(driver).await?;
             self.has_rebuilt = true;
-            let Some(rebuilt) = read_anchor(driver, tree).await? else { return Ok(()) };
-            (anchor, version) = rebuilt;
+            sight = look(driver, tree).await?;
         }
-        let mut seen = Vec::with_capacity(anchor.keys.len());
-        for key in &anchor.keys {
-            seen.push(driver.get(key.clone()).await.map_err(Fault::Driver)?);
-        }
-        let is_tidy = anchor.keys.len() == 1 && anchor.ring == ring;
-        let is_due = root_among(tree, &seen).is_none_or(|(_, root)| self.is_due(known, &root) || !is_tidy);
-        if !is_due || seen.iter().any(Record::is_lost) {
+        let Some(sight) = sight else { return Ok(()) };
+        let is_tidy = sight.anchor.keys.len() == 1 && sight.anchor.ring == ring;
+        if let Some((_, root)) = sight.roots(&sight.records).first()
+            && is_tidy
+            && !self.is_due(known, root)
+        {
             return Ok(());
         }
         let mut listed = list(driver, tree).await?;
-        let Some(found) = fence(driver, tree, (&anchor, version), seen).await? else { return Ok(()) };
+        let Some(found) = fence(driver, &sight).await? else { return Ok(()) };
         if planted(Mutant::ListedAfterFence) {
             listed = list(driver, tree).await?;
         }
-        let Some((at, root)) = root_among(tree, &found) else {
+        let (keys, roots): (Vec<_>, Vec<_>) = sight.roots(&found).into_iter().unzip();
+        let Some(first) = roots.first() else {
             (known.garbage, known.is_dead) = (listed, true);
             return Ok(());
         };
-        if !is_tidy {
-            let value = Anchor { ring, keys: vec![anchor.keys[at].clone()] }.encode();
-            let condition = (!planted(Mutant::AnchorPrunedBlindly)).then_some(Condition::Version(version));
-            driver.write(tree.anchor(), Some(value), condition).await.map_err(Fault::Driver)?;
+        let pruned = Anchor { ring, keys };
+        if pruned != sight.anchor {
+            let mut condition = Some(Condition::Version(sight.version));
+            if planted(Mutant::AnchorPrunedBlindly) {
+                condition = None;
+            }
+            driver.write(tree.anchor(), Some(pruned.encode()), condition).await.map_err(Fault::Driver)?;
         }
-        known.garbage = unreached(driver, &root, listed).await?;
-        known.swept = Some((root.root.head.written_bytes, 0));
+        known.garbage = unreached(driver, &roots, listed).await?;
+        known.swept = Some((first.root.head.written_bytes, 0));
         Ok(())
     }
 
@@ -160,18 +180,40 @@ impl Sweeper {
     }
 }
 
-async fn read_anchor<D: Driver>(
-    driver: &D,
+/// An anchor, and what its keys had afterwards.
+struct Sight {
     tree: TreeId,
-) -> Result<Option<(Anchor, Version)>, Fault<D::Error>> {
-    let record = driver.get(tree.anchor()).await.map_err(Fault::Driver)?;
-    Ok(record.value.as_ref().and_then(Anchor::decode).map(|anchor| (anchor, record.shown_version())))
+    anchor: Anchor,
+    version: Version,
+    records: Vec<Record>,
 }
 
-/// The root of this tree, and the position of its record.
-fn root_among(tree: TreeId, records: &[Record]) -> Option<(usize, Collection)> {
-    let roots = records.iter().enumerate().filter_map(|(at, it)| Some((at, Collection::of_record(it)?)));
-    roots.into_iter().find(|(_, root)| root.id() == tree)
+impl Sight {
+    /// The roots of its tree among the records of its keys. A forced removal may leave several, by half of a rename.
+    fn roots(&self, records: &[Record]) -> Vec<(Bytes, Collection)> {
+        let keys = self.anchor.keys.iter().zip(records);
+        let roots = keys.filter_map(|(key, record)| Some((key.clone(), Collection::of_record(record)?)));
+        let mut roots = Vec::from_iter(roots.filter(|(_, root)| root.id() == self.tree));
+        if planted(Mutant::SecondRootIgnored) {
+            roots.truncate(1);
+        }
+        roots
+    }
+}
+
+/// Reads an anchor and its keys. Returns `None` if there is no anchor, or if a value is lost. It replaces a lost anchor.
+async fn look<D: Driver>(driver: &D, tree: TreeId) -> Result<Option<Sight>, Fault<D::Error>> {
+    let record = driver.get(tree.anchor()).await.map_err(Fault::Driver)?;
+    if record.is_lost() {
+        set_unknown(driver, tree, Condition::Present).await?;
+    }
+    let Some(anchor) = record.value.as_ref().and_then(Anchor::decode) else { return Ok(None) };
+    let mut records = Vec::with_capacity(anchor.keys.len());
+    for key in &anchor.keys {
+        records.push(driver.get(key.clone()).await.map_err(Fault::Driver)?);
+    }
+    let sight = Sight { tree, anchor, version: record.shown_version(), records };
+    Ok((!sight.records.iter().any(Record::is_lost)).then_some(sight))
 }
 
 /// The serial numbers of a tree's pages, in order.
@@ -183,38 +225,59 @@ async fn list<D: Driver>(driver: &D, tree: TreeId) -> Result<Vec<u128>, Fault<D:
     Ok(serials)
 }
 
-/// Locks and rewrites the keys of an anchor, if that still has this version. Returns what they have.
+/// Locks and rewrites the keys of an anchor, if that has not changed. Returns what they have.
 ///
-/// A value that was `seen` to have expired is deleted, so that no clock can bring it back.
-async fn fence<D: Driver>(
-    driver: &D,
-    tree: TreeId,
-    (anchor, version): (&Anchor, Version),
-    seen: Vec<Record>,
-) -> Result<Option<Vec<Record>>, Fault<D::Error>> {
+/// A key counts as absent only if no slower clock can bring its value back. So the fence deletes what was seen to have
+/// expired, and is void if another key may have expired.
+async fn fence<D: Driver>(driver: &D, sight: &Sight) -> Result<Option<Vec<Record>>, Fault<D::Error>> {
+    let Sight { tree, anchor, version, records } = sight;
     if planted(Mutant::SweepUnfenced) {
-        return Ok(Some(seen));
+        return Ok(Some(records.clone()));
     }
     let delete = |condition| Item::Change(Change { condition, edit: Edit::Delete });
     let mut items = Vec::from_iter(anchor.keys.iter().map(|key| (key.clone(), Item::Get)));
-    for (key, record) in anchor.keys.iter().zip(&seen) {
-        if record.value.is_none() && record.expires_at_ms.is_some() {
+    for (key, seen) in anchor.keys.iter().zip(records) {
+        if has_expired(seen) && !planted(Mutant::ExpiredRootKept) {
             items.push((key.clone(), delete(Some(Condition::Absent))));
         }
     }
     if !planted(Mutant::FenceIgnoresAnchor) {
-        items.push((tree.anchor(), Item::Require(Condition::Version(version))));
+        items.push((tree.anchor(), Item::Require(Condition::Version(*version))));
     }
     items.push((tree.fence(), delete(None)));
-    let found = driver.transact(items).await.map_err(Fault::Driver)?;
+    let Some(found) = driver.transact(items).await.map_err(Fault::Driver)? else { return Ok(None) };
+    for ((key, seen), found) in anchor.keys.iter().zip(records).zip(&found) {
+        if found.is_none() && !has_expired(seen) && !is_still_deleted(driver, key, seen).await? {
+            return Ok(None);
+        }
+    }
     let record = |found: Option<Record>| found.unwrap_or(Record::tombstone(Version::ABSENT));
-    Ok(found.map(|found| found.into_iter().take(anchor.keys.len()).map(record).collect()))
+    Ok(Some(found.into_iter().take(anchor.keys.len()).map(record).collect()))
 }
 
-/// Those of the listed pages that a root doesn't reach. It reads only inner pages, and keeps none.
+fn has_expired(read: &Record) -> bool {
+    read.value.is_none() && read.expires_at_ms.is_some()
+}
+
+/// Whether a key was `seen` to be deleted, and has not changed. An owner that has freed an expired value shows it as
+/// deleted, too. But then the fence has rewritten either the value or the tombstone, and this read tells which.
+async fn is_still_deleted<D: Driver>(
+    driver: &D,
+    key: &Bytes,
+    seen: &Record,
+) -> Result<bool, Fault<D::Error>> {
+    if planted(Mutant::AbsenceUnconfirmed) {
+        return Ok(true);
+    }
+    let now = driver.get(key.clone()).await.map_err(Fault::Driver)?;
+    let is_unchanged = now.shown_version() == seen.shown_version() || now.is_placeholder();
+    Ok(seen.value.is_none() && is_unchanged && now.value.is_none() && !has_expired(&now))
+}
+
+/// Those of the listed pages that no root reaches. It reads only inner pages, and keeps none.
 async fn unreached<D: Driver>(
     driver: &D,
-    root: &Collection,
+    roots: &[Collection],
     listed: Vec<u128>,
 ) -> Result<Vec<u128>, Fault<D::Error>> {
     let mut is_reached = vec![false; listed.len()];
@@ -225,7 +288,9 @@ async fn unreached<D: Driver>(
             .for_each(|at| is_reached[at] = true);
         unread.extend((at.level > 0).then_some(at));
     };
-    root.root.head.top.iter().for_each(|top| reach(top.page, &mut unread));
+    for top in roots.iter().filter_map(|root| root.root.head.top.as_ref()) {
+        reach(top.page, &mut unread);
+    }
     while !unread.is_empty() {
         let next = unread.split_off(unread.len().saturating_sub(AT_ONCE));
         let mut pages = stream::iter(next).map(|at| fetch_page(driver, at)).buffer_unordered(AT_ONCE / 8);
@@ -253,9 +318,38 @@ async fn delete<D: Driver>(driver: &D, tree: TreeId, serials: &mut Vec<u128>) ->
 async fn rebuild<D: Driver>(driver: &D) -> Result<(), Fault<D::Error>> {
     for key in driver.roots().await.map_err(Fault::Driver)? {
         let record = driver.get(key.clone()).await.map_err(Fault::Driver)?;
-        if let Some((tree, _)) = Collection::peek(&record) {
+        let Some((tree, _)) = Collection::peek(&record) else { continue };
+        let anchor = driver.get(tree.anchor()).await.map_err(Fault::Driver)?;
+        if !anchor.value.as_ref().and_then(Anchor::decode).is_some_and(|anchor| anchor.keys.contains(&key)) {
             register(driver, &Placement { tree, from: None, to: key }).await?;
         }
     }
     Ok(())
+}
+
+/// Gives an anchor to each tree that has pages but no anchor. Those that were `anchored` a moment ago are left out.
+async fn adopt<D: Driver>(driver: &D, anchored: &BTreeSet<TreeId>) -> Result<(), Fault<D::Error>> {
+    if planted(Mutant::PagesWithoutAnchorKept) {
+        return Ok(());
+    }
+    let mut others = BTreeSet::new();
+    let mut note = |key: &[u8]| others.extend(TreeId::of_key(key).filter(|tree| !anchored.contains(tree)));
+    driver.list(page_prefix().into(), &mut note).await.map_err(Fault::Driver)?;
+    for tree in others {
+        // Most of these are new, or have just been swept away. An adoption would cost them a rebuild.
+        let has_anchor = driver.get(tree.anchor()).await.map_err(Fault::Driver)?.value.is_some();
+        if !has_anchor && !list(driver, tree).await?.is_empty() {
+            set_unknown(driver, tree, Condition::Absent).await?;
+        }
+    }
+    Ok(())
+}
+
+async fn set_unknown<D: Driver>(
+    driver: &D,
+    tree: TreeId,
+    condition: Condition,
+) -> Result<(), Fault<D::Error>> {
+    let written = driver.write(tree.anchor(), Some(Anchor::unknown().encode()), Some(condition));
+    written.await.map(drop).map_err(Fault::Driver)
 }
