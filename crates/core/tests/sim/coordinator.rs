@@ -63,6 +63,8 @@ pub(crate) enum Caller {
     Upkeep(oneshot::Sender<()>),
     /// A client that has sent the [deal](crate::transactions) with this number.
     Deal(u64),
+    /// A future that uses [trees](crate::trees).
+    Tree(oneshot::Sender<Outcome>),
     /// A [contender](crate::contenders) with the number of its call, and whether it has closed its connection.
     Contender(u64, Rc<Cell<bool>>),
 }
@@ -164,6 +166,11 @@ impl Requests {
     /// The programs of a batch have run.
     pub(crate) fn ran(&mut self, lead: LeadId) {
         self.inputs.extend(self.drafts.remove(&lead).map(|draft| Input::Ran(lead, draft)));
+    }
+
+    /// Queues the result of programs that have run as a future.
+    pub(crate) fn hand_back(&mut self, result: Input<Caller>) {
+        self.inputs.push(result);
     }
 
     /// Queues the tick that even an idle coordinator needs. In a ring that lives for days, nodes wake too seldom for
@@ -354,12 +361,20 @@ impl Process {
         out.frames.into_iter().for_each(|frame| self.carry(frame, env));
         out.ended.into_iter().for_each(|ended| self.reply(ended, env));
         for (round, judging) in out.judgings {
+            if let Some(trees) = env.trees.as_ref().filter(|_| !env.plan.keys.contains(&judging.key)) {
+                self.upkeep.spawn(|shell| trees.judge(shell, round, judging));
+                continue;
+            }
             self.requests.judgings.insert(round, judging);
             let longest = env.rng.pick(&[MS, MS, MS, 20 * MS, 300 * MS]);
             let delay = env.rng.below(longest);
             self.wake_after(delay, Timer::Judged(round), env);
         }
         for (lead, mut draft) in out.drafts {
+            if let Some(trees) = &env.trees {
+                self.upkeep.spawn(|shell| trees.run(shell, lead, draft));
+                continue;
+            }
             transactions::run(&mut draft, env);
             self.requests.drafts.insert(lead, draft);
             let longest = match env.plan.straggler() {
@@ -473,6 +488,7 @@ impl Process {
             }
             Caller::Scan(scan) => self.continue_scan(scan, result, env),
             Caller::Contender(call, _) => _ = env.lock_answers.insert(call, result),
+            Caller::Tree(done) => _ = done.send(result),
             Caller::Deal(id) => transactions::hears(id, &request, &result, env),
             Caller::Upkeep(done) => {
                 drop(done);

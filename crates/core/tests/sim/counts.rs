@@ -149,6 +149,15 @@ kinds! {
     Undone = "transactions that failed, nothing done",
     Undecided = "transactions with an unknown outcome",
     Swept = "decisions swept",
+    TreeChanged = "changes of collections",
+    TreeRenamed = "collections renamed",
+    TreeRead = "collections read whole",
+    TreeReadAgain = "reads of collections that a sweep has overtaken",
+    TreeUnstored = "changes whose pages or anchors were not stored",
+    TreeFenced = "fences of sweeps",
+    PageDeleted = "pages deleted",
+    AnchorDeleted = "anchors of dead trees deleted",
+    AnchorsRebuilt = "times that anchors were rebuilt",
     BackedUp = "backups completed",
     BackedUpInTransition = "backups of a moment during a transition",
     BackedUpWithoutAll = "backups without the snapshot of some member",
@@ -188,6 +197,19 @@ impl Kind {
         Kind::Undone,
         Kind::Undecided,
         Kind::Swept,
+    ];
+
+    /// The events that need trees.
+    pub(crate) const OF_TREES: [Kind; 9] = [
+        Kind::TreeChanged,
+        Kind::TreeRenamed,
+        Kind::TreeRead,
+        Kind::TreeReadAgain,
+        Kind::TreeUnstored,
+        Kind::TreeFenced,
+        Kind::PageDeleted,
+        Kind::AnchorDeleted,
+        Kind::AnchorsRebuilt,
     ];
 
     /// The events that need backups.

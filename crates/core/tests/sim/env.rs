@@ -17,6 +17,7 @@ use crate::redis::{RedisPacket, RedisTimer};
 use crate::results::Results;
 use crate::schedule::{Schedule, Strike};
 use crate::transactions::Deals;
+use crate::trees::Trees;
 use bytes::Bytes;
 use check::rng::Rng;
 use std::cmp::Reverse;
@@ -278,6 +279,8 @@ pub(crate) struct Env {
     pub(crate) checker: Checker,
     pub(crate) results: Results,
     pub(crate) deals: Deals,
+    /// `None` in a run without trees.
+    pub(crate) trees: Option<Trees>,
     /// `None` in a run without backups.
     pub(crate) backups: Option<Backups>,
     /// Until when the requests that each node forwards, and their results, are held up.
@@ -312,10 +315,14 @@ impl Env {
             (true, _) => Plan::without_data(&mut rng),
             (_, true) => Plan::with_rot(&mut rng),
             _ if schedule.repeating => Plan::of_repeaters(&mut rng),
+            _ if schedule.trees => Plan::of_seconds(&mut rng),
             _ if schedule.transacts && schedule.seed.is_multiple_of(8) => Plan::of_stragglers(&mut rng),
             _ => Plan::random(&mut rng),
         };
         (plan.transacts, plan.orders_scans) = (schedule.transacts, schedule.ordered);
+        if schedule.trees {
+            plan.make_room_for_trees();
+        }
         if schedule.resizes {
             plan.resize();
         }
@@ -348,6 +355,7 @@ impl Env {
             checker: Checker::new(plan.keys.len(), plan.lasting),
             results: Results::default(),
             deals: Deals::default(),
+            trees: schedule.trees.then(|| Trees::new(schedule.seed)),
             backups: schedule.backs_up.then(Backups::default),
             stalled: BTreeMap::new(),
             plan,

@@ -36,6 +36,7 @@
 //! | `redis` | publishers, subscribers and Sentinels, and what their clients must get |
 //! | `transactions`, `serial` | transactions beside plain requests, and the one order that they must have |
 //! | `stragglers` | transactions whose steps are slower than collection |
+//! | `trees` | large collections that are changed, renamed and swept; no page is missing, and none is left |
 //! | `repeats`, `unnoticed` | writes that are sent again; one node fails, and no client of the others gets an error |
 //! | `links`, `slow_links` | links with a delay, a bandwidth or a wrong MTU; a slow node costs no more than a dead one |
 //! | `overload` | clients that send more than the disks can write, and modest ones beside them |
@@ -85,6 +86,7 @@ mod slow_links;
 mod stragglers;
 mod strikes;
 mod transactions;
+mod trees;
 mod trouble;
 mod unconfirmed;
 mod unnoticed;
@@ -207,6 +209,11 @@ fn simulate_transactions() {
 }
 
 #[test]
+fn simulate_trees() {
+    check_seeds(Schedule::with_trees);
+}
+
+#[test]
 fn simulate_backups() {
     check_seeds(Schedule::backing_up);
 }
@@ -243,10 +250,23 @@ fn check_seeds(schedule_of: fn(u64) -> Schedule) {
         panic!("seed {seed}: {why}\nshrunk: {}", report_failure(&shrunk(schedule_of(seed))));
     }
     let Schedule {
-        watched, no_data, rotting, transacts, backs_up, repeating, resizes, surveys, shares, ..
+        watched,
+        no_data,
+        rotting,
+        transacts,
+        backs_up,
+        repeating,
+        resizes,
+        surveys,
+        shares,
+        trees,
+        ..
     } = schedule_of(first);
     let slow_links = (first..first + many).any(|seed| schedule_of(seed).slow_links);
     let fits = |kind: &&Kind| {
+        if trees || Kind::OF_TREES.contains(kind) {
+            return trees && Kind::OF_TREES.contains(kind);
+        }
         if slow_links || Kind::OF_LINKS.contains(kind) {
             return slow_links && Kind::OF_LINKS.contains(kind);
         }

@@ -10,6 +10,7 @@ use crate::counts::Kind;
 use crate::env::{Event, Index, MS, Micros, SECOND, index_of};
 use crate::faults::Theme;
 use crate::node::Process;
+use crate::trees::Trees;
 use bytes::Bytes;
 use thrifty_core::record::{Record, is_reserved};
 use thrifty_core::replica::engine::Engine;
@@ -52,6 +53,7 @@ impl Cluster {
         if self.schedule.transacts {
             self.read_accounts_at_last()?;
         }
+        self.sweep_at_last()?;
         let latest = self.env.now + CATCH_UP_WITHIN;
         self.run_until(|cluster| cluster.env.now >= latest || cluster.difference().is_none())?;
         if let Some(difference) = self.difference() {
@@ -112,6 +114,7 @@ impl Cluster {
     fn heal(&mut self) {
         self.env.note(|| "the faults have ended".into());
         self.env.healed = true;
+        self.env.trees.iter().for_each(Trees::calm_down);
         self.env.gossip.heal();
         self.env.links.iter_mut().for_each(|links| links.heal());
         for index in 0..self.seats.len() {

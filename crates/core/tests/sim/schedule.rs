@@ -41,6 +41,8 @@ pub(crate) struct Schedule {
     pub(crate) rotting: bool,
     /// Whether clients also send [transactions](crate::transactions).
     pub(crate) transacts: bool,
+    /// Whether clients also use [trees](crate::trees).
+    pub(crate) trees: bool,
     /// Whether [scans](crate::scans) are ordered.
     pub(crate) ordered: bool,
     /// Whether there are many scans, of prefixes, which skip the empty segments.
@@ -89,6 +91,11 @@ impl Schedule {
     /// What a seed generates for a ring with transactions. Some of these have a watch, or disks that rot.
     pub(crate) fn transacting(seed: u64) -> Self {
         Schedule { transacts: true, watched: seed % 8 == 3, rotting: seed % 8 == 5, ..Schedule::of(seed) }
+    }
+
+    /// What a seed generates for a ring with trees. Some of these have disks that rot, or repeat most writes.
+    pub(crate) fn with_trees(seed: u64) -> Self {
+        Schedule { trees: true, rotting: seed % 8 == 5, repeating: seed % 8 == 7, ..Schedule::of(seed) }
     }
 
     /// What a seed generates for a ring in which most writes are repeated. Some of these have transactions.
@@ -148,6 +155,7 @@ impl Schedule {
                 "no-data" => schedule.no_data = true,
                 "rotting" => schedule.rotting = true,
                 "transacts" => schedule.transacts = true,
+                "trees" => schedule.trees = true,
                 "ordered" => schedule.ordered = true,
                 "surveys" => schedule.surveys = true,
                 "shares" => schedule.shares = true,
@@ -205,6 +213,9 @@ impl fmt::Display for Schedule {
         if self.transacts {
             writeln!(f, "transacts")?;
         }
+        if self.trees {
+            writeln!(f, "trees")?;
+        }
         if self.backs_up {
             writeln!(f, "backs-up")?;
         }
@@ -248,6 +259,7 @@ fn schedule_survives_formatting_and_parsing() {
         no_data: true,
         rotting: true,
         transacts: true,
+        trees: true,
         ordered: true,
         surveys: true,
         shares: true,

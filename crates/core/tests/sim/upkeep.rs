@@ -72,7 +72,7 @@ struct State {
 /// The upkeep of a process.
 pub(crate) struct Upkeep {
     shell: Arc<Shell>,
-    /// Healing, mending, collection and backups.
+    /// Healing, mending, collection, backups, and all that uses [trees](crate::trees).
     background: Vec<BoxFuture<'static, ()>>,
     /// Repair, and the time between its rounds.
     repair: Option<(BoxFuture<'static, ()>, Micros)>,
@@ -127,8 +127,15 @@ impl Upkeep {
         background.extend(plan.collects.then(|| async move { collection::run(&*collecting).await }.boxed()));
         background
             .extend(env.backups.as_ref().map(|_| backups::run(shell.clone(), disk.folder.clone()).boxed()));
+        background.extend(env.trees.iter().flat_map(|trees| trees.tasks(&shell)));
         let (later, calls, found) = Default::default();
         Upkeep { shell, background, repair: None, gathering: None, later, calls, busy_until: 0, found }
+    }
+
+    /// Runs one more future, until it ends or the process does.
+    pub(crate) fn spawn(&mut self, future: impl FnOnce(Arc<Shell>) -> BoxFuture<'static, ()>) {
+        self.background.push(future(self.shell.clone()));
+        self.shell.wake_by_ref();
     }
 
     /// What it has found at this epoch and not collected yet.

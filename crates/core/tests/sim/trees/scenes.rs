@@ -1,0 +1,282 @@
+//! Scripted races in a calm ring. Each holds a program or a sweep at the worst point, and then ends like any other run.
+
+use super::commands::{Command, TTL, send_within};
+use super::driver::{Gate, Point};
+use super::{EXPIRING, SWEEP_EVERY, key};
+use crate::cluster::Cluster;
+use crate::env::{Micros, SECOND};
+use crate::schedule::Schedule;
+use bytes::Bytes;
+use futures_channel::oneshot;
+use thrifty_core::mutants::{Mutant, plant};
+use thrifty_core::record::Record;
+use thrifty_core::ring::node::RingId;
+use thrifty_core::tree::sweep::Sweeper;
+use thrifty_core::tree::{Anchor, Collection};
+
+/// So many changed fields flush the root.
+const MANY: u64 = 8;
+
+/// A command with this timeout keeps its locks while it is held.
+const LONG: Micros = 50 * SECOND;
+
+type Scene = fn(&mut Cluster) -> Result<(), String>;
+
+/// Each scene, with the planted bugs that it finds.
+const SCENES: [(Scene, &[Mutant]); 14] = [
+    (pages_are_refused, &[Mutant::RootWithoutPages]),
+    (sweeps_meet_a_new_tree, &[Mutant::TreeUnanchored]),
+    (sweeps_follow_a_rename, &[Mutant::RenameUnanchored]),
+    (rename_returns_before_the_pruning, &[Mutant::KnownKeyNotRegistered, Mutant::AnchorPrunedBlindly]),
+    (late_rename_changes_the_anchor, &[Mutant::AnchorReplaced]),
+    (flush_comes_before_the_listing, &[Mutant::SweepUnfenced]),
+    (flush_comes_after_the_fence, &[Mutant::ListedAfterFence]),
+    (rename_comes_before_the_fence, &[Mutant::FenceIgnoresAnchor]),
+    (late_pages_outlive_their_anchor, &[Mutant::PagesWithoutAnchorKept]),
+    (forced_removal_keeps_half_of_a_rename, &[Mutant::AnchorsNotRebuilt, Mutant::SecondRootIgnored]),
+    (anchor_is_lost, &[Mutant::AnchorsNotRebuilt]),
+    (late_rename_renews_a_lost_anchor, &[Mutant::RenewedAnchorTrusted]),
+    (root_expires_before_the_fence, &[Mutant::AbsenceUnconfirmed, Mutant::ExpiredRootKept]),
+    (root_seems_deleted_before_the_fence, &[Mutant::AbsenceUnconfirmed]),
+];
+
+/// A command or a sweep that waits at a gate.
+struct Held {
+    actor: u64,
+    ended: oneshot::Receiver<()>,
+}
+
+impl Cluster {
+    fn close_gate(&mut self, point: Point) -> u64 {
+        let trees = self.trees();
+        let actor = trees.ledger().fresh();
+        trees.ledger().gates.insert(actor, Gate { point, held: Vec::new() });
+        actor
+    }
+
+    fn arrives(&mut self, held: Held) -> Result<Held, String> {
+        let waits = |ring: &Cluster| !ring.trees().ledger().gates[&held.actor].held.is_empty();
+        self.pass_until("a call reaches its gate", |ring| waits(ring).then_some(()))?;
+        Ok(held)
+    }
+
+    /// Sends a command, whose program then waits at this point.
+    fn hold_command(&mut self, command: Command, point: Point, timeout: Micros) -> Result<Held, String> {
+        let actor = self.close_gate(point);
+        let ended = self
+            .spawn(1, |node| async move { _ = send_within(&node.acting_as(actor), command, timeout).await });
+        self.arrives(Held { actor, ended })
+    }
+
+    /// The same with a command that times out meanwhile, and loses its locks.
+    fn hold_too_long(&mut self, command: Command, point: Point) -> Result<Held, String> {
+        let held = self.hold_command(command, point, SECOND)?;
+        self.pass(3 * SECOND)?;
+        Ok(held)
+    }
+
+    fn begin_cycles(&mut self, actor: u64, cycles: usize) -> oneshot::Receiver<()> {
+        self.spawn(2, |node| async move {
+            let (node, mut sweeper) = (node.acting_as(actor), Sweeper::new(SWEEP_EVERY));
+            for _ in 0..cycles {
+                let _may_meet_a_lock = sweeper.cycle(&node).await;
+            }
+        })
+    }
+
+    /// Begins a cycle that waits at this point, and the next one, which deletes what that has found.
+    fn hold_sweep(&mut self, point: Point) -> Result<Held, String> {
+        let actor = self.close_gate(point);
+        let ended = self.begin_cycles(actor, 2);
+        self.arrives(Held { actor, ended })
+    }
+
+    /// Lets the calls at a gate go on, or fail.
+    fn open_gate(&mut self, Held { actor, ended }: Held, succeeds: bool) -> Result<(), String> {
+        let gate = self.trees().ledger().gates.remove(&actor).expect("it was closed");
+        gate.held.into_iter().filter(|_| succeeds).for_each(|call| _ = call.send(()));
+        self.join_future(ended)?;
+        self.finish_work()
+    }
+
+    /// Runs enough cycles to delete a dead tree that has no anchor.
+    fn sweep(&mut self) -> Result<(), String> {
+        let actor = self.trees().ledger().fresh();
+        let ended = self.begin_cycles(actor, 4);
+        self.join_future(ended)
+    }
+
+    fn root_record(&mut self, at: usize) -> Result<Record, String> {
+        self.pass(SECOND / 10)?;
+        self.newest_records().remove(&key(at)).ok_or_else(|| format!("key {at} has no record"))
+    }
+
+    fn anchor_key(&mut self, at: usize) -> Result<Bytes, String> {
+        Ok(Collection::of_record(&self.root_record(at)?).ok_or("the key has no root")?.id().anchor())
+    }
+
+    /// Changes all copies of a record on their disks.
+    fn tamper(&mut self, key: &Bytes, change: impl Fn(Record) -> Record) {
+        for (engine, slot, record) in self.copies_of(key) {
+            engine.replace(slot, key, &change(record)).expect("no engine fails here");
+        }
+    }
+
+    /// Fails if pages are gone while a slow clock would still show their root.
+    fn check_expired_root(&mut self) -> Result<(), String> {
+        let has_root = self.root_record(EXPIRING)?.value.is_some();
+        match has_root && self.trees().ledger().has_deleted_pages() {
+            true => Err("a sweep has deleted the pages of a root that has only expired".into()),
+            false => Ok(()),
+        }
+    }
+}
+
+fn pages_are_refused(ring: &mut Cluster) -> Result<(), String> {
+    let change = ring.hold_command(Command::Change(0, MANY), Point::BeforePageWrite, LONG)?;
+    ring.open_gate(change, false)
+}
+
+fn sweeps_meet_a_new_tree(ring: &mut Cluster) -> Result<(), String> {
+    let change = ring.hold_command(Command::Change(0, MANY), Point::BeforeRoot, LONG)?;
+    ring.sweep()?;
+    ring.open_gate(change, true)
+}
+
+fn sweeps_follow_a_rename(ring: &mut Cluster) -> Result<(), String> {
+    ring.command(Command::Change(0, MANY))?;
+    ring.command(Command::Rename(0, 1))?;
+    ring.sweep()
+}
+
+fn rename_returns_before_the_pruning(ring: &mut Cluster) -> Result<(), String> {
+    ring.command(Command::Change(0, MANY))?;
+    ring.command(Command::Rename(0, 1))?;
+    let sweep = ring.hold_sweep(Point::BeforeAnchorWrite)?;
+    ring.command(Command::Rename(1, 0))?;
+    ring.open_gate(sweep, true)?;
+    ring.sweep()
+}
+
+fn late_rename_changes_the_anchor(ring: &mut Cluster) -> Result<(), String> {
+    ring.command(Command::Change(0, MANY))?;
+    let late = ring.hold_too_long(Command::Rename(0, 1), Point::BeforeAnchorRead)?;
+    ring.command(Command::Rename(0, 2))?;
+    ring.open_gate(late, true)?;
+    ring.sweep()
+}
+
+fn flush_comes_before_the_listing(ring: &mut Cluster) -> Result<(), String> {
+    ring.command(Command::Change(0, MANY))?;
+    let sweep = ring.hold_sweep(Point::BeforePageList)?;
+    ring.command(Command::Change(0, MANY))?;
+    ring.open_gate(sweep, true)
+}
+
+fn flush_comes_after_the_fence(ring: &mut Cluster) -> Result<(), String> {
+    ring.command(Command::Change(0, MANY))?;
+    let sweep = ring.hold_sweep(Point::AfterFence)?;
+    ring.command(Command::Change(0, MANY))?;
+    ring.open_gate(sweep, true)
+}
+
+fn rename_comes_before_the_fence(ring: &mut Cluster) -> Result<(), String> {
+    ring.command(Command::Change(0, MANY))?;
+    let sweep = ring.hold_sweep(Point::BeforeFence)?;
+    ring.command(Command::Rename(0, 1))?;
+    ring.command(Command::Overwrite(0, true))?;
+    ring.open_gate(sweep, true)
+}
+
+fn late_pages_outlive_their_anchor(ring: &mut Cluster) -> Result<(), String> {
+    let late = ring.hold_too_long(Command::Change(0, MANY), Point::BeforePageWrite)?;
+    ring.sweep()?;
+    ring.open_gate(late, true)
+}
+
+/// The writes of the old key and of the anchor are lost, and the old key then gets pages of its own.
+fn forced_removal_keeps_half_of_a_rename(ring: &mut Cluster) -> Result<(), String> {
+    ring.command(Command::Change(0, MANY))?;
+    let (old, anchor) = (ring.root_record(0)?, ring.anchor_key(0)?);
+    ring.command(Command::Rename(0, 1))?;
+    ring.pass(SECOND)?;
+    ring.tamper(&key(0), |record| Record { version: record.version, ..old.clone() });
+    let value = Anchor { ring: RingId(1), keys: vec![key(0)] }.encode();
+    ring.tamper(&anchor, |record| Record { value: Some(value.clone()), ..record });
+    ring.command(Command::Change(0, MANY))?;
+    ring.sweep()?;
+    ring.forcing = true;
+    ring.read_all_trees()
+}
+
+fn anchor_is_lost(ring: &mut Cluster) -> Result<(), String> {
+    ring.command(Command::Change(0, MANY))?;
+    let anchor = ring.anchor_key(0)?;
+    ring.tamper(&anchor, Record::lost);
+    ring.sweep()
+}
+
+fn late_rename_renews_a_lost_anchor(ring: &mut Cluster) -> Result<(), String> {
+    ring.command(Command::Change(0, MANY))?;
+    let late = ring.hold_too_long(Command::Rename(0, 1), Point::BeforeAnchorRead)?;
+    ring.command(Command::Rename(0, 2))?;
+    let anchor = ring.anchor_key(2)?;
+    ring.tamper(&anchor, Record::lost);
+    ring.open_gate(late, true)?;
+    ring.sweep()
+}
+
+fn root_expires_before_the_fence(ring: &mut Cluster) -> Result<(), String> {
+    ring.command(Command::Change(EXPIRING, MANY))?;
+    let sweep = ring.hold_sweep(Point::BeforeFence)?;
+    ring.pass(2 * TTL)?;
+    ring.open_gate(sweep, true)?;
+    ring.check_expired_root()?;
+    ring.sweep()?;
+    ring.check_expired_root()
+}
+
+/// The sweep's read meets an owner that has freed the expired root, and its fence meets the others.
+fn root_seems_deleted_before_the_fence(ring: &mut Cluster) -> Result<(), String> {
+    ring.command(Command::Change(EXPIRING, MANY))?;
+    let root = ring.root_record(EXPIRING)?;
+    ring.pass(2 * TTL)?;
+    ring.tamper(&key(EXPIRING), |record| Record::tombstone(record.version));
+    let sweep = ring.hold_sweep(Point::BeforeFence)?;
+    ring.tamper(&key(EXPIRING), |_| root.clone());
+    ring.open_gate(sweep, true)?;
+    ring.check_expired_root()
+}
+
+fn play(scene: Scene) -> Result<(), String> {
+    let mut ring = Cluster::calm(Schedule::with_trees(0), 3);
+    ring.trees().calm_down();
+    ring.pass(SECOND)?;
+    scene(&mut ring)?;
+    ring.sweep_at_last()
+}
+
+#[test]
+fn no_race_loses_a_page_or_leaves_one() {
+    for (at, (scene, _)) in SCENES.into_iter().enumerate() {
+        assert_eq!(play(scene), Ok(()), "scene {at}");
+    }
+}
+
+#[test]
+#[ignore = "long"]
+fn scenes_find_every_mutant_of_trees() {
+    for (at, (scene, mutants)) in SCENES.into_iter().enumerate() {
+        for mutant in mutants {
+            plant(Some(*mutant));
+            let result = play(scene);
+            plant(None);
+            let why = result.expect_err(&format!("scene {at} finds {mutant:?}"));
+            eprintln!("{:<28} scene {at:>2}  {why}", format!("{mutant:?}"));
+            assert!(why.contains("page"), "scene {at} fails for another reason");
+        }
+    }
+    for mutant in Mutant::TREES {
+        assert!(SCENES.iter().any(|(_, mutants)| mutants.contains(&mutant)), "{mutant:?} has no scene");
+    }
+}
