@@ -4,7 +4,7 @@
 use super::history::History;
 use super::ring::{Command, Ring};
 use super::work::contended;
-use super::{bank, cold};
+use super::{bank, cold, collections};
 use crate::rig::{Node, Rig, until};
 use serde_json::Value;
 use std::collections::{BTreeMap, HashMap};
@@ -156,6 +156,9 @@ fn restored(rig: &Rig, folder: &str, is_of_one_moment: bool) -> Keys {
     assert_eq!(keys[&rewritten()], cold::LATER, "the restore of {folder} has replaced a later write");
     if is_of_one_moment {
         bank::check_sum(rig, &client, folder);
+        if keys.contains_key(collections::SCORES) {
+            collections::check_sums(&node.address(), folder);
+        }
     }
     keys
 }

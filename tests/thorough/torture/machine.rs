@@ -74,6 +74,8 @@ impl<'r> Machine<'r> {
             "--on-term=stop".to_owned(),
             "--leave-timeout=1h".to_owned(),
         ];
+        // The programs of a release may lack this option.
+        options.extend(std::env::var_os("THRIFTY_PROGRAMS").is_none().then(|| "--tiny-pages".to_owned()));
         options.extend(network.map(|_| "--insecure".to_owned()));
         options.extend(shape.zones.map(|zones| format!("--zone=zone-{}", place % zones)));
         options.extend((0..PLACES).map(|place| format!("--peer={}", address(place))));

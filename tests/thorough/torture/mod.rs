@@ -2,9 +2,11 @@
 //!
 //! Most faults need two things at once. So a seed draws rounds, each with one or two *conditions*, such as a full disk,
 //! and one or two *acts*, such as a join (`schedule.rs`). Meanwhile clients write and read (`work.rs`), move money
-//! between accounts (`bank.rs`), and work on shards (`group.rs`). `run.rs` carries a schedule out, and checks:
+//! between accounts (`bank.rs`), change large collections (`collections.rs`), and work on shards (`group.rs`). `run.rs`
+//! carries a schedule out, and checks:
 //!
 //! - Each key is linearizable, and no acknowledged write is lost (`judge.rs`). No shard has two holders.
+//! - A collection is read whole, and has each acknowledged change, also in a backup of one moment.
 //! - A subscriber of Redis gets each acknowledged message in order, or is disconnected (`pubsub.rs`).
 //! - A whole ring names one master that serves. So does a majority whose other nodes are dead or paused (`masters.rs`).
 //! - No node ends unless the test stops it.
@@ -28,6 +30,7 @@
 mod backups;
 mod bank;
 mod cold;
+mod collections;
 mod flood;
 mod group;
 pub(crate) mod history;

@@ -2,6 +2,7 @@
 
 use super::backups::{Backups, scan};
 use super::bank::Bank;
+use super::collections::Collections;
 use super::group::{GROUP, Workers};
 use super::history::History;
 use super::machine::{Machine, Told};
@@ -69,6 +70,7 @@ pub(super) fn run(
     let client = rig.client(&ring.addresses());
     cold::write(rig, &client);
     let bank = Bank::open(rig, &ring.addresses());
+    let collections = Collections::open(&ring.addresses());
     let mut work = Work::start(rig, &ring.addresses(), history.clone());
     work.wants_each_second(rig, UNIQUE_KEYS_PER_SECOND);
     let has_group = schedule.has(|act| matches!(act, Act::Handover { .. }));
@@ -96,6 +98,7 @@ pub(super) fn run(
     let mut conditions = schedule.rounds.iter().flat_map(|round| &round.conditions);
     let were_disks_full = conditions.any(|it| matches!(it, Condition::Full { .. }));
     run.workers.take().into_iter().for_each(|workers| workers.check(were_disks_full));
+    rig.note(&collections.close(&run.ring.members()[0]));
     let (books, members, acknowledged) = (bank.close(), run.ring.members(), work.acknowledged());
     let verdict = work.judged(rig, &members);
     rig.note(&format!("{verdict:?} {books:?}"));

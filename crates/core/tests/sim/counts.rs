@@ -253,6 +253,7 @@ impl Kind {
             | Kind::NotFollowed
             | Kind::ForgotExpired
             | Kind::FreedExpired => 350,
+            Kind::TreeReadAgain | Kind::AnchorsRebuilt => 350,
             Kind::DataAgain | Kind::Wiped | Kind::ForcedTwice | Kind::NoRoom | Kind::Followed => 500,
             Kind::Upgrade | Kind::LeaverUnlocked => 4_000,
             _ => 200,

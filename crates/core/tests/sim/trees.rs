@@ -97,10 +97,10 @@ impl Trees {
         self.0.lock().expect("one thread uses it")
     }
 
-    /// The client and the sweeps of a new process.
-    pub(crate) fn tasks(&self, shell: &Arc<Shell>) -> [BoxFuture<'static, ()>; 2] {
+    /// The two clients and the sweeps of a new process.
+    pub(crate) fn tasks(&self, shell: &Arc<Shell>) -> [BoxFuture<'static, ()>; 3] {
         let node = || Node::new(shell.clone(), self.clone());
-        [commands::client(node()).boxed(), sweeps(node()).boxed()]
+        [commands::client(node()).boxed(), commands::client(node()).boxed(), sweeps(node()).boxed()]
     }
 
     /// Ends the load, so that the ring can settle.
@@ -203,7 +203,7 @@ impl Cluster {
     fn sweep_until_tidy(&mut self) -> Result<(), String> {
         self.trees().ledger().activity = Activity::Sweeps;
         let latest = self.env.now + SWEPT_WITHIN;
-        while let Some(garbage) = self.garbage()? {
+        while let Some(garbage) = self.garbage() {
             if self.env.now >= latest {
                 return Err(format!("no sweep deletes {garbage:?}"));
             }
@@ -231,15 +231,15 @@ impl Cluster {
     }
 
     /// A page or an anchor that no root needs. A root that has expired by all clocks needs none.
-    fn garbage(&self) -> Result<Option<Bytes>, String> {
+    fn garbage(&self) -> Option<Bytes> {
         let (mut records, mut needed) = (self.newest_records(), BTreeSet::new());
         let clocks = self.seats.iter().map(|seat| self.env.wall_ms(seat.skew_ms));
         let slowest_ms = clocks.min().unwrap_or_default();
         records.retain(|_, record| record.visible(slowest_ms).is_some());
         for root in records.values().filter_map(Collection::of_record) {
-            needed.extend(self.trees().ledger().walk(&root, 0)?.pages);
+            needed.extend(self.trees().ledger().reached(&root));
             needed.insert(root.id().anchor());
         }
-        Ok(records.into_keys().find(|key| TreeId::of_key(key).is_some() && !needed.contains(key)))
+        records.into_keys().find(|key| TreeId::of_key(key).is_some() && !needed.contains(key))
     }
 }

@@ -66,7 +66,7 @@ pub(super) fn number(text: &[u8]) -> u64 {
 /// Sends one random command after the other, as long as there is load.
 pub(super) async fn client(node: Node) {
     loop {
-        let pause = node.ledger().luck.range(20 * MS, 200 * MS);
+        let pause = node.ledger().luck.range(2 * MS, 100 * MS);
         node.sleep(pause).await;
         if node.ledger().activity != Activity::Load {
             return;
@@ -221,7 +221,8 @@ async fn try_program(node: &Node, there: Option<Record>) -> Result<Ran, Fault<Fa
         node.ledger().ran(id, number, run);
         return Ok(Ran { output, ..Ran::default() });
     }
-    let mut pages = Pages::new(None, Sizes::TINY, number.into());
+    let nonce = u128::from(node.ledger().luck.next()) << u32::BITS | u128::from(number);
+    let mut pages = Pages::new(None, Sizes::TINY, nonce);
     let origin = found.as_ref().map(|_| key(from));
     let mut root = found.unwrap_or_else(|| Collection::new(Structure::Hash, &mut pages));
     let mut fields = node.ledger().fields(&root);

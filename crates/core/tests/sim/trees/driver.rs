@@ -29,6 +29,7 @@ pub(super) const CALL_TIMEOUT: Micros = SECOND;
 pub(super) enum Point {
     BeforeAnchorRead,
     BeforeAnchorWrite,
+    BeforePageRead,
     BeforePageWrite,
     BeforePageList,
     BeforeFence,
@@ -133,6 +134,7 @@ impl tree::Fetch for Node {
     type Error = Failure;
 
     async fn page(&self, key: Bytes, _bytes: usize) -> Result<Option<Bytes>, Failure> {
+        self.reach(Point::BeforePageRead).await?;
         let any_copy = Request::new(key.clone(), Operation::Get, Consistency::One);
         if let Ok(reply) = self.submit(any_copy, CALL_TIMEOUT).await {
             return Ok(Some(reply.value));
@@ -168,15 +170,15 @@ impl tree::Driver for Node {
         value: Option<Bytes>,
         condition: Option<Condition>,
     ) -> Result<bool, Failure> {
-        let is_page = PageId::of_key(&key).is_some();
-        match (&value, is_page) {
+        let page = PageId::of_key(&key);
+        match (&value, page.is_some()) {
             (Some(_), true) => self.reach(Point::BeforePageWrite).await?,
             (Some(_), false) => self.reach(Point::BeforeAnchorWrite).await?,
             (None, true) => self.count(Kind::PageDeleted),
             (None, false) => self.count(Kind::AnchorDeleted),
         }
-        if is_page {
-            self.ledger().writes_page(&key, value.clone());
+        if let Some(page) = page {
+            self.ledger().writes_page(page, value.clone());
         }
         let edit =
             value.map_or(Edit::Delete, |value| Edit::Put { value, content_type: String::new(), ttl: None });

@@ -11,10 +11,11 @@ use check::linear::Value;
 use check::rng::Rng;
 use futures_util::FutureExt;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::convert::Infallible;
+use std::sync::Arc;
 use thrifty_core::record::Record;
 use thrifty_core::record::structure::Member;
-use thrifty_core::tree::{self, Collection, Pages, Sizes};
+use thrifty_core::tree::{self, Collection, PageId, Pages, Sizes};
 
 /// The fields of a hash, with their values.
 pub(super) type Fields = BTreeMap<Bytes, Bytes>;
@@ -35,12 +36,6 @@ struct Sent {
     runs: BTreeMap<u64, Run>,
     ended: Option<u64>,
     is_refused: bool,
-}
-
-/// What a root reaches.
-pub(super) struct Walk {
-    fields: Fields,
-    pub(super) pages: Vec<Bytes>,
 }
 
 /// See the module's documentation.
@@ -65,7 +60,7 @@ pub(super) struct Ledger {
     requests: BTreeMap<u64, Sent>,
     /// Each root, with the number of the run that has made it and the fields that it must have.
     roots: BTreeMap<Bytes, (u64, Fields)>,
-    pages: BTreeMap<Bytes, Bytes>,
+    pages: BTreeMap<PageId, Bytes>,
     /// When a sweep began to delete each page.
     deleted: BTreeMap<Bytes, u64>,
 }
@@ -76,7 +71,7 @@ impl Ledger {
         Ledger {
             activity: Activity::Load,
             between_cycles: luck.pick(&[2 * MS, 2 * MS, 100 * MS, 700 * MS]),
-            stalls: luck.pick(&[0, 20, 100]),
+            stalls: luck.pick(&[0, 5, 40]),
             luck,
             gates: BTreeMap::new(),
             work: Arc::new(()),
@@ -157,24 +152,21 @@ impl Ledger {
         sent.ended = ended;
         let (begun, command) = (sent.begun, sent.command);
         for root in sent.runs[&number].roots.clone() {
-            match self.walk(&root, begun) {
-                Ok(walk) if walk.fields == self.fields(&root) => {}
-                Ok(walk) => {
-                    self.fail(format!("{command:?} has {:?}, not {:?}", walk.fields, self.fields(&root)))
-                }
-                Err(why) => self.fail(format!("request {id}, {command:?}: {why}")),
+            if let Err(why) = self.check_root(&root, begun) {
+                self.fail(format!("request {id}, {command:?}: {why}"));
             }
         }
     }
 
     /// A node sends the put or the delete of a page.
-    pub(super) fn writes_page(&mut self, key: &Bytes, value: Option<Bytes>) {
+    pub(super) fn writes_page(&mut self, id: PageId, value: Option<Bytes>) {
         let now = self.fresh();
+        let key = id.key();
         let Some(value) = value else {
-            self.deleted.entry(key.clone()).or_insert(now);
+            self.deleted.entry(key).or_insert(now);
             return;
         };
-        if self.pages.insert(key.clone(), value).is_some() {
+        if self.pages.insert(id, value).is_some() {
             self.fail(format!("{key:?} is written twice"));
         }
     }
@@ -183,13 +175,38 @@ impl Ledger {
         !self.deleted.is_empty()
     }
 
-    /// Reads a root from the pages that were stored, and not deleted before this time.
-    pub(super) fn walk(&self, root: &Collection, time: u64) -> Result<Walk, String> {
-        let past = Past { ledger: self, time, asked: Mutex::default() };
+    /// The keys of the pages that a root reaches. This knows no format: a page points to each one whose number it contains.
+    pub(super) fn reached(&self, root: &Collection) -> Vec<Bytes> {
+        let (mut reached, mut unread) = (Vec::new(), vec![root.value()]);
+        while let Some(bytes) = unread.pop() {
+            for serial in bytes.array_windows().map(|window| u128::from_be_bytes(*window)) {
+                let id = PageId { tree: root.id(), serial };
+                if let Some(page) = self.pages.get(&id) {
+                    reached.push(id.key());
+                    unread.push(page);
+                }
+            }
+        }
+        reached
+    }
+
+    /// Fails unless a root has its fields, in pages that were stored and not deleted before this time.
+    fn check_root(&self, root: &Collection, time: u64) -> Result<(), String> {
+        for key in self.reached(root) {
+            if !self.acknowledged.contains(&key) {
+                return Err(format!("the page {key:?} was not stored"));
+            }
+            if self.deleted.get(&key).is_some_and(|at| *at < time) {
+                return Err(format!("a sweep has deleted the page {key:?}"));
+            }
+        }
         let mut pages = Pages::new(None, Sizes::TINY, 0);
-        let read = tree::read(&past, &mut pages, |pages| all_fields(root, pages)).now_or_never();
-        let fields = read.expect("no call waits").map_err(|fault| format!("a page is missing: {fault:?}"))?;
-        Ok(Walk { fields, pages: past.asked.into_inner().expect("one thread uses it") })
+        let read =
+            tree::read(&AllPages(&self.pages), &mut pages, |pages| all_fields(root, pages)).now_or_never();
+        match read.expect("no call waits") {
+            Ok(fields) if fields == self.fields(root) => Ok(()),
+            other => Err(format!("the pages have {other:?}, not {:?}", self.fields(root))),
+        }
     }
 
     /// After the run: checks the rules.
@@ -215,24 +232,13 @@ pub(super) fn all_fields(root: &Collection, pages: &mut Pages) -> Result<Fields,
     Ok(members.into_iter().map(|Member { name, value, .. }| (name, value)).collect())
 }
 
-/// The pages as they were at some time.
-struct Past<'a> {
-    ledger: &'a Ledger,
-    time: u64,
-    asked: Mutex<Vec<Bytes>>,
-}
+/// All pages that were ever sent.
+struct AllPages<'a>(&'a BTreeMap<PageId, Bytes>);
 
-impl tree::Fetch for Past<'_> {
-    type Error = String;
+impl tree::Fetch for AllPages<'_> {
+    type Error = Infallible;
 
-    async fn page(&self, key: Bytes, _bytes: usize) -> Result<Option<Bytes>, String> {
-        if !self.ledger.acknowledged.contains(&key) {
-            return Err(format!("{key:?} was not stored"));
-        }
-        if self.ledger.deleted.get(&key).is_some_and(|at| *at < self.time) {
-            return Err(format!("a sweep has deleted {key:?}"));
-        }
-        self.asked.lock().expect("one thread uses it").push(key.clone());
-        Ok(self.ledger.pages.get(&key).cloned())
+    async fn page(&self, key: Bytes, _bytes: usize) -> Result<Option<Bytes>, Infallible> {
+        Ok(PageId::of_key(&key).and_then(|id| self.0.get(&id)).cloned())
     }
 }
