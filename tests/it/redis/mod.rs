@@ -2,6 +2,7 @@
 
 mod addresses;
 mod batches;
+mod collections;
 mod connections;
 mod gate;
 mod keyspace;

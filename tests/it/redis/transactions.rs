@@ -61,13 +61,13 @@ fn a_multi_that_meets_a_limit_does_nothing() {
     let rig = Rig::new();
     let nodes = rig.ring_of(1);
     let mut redis = connect(&nodes[0]);
-    let (half, long) = ("x".repeat(MAX_VALUE_BYTES / 2), "x".repeat(MAX_VALUE_BYTES + 1));
-    assert_eq!(replies(&mut redis, &format!("HSET full a {half}")), "1");
+    let long = "x".repeat(MAX_VALUE_BYTES + 1);
+    assert_eq!(replies(&mut redis, "HSET full a 1"), "1");
     for (commands, reply) in [
-        (format!("SET job 1; HSET full b {half}"), "[ERR ERR]"),
-        (format!("HSET full c 1; HSET full b {half}"), "[ERR ERR]"),
+        (format!("SET job 1; HSET full b {long}"), "[ERR ERR]"),
+        (format!("HSET full c 1; HSET full b {long}"), "[ERR ERR]"),
         (
-            format!("SET job 1; EVAL return(redis.call('hset',KEYS[1],'b',ARGV[1])) 1 full {half}"),
+            format!("SET job 1; EVAL return(redis.call('hset',KEYS[1],'b',ARGV[1])) 1 full {long}"),
             "[ERR ERR]",
         ),
         (format!("SET job 1; SET other {long}"), "[ERR ERR]"),
@@ -78,7 +78,7 @@ fn a_multi_that_meets_a_limit_does_nothing() {
         let told = replies(&mut redis, &format!("MULTI; {commands}; EXEC; EXISTS job; HLEN full"));
         assert_eq!(told, format!("OK; {reply}; 0; 1"), "{}", &commands[..30]);
     }
-    let in_pipeline = replies(&mut redis, &format!("HSET full c 1; HSET full b {half}; HLEN full"));
+    let in_pipeline = replies(&mut redis, &format!("HSET full c 1; HSET full b {long}; HLEN full"));
     assert_eq!(in_pipeline, "1; ERR; 2");
     assert_eq!(replies(&mut redis, "MULTI; SET job 1; INCR full; EXEC"), "OK; [OK WRONGTYPE]");
 }

@@ -4,7 +4,7 @@
 //!
 //! - An error has the same first word, but may explain more.
 //! - Invalid arguments are refused even where Redis doesn't look at them, because the key is missing or has another type.
-//! - The members of a set, and keys, come in another order.
+//! - The members of a set, and keys, come in another order. So do the fields of a large hash.
 //! - A score has as few digits as possible, as since Redis 7.2.
 //! - If a script returns a number of 2^63 or more, it becomes the highest integer. In Redis, that depends on the processor.
 //! - Commands beyond the [limits](LIMITS) are refused, so they are not sent.
@@ -42,14 +42,23 @@ const UNORDERED: [&str; 10] = [
 
 #[test]
 fn generated_commands_get_the_same_replies_as_from_redis() {
+    compare_seeds(false);
+}
+
+#[test]
+fn so_they_do_if_nearly_all_structures_are_trees() {
+    compare_seeds(true);
+}
+
+fn compare_seeds(has_trees: bool) {
     let rig = Rig::new();
     let Some((_redis, address)) = rig.redis_server() else { return };
-    let nodes = rig.ring_in_memory(&[]);
+    let nodes = rig.ring_in_memory(if has_trees { &["--tiny-pages"] } else { &[] });
     let first = setting("REDIS_FIRST_SEED").unwrap_or(0);
     let seeds = first..first + setting("REDIS_SEEDS").unwrap_or(20);
     let differences = seeds.filter_map(|seed| {
         let (ours, theirs) = (connect(&nodes[seed as usize % 3]), connect_to(&address));
-        compare(seed, ours, theirs).map(|difference| format!("seed {seed}: {difference}"))
+        compare(seed, ours, theirs, has_trees).map(|difference| format!("seed {seed}: {difference}"))
     });
     let differences: Vec<_> = differences.take(10).collect();
     assert!(differences.is_empty(), "{}", differences.join("\n\n"));
@@ -103,7 +112,7 @@ fn outputs([subscriber, publisher]: &mut [Connection; 2], command: &[String]) ->
 }
 
 /// The first difference. Odd seeds use version 3 of the protocol.
-fn compare(seed: u64, ours: Connection, theirs: Connection) -> Option<String> {
+fn compare(seed: u64, ours: Connection, theirs: Connection, has_trees: bool) -> Option<String> {
     let mut generator = Generator::new(seed);
     let commands = (0..STEPS).flat_map(|_| generator.step());
     let is_beyond_limits =
@@ -126,8 +135,14 @@ fn compare(seed: u64, ours: Connection, theirs: Connection) -> Option<String> {
         } else {
             queued.push(command)
         }
+        let in_order = |(command, (ours, theirs)): (&Command, (Value, Value))| match has_trees {
+            true => {
+                (command.clone(), (with_sorted_fields(command, ours), with_sorted_fields(command, theirs)))
+            }
+            false => (command.clone(), (ours, theirs)),
+        };
         if let Some((command, (ours, theirs))) =
-            compared.into_iter().find(|(it, (ours, theirs))| !agree(it, ours, theirs))
+            compared.into_iter().map(in_order).find(|(it, (ours, theirs))| !agree(it, ours, theirs))
         {
             return Some(format!(
                 "command {number}, {command:?}\n  thrifty: {ours:?}\n  Redis:   {theirs:?}"
@@ -135,6 +150,29 @@ fn compare(seed: u64, ours: Connection, theirs: Connection) -> Option<String> {
         }
     }
     None
+}
+
+/// The reply to a command, without the order of fields and of a scan, which a tree doesn't keep.
+fn with_sorted_fields(command: &[String], reply: Value) -> Value {
+    let name = unwrapped(command)[0].as_str();
+    let sorted = |all: Vec<Value>, together: usize| {
+        let mut groups = Vec::from_iter(all.chunks(together));
+        groups.sort_by_key(|group| comparable(name, &group[0]));
+        Value::Array(groups.concat())
+    };
+    match (name, reply) {
+        ("HKEYS" | "HVALS", Value::Array(all)) => sorted(all, 1),
+        ("HGETALL", Value::Array(all)) => sorted(all, 2),
+        ("HGETALL", Value::Map(mut all)) => {
+            all.sort_by_key(|(field, _)| comparable(name, field));
+            Value::Map(all)
+        }
+        ("HSCAN" | "ZSCAN", Value::Array(both)) => {
+            let inner = |it| if let Value::Array(all) = it { sorted(all, 2) } else { it };
+            Value::Array(both.into_iter().map(inner).collect())
+        }
+        (_, other) => other,
+    }
 }
 
 /// Empties a server, and sends it the commands as one pipeline.

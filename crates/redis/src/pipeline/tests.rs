@@ -215,7 +215,7 @@ fn run(program: &[u8], contents: Contents) -> Ended {
         } else {
             act(&part, &mut running.contents)
         };
-        running.reply(Ok(reply)).unwrap();
+        running.reply(part, Ok(reply)).unwrap();
     }
     running.end()
 }
