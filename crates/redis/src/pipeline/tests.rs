@@ -215,7 +215,7 @@ fn run(program: &[u8], contents: Contents) -> Ended {
         } else {
             act(&part, &mut running.contents)
         };
-        running.reply(Ok(reply)).unwrap();
+        running.reply(part, Ok(reply)).unwrap();
     }
     running.end()
 }
@@ -333,6 +333,7 @@ impl Node for Simulated {
     fn make_replies(
         &mut self,
         number: u64,
+        _: Bytes,
         mut replies: Replies,
         commands: Vec<(Action, Version)>,
         _: usize,
