@@ -124,6 +124,7 @@ impl Driver for PageRequests {
         let get = Request::new(key, Operation::GetRecord { optimistic: true }, Consistency::Quorum);
         match self.carry_out(get).await {
             Err(StoreError::ValueLost(_)) => Ok(Record::tombstone(Version::ABSENT).lost()),
+            Err(StoreError::NotFound) => Ok(Record::as_read(None, 0)),
             found => Ok(found?.into_record()),
         }
     }

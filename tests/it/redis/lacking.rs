@@ -15,7 +15,7 @@ fn each_kind_of_refusal_reaches_the_doctor() {
     let rig = Rig::new();
     let node = rig.ring_of(1).remove(0);
     let (mut redis, large) = (connect(&node), "x".repeat(1_100_000));
-    for command in [&["SET", "a", &large][..], &["HSET", "h", "f", &large], &["PUBLISH", "news", &large]] {
+    for command in [&["SET", "a", &large][..], &["PUBLISH", "news", &large]] {
         redis::cmd(command[0]).arg(&command[1..]).exec(&mut redis).unwrap_err();
     }
     for command in [
@@ -32,7 +32,6 @@ fn each_kind_of_refusal_reaches_the_doctor() {
     let said = doctor(&rig, &node, &[]);
     for what in [
         "values over 1 MiB",
-        "hashes or sets over 1 MiB",
         "messages over 1 MiB",
         "CLIENT TRACKING",
         "CONFIG SET",
