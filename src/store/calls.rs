@@ -2,12 +2,13 @@
 
 use super::error::StoreError;
 use crate::core::coordinator::{
-    Client, Draft, Failure, Input, Limit, Operation, Reply, Request, Wait, Waiter,
+    Client, Draft, Failure, Input, Limit, Operation, Reply, Request, RequestId, Wait, Waiter,
 };
 use crate::core::group::GroupName;
 use crate::core::request::change::{Change, Condition, Edit};
 use crate::core::request::judge::{Judged, Judging};
 use crate::core::request::quorum::Consistency;
+use crate::core::ring::node::NodeId;
 use crate::core::ring::users::Level;
 use crate::core::transaction::{Item, Transaction};
 use crate::location::access::Access;
@@ -219,6 +220,8 @@ pub(super) enum Event {
     Input(Input<Caller>),
     /// Asks which of these keys are being written.
     Written(Vec<Bytes>, oneshot::Sender<Vec<Bytes>>),
+    /// This coordinator can't run the program of a forwarded request, which has this deadline.
+    RunHere(NodeId, RequestId, Arc<Request>, Instant),
 }
 
 /// Takes inputs for the coordinator. The memory budgets of requests limit what waits here. Cheap to clone.
@@ -228,6 +231,11 @@ pub(super) struct Inbox(pub(super) mpsc::UnboundedSender<Event>);
 impl Inbox {
     pub(super) fn send(&self, input: Input<Caller>) {
         let _node_has_stopped = self.0.send(Event::Input(input));
+    }
+
+    /// See [`Event::RunHere`].
+    pub(super) fn run_here(&self, node: NodeId, id: RequestId, program: Arc<Request>, deadline: Instant) {
+        let _node_has_stopped = self.0.send(Event::RunHere(node, id, program, deadline));
     }
 }
 

@@ -134,7 +134,7 @@ impl Store {
         let mut parts = None;
         let trees = Arc::new_cyclic(|trees| {
             let interpreter = interpreter(trees.clone());
-            let links = Arc::new(Links::new(ring.clone(), Inbox(inbox.clone()), interpreter.clone()));
+            let links = Arc::new(Links::new(ring.clone(), Inbox(inbox.clone())));
             let inbox = (Inbox(inbox), events);
             let requests =
                 Requests::new(ring.clone(), owner.clone(), links.clone(), inbox, interpreter, cache);

@@ -4,7 +4,7 @@ use super::contents::Across;
 use super::number::{NOT_AN_INTEGER, OVERFLOW, Random, decimal_sum};
 use super::reply::Reply;
 use super::script::Script;
-use super::structures::{self, Indexes, Read, TreeChanges, Write};
+use super::structures::{self, Indexes, Read, Write};
 use crate::error::{Code, Error, Unsupported};
 use bytes::{Bytes, BytesMut};
 use std::sync::{Arc, OnceLock};
@@ -138,7 +138,8 @@ pub struct Workspace {
     pub(super) indexes: Indexes,
     /// Those of the present program. Without them, trees can't be read.
     pub pages: Option<Box<Pages>>,
-    pub tree_changes: TreeChanges,
+    /// Whether a large structure becomes a tree. All members of the ring have to know trees.
+    pub makes_trees: bool,
 }
 
 impl Workspace {

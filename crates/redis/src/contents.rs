@@ -292,6 +292,15 @@ impl Contents {
         self.workspace.pages.as_ref().map_or(0, |pages| pages.misses())
     }
 
+    /// See [`Collection::read_ahead`].
+    pub(super) fn read_ahead(&mut self, key: &[u8]) {
+        if let Some(tree) = self.there(key).ok().flatten().and_then(Collection::of_record)
+            && let Some(pages) = self.pages()
+        {
+            tree.read_ahead(pages);
+        }
+    }
+
     /// The key that had this tree before the change.
     pub fn key_of(&self, tree: TreeId) -> Option<&Bytes> {
         self.keys.iter().find(|(_, content)| content.first_tree == Some(tree)).map(|(key, _)| key)

@@ -1,6 +1,6 @@
 //! A Lua script as a command, and the commands that it calls. The node runs the Lua itself.
 
-use super::action::Action;
+use super::action::{Action, Workspace};
 use super::commands::{
     Access, Command, InScript, PUBLISH, Part, Spec, TIME, left_out, shown, stored_key, wrong_number,
 };
@@ -127,14 +127,25 @@ impl Script {
         }
         let command = spec.command(self.database, arguments, Bytes::new())?;
         command.parts().flat_map(Part::keys).for_each(|(key, usage)| contents.admit(key, usage));
-        let replies = command.parts().map(|part| Ok((contents.act(&part.key, &part.action)?, false)));
-        let replies = replies.collect::<Result<Vec<_>, Error>>();
-        // This run is in vain, but it may show further pages that the next one needs.
-        if replies.is_err() && contents.misses() > 0 {
-            return Ok(Reply::Null);
+        let (misses, reply) = (contents.misses(), act(&command, contents));
+        if contents.misses() == misses {
+            return reply;
         }
-        Ok(command.reply.gather(replies?.into_iter()))
+        // This run is in vain, but it may show further pages that the next one needs. So it gets a plausible reply.
+        let keys = command.parts().flat_map(Part::keys).map(|(key, _)| (key, None));
+        let keys = Vec::from_iter(keys.inspect(|(key, _)| {
+            if misses == 0 {
+                contents.read_ahead(key)
+            }
+        }));
+        let reply = act(&command, &mut Contents::new(keys, contents.shown_time(), Workspace::default()))?;
+        Ok(if reply == Reply::Null { Reply::text("0") } else { reply })
     }
+}
+
+fn act(command: &Command, contents: &mut Contents) -> Result<Reply, Error> {
+    let replies = command.parts().map(|part| Ok((contents.act(&part.key, &part.action)?, false)));
+    Ok(command.reply.gather(replies.collect::<Result<Vec<_>, Error>>()?.into_iter()))
 }
 
 /// Whether a script or a program names the command `TIME`.

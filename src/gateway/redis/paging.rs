@@ -9,7 +9,6 @@ use std::sync::Arc;
 use thrifty_redis::action::Workspace;
 use thrifty_redis::contents::Contents;
 use thrifty_redis::error::{Code, Error};
-use thrifty_redis::structures::TreeChanges;
 
 const STOPPED: Error = Error::fixed(Code::TryAgain, "this node has stopped; nothing was done");
 
@@ -17,7 +16,9 @@ const STOPPED: Error = Error::fixed(Code::TryAgain, "this node has stopped; noth
 pub(super) struct Paging {
     /// `None` if the node has stopped.
     trees: Option<Arc<Trees>>,
-    changes: TreeChanges,
+    /// Whether their edits will be written, which needs their keys locked.
+    is_locked: bool,
+    makes_trees: bool,
     /// Most programs need none.
     requests: Option<Box<PageRequests>>,
 }
@@ -25,18 +26,14 @@ pub(super) struct Paging {
 impl Paging {
     /// For programs whose keys are locked, or are not.
     pub(super) fn new(trees: Option<Arc<Trees>>, is_locked: bool) -> Self {
-        let changes = match &trees {
-            Some(trees) if is_locked && trees.are_known() => TreeChanges::All,
-            Some(_) if is_locked => TreeChanges::OfExisting,
-            _ => TreeChanges::None,
-        };
-        Paging { trees, changes, requests: None }
+        let makes_trees = is_locked && trees.as_ref().is_some_and(|trees| trees.are_known());
+        Paging { trees, is_locked, makes_trees, requests: None }
     }
 
     /// Gives a workspace the pages for one run of a program.
     pub(super) fn equip(&self, mut workspace: Workspace) -> Workspace {
         workspace.pages = self.trees.as_ref().map(|trees| Box::new(trees.pages()));
-        workspace.tree_changes = self.changes;
+        workspace.makes_trees = self.makes_trees;
         workspace
     }
 
@@ -52,6 +49,9 @@ impl Paging {
 
     /// Stores what the edits of a program need.
     pub(super) async fn store(&mut self, (unstored, key): (Unstored, Option<Bytes>)) -> Result<(), Error> {
+        if !self.is_locked {
+            return Ok(());
+        }
         tree::store(self.requests()?, unstored).await.map_err(|fault| explain(fault, key.as_ref()))
     }
 

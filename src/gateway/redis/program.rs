@@ -20,8 +20,8 @@ use super::TIMEOUT;
 use super::paging::{Paging, unstored};
 use super::script::{RUNNER, run_quickly};
 use crate::core::coordinator::Draft;
+use crate::core::record::Record;
 use crate::core::record::wall::Time;
-use crate::core::record::{Record, Version};
 use crate::core::request::change::Edit;
 use crate::core::request::judge::{Judged, Judging, Ran};
 use crate::core::transaction::Program;
@@ -59,7 +59,7 @@ struct Programs(Weak<Trees>);
 
 impl Interpreter for Programs {
     fn judge(&self, judging: Judging) -> BoxFuture<'static, Judged> {
-        let paging = Paging::new(self.0.upgrade(), judging.version != Version::ABSENT);
+        let paging = Paging::new(self.0.upgrade(), true);
         judge(judging, paging).boxed()
     }
 
@@ -364,7 +364,7 @@ fn run_slice(mut running: Running, first: Part) -> Result<Running, Error> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::record::MAX_VALUE_BYTES;
+    use crate::core::record::{MAX_VALUE_BYTES, Version};
     use crate::core::request::judge::{Effect, Mutation};
     use bytes::BytesMut;
     use thrifty_redis::reply::{Reply, encode_command};

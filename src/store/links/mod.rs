@@ -5,22 +5,20 @@
 //! can't know how large an answer will be; [`crate::wire::answers`] handles that.
 //!
 //! The usual requests and answers travel in [`flat`] buffers. [`messages`] and `steps` convert the others from and to
-//! protobuf. [`greeting`] keeps out nodes that are too old, and `programs` runs the programs that their
-//! coordinator can't. `probes` measures the links, and `contact` finds out whether this node is cut off. `redis`
-//! carries messages of pub/sub, and other questions for clients of Redis.
+//! protobuf. [`greeting`] keeps out nodes that are too old. `probes` measures the links, and `contact` finds out whether
+//! this node is cut off. `redis` carries messages of pub/sub, and other questions for clients of Redis.
 
 mod contact;
 pub(crate) mod flat;
 pub(super) mod greeting;
 pub(crate) mod messages;
 mod probes;
-mod programs;
 mod redis;
 mod steps;
 
 pub(super) use redis::RedisOutcome;
 
-use super::calls::{Inbox, Interpreter};
+use super::calls::Inbox;
 use super::error::StoreError;
 use super::ring::Ring;
 use crate::core::coordinator::{
@@ -36,7 +34,6 @@ use crate::core::ring::probes::Prober;
 use crate::core::ring::protocol::OLDEST_RELEASE;
 use crate::core::ring::segment_set::SegmentSet;
 use crate::core::ring::token::{Epoch, Segment};
-use crate::location::tasks;
 use crate::wire::MAX_MESSAGE_BYTES;
 use crate::wire::channel::{self, Channel};
 use crate::wire::convert::{self, Malformed, id_bytes};
@@ -206,11 +203,8 @@ pub(super) struct Links {
     ring: Arc<Ring>,
     /// Gets what came of the coordinator's frames.
     inbox: Inbox,
-    interpreter: Arc<dyn Interpreter>,
     peers: Mutex<HashMap<NodeId, Peer>>,
     prober: Mutex<Prober>,
-    /// The turns of the [programs] that run here, by the last byte of the key's token.
-    turns: [tokio::sync::Mutex<()>; 256],
 }
 
 /// The links to one node.
@@ -232,9 +226,8 @@ struct Peer {
 }
 
 impl Links {
-    pub(super) fn new(ring: Arc<Ring>, inbox: Inbox, interpreter: Arc<dyn Interpreter>) -> Self {
-        let turns = std::array::from_fn(|_| tokio::sync::Mutex::default());
-        Links { ring, inbox, interpreter, peers: Mutex::default(), prober: Mutex::default(), turns }
+    pub(super) fn new(ring: Arc<Ring>, inbox: Inbox) -> Self {
+        Links { ring, inbox, peers: Mutex::default(), prober: Mutex::default() }
     }
 
     /// Keeps up the links for as long as the node runs.
@@ -320,7 +313,7 @@ impl Links {
                         // What runs here leaves no receipt, so it must not be repeated, nor be a repeat.
                         (None, Some(false)) => results.push((id, Err(Failure::Declined(Declined::Window)))),
                         (None, Some(true)) => results.push((id, Err(Failure::InDoubt(None)))),
-                        (None, None) => self.start_program(from, id, program, deadline),
+                        (None, None) => self.inbox.run_here(from, id, program, deadline),
                     }
                 }
             }
@@ -338,20 +331,6 @@ impl Links {
         }
     }
 
-    fn start_program(
-        self: &Arc<Self>,
-        node: NodeId,
-        id: RequestId,
-        program: Arc<Request>,
-        deadline: Instant,
-    ) {
-        let links = self.clone();
-        tasks::spawn(async move {
-            let result = links.run_here(node, &program, deadline).await.map(Box::new);
-            links.inbox.send(Input::Results(node, vec![(id, result)]));
-        });
-    }
-
     /// Asks the replica of another node a single question.
     pub(super) async fn ask_replica(
         self: &Arc<Self>,
@@ -364,21 +343,6 @@ impl Links {
         }
         let outcome = self.ask(to, Asking::Batch(Batch::from(&question)), timeout).await;
         messages::answer_or_none(outcome, self.ring.location().clocks().latest_accepted())
-    }
-
-    /// Asks another node to coordinate a single request.
-    async fn forward(
-        self: &Arc<Self>,
-        to: NodeId,
-        request: Request,
-        deadline: Instant,
-    ) -> Result<Reply, Failure> {
-        let left = deadline.saturating_duration_since(Instant::now());
-        if left.is_zero() {
-            return Err(Failure::Unsent);
-        }
-        let (kind, asking) = (request.kind(), Asking::forward(request.into(), None, None, left));
-        messages::result(self.ask(to, asking, left).await, to, kind).map(|reply| *reply)
     }
 
     async fn ask(

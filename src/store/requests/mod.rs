@@ -2,6 +2,7 @@
 //!
 //! Every front end submits its requests here, in batches. The core's [`Coordinator`](crate::core::coordinator) decides
 //! all that happens to them, and `task` carries out what it says. `failures` puts its failures into words.
+//! `programs` runs those that their coordinator can't.
 //!
 //! `batch`, `scan` and `count` feed it the parts of larger calls. `cached` serves reads at ONE from the node's cache.
 
@@ -9,6 +10,7 @@ pub(crate) mod batch;
 mod cached;
 mod count;
 pub(crate) mod failures;
+mod programs;
 pub(crate) mod scan;
 mod task;
 

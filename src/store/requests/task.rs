@@ -133,6 +133,12 @@ impl Requests {
             for event in events.drain(..) {
                 match event {
                     Event::Input(input) => running.task.take(input),
+                    Event::RunHere(node, id, program, deadline) => {
+                        let requests = self.clone();
+                        running.task.beside(async move {
+                            Input::Results(node, vec![(id, requests.run_here(&program, deadline).await)])
+                        });
+                    }
                     Event::Written(mut keys, done) => {
                         // The answer covers the requests that arrived before the question.
                         running = running.work().await;

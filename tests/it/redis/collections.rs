@@ -121,6 +121,7 @@ fn callers_at_all_nodes_lose_no_change() {
 fn space_returns_after_a_delete_an_overwrite_and_an_expiry_but_not_after_a_rename() {
     let rig = Rig::new();
     let node = rig.node("1", &rig.any_port(), &["--bootstrap", "--tiny-pages"]);
+    rig.settled(std::slice::from_ref(&node));
     let (mut redis, member) = (connect(&node), |number| format!("{number}{}", "x".repeat(50_000)));
     for key in ["deleted", "replaced", "expired", "renamed", "emptied"] {
         redis.hset_multiple::<_, _, _, ()>(key, &Vec::from_iter((0..20).map(|at| (at, member(at))))).unwrap();
@@ -133,6 +134,24 @@ fn space_returns_after_a_delete_an_overwrite_and_an_expiry_but_not_after_a_renam
     assert_eq!(replies(&mut redis, "HSTRLEN emptied 0; SELECT 1"), "50001; OK");
     let kept: BTreeMap<usize, String> = redis.hgetall("kept").unwrap();
     assert!(kept == BTreeMap::from_iter((0..20).map(|at| (at, member(at)))));
+}
+
+#[test]
+#[ignore = "gate"]
+fn a_change_with_a_reply_beyond_a_message_works_at_each_node() {
+    let rig = Rig::new();
+    let nodes = rig.ring_of(3);
+    let value = "x".repeat(1_000_000);
+    (0..5).for_each(|field| connect(&nodes[0]).hset("files", field, &value).unwrap());
+    for (number, node) in nodes.iter().enumerate() {
+        let mut both = pipe();
+        both.atomic()
+            .hvals("files")
+            .hset("files", format!("new{number}"), &value[..10_000])
+            .expire("files", 600);
+        let (all, added, expires): (Vec<String>, u8, u8) = both.query(&mut connect(node)).unwrap();
+        assert_eq!((all.len(), added, expires), (5 + number, 1, 1));
+    }
 }
 
 #[test]

@@ -13,7 +13,7 @@ use super::root::{Head, Root};
 use crate::record::structure::{FORMAT, Kind, Member, Structure};
 use crate::record::{MAX_VALUE_BYTES, Record};
 use crate::ring::token::Token;
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use std::ops::{ControlFlow, Range};
 
 /// The most members of a collection.
@@ -24,6 +24,13 @@ pub const MAX_BYTES: usize = 16 << 30;
 
 /// A step of a scan ends after members of this size.
 const SCAN_BYTES: usize = MAX_VALUE_BYTES;
+
+/// A tree of up to this size is [read ahead](Collection::read_ahead), after such a part of it was fetched.
+const READ_AHEAD_BYTES: usize = 4 << 20;
+const READ_AHEAD_SHARE: usize = 16;
+
+/// The names and values that are read share allocations of this size.
+const TEXTS_BYTES: usize = 1 << 10;
 
 const CURSOR_BITS: u32 = 53;
 const CURSOR_BYTES: usize = 7;
@@ -144,9 +151,9 @@ impl Collection {
     ) -> Result<Option<Vec<Member>>, Absent> {
         let first = if self.kind == Kind::SortedSet { self.len() } else { 0 };
         let ranks = (first + ranks.start) as u64..(first + ranks.end) as u64;
-        let (mut members, mut bytes) = (Vec::new(), 0);
+        let (mut members, mut bytes, mut texts) = (Vec::new(), 0, BytesMut::new());
         self.root.visit(pages, ranks, most_bytes, &mut |key, value| {
-            let member = self.entry(key, value);
+            let member = self.entry(key, value, &mut texts);
             bytes += member.name.len() + member.value.len();
             members.push(member);
             if bytes > most_bytes { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
@@ -160,6 +167,7 @@ impl Collection {
         let first = self.root.rank(pages, &cursor_key(cursor))?;
         let ahead = count.saturating_mul(2 * self.bytes() / self.len().max(1) + 16).min(SCAN_BYTES);
         let (mut members, mut bytes, mut last, mut next) = (Vec::new(), 0, None, 0);
+        let mut texts = BytesMut::new();
         self.root.visit(pages, first..self.len() as u64, ahead, &mut |key, value| {
             let cursor = cursor_of(key);
             // Members with one cursor stay together.
@@ -170,7 +178,7 @@ impl Collection {
                 return ControlFlow::Break(());
             }
             bytes += key.len() + value.len();
-            members.push(self.entry(key, value));
+            members.push(self.entry(key, value, &mut texts));
             ControlFlow::Continue(())
         })?;
         Ok((members, next))
@@ -180,6 +188,18 @@ impl Collection {
     pub fn flat(&self, pages: &mut Pages) -> Result<Bytes, Absent> {
         let members = self.members(pages, 0..self.len(), usize::MAX)?.unwrap_or_default();
         Ok(Structure { kind: self.kind, entries: members.iter().map(Member::entry).collect() }.encode())
+    }
+
+    /// Makes all of a small tree's pages [missing](Pages::take_missing) that are absent, if many were fetched already. A
+    /// script that finds its pages one by one would otherwise run again for each.
+    pub fn read_ahead(&self, pages: &mut Pages) {
+        if self.bytes() > READ_AHEAD_BYTES || pages.fetched_bytes < self.bytes() / READ_AHEAD_SHARE {
+            return;
+        }
+        let mut unread = Vec::from_iter(self.root.head.top.iter().map(|top| top.page));
+        while let Some(at) = unread.pop() {
+            unread.extend(pages.get(at).iter().flat_map(|page| &page.children).map(|child| child.page));
+        }
     }
 
     /// Makes changes, each of which concerns another name.
@@ -224,14 +244,21 @@ impl Collection {
         }
     }
 
-    /// The member that has this entry.
-    fn entry(&self, key: &[u8], value: &[u8]) -> Member {
+    /// The member that has this entry. Many members share each allocation of `texts`.
+    fn entry(&self, key: &[u8], value: &[u8], texts: &mut BytesMut) -> Member {
+        let mut copy = |text: &[u8]| {
+            if texts.capacity() < text.len() {
+                *texts = BytesMut::with_capacity(text.len().max(TEXTS_BYTES));
+            }
+            texts.extend_from_slice(text);
+            texts.split().freeze()
+        };
         if let Some((score, name)) = key.strip_prefix(&[BY_SCORE]).and_then(<[u8]>::split_first_chunk) {
             let sortable = u64::from_be_bytes(*score);
             let bits = if sortable >> 63 == 1 { sortable & !(1 << 63) } else { !sortable };
-            return Member { score: f64::from_bits(bits), ..Member::named(Bytes::copy_from_slice(name)) };
+            return Member { score: f64::from_bits(bits), ..Member::named(copy(name)) };
         }
         let name = key.get(CURSOR_BYTES..).unwrap_or_default();
-        self.member(Bytes::copy_from_slice(name), Bytes::copy_from_slice(value))
+        self.member(copy(name), copy(value))
     }
 }

@@ -16,7 +16,6 @@ use std::collections::BTreeSet;
 use std::hash::BuildHasher;
 use std::sync::{Arc, Weak};
 use thrifty_core::quick::{Quick, QuickMap};
-use thrifty_core::request::judge::MOST_SENT;
 use thrifty_core::ring::token::Token;
 
 /// For each key, the scripts and `MULTI`s in progress that no other command for it has followed. Each of their groups has
@@ -91,9 +90,7 @@ impl<N: Node> Pipeline<N> {
         let is_follower = group.sum.blocks && self.blocking.len() > 1;
         let is_hot = self.streaks.begin(group) > FEW_STEPS as usize;
         let is_seeker = group.sum.blocks && group.scripts().any(|script| self.seekers.has(script));
-        // It would not fit into a message, and only a transaction runs on this node with its key locked.
-        let is_large = group.sum.bytes > MOST_SENT;
-        let gains = is_hot || is_large || (is_seeker && self.may_open(number));
+        let gains = is_hot || (is_seeker && self.may_open(number));
         if is_follower || (gains && self.may_become_transaction(number)) {
             self.grouping.groups[number].locking = Some(Box::default());
         }

@@ -103,7 +103,7 @@ pub(super) struct Exec {
 #[derive(Clone, Copy, Default)]
 pub(super) struct Sum {
     /// The size of their program, roughly.
-    pub(super) bytes: usize,
+    bytes: usize,
     /// How many of the largest values their replies may hold.
     pub(super) values: usize,
     /// The most bytes that they make beyond their texts: padding, and a copy of each script's source.

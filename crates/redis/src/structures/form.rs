@@ -15,24 +15,6 @@ const LARGE_MEMBER: Error = Error::fixed(
 )
 .because(Unsupported::LargeValue);
 
-const NOT_LOCKED: Error = Error::fixed(
-    Code::Err,
-    "a change of one large collection has at most 3.5 MiB of arguments, and as much of replies; nothing was done: send \
-     fewer commands at once, or ask for fewer members",
-)
-.because(Unsupported::LargeCommand);
-
-/// What a program may do with trees, besides reading them.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum TreeChanges {
-    /// Nothing, because its key is not locked. A sweep could take its pages for garbage.
-    #[default]
-    None,
-    /// It makes no new ones, because a member of the ring may not know trees.
-    OfExisting,
-    All,
-}
-
 /// What a command does to the members of a structure.
 pub(crate) enum Changes {
     /// Each concerns another name. A hash that is one value adds new fields in this order.
@@ -81,10 +63,10 @@ impl Form {
             return Err(LARGE_MEMBER);
         }
         let bytes = replacements.iter().fold(self.bytes(), |bytes, it| bytes + size(&it.new) - size(&it.old));
-        let Workspace { pages, tree_changes, .. } = workspace;
+        let Workspace { pages, makes_trees, .. } = workspace;
         let most_flat = pages.as_ref().map_or(usize::MAX, |pages| pages.sizes().flat);
         let (mut tree, pages) = match self {
-            Form::Flat(flat) if bytes <= most_flat || *tree_changes != TreeChanges::All => {
+            Form::Flat(flat) if bytes <= most_flat || !*makes_trees => {
                 return splices(flat, &replacements).map(Step::Splice);
             }
             Form::Flat(_) => {
@@ -95,7 +77,6 @@ impl Form {
                 tree.edit(pages, &old)?;
                 (tree, pages)
             }
-            Form::Tree(_) if *tree_changes == TreeChanges::None => return Err(NOT_LOCKED),
             Form::Tree(tree) if bytes <= most_flat / 4 => {
                 // No page is made or dropped, so nothing has changed if this fails.
                 let value = tree.flat(pages.as_deref_mut().ok_or(Absent)?)?;

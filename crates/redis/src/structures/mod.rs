@@ -17,7 +17,6 @@ mod read;
 mod write;
 
 pub use combine::{Aggregate, Combination, Operation, Output};
-pub use form::TreeChanges;
 pub(super) use form::{Changes, Step};
 pub(super) use indexed::Indexed;
 pub(super) use indexes::Indexes;
