@@ -22,7 +22,7 @@ use super::calls::Inbox;
 use super::error::StoreError;
 use super::ring::Ring;
 use crate::core::coordinator::{
-    Declined, Failure, Forwarded, Frame, Input, Operation, Reply, Request, RequestId, RequestKind, Ticket,
+    Declined, Failure, Forwarded, Frame, Input, Operation, Request, RequestId, RequestKind, Ticket,
 };
 use crate::core::repeat::Window;
 use crate::core::replica::batch::{Batch, LARGE};
@@ -271,7 +271,7 @@ impl Links {
             forwards.into_iter().filter_map(|Forwarded { id, request, window, allowance, left }| {
                 let sent = match &request.operation {
                     Operation::Run(program) if program.len() > MOST_SENT => {
-                        self.start_program(to, id, request, Instant::now() + left);
+                        self.inbox.run_here(to, id, request, Instant::now() + left);
                         return None;
                     }
                     Operation::Run(_) => Sent::Program(

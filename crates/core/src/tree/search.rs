@@ -7,6 +7,9 @@ use super::root::Root;
 use bytes::Bytes;
 use std::ops::{ControlFlow, Range};
 
+/// Takes the key and the value of an entry, and says whether to go on.
+type Visitor<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>;
+
 fn value(item: Item<&[u8]>) -> Option<Bytes> {
     (item.effect != Effect::Remove).then(|| Bytes::copy_from_slice(item.value))
 }
@@ -51,7 +54,7 @@ impl Root {
         pages: &mut Pages,
         ranks: Range<u64>,
         ahead: usize,
-        each: &mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>,
+        each: Visitor<'_>,
     ) -> Result<(), Absent> {
         let left = ranks.end.saturating_sub(ranks.start);
         let mut walk = Walk { pages, skip: ranks.start, left, ahead, result: Ok(()), each };
@@ -72,7 +75,7 @@ struct Walk<'a> {
     left: u64,
     ahead: usize,
     result: Result<(), Absent>,
-    each: &'a mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>,
+    each: Visitor<'a>,
 }
 
 impl Walk<'_> {

@@ -37,6 +37,7 @@ impl From<Absent> for Error {
 
 /// What a key has.
 #[derive(Clone)]
+#[expect(clippy::large_enum_variant, reason = "it lives for one command, and a box would cost an allocation")]
 pub(crate) enum Form {
     Flat(Arc<Indexed>),
     Tree(Collection),
