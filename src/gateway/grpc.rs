@@ -81,6 +81,7 @@ fn scan_request(scan: pb::ScanRequest) -> Result<ScanRequest, StoreError> {
         limit: scan.limit,
         keys_only: scan.keys_only,
         include_lost: scan.include_lost,
+        knows_large: false,
         all_databases: scan.all_databases,
         local: scan.local,
         consistency: convert::consistency(options.consistency)?,

@@ -98,7 +98,7 @@ const PATHS: [(&str, Needs); 16] = [
     ("/events", READ),
     ("/page.css", READ),
     ("/scripts", READ),
-    // The store checks the key of `/keys/unlock`.
+    // The store checks the key of `/keys/unlock` and `/keys/members`.
     ("/keys", READ),
     ("/group", READ),
     ("/v1/status", READ),

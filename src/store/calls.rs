@@ -64,6 +64,18 @@ impl Call {
     }
 }
 
+/// The form in which a caller gets a collection that is a [tree](crate::core::tree).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Form {
+    /// Its root. Only nodes and the front end for Redis may see that.
+    Stored,
+    /// One value. The read of a larger collection fails.
+    Value,
+    /// The same, but a larger collection has an empty value and the content type of its root. The caller counts the
+    /// memory, and gives its reads an allowance for that.
+    Listed,
+}
+
 /// Takes the results of calls. Its methods run on the coordinator's task, so they must not take long.
 pub(crate) trait Recipient: Send + Sync {
     fn receive(&self, number: u64, result: Result<Box<Reply>, StoreError>);
@@ -74,6 +86,11 @@ pub(crate) trait Recipient: Send + Sync {
     /// See [`Waiter::calls_begun`].
     fn calls_begun(&self) -> Option<usize> {
         None
+    }
+
+    /// Asks whether it can take a value of this size, before the node makes that from the pages of a tree.
+    fn expect(&self, _bytes: usize) -> Result<(), StoreError> {
+        Ok(())
     }
 }
 
@@ -139,6 +156,10 @@ impl<R: Recipient> Recipient for Holding<R> {
     fn calls_begun(&self) -> Option<usize> {
         self.recipient.calls_begun()
     }
+
+    fn expect(&self, bytes: usize) -> Result<(), StoreError> {
+        self.recipient.expect(bytes)
+    }
 }
 
 /// The recipient of a waiting put that is a call of its own.
@@ -174,6 +195,10 @@ impl Recipient for Arc<dyn Recipient> {
     fn calls_begun(&self) -> Option<usize> {
         (**self).calls_begun()
     }
+
+    fn expect(&self, bytes: usize) -> Result<(), StoreError> {
+        (**self).expect(bytes)
+    }
 }
 
 /// The client or node that waits for a request.
@@ -191,6 +216,9 @@ pub(super) struct Caller {
     pub(super) name: &'static str,
     /// Whether it has sent a transaction whose steps take too long for the coordinator's task.
     pub(super) is_large: bool,
+    pub(super) form: Form,
+    /// See [`Call::limit`].
+    pub(super) limit: Limit,
 }
 
 impl Waiter for Caller {

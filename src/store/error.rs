@@ -6,6 +6,7 @@
 
 use crate::core::coordinator::Declined;
 use crate::core::record::Version;
+use crate::core::record::structure::Kind;
 use crate::core::ring::token::Epoch;
 use crate::wire::convert::Malformed;
 use crate::wire::status;
@@ -76,6 +77,9 @@ pub enum StoreError {
     /// An increment has found a structure of Redis. Nothing was done.
     #[error("the value is a hash, a set or a sorted set, so it can't be incremented; nothing was done")]
     IsStructure,
+    /// A get has found a collection under this key that is too large for one value. Nothing was done.
+    #[error("{}; nothing was done", status::large_collection(.0, *.1))]
+    LargeCollection(Bytes, Kind),
     /// The sum of an increment would overflow. Nothing was done.
     #[error("the sum would be above 2^63-1 or below -2^63; nothing was done")]
     SumOutOfRange,
@@ -163,7 +167,7 @@ impl StoreError {
             ConditionNotMet(_) | ConditionNotMetAt { .. } | NotYet { .. } => {
                 (Code::FailedPrecondition, Http::PRECONDITION_FAILED, RedisCode::Err, Useless)
             }
-            Impossible(_) | IsStructure | SumOutOfRange => {
+            Impossible(_) | IsStructure | LargeCollection(..) | SumOutOfRange => {
                 (Code::FailedPrecondition, Http::CONFLICT, RedisCode::Err, Useless)
             }
             Unsupported(_) => (Code::Unimplemented, Http::NOT_IMPLEMENTED, RedisCode::Err, Useless),

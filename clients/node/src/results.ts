@@ -5,6 +5,9 @@ import { InvalidError } from "./errors";
 import type { Deleted, Found, Scanned, Value as ApiValue, Written } from "./types";
 import * as pb from "./wire/protocol";
 
+/** How the content type of a collection begins that is too large for one value. */
+const LARGE = "x-thrifty-e6015909b65650bfe1dc58a7/large-";
+
 /** What gets, scans and watches say of a key. */
 type Item = Omit<pb.ScanItem, "lost" | "folder">;
 
@@ -72,9 +75,14 @@ class Entry extends Value implements Scanned {
   get isFolder(): boolean {
     return false;
   }
+
+  get isLargeCollection(): boolean {
+    return this.contentType.startsWith(LARGE);
+  }
 }
 
 class Folder extends Value implements Scanned {
   readonly version = "0-0";
   readonly isFolder = true;
+  readonly isLargeCollection = false;
 }

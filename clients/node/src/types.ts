@@ -139,6 +139,8 @@ export declare class Value {
 /** A key with its value, as the ring has stored it. */
 export declare class Found extends Value {
   readonly version: Version;
+  /** Whether this is a hash or a set that is too large for one value. Its `value` is empty. */
+  get isLargeCollection(): boolean;
 }
 
 /** A key that has no value any more. */

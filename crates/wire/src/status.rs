@@ -19,7 +19,8 @@ use std::collections::HashMap;
 use std::error::Error;
 use std::io;
 use std::time::Duration;
-use thrifty_core::record::Version;
+use thrifty_core::record::structure::Kind;
+use thrifty_core::record::{MAX_VALUE_BYTES, Version};
 use thrifty_core::ring::layout::Layout;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
@@ -117,6 +118,26 @@ pub fn lost_value(key: &[u8], is_local: bool) -> String {
         }
     };
     format!("{LOST_VALUE} {}: {why}", quoted(key))
+}
+
+/// The text for a key whose collection is too large to be returned as one value.
+pub fn large_collection(key: &[u8], kind: Kind) -> String {
+    let (name, command) = match kind {
+        Kind::Hash => ("hash", "HSCAN"),
+        Kind::Set => ("set", "SSCAN"),
+        Kind::SortedSet => ("sorted set", "ZSCAN"),
+    };
+    format!(
+        "the {name} {} is too large for one value, which has at most {} MiB: read it with {command} over the Redis \
+         protocol, or with `storectl export`",
+        quoted(key),
+        MAX_VALUE_BYTES >> 20
+    )
+}
+
+/// Why a listing or a watch has left out the value of a key with this content type; `None` if it has not.
+pub fn left_out(key: &[u8], content_type: &str) -> Option<String> {
+    Kind::of_tree(content_type).map(|kind| large_collection(key, kind))
 }
 
 /// The text for a condition that did not hold.

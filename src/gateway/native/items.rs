@@ -7,6 +7,7 @@ use super::text::{told_value, work};
 use super::{Holds, hold};
 use crate::core::coordinator::{Reply, RequestKind};
 use crate::core::record::Version;
+use crate::core::record::structure::Kind;
 use crate::core::record::ttl::{BadTtl, Ttl};
 use crate::core::request::change::{Change, Edit};
 use crate::gateway::offload;
@@ -26,6 +27,10 @@ use tonic::Status;
 
 /// The largest batch or transaction in JSON, in bytes.
 const MAX_BYTES: usize = 4 << 20;
+
+/// The error of a get whose transaction has taken effect, but whose collection could not be read after that.
+const UNREAD_COLLECTION: &str = "the transaction was done, but the members of this collection could not be read: get \
+                                 the key again";
 
 /// The body of a request. `what` is "batch" or "transaction".
 pub(super) async fn text_of(what: &str, request: Request, holds: &Holds) -> Result<Bytes, Failed> {
@@ -245,9 +250,22 @@ impl<'a> Told<'a> {
             Err(error) => {
                 let Failed { code, message, current, .. } = error.clone().into();
                 let version = current.as_ref().map(Version::to_string);
-                return Told { status: code.as_u16(), version, error: Some(message), ..Told::default() };
+                let content_type =
+                    if let StoreError::LargeCollection(_, kind) = error { kind.tree_type() } else { "" };
+                return Told {
+                    status: code.as_u16(),
+                    version,
+                    content_type,
+                    error: Some(message),
+                    ..Told::default()
+                };
             }
         };
+        if Kind::of_tree(&reply.content_type).is_some() {
+            let (status, version) = (StatusCode::CONFLICT.as_u16(), Some(reply.version.to_string()));
+            let error = Some(UNREAD_COLLECTION.into());
+            return Told { status, version, content_type: &reply.content_type, error, ..Told::default() };
+        }
         let found = reply.kind == RequestKind::Get;
         let (value, value_base64) =
             if found { told_value(&reply.value, &reply.content_type) } else { (None, None) };

@@ -16,6 +16,8 @@
 //! | `delimiter` | folds keys into folders, which are items like `{"key":"a/","folder":true}` |
 //! | `page_token` | the `next` of the last page, to continue after it with the same prefix |
 //!
+//! A collection that is too large for one value has an empty `value`, and a `note` that says how to read it.
+//!
 //! A page may be shorter than `limit`, or even empty, if the values are large or the scan takes long. The list is
 //! complete only when a page has no `next`. A key that exists during the whole list appears exactly once.
 
@@ -29,6 +31,7 @@ use crate::gateway::offload;
 use crate::location::access::Access;
 use crate::store::Store;
 use crate::store::requests::scan::{ScanPart, ScanRequest};
+use crate::wire::status;
 use axum::Extension;
 use axum::extract::State;
 use axum::http::Uri;
@@ -73,11 +76,14 @@ pub(super) struct Listed<'a> {
     value_base64: Option<String>,
     #[serde(skip_serializing_if = "str::is_empty")]
     content_type: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    note: Option<String>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     folder: bool,
 }
 
 pub(super) fn listed<'a>(key: &'a Bytes, record: &'a Record, values: bool) -> Listed<'a> {
+    let note = status::left_out(key, &record.content_type);
     let (key, key_base64) = crate::text::bytes::told(key);
     let folder = record.content_type == FOLDER_CONTENT_TYPE;
     let values = values && !folder;
@@ -94,6 +100,7 @@ pub(super) fn listed<'a>(key: &'a Bytes, record: &'a Record, values: bool) -> Li
         value,
         value_base64,
         content_type: if values { &record.content_type } else { "" },
+        note,
         folder,
     }
 }
@@ -158,6 +165,7 @@ fn asked(query: &Query) -> Result<ScanRequest, Failed> {
         limit: query.number("limit", 1..=MAX_LIMIT)?.unwrap_or(DEFAULT_LIMIT),
         keys_only: !query.flag("values")?,
         include_lost: false,
+        knows_large: true,
         all_databases: false,
         local: query.flag("local")?,
         consistency,

@@ -169,7 +169,7 @@ impl Host {
         let (mut calls, host) = (take(&mut pipeline.node.calls), &pipeline.node);
         if !calls.is_empty() {
             host.refuse_unreachable(&mut calls);
-            host.client.store.requests.submit(calls, host.access(), &(host.recipient.clone() as _));
+            host.client.store.requests.submit_for_redis(calls, host.access(), &(host.recipient.clone() as _));
         }
     }
 

@@ -4,10 +4,11 @@ use super::{Awaiting, Call, Requests, stopped};
 use crate::core::coordinator::{Reply, Request};
 use crate::core::request::read::HEDGE;
 use crate::location::access::Access;
-use crate::store::calls::{Holding, ResultSender};
+use crate::store::calls::{Holding, Recipient, ResultSender};
 use crate::store::error::StoreError;
 use crate::wire::budget::Held;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -27,6 +28,29 @@ const REPLY_BYTES: usize = 24;
 
 /// The result of one item.
 type Ended = Result<Reply, StoreError>;
+
+/// Takes the results of a batch.
+struct OfBatch {
+    sender: ResultSender,
+    /// The size of the values that are made from trees. Those that can't fit into the answer are not made.
+    expected: AtomicUsize,
+}
+
+impl Recipient for OfBatch {
+    fn receive(&self, number: u64, result: Result<Box<Reply>, StoreError>) {
+        self.sender.receive(number, result);
+    }
+
+    fn is_gone(&self, number: u64) -> bool {
+        self.sender.is_gone(number)
+    }
+
+    fn expect(&self, bytes: usize) -> Result<(), StoreError> {
+        let add = |expected| Some(expected + bytes).filter(|sum| *sum <= MAX_ANSWER_BYTES);
+        let added = self.expected.try_update(Ordering::Relaxed, Ordering::Relaxed, add);
+        added.map(drop).map_err(|_full| Answers::too_large())
+    }
+}
 
 /// Counts the size of a batch's results.
 struct Answers<'a> {
@@ -90,7 +114,8 @@ impl Requests {
         let sequence = items.iter().flatten().any(|request| !request.reads()).then(|| self.new_sequence());
         let (sender, mut ended): (ResultSender, _) = mpsc::unbounded_channel();
         let bytes = items.iter().flatten().map(Request::bytes).sum();
-        let awaiting = Awaiting { to: Holding::new(sender), requests: self, access, bytes };
+        let to = Holding::new(OfBatch { sender, expected: AtomicUsize::new(0) });
+        let awaiting = Awaiting { to, requests: self, access, bytes };
         let mut items = items.into_iter().enumerate().peekable();
         let (mut results, mut came): (Vec<Option<Ended>>, _) = (vec![None; count], Vec::new());
         let (mut running, mut hangs) = (0, false);

@@ -4,10 +4,10 @@
 //! cache. So a request is forwarded only once, and a cached value is at most one `ttl` old. Nodes that own the key also
 //! ask its coordinator, because their own replicas may have missed a write.
 
-use super::{Call, Recipient, Requests};
+use super::{Call, Form, Recipient, Requests};
 use crate::cache::{Cache, CacheConfig};
 use crate::client::Found;
-use crate::core::coordinator::{Client, Limit, Operation, Reply, RequestKind};
+use crate::core::coordinator::{Client, Operation, Reply, RequestKind};
 use crate::core::request::quorum::Consistency;
 use crate::core::ring::layout::Layout;
 use crate::store::error::StoreError;
@@ -60,12 +60,9 @@ impl Requests {
 
     async fn load(&self, get: Call, client: Client) -> Result<Found, StoreError> {
         let key = get.request.key.clone();
-        let deadline = self.ring.at(match get.limit {
-            Limit::Deadline(deadline) => deadline,
-            Limit::Backpressure(timeout) => self.ring.now() + timeout,
-        });
+        let deadline = self.deadline(get.limit);
         let load = async {
-            match self.carry_out_own(get, Some(client)).await {
+            match self.carry_out_in(Form::Value, get, Some(client)).await {
                 Ok(Reply { value, version, content_type, expires_at_ms, consistency, .. }) => {
                     Ok(Some(Found { value, version, content_type, expires_at_ms, consistency }))
                 }

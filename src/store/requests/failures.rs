@@ -91,6 +91,7 @@ impl Requests {
             Failure::NotHeld => StoreError::NotHeld,
             Failure::OverAllowance(size) => StoreError::OverAllowance(size),
             Failure::TooLarge(excess) => too_large(excess),
+            Failure::LargeCollection(key, kind) => StoreError::LargeCollection(key, kind),
             Failure::TooSlow(keys) => nothing_done(&format!(
                 "the transaction of {keys} keys did not end in time: use fewer keys, or a longer timeout for the \
                  client's requests"

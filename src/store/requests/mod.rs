@@ -4,16 +4,18 @@
 //! all that happens to them, and `task` carries out what it says. `failures` puts its failures into words.
 //!
 //! `batch`, `scan` and `count` feed it the parts of larger calls. `cached` serves reads at ONE from the node's cache.
+//! `collections` turns the roots of trees into what clients may see.
 
 pub(crate) mod batch;
 mod cached;
+pub(crate) mod collections;
 mod count;
 pub(crate) mod failures;
 pub(crate) mod scan;
 mod task;
 
 use super::calls::{
-    self, Call, Caller, DEFAULT_TIMEOUT, Event, Holding, Inbox, Interpreter, OfWaitingPut, OneResult,
+    self, Call, Caller, DEFAULT_TIMEOUT, Event, Form, Holding, Inbox, Interpreter, OfWaitingPut, OneResult,
     Recipient,
 };
 use super::counters::Counters;
@@ -75,6 +77,8 @@ pub(crate) struct Requests {
     own_scans: WeakMap<u64, Semaphore>,
     /// Limits the groups of first pages that all scans read at the same time.
     scan_groups: Semaphore,
+    /// Limit the values that are made from trees at the same time, for each client.
+    expansions: WeakMap<u64, Semaphore>,
 }
 
 /// The results of calls, with their numbers.
@@ -141,11 +145,32 @@ impl Requests {
             scans: Arc::new(Semaphore::new(scan::MAX_SCANS - 1)),
             own_scans: WeakMap::new(),
             scan_groups: Semaphore::new(scan::MAX_GROUPS),
+            expansions: WeakMap::new(),
         }
     }
 
     /// Begins requests of a client, which needs the right to use their keys. `to` gets one result for each call.
-    pub(crate) fn submit(self: &Arc<Self>, mut calls: Vec<Call>, access: &Access, to: &Arc<dyn Recipient>) {
+    pub(crate) fn submit(self: &Arc<Self>, calls: Vec<Call>, access: &Access, to: &Arc<dyn Recipient>) {
+        self.submit_in(Form::Value, calls, access, to);
+    }
+
+    /// The same for the front end for Redis, which reads trees itself. Its results may have roots.
+    pub(crate) fn submit_for_redis(
+        self: &Arc<Self>,
+        calls: Vec<Call>,
+        access: &Access,
+        to: &Arc<dyn Recipient>,
+    ) {
+        self.submit_in(Form::Stored, calls, access, to);
+    }
+
+    fn submit_in(
+        self: &Arc<Self>,
+        form: Form,
+        mut calls: Vec<Call>,
+        access: &Access,
+        to: &Arc<dyn Recipient>,
+    ) {
         let (trace, is_member) = (Trace::current(), self.ring.layout());
         calls.retain_mut(|call| {
             if let Some(trace) = trace {
@@ -159,7 +184,7 @@ impl Requests {
             match (calls::check_keys(request, access), &is_member) {
                 (Err(denied), _) => to.receive(call.number, Err(denied)),
                 (_, Err(error)) => to.receive(call.number, Err(error.clone())),
-                (_, Ok(layout)) if self.may_be_cached(call, layout) => {
+                (_, Ok(layout)) if form == Form::Value && self.may_be_cached(call, layout) => {
                     self.get_cached(call.clone(), access.client(), to)
                 }
                 _ if request.wait.is_some() && !request.longest_wait().is_zero() => {
@@ -169,14 +194,14 @@ impl Requests {
             }
             false
         });
-        self.begin_for(access, Some(access.client()), calls, false, to);
+        self.begin_for(access, Some(access.client()), calls, false, form, to);
     }
 
     /// Begins a put that may wait for long. Its memory has an account of its own, so that it blocks no renewal.
     fn begin_waiting(&self, call: Call, access: &Access, to: &Arc<dyn Recipient>) {
         let held = self.budget.charged_to(access.account(Purpose::Waiting));
         match held.grow(REQUEST_BYTES + call.request.bytes()) {
-            Ok(()) => self.begin_for(access, Some(access.client()), vec![call], false, &(Holding::with(to.clone(), held) as _)),
+            Ok(()) => self.begin_for(access, Some(access.client()), vec![call], false, Form::Value, &(Holding::with(to.clone(), held) as _)),
             Err(_full) => to.receive(call.number, Err(StoreError::exhausted(
                 "the waiting puts of this client use all the memory that they may: let fewer wait; nothing was done",
             ))),
@@ -209,13 +234,24 @@ impl Requests {
 
     /// Begins requests that another node has forwarded. They have passed its queue already.
     pub(super) fn begin_forwarded(&self, calls: Vec<Call>, to: &Arc<dyn Recipient>) {
-        self.begin_for(&Access::FULL, None, calls, true, to);
+        self.begin_for(&Access::FULL, None, calls, true, Form::Stored, to);
     }
 
     /// Begins requests that this node makes itself. Those for a client, as for its watch, wait in that client's queue.
     /// The others are upkeep, and are never forwarded.
     pub(super) fn begin(&self, client: Option<Client>, calls: Vec<Call>, to: &Arc<dyn Recipient>) {
-        self.begin_for(&Access::FULL, client, calls, client.is_none(), to);
+        self.begin_in(Form::Stored, client, calls, to);
+    }
+
+    /// The same, with trees in this form.
+    pub(super) fn begin_in(
+        &self,
+        form: Form,
+        client: Option<Client>,
+        calls: Vec<Call>,
+        to: &Arc<dyn Recipient>,
+    ) {
+        self.begin_for(&Access::FULL, client, calls, client.is_none(), form, to);
     }
 
     /// Memory for the requests of a client that no connection counts. It holds nothing yet.
@@ -232,11 +268,15 @@ impl Requests {
         client: Option<Client>,
         calls: Vec<Call>,
         is_routed: bool,
+        form: Form,
         to: &Arc<dyn Recipient>,
     ) {
         let submitted = |Call { number, mut request, sequence, limit, commands, name }| {
             if request.fallback_to_one && self.ring.location().is_strict() {
                 Arc::make_mut(&mut request).fallback_to_one = false;
+            }
+            if form != Form::Stored {
+                collections::hide_roots(&mut request);
             }
             self.forget_cached(&request);
             Submitted {
@@ -249,6 +289,8 @@ impl Requests {
                     commands,
                     name,
                     is_large: task::is_large(&request),
+                    form,
+                    limit,
                 },
                 request,
                 is_routed,
@@ -273,6 +315,14 @@ impl Requests {
     /// A call that is in no sequence.
     pub(crate) fn call(&self, number: u64, request: impl Into<Arc<Request>>, deadline: Instant) -> Call {
         Call::new(number, request, Limit::Deadline(self.ring.moment(deadline)))
+    }
+
+    /// When a call with this limit ends, if it begins now.
+    fn deadline(&self, limit: Limit) -> Instant {
+        self.ring.at(match limit {
+            Limit::Deadline(deadline) => deadline,
+            Limit::Backpressure(timeout) => self.ring.now() + timeout,
+        })
     }
 
     /// A number for [`Call::sequence`] that no other client has.
@@ -316,8 +366,18 @@ impl Requests {
 
     /// Carries out one request that this node [makes itself](Requests::begin).
     async fn carry_out_own(&self, call: Call, client: Option<Client>) -> Result<Reply, StoreError> {
+        self.carry_out_in(Form::Stored, call, client).await
+    }
+
+    /// The same, with trees in this form.
+    async fn carry_out_in(
+        &self,
+        form: Form,
+        call: Call,
+        client: Option<Client>,
+    ) -> Result<Reply, StoreError> {
         let (sender, result) = oneshot::channel::<Result<Box<Reply>, StoreError>>();
-        self.begin(client, vec![call], &(Arc::new(Mutex::new(Some(sender))) as Arc<dyn Recipient>));
+        self.begin_in(form, client, vec![call], &(Arc::new(Mutex::new(Some(sender))) as Arc<dyn Recipient>));
         result.await.map_err(|_dropped| stopped())?.map(|reply| *reply)
     }
 

@@ -15,18 +15,21 @@ mod ordered;
 mod survey;
 
 use super::Requests;
-use crate::core::coordinator::{self, Client, Operation, Request};
+use super::collections::without_root;
+use crate::core::coordinator::{self, Client, Operation, Reply, Request};
 use crate::core::record::database::OTHER_DATABASES;
-use crate::core::record::{Record, is_reserved};
+use crate::core::record::structure::Kind;
+use crate::core::record::{MAX_VALUE_BYTES, Record, is_reserved};
 use crate::core::request::machine::{Action, Terms};
 use crate::core::request::ordered::{Merge, Order};
 use crate::core::request::question::{Ask, Direction, ScanPage, Stretch};
 use crate::core::request::quorum::Consistency;
 use crate::core::ring::node::NodeId;
 use crate::core::ring::token::{Epoch, Segment};
+use crate::core::tree::Collection;
 use crate::location::access::Access;
 use crate::location::tasks;
-use crate::store::calls::check_unreserved;
+use crate::store::calls::{Form, check_unreserved};
 use crate::store::error::StoreError;
 use crate::wire::convert::{self, Cursor};
 use crate::wire::status;
@@ -101,6 +104,9 @@ pub(crate) struct ScanRequest {
     pub(crate) keys_only: bool,
     /// Whether to return [lost](Record::lost) values, too. Otherwise the scan fails at the first one.
     pub(crate) include_lost: bool,
+    /// Whether the client knows that a collection which is too large for one value comes without its members. Otherwise a
+    /// scan with values and `include_lost` fails at the first one: the backups and exports of 0.7.0 scan like that.
+    pub(crate) knows_large: bool,
     /// Whether a scan without a prefix returns the keys of the databases 1 to 15, too.
     pub(crate) all_databases: bool,
     /// Only the records of this node.
@@ -143,6 +149,7 @@ struct Wanted {
     prefix: Bytes,
     keys_only: bool,
     include_lost: bool,
+    knows_large: bool,
     all_databases: bool,
     /// Whether the scan goes on after its limit, to the end of that segment.
     whole_segments: bool,
@@ -160,6 +167,7 @@ impl Wanted {
             prefix,
             keys_only: true,
             include_lost: false,
+            knows_large: false,
             all_databases: false,
             whole_segments: false,
             local: false,
@@ -179,11 +187,20 @@ impl Wanted {
         !self.all_databases && !is_reserved(&self.prefix)
     }
 
-    fn check_lost(&self, key: &[u8], record: &Record) -> Result<(), StoreError> {
-        match record.is_lost() && !self.include_lost {
-            true => Err(StoreError::ValueLost(status::lost_value(key, self.local))),
-            false => Ok(()),
+    /// Fails for a record without its value, unless the client expects that.
+    fn check(&self, key: &[u8], record: &Record) -> Result<(), StoreError> {
+        if record.is_lost() && !self.include_lost {
+            return Err(StoreError::ValueLost(status::lost_value(key, self.local)));
         }
+        if self.include_lost && !self.knows_large && Kind::of_tree(&record.content_type).is_some() {
+            return Err(StoreError::Impossible(format!(
+                "the key {} has a collection of more than {} MiB, and this program would copy it without its members: \
+                 use a storectl or a client of the same version as the nodes",
+                status::quoted(key),
+                MAX_VALUE_BYTES >> 20
+            )));
+        }
+        Ok(())
     }
 
     fn step(&self, stretch: Stretch, pages: Vec<Given>, asked_last: &AskedLast) -> coordinator::Scanning {
@@ -222,6 +239,9 @@ enum Start {
 
 /// A page that an owner has sent, and the epoch at which it was read.
 type Given = (NodeId, Epoch, ScanPage);
+
+/// A key, its record as the client gets it, and how many owners have agreed on that.
+type Shown = (Bytes, Record, Consistency);
 
 /// Collects results until they are sent.
 struct Message {
@@ -348,6 +368,7 @@ impl Requests {
             limit: 0,
             keys_only: false,
             include_lost: true,
+            knows_large: false,
             all_databases: false,
             local: false,
             consistency: Consistency::Quorum,
@@ -368,6 +389,7 @@ impl Requests {
             prefix: convert::prefix(request.prefix)?,
             keys_only: request.keys_only,
             include_lost: request.include_lost,
+            knows_large: request.knows_large,
             all_databases: request.all_databases,
             whole_segments: false,
             local: request.local,
@@ -526,11 +548,27 @@ impl Requests {
                     if record.visible(now_ms).is_none() {
                         continue;
                     }
-                    wanted.check_lost(&key, &record)?;
+                    let is_tree = Kind::of_tree(&record.content_type).is_some();
+                    let record = if is_tree {
+                        let read =
+                            |allowance| self.with_members(wanted, key.clone(), record.clone(), allowance);
+                        let Some((_, record, achieved)) = memory.read(PAGE_BYTES as u32, read).await? else {
+                            continue;
+                        };
+                        message.achieve(achieved);
+                        record
+                    } else {
+                        record
+                    };
+                    wanted.check(&key, &record)?;
                     let after = key.clone();
                     if !message.add(key, record) && !wanted.whole_segments {
                         message.send(convert::page_token_to(&Cursor { segment, after })).await?;
                         return Err(None);
+                    }
+                    // The values of one page of roots may exceed many messages.
+                    if is_tree && !wanted.keys_only && message.is_due() {
+                        message.send(convert::page_token_to(&Cursor { segment, after })).await?;
                     }
                 }
                 let next = match (page.last, segment == last) {
@@ -556,6 +594,46 @@ impl Requests {
             }
         }
         Ok(())
+    }
+
+    /// The key of a tree as the scan shows it; `None` if it was deleted meanwhile.
+    async fn with_members(
+        &self,
+        wanted: &Wanted,
+        key: Bytes,
+        root: Record,
+        allowance: Option<u32>,
+    ) -> Result<Option<Shown>, StoreError> {
+        if wanted.keys_only {
+            return Ok(Some((key, without_root(root), Consistency::All)));
+        }
+        match Collection::peek(&root) {
+            Some((_, bytes)) if bytes > MAX_VALUE_BYTES => {
+                Ok(Some((key, root.without_value(), Consistency::All)))
+            }
+            // A slow client may have let this root get so old that its pages are gone.
+            _ => self.read_again(wanted, key, root, allowance).await,
+        }
+    }
+
+    /// Reads the value of a key that was listed; `None` if it was deleted meanwhile.
+    async fn read_again(
+        &self,
+        wanted: &Wanted,
+        key: Bytes,
+        listed: Record,
+        allowance: Option<u32>,
+    ) -> Result<Option<Shown>, StoreError> {
+        let operation = if wanted.local { Operation::GetLocal } else { Operation::Get };
+        let request = Request::new(key.clone(), operation, wanted.consistency);
+        let request = Request { fallback_to_one: wanted.fallback_to_one, allowance, ..request };
+        let deadline = wanted.deadline.into_iter().fold(Instant::now() + STRETCH_TIMEOUT, Instant::min);
+        match self.carry_out_in(Form::Listed, self.call(0, request, deadline), Some(wanted.client)).await {
+            Ok(reply @ Reply { consistency, .. }) => Ok(Some((key, reply.into_record(), consistency))),
+            Err(StoreError::NotFound) => Ok(None),
+            Err(StoreError::ValueLost(_)) => Ok(Some((key, listed.lost(), Consistency::All))),
+            Err(error) => Err(error),
+        }
     }
 
     /// Notes how a page was read. Returns it with the time that tells which of its records have expired.

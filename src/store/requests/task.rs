@@ -386,7 +386,7 @@ impl Task {
                 result = result.map_err(|error| error.of_write(request.is_conditional()));
             }
         }
-        waiter.to.receive(waiter.number, result);
+        requests.deliver(request, waiter, result);
     }
 }
 

@@ -10,7 +10,9 @@ use crate::core::watch::hint::Hints;
 use crate::core::watch::{SubscriberId, Watch, WatchAction};
 use crate::location::access::Access;
 use crate::location::tasks;
+use crate::store::calls::Form;
 use crate::store::error::StoreError;
+use crate::store::requests::collections::without_root;
 use crate::wire::budget::Held;
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -68,9 +70,10 @@ impl Values {
 pub(super) fn start(watches: Arc<Watches>, state: State, topic: Topic, access: &Access) -> Arc<Shared> {
     let (news, receiver) = watch::channel(None);
     let shared = Arc::new(Shared { state: Mutex::new(state), wake: Notify::new(), news: receiver });
+    let form = if topic.keys_only { Form::Stored } else { Form::Listed };
     let mut driver = Driver {
         keys: watches.requests.budget.charged_to(access.account(Purpose::Watches)),
-        reads: Reads::new(watches.requests.clone(), access.client()),
+        reads: Reads::new(watches.requests.clone(), access.client(), form),
         watches,
         shared: shared.clone(),
         news,
@@ -199,6 +202,9 @@ impl Driver {
         let now = self.watches.ring.now();
         let State { watch, values, .. } = &mut *self.shared.state.lock();
         for (number, key, mut record) in found {
+            if self.topic.keys_only || record.as_ref().is_ok_and(|record| record.value.is_none()) {
+                record = record.map(without_root);
+            }
             if let Some(value) = record.as_mut().ok().and_then(|record| record.value.as_mut())
                 && self.topic.keys_only
             {

@@ -8,7 +8,7 @@ use crate::core::coordinator::{Client, LEAST_ALLOWANCE, Limit, Operation, Reques
 use crate::core::quick::QuickMap;
 use crate::core::record::Record;
 use crate::core::request::quorum::Consistency;
-use crate::store::calls::{Call, DEFAULT_TIMEOUT, Recipient};
+use crate::store::calls::{Call, DEFAULT_TIMEOUT, Form, Recipient};
 use crate::store::error::StoreError;
 use crate::store::requests::{Requests, Results, channel};
 use crate::wire::convert;
@@ -29,6 +29,7 @@ pub(super) type Found = (u64, Bytes, Result<Record, StoreError>);
 pub(super) struct Reads {
     requests: Arc<Requests>,
     pub(super) client: Client,
+    form: Form,
     recipient: Arc<dyn Recipient>,
     results: Results,
     /// The reads in progress, by the numbers of their calls.
@@ -50,15 +51,15 @@ struct Read {
 }
 
 impl Reads {
-    pub(super) fn new(requests: Arc<Requests>, client: Client) -> Self {
+    pub(super) fn new(requests: Arc<Requests>, client: Client, form: Form) -> Self {
         let (recipient, results) = channel();
         let (running, large) = (QuickMap::default(), VecDeque::new());
-        Reads { requests, client, recipient, results, running, calls: 0, large, large_bytes: 0 }
+        Reads { requests, client, form, recipient, results, running, calls: 0, large, large_bytes: 0 }
     }
 
     /// Forgets all reads.
     pub(super) fn clear(&mut self) {
-        *self = Reads::new(self.requests.clone(), self.client);
+        *self = Reads::new(self.requests.clone(), self.client, self.form);
     }
 
     /// The number of keys that have no result yet.
@@ -118,6 +119,6 @@ impl Reads {
             self.running.insert(self.calls, read);
             calls.push(Call::new(self.calls, request, Limit::Backpressure(DEFAULT_TIMEOUT)));
         }
-        self.requests.begin(Some(self.client), calls, &self.recipient);
+        self.requests.begin_in(self.form, Some(self.client), calls, &self.recipient);
     }
 }

@@ -152,3 +152,28 @@ fn tapping_a_key_in_a_narrow_window_brings_its_value_into_view() {
     browser.click(&link("Close"));
     browser.until("shown.hidden", json!(true));
 }
+
+#[test]
+fn a_large_collection_is_shown_in_parts_and_cannot_be_edited() {
+    let rig = Rig::for_browser();
+    let nodes = rig.ring_of(1);
+    let at = nodes[0].address();
+    let mut connection = crate::rig::redis::connect(&nodes[0]);
+    for first in (0..1100).step_by(100) {
+        let fields = Vec::from_iter((first..first + 100).map(|field| (field, "v".repeat(1000))));
+        redis::cmd("HSET").arg("large").arg(fields).exec(&mut connection).unwrap();
+    }
+    let Some(mut browser) = rig.browser(&format!("http://{at}/keys")) else { return };
+    browser.until("keys.querySelector('small').textContent", json!("hash of Redis · more than 1 MiB"));
+    follow(&mut browser, "large");
+    let names = "[...value.querySelectorAll('td:first-child')].map(cell => cell.textContent)";
+    browser.until("part.textContent", json!("Part 1 of 1,100 fields, in no order."));
+    browser.until("[change.hidden, previousPart.disabled]", json!([true, true]));
+    browser.run(&format!("window.first = {names}; nextPart.click()"));
+    browser.until("part.textContent", json!("Part 2 of 1,100 fields, in no order."));
+    browser.until(&format!("{names}.filter(name => !first.includes(name)).length"), json!(200));
+    connection.say("HSET large another field");
+    browser.until("part.textContent", json!("Part 2 of 1,101 fields, in no order."));
+    connection.say("SET large small");
+    browser.until("[parts.hidden, value.textContent]", json!([true, "small"]));
+}

@@ -10,6 +10,9 @@ from .store.v1 import store_pb2 as pb
 # The content type of a folder. No stored value can have it.
 FOLDER = "x-thrifty-e6015909b65650bfe1dc58a7/folder"
 
+# How the content type of a collection begins that is too large for one value.
+LARGE = "x-thrifty-e6015909b65650bfe1dc58a7/large-"
+
 
 @dataclass(frozen=True, order=True, slots=True)
 class Version:
@@ -48,6 +51,11 @@ class Found:
     def is_folder(self) -> bool:
         """Whether a scan with a delimiter has folded keys into this one. It has no value, and its version is 0."""
         return self.content_type == FOLDER
+
+    @property
+    def is_large_collection(self) -> bool:
+        """Whether this is a hash or a set that is too large for one value. Its `value` is empty."""
+        return self.content_type.startswith(LARGE)
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,6 +9,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
+use thrifty_core::record::structure::Kind;
 use thrifty_core::record::{FOLDER_CONTENT_TYPE, LOST_CONTENT_TYPE, Version};
 use thrifty_core::request::quorum::Consistency;
 use thrifty_core::ring::node::Address;
@@ -61,6 +62,12 @@ impl Scanned {
     /// any.
     pub fn is_lost(&self) -> bool {
         self.content_type == LOST_CONTENT_TYPE
+    }
+
+    /// Whether this is a hash, a set or a sorted set that is too large for one value. Its value is empty. A client of
+    /// Redis can read it.
+    pub fn is_large_collection(&self) -> bool {
+        Kind::of_tree(&self.content_type).is_some()
     }
 
     /// Whether this is a folder, which has no value and no version. Only a scan with a [delimiter](Order::delimiter()) has

@@ -7,6 +7,7 @@ use crate::mutants::{Mutant, planted};
 use crate::record::clock::Stamp;
 use crate::record::database::is_internal;
 use crate::record::intent::AttemptId;
+use crate::record::structure::Kind;
 use crate::record::{MAX_VALUE_BYTES, Record, Version, is_reserved};
 use crate::repeat::Window;
 use crate::request::change::{Change, Edit, Unmet};
@@ -465,6 +466,8 @@ pub enum Failure {
     NotHeld,
     /// A transaction exceeds this limit.
     TooLarge(Excess),
+    /// A transaction gets this key, whose collection is too large for one value.
+    LargeCollection(Bytes, Kind),
     /// A transaction was still in progress at its deadline. Has the number of its keys.
     TooSlow(usize),
     /// The ring's data is from a version without transactions, and its members have not yet voted to turn them on.

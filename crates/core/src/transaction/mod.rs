@@ -39,7 +39,7 @@ pub use step::{LockStep, Step};
 
 use crate::record::database::is_internal;
 use crate::record::wall::Time;
-use crate::record::{MAX_STORED_BYTES, Record};
+use crate::record::{MAX_STORED_BYTES, Record, Version};
 use crate::request::change::{Change, Condition, Edit};
 use crate::ring::token::Token;
 use bytes::Bytes;
@@ -131,6 +131,7 @@ pub struct Transaction {
     bytes: usize,
     is_internal: bool,
     is_open: bool,
+    hides_roots: bool,
 }
 
 /// A program of a transaction, with all that it is judged by. The node runs it.
@@ -242,13 +243,38 @@ impl Transaction {
         let sizes = keys.iter().map(|key| key.key.len()).chain(items.iter().map(|(_, item)| item.bytes()));
         let bytes = sizes.chain(program.as_ref().map(Bytes::len)).sum();
         let is_internal = keys.iter().all(|key| is_internal(&key.key));
-        Transaction { keys, items, program, number: None, bytes, is_internal, is_open: false }
+        Transaction {
+            keys,
+            items,
+            program,
+            number: None,
+            bytes,
+            is_internal,
+            is_open: false,
+            hides_roots: false,
+        }
     }
 
     /// Makes it [open](Transaction::is_open), unless it only reads: then it has no locks to keep.
     pub fn opened(self) -> Self {
         let is_open = self.written().next().is_some();
         Transaction { is_open, is_internal: self.is_internal && !is_open, ..self }
+    }
+
+    /// Says that its client gets each [tree](crate::tree) as one value. Its gets then count with the size of that value,
+    /// and it fails before any change if a tree is too large for one.
+    pub fn hide_roots(&mut self) {
+        self.hides_roots = true;
+    }
+
+    /// See [`Transaction::hide_roots`].
+    pub(crate) fn hides_roots(&self) -> bool {
+        self.hides_roots
+    }
+
+    /// Replaces the condition at this position by one on the version of its key.
+    pub fn require_version(&mut self, position: usize, version: Version) {
+        self.items[position].1 = Item::Require(Condition::Version(version));
     }
 
     /// Lets its scripts use these keys without declaring them. Its present keys keep their numbers. Returns whether

@@ -2,7 +2,7 @@
 
 use super::key::Key;
 use super::options::{Care, Connect};
-use super::{Exit, Failure, Lines, write_out};
+use super::{Exit, Failure, Lines, notice, write_out};
 use bytes::Bytes;
 use clap::Args;
 use serde_json::{Value, json};
@@ -12,8 +12,7 @@ use thrifty_core::record::ttl::Ttl;
 use thrifty_core::record::{MAX_VALUE_BYTES, Version};
 use thrifty_core::request::change::Condition;
 use thrifty_report::json::structures::readable;
-use thrifty_wire::convert;
-use thrifty_wire::text;
+use thrifty_wire::{convert, status, text};
 
 /// Which value to get, and how.
 #[derive(Args, Clone, Debug)]
@@ -50,7 +49,7 @@ impl Get {
         if self.prefix {
             let local = self.local.then(|| connect.node("--local")).transpose()?;
             return self
-                .print_all(&client.await?, ScanOptions { prefix: key, local, ..ScanOptions::default() })
+                .print_all(tool, &client.await?, ScanOptions { prefix: key, local, ..ScanOptions::default() })
                 .await;
         }
         let found = match self.local {
@@ -74,18 +73,25 @@ impl Get {
         Ok(())
     }
 
-    async fn print_all(&self, client: &Client, options: ScanOptions) -> Result<(), Failure> {
+    async fn print_all(&self, tool: &str, client: &Client, options: ScanOptions) -> Result<(), Failure> {
         let missing = format!("no key begins with \"{}\"", text::escape(&options.prefix));
         let (mut scan, mut lines, mut has_any) =
             (client.scan(options).ordered(Order::ascending()), Lines::default(), false);
         while let Some(Scanned { key, value, version, content_type, expires_at_ms }) =
             scan.next().await.transpose().map_err(|error| self.care.listing_failure(error))?
         {
+            let note = status::left_out(&key, &content_type);
             let line = if self.json {
                 let mut object = json!({ "version": version.to_string() });
+                if let Some(note) = note {
+                    object["note"] = note.into();
+                }
                 text::bytes::insert(&mut object, "key", &key);
                 with_value(object, &value, &content_type, expires_at_ms).to_string()
             } else {
+                if let Some(note) = note {
+                    notice(tool, &note);
+                }
                 format!("{}\t{}", text::escape(&key), text::escape(&readable(&value, &content_type)))
             };
             has_any = true;

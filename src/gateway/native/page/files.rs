@@ -50,6 +50,7 @@ pub(super) const OF_STORE: &[File] = &[
     script!("keys/lock-list.js"),
     script!("keys/main.js"),
     script!("keys/open-key.js"),
+    script!("keys/parts.js"),
     script!("keys/reads.js"),
     script!("keys/rows.js"),
     script!("keys/value.js"),

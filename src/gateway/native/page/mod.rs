@@ -4,13 +4,14 @@
 //! page loads nothing from elsewhere.
 //!
 //! A store also has pages for its keys, `GET /keys`, and for each group, `GET /group?name=N`. These are static, and
-//! their scripts are clients of the HTTP API. Only `unlock` is a request of their own.
+//! their scripts are clients of the HTTP API. Only `unlock` and `members` are requests of their own.
 //!
 //! [sse]: https://html.spec.whatwg.org/multipage/server-sent-events.html
 
 mod draw;
 mod files;
 mod health;
+mod members;
 mod sampler;
 mod traffic;
 mod unlock;
@@ -63,6 +64,7 @@ pub(super) fn routes(location: &Location, store: Option<&Store>) -> Router {
         .merge(files::routes(files::OF_RING));
     let Some(store) = store else { return ring };
     ring.route("/keys/unlock", post(unlock::unlock).with_state(store.clone()))
+        .route("/keys/members", get(members::members).with_state(store.clone()))
         .merge(files::routes(files::OF_STORE))
 }
 

@@ -1,8 +1,9 @@
 //! Ordered scans: reads the stretches that a [`Merge`] wants, and then the values of the keys that it returns.
 
 use super::memory::ScanMemory;
-use super::{AskedLast, GROUP, Message, Requests, STRETCH_TIMEOUT, Stopped, Wanted};
-use crate::core::coordinator::{LEAST_ALLOWANCE, Operation, Reply, Request};
+use super::{AskedLast, GROUP, Message, Requests, Shown, Stopped, Wanted};
+use crate::core::coordinator::LEAST_ALLOWANCE;
+use crate::core::record::structure::Kind;
 use crate::core::record::{FOLDER_CONTENT_TYPE, Record};
 use crate::core::request::ordered::Merge;
 use crate::core::request::question::Stretch;
@@ -13,7 +14,6 @@ use futures_util::future::try_join_all;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use std::collections::HashMap;
 use std::sync::Arc;
-use tokio::time::Instant;
 
 /// The most concurrent calls to one owner for the first pages of stretches.
 const GROUPS: usize = 4;
@@ -118,7 +118,7 @@ impl Requests {
         let mut keys = memory.read_ahead(keys, (at_once, LEAST_ALLOWANCE), read).boxed();
         while let Some((read, _read_ahead)) = keys.try_next().await? {
             let Some((key, record, achieved)) = read else { continue };
-            wanted.check_lost(&key, &record)?;
+            wanted.check(&key, &record)?;
             message.achieve(achieved);
             let wants_more = message.add(key.clone(), record);
             if !wants_more || message.is_due() {
@@ -138,33 +138,29 @@ impl Requests {
         key: Bytes,
         listed: Record,
         allowance: Option<u32>,
-    ) -> Result<Option<(Bytes, Record, Consistency)>, StoreError> {
+    ) -> Result<Option<Shown>, StoreError> {
+        if Kind::of_tree(&listed.content_type).is_some() {
+            return self.with_members(wanted, key, listed, allowance).await;
+        }
         let has_value = listed.value.as_ref().is_some_and(|value| !value.is_empty());
         if wanted.keys_only || has_value || listed.content_type == FOLDER_CONTENT_TYPE {
             return Ok(Some((key, listed, Consistency::All)));
         }
-        let operation = if wanted.local { Operation::GetLocal } else { Operation::Get };
-        let request = Request::new(key.clone(), operation, wanted.consistency);
-        let request = Request { fallback_to_one: wanted.fallback_to_one, allowance, ..request };
-        let deadline = wanted.deadline.into_iter().fold(Instant::now() + STRETCH_TIMEOUT, Instant::min);
-        match self.carry_out_own(self.call(0, request, deadline), Some(wanted.client)).await {
-            Ok(reply @ Reply { consistency, .. }) => Ok(Some((key, reply.into_record(), consistency))),
-            Err(StoreError::NotFound) => Ok(None),
-            Err(StoreError::ValueLost(_)) => Ok(Some((key, listed.lost(), Consistency::All))),
-            Err(error) => Err(error),
-        }
+        self.read_again(wanted, key, listed, allowance).await
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::MESSAGE_AFTER;
+    use super::super::{MESSAGE_AFTER, STRETCH_TIMEOUT};
     use super::*;
+    use crate::core::coordinator::{Operation, Request};
     use crate::core::request::change::{Change, Edit};
     use crate::core::request::ordered::{Order, START};
     use crate::core::testing::ring_of;
     use crate::location::access::Access;
     use crate::store::tests::member_of;
+    use tokio::time::Instant;
 
     #[tokio::test]
     async fn slow_first_round_sends_a_message_that_does_not_end_the_scan() {

@@ -4,11 +4,13 @@ use super::found::{Found, size};
 use super::members::Member;
 use crate::coordinator::{Excess, Failure, Reply, RequestKind};
 use crate::mutants::{Mutant, planted};
+use crate::record::structure::Kind;
 use crate::record::wall::Time;
-use crate::record::{Record, Version};
+use crate::record::{MAX_VALUE_BYTES, Record, Version};
 use crate::request::change::{Change, Edit, Unmet, number};
 use crate::request::quorum::Consistency;
 use crate::transaction::{Item, MAX_RETURNED_BYTES, Number, Verdict};
+use crate::tree::Collection;
 use bytes::Bytes;
 
 /// What a result takes in a message, besides its value and its content type.
@@ -126,6 +128,19 @@ impl View<'_> {
         }
     }
 
+    /// The size of the value that a get of this key returns.
+    fn returned_bytes(&self, at: usize) -> Result<usize, Failure> {
+        let transaction = &self.member.transaction;
+        let Some(record) = self.there(at) else { return Ok(0) };
+        match Kind::of_tree(&record.content_type).zip(Collection::peek(record)) {
+            Some((kind, (_, bytes))) if transaction.hides_roots() && bytes > MAX_VALUE_BYTES => {
+                Err(Failure::LargeCollection(transaction.keys()[at].key.clone(), kind))
+            }
+            Some((_, (_, bytes))) if transaction.hides_roots() => Ok(bytes),
+            _ => Ok(record.value_bytes()),
+        }
+    }
+
     fn apply_items(&mut self) -> Result<Reply, Failure> {
         let mut replies = Vec::new();
         let mut bytes = 0;
@@ -150,7 +165,10 @@ impl View<'_> {
                     Some(Reply { sum, ..self.reply(RequestKind::of(edit), self.version(at)) })
                 }
             };
-            bytes += RESULT_BYTES + reply.as_ref().map_or(0, |it| it.value.len() + it.content_type.len());
+            bytes += RESULT_BYTES + reply.as_ref().map_or(0, |it| it.content_type.len());
+            if *item == Item::Get {
+                bytes += self.returned_bytes(at)?;
+            }
             if bytes > MAX_RETURNED_BYTES {
                 return Err(Failure::TooLarge(Excess::Returned));
             }

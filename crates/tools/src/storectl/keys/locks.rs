@@ -10,7 +10,8 @@ use bytes::Bytes;
 use clap::Args;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use serde_json::json;
-use thrifty_client::client::{Client, ClientError, LockHolder, ScanOptions};
+use thrifty_client::client::{Client, ClientError, LockHolder, ScanOptions, Scanned};
+use thrifty_core::record::structure::Kind;
 use thrifty_wire::text;
 
 /// How many keys are read at the same time.
@@ -82,7 +83,11 @@ async fn find(client: &Client, prefix: Bytes, clock: RingClock) -> Result<Vec<Li
     let scan = client.scan(ScanOptions { prefix, keys_only: true, ..ScanOptions::default() }).include_lost();
     let keys =
         stream::try_unfold(scan, async |mut scan| Ok(scan.next().await.transpose()?.map(|key| (key, scan))));
-    let expiring = keys.try_filter(|key| std::future::ready(key.expires_at_ms.is_some() && !key.is_lost()));
+    // The get of a large collection would fail.
+    let may_be_lock = |key: &Scanned| {
+        key.expires_at_ms.is_some() && !key.is_lost() && Kind::of(&key.content_type).is_none()
+    };
+    let expiring = keys.try_filter(|key| std::future::ready(may_be_lock(key)));
     let read = async |key: Bytes| {
         let listed = |(holder, waiters): (LockHolder, _)| {
             let left_ms = holder.expires_at_ms.saturating_sub(clock.now_ms());

@@ -13,7 +13,7 @@ use std::cell::Cell;
 use thrifty_client::client::{Order, Scan, ScanOptions, Scanned};
 use thrifty_core::record::database::Database;
 use thrifty_core::request::quorum::Consistency;
-use thrifty_wire::text;
+use thrifty_wire::{status, text};
 
 /// The width of a time from [`text::utc`].
 const TIME_WIDTH: usize = 24;
@@ -128,7 +128,7 @@ impl Ls {
         match (self.json, self.long) {
             (true, long) => {
                 let mut object = object(found);
-                if long && !found.is_folder() {
+                if long && !found.is_folder() && !found.is_large_collection() {
                     object["bytes"] = found.value.len().into();
                 }
                 object.to_string()
@@ -169,6 +169,9 @@ pub(crate) fn object(key: &Scanned) -> Value {
     if let Some(at) = key.expires_at_ms {
         object["expires_at_ms"] = at.into();
     }
+    if let Some(note) = status::left_out(&key.key, &key.content_type) {
+        object["note"] = note.into();
+    }
     object
 }
 
@@ -178,6 +181,6 @@ fn long(key: &Scanned) -> String {
     }
     let written_at = text::utc(key.version.wall_ms());
     let expires_at = key.expires_at_ms.map_or("-".into(), text::utc);
-    let (bytes, key) = (key.value.len(), text::escape(&key.key));
-    format!("{written_at}  {expires_at:TIME_WIDTH$}  {bytes:>7}  {key}")
+    let bytes = if key.is_large_collection() { "large".into() } else { key.value.len().to_string() };
+    format!("{written_at}  {expires_at:TIME_WIDTH$}  {bytes:>7}  {}", text::escape(&key.key))
 }

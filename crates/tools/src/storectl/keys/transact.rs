@@ -4,7 +4,8 @@ mod script;
 pub(super) mod words;
 
 use crate::cli::options::must_store;
-use crate::cli::{Exit, Failure, Lines};
+use crate::cli::{Exit, Failure, Lines, notice};
+use crate::storectl::TOOL;
 use crate::storectl::shared::target::Target;
 use clap::Args;
 use script::Script;
@@ -13,6 +14,7 @@ use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 use thrifty_client::client::{ClientError, OperationResult, TransactError};
+use thrifty_core::record::structure::Kind;
 use thrifty_report::json::structures::readable;
 use thrifty_wire::text;
 use thrifty_wire::{MAX_MESSAGE_BYTES, status};
@@ -70,6 +72,15 @@ impl Transact {
         })?;
         let mut out = Lines::default();
         for (key, result) in keys.iter().zip(results) {
+            if let OperationResult::Got(Some(found)) = &result
+                && Kind::of_tree(&found.content_type).is_some()
+            {
+                let key = status::quoted(key);
+                notice(
+                    TOOL,
+                    &format!("the transaction was done, but the members of {key} could not be read"),
+                );
+            }
             let line = if self.json { Some(as_json(key, result).to_string()) } else { as_text(key, result) };
             line.map(|line| out.line(line)).transpose()?;
         }

@@ -16,7 +16,8 @@ use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 use std::process::Stdio;
 use thrifty_client::client::{Found, Scanned, Scope, WatchOptions};
-use thrifty_wire::text;
+use thrifty_core::record::structure::Kind;
+use thrifty_wire::{status, text};
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 
@@ -77,6 +78,12 @@ impl WatchKeys {
         let (mut changes, mut lines) = (Changes::new(watch, self.changes_only), Lines::default());
         for _ in 0..count {
             let (key, change) = changes.next().await?;
+            if let Change::Put(found) = &change
+                && let Some(note) = status::left_out(&key, &found.content_type)
+                && !json
+            {
+                notice(TOOL, &note);
+            }
             if let [program, arguments @ ..] = &self.command[..] {
                 changes.during(self.run_command(program, arguments, &key, change)).await?;
                 continue;
@@ -122,7 +129,8 @@ impl WatchKeys {
     ) -> Result<(), Failure> {
         let found = if let Change::Put(found) = &change { Some(found) } else { None };
         let version = found.map(|found| found.version.to_string());
-        let value = found.map(|found| &found.value[..]).filter(|_| !self.keys_only);
+        let value = found.filter(|found| !self.keys_only && Kind::of_tree(&found.content_type).is_none());
+        let value = value.map(|found| &found.value[..]);
         let mut command = Command::new(program);
         command.args(arguments).env("THRIFTY_WATCH_EVENT", change.name()).stdin(Stdio::piped());
         for (name, bytes) in [

@@ -2,7 +2,7 @@
 
 import { $, setText } from "../dom.js";
 import { Draft, canEdit } from "./draft.js";
-import { hasFormOfLock, lockOf } from "./item.js";
+import { hasFormOfLock, isLarge, lockOf } from "./item.js";
 
 let openKey = null;
 // It is null while the editor is closed.
@@ -35,7 +35,7 @@ export function drawActions() {
     editor: isEditing,
     save: isEditing,
     cancel: isEditing,
-    overwrite: hasConflict && !lock,
+    overwrite: hasConflict && !lock && !isLarge(item),
     newText: canCreate,
     newHash: canCreate,
     change: isViewing && canEdit(item),
@@ -54,6 +54,7 @@ function conflictText(item) {
   const changed = "The key has changed since you began. Its present value is below.";
   if (!item) return `${deleted} "Create again" stores your text, which expires only if you type an expiry.`;
   if (lockOf(item)) return "The key has become a lock since you began, so your text cannot be stored.";
+  if (isLarge(item)) return "The key has become a large collection since you began, so your text cannot be stored.";
   return `${changed} "Overwrite" replaces it with your text.`;
 }
 

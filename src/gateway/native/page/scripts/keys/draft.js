@@ -1,6 +1,6 @@
 // A change of a value that the user has not saved yet.
 
-import { isPlainText, lockOf, structureOf } from "./item.js";
+import { isLarge, isPlainText, lockOf, structureOf } from "./item.js";
 import { utf8 } from "./bytes.js";
 import { indented } from "./json.js";
 
@@ -10,6 +10,8 @@ const MAX_TTL_MS = 36_500 * 86_400_000;
 export function canEdit(item) {
   // Any write would take a lock from its holder.
   if (lockOf(item)) return false;
+  // The item has none of its members, so a write would drop them.
+  if (isLarge(item)) return false;
   if (structureOf(item)) return structureOf(item) === "hash";
   // An editor would hide control characters, and change carriage returns.
   return isPlainText(item) && !item.value.includes("\r");

@@ -4,7 +4,8 @@ import { counted } from "../dom.js";
 import { storedName } from "./address.js";
 import { encode, fromBase64, hasControls, utf8 } from "./bytes.js";
 
-const STRUCTURE_TYPE = /^x-thrifty-[0-9a-f]+\/(hash|set|zset)$/;
+const STRUCTURE_TYPE = /^x-thrifty-[0-9a-f]+\/(?:large-)?(hash|set|zset)$/;
+const LARGE_TYPE = /^x-thrifty-[0-9a-f]+\/large-/;
 // A short value of such a type is often valid UTF-8 by chance.
 const BINARY_TYPES = [
   /^(image(?!\/svg)|audio|video|font)\//i,
@@ -26,6 +27,9 @@ export const keyOf = (item, view) => encode(bytesOf(item, "key")).slice(storedNa
 
 // Returns "hash", "set" or "zset" for a structure of Redis.
 export const structureOf = (item) => item.content_type?.match(STRUCTURE_TYPE)?.[1];
+
+// Whether it is a structure that is too large for one value. The item lacks its members.
+export const isLarge = (item) => LARGE_TYPE.test(item?.content_type ?? "");
 
 // Whether the value is UTF-8 without control characters.
 export const isPlainText = (item) => "value" in item && !hasControls(item.value);
@@ -51,9 +55,11 @@ export function typeOf(item) {
 export function sizeOf(item) {
   const structure = structureOf(item);
   if (!structure) return counted(bytesOf(item, "value").length, "byte");
-  const entries = Object.keys(JSON.parse(item.value)[structure]);
-  return counted(entries.length, structure === "hash" ? "field" : "member");
+  if (isLarge(item)) return "more than 1 MiB";
+  return countedEntries(item, Object.keys(JSON.parse(item.value)[structure]).length);
 }
+
+export const countedEntries = (item, count) => counted(count, structureOf(item) === "hash" ? "field" : "member");
 
 export function expiryOf(item) {
   if (!item.expires_at_ms) return "never";
@@ -64,7 +70,7 @@ export function expiryOf(item) {
 // The line below a key in the list. The type and the size are known only if the item has its value.
 export function detailsOf(item) {
   const details = [];
-  if ("value" in item || "value_base64" in item) details.push(typeOf(item), sizeOf(item));
+  if ("value" in item || "value_base64" in item || isLarge(item)) details.push(typeOf(item), sizeOf(item));
   if (item.expires_at_ms) details.push(`expires ${expiryOf(item)}`);
   return details.join(" · ");
 }

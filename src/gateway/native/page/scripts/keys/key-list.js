@@ -3,7 +3,7 @@
 import { $, setText } from "../dom.js";
 import { addressOf, delimiterOf, folderOf, parentFolderOf } from "./address.js";
 import { compareKeys, readable } from "./bytes.js";
-import { detailsOf, keyOf } from "./item.js";
+import { detailsOf, isLarge, keyOf } from "./item.js";
 import { MAX_PAGE_KEYS, readPage, readValues } from "./reads.js";
 import { markOpenKey, restorePosition, row, rowOf, savePosition, savedPosition } from "./rows.js";
 
@@ -126,7 +126,7 @@ export class KeyList {
       const results = await readValues(items, this.#stopped.signal);
       for (const each of rows) {
         const result = results.get(this.#items.get(each));
-        if (result.status === 200) setText(each.lastChild, detailsOf(result));
+        if (result.status === 200 || isLarge(result)) setText(each.lastChild, detailsOf(result));
         this.#observer.unobserve(each);
       }
     } catch (error) {

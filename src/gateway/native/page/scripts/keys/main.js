@@ -54,7 +54,7 @@ function startList() {
 function open(view) {
   openKey?.close();
   openKey = view.key ? new OpenKey(view, drawOpenKey) : null;
-  resetValue();
+  resetValue(openKey);
   resetActions(openKey, { changed: drawOpenKey, created: showCreated, deleted: showDeleted });
   $("shown").hidden = !openKey;
   drawOpenKey();

@@ -1,7 +1,8 @@
-// The reads of the two lists: a page of keys, and the values of many keys.
+// The reads of a page of keys, of the values of many keys, and of a part of a large collection.
 
 import { ask } from "../api.js";
 import { storedName } from "./address.js";
+import { isLarge } from "./item.js";
 
 // See src/gateway/native/list.rs.
 export const MAX_PAGE_KEYS = 10_000;
@@ -27,8 +28,11 @@ export function readPage(view, query, token, signal) {
   return read(`v1/kv?prefix=${storedName(view, view.prefix)}&${query}${continued}`, signal);
 }
 
+// Returns the `count` of all members, those from this cursor on as a `value`, and the `next` cursor if there is one.
+export const readPart = (name, cursor, signal) => read(`keys/members?key=${name}&cursor=${cursor}`, signal);
+
 // Gets these items, and returns a map from each to its result. The status of a result is 200, 404, or 413 if the value
-// was not read.
+// was not read. A large collection has 409, and its content type.
 export async function readValues(items, signal, { countsWaiters = false } = {}) {
   const results = new Map();
   for (let first = 0; first < items.length; first += BATCH_KEYS) {
@@ -46,7 +50,7 @@ async function readBatch(items, signal, countsWaiters) {
   const body = JSON.stringify({ items: items.map(({ key, key_base64 }) => ({ get: { key, key_base64 } })) });
   const path = countsWaiters ? "v1/batch?waiters=true" : "v1/batch";
   const { results } = await read(path, signal, { method: "POST", body });
-  const failed = results.find(({ status }) => ![200, 404, 413].includes(status));
+  const failed = results.find((result) => ![200, 404, 413].includes(result.status) && !isLarge(result));
   if (failed) throw new Error(failed.error);
   return results;
 }

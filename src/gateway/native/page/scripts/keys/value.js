@@ -4,8 +4,9 @@
 
 import { $, counted, element, keyed, parent, setText, update } from "../dom.js";
 import { encode, fromBase64, hex, readable, withVisibleControls } from "./bytes.js";
-import { bytesOf, isBinary, structureOf } from "./item.js";
+import { bytesOf, countedEntries, isBinary, isLarge, structureOf } from "./item.js";
 import { indented } from "./json.js";
+import { Parts } from "./parts.js";
 
 // All of a large value would stall the browser. So these many bytes of hex, or rows of a table, are added at a time.
 const PAGE_HEX_BYTES = 4096;
@@ -19,9 +20,13 @@ let shownItem = null;
 // The format that the user has chosen for this key, if any.
 let chosenFormat = null;
 let pages = 1;
+// Reads the open key while it is a large collection.
+let parts = null;
 
-// Prepares for another key.
-export function resetValue() {
+// Prepares for another key, or for none.
+export function resetValue(openKey) {
+  parts?.stop();
+  parts = openKey && new Parts(openKey.storedName, draw);
   chosenFormat = null;
   pages = 1;
   drawValue(null);
@@ -31,6 +36,8 @@ export function resetValue() {
 export function drawValue(item) {
   if (item === shownItem) return;
   shownItem = item;
+  if (isLarge(item)) parts.refresh();
+  else parts?.stop();
   draw();
 }
 
@@ -48,10 +55,21 @@ function draw() {
   update($("value"), [keyed(format, content)]);
   setText($("rest"), rest ? `More (${rest} left)` : "");
   $("rest").hidden = !rest;
+  $("parts").hidden = format !== "part";
+  if (format === "part") drawPartButtons();
+}
+
+function drawPartButtons() {
+  const { number, current, error } = parts;
+  $("previousPart").disabled = number === 1;
+  $("nextPart").disabled = !current?.next;
+  const all = current && `Part ${number} of ${countedEntries(shownItem, current.count)}, in no order.`;
+  setText($("part"), error ? `This part could not be read. ${error}` : (all ?? "Reading…"));
 }
 
 // The formats that suit an item, the best one first.
 function formatsOf(item) {
+  if (isLarge(item)) return ["part"];
   if (structureOf(item)) return ["table"];
   if (imageTypeOf(item)) return ["image", "hex", "text"];
   return isBinary(item) ? ["hex", "text"] : ["text", "hex"];
@@ -64,7 +82,7 @@ function imageTypeOf(item) {
 }
 
 // Each returns the `content`, and names the `rest` if that is only the beginning.
-const RENDERERS = { table: asTable, image: asImage, text: asText, hex: asHex };
+const RENDERERS = { table: asTable, part: asPart, image: asImage, text: asText, hex: asHex };
 
 function asImage(item) {
   const src = `data:image/${imageTypeOf(item)};base64,${item.value_base64}`;
@@ -101,6 +119,11 @@ function asTable(item) {
   return { content: parent("div", [table], { id: "entries" }), rest: left && counted(left, "row") };
 }
 
+function asPart() {
+  const value = parts.current?.value;
+  return value ? asTable({ value }) : { content: element("p", "") };
+}
+
 function entriesOf({ hash, set, zset }) {
   if (hash) return { columns: ["field", "value"], entries: Object.entries(hash) };
   if (set) return { columns: ["member"], entries: set.map((member) => [member]) };
@@ -117,6 +140,9 @@ for (const [format, button] of Object.entries(BUTTONS)) {
     draw();
   };
 }
+
+$("previousPart").onclick = () => parts.previous();
+$("nextPart").onclick = () => parts.next();
 
 $("rest").onclick = () => {
   pages++;
