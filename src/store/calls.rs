@@ -5,11 +5,13 @@ use crate::core::coordinator::{
     Client, Draft, Failure, Input, Limit, Operation, Reply, Request, Wait, Waiter,
 };
 use crate::core::group::GroupName;
+use crate::core::record::structure::Member;
 use crate::core::request::change::{Change, Condition, Edit};
 use crate::core::request::judge::{Judged, Judging};
 use crate::core::request::quorum::Consistency;
 use crate::core::ring::users::Level;
 use crate::core::transaction::{Item, Transaction};
+use crate::core::tree::Collection;
 use crate::location::access::Access;
 use crate::wire::answers::{Answering, Frame};
 use crate::wire::budget::Held;
@@ -266,6 +268,18 @@ pub(crate) trait Interpreter: Send + Sync {
 
     /// Runs the programs of a batch of transactions. The same holds for its first poll.
     fn run(&self, draft: Box<Draft>) -> BoxFuture<'static, Box<Draft>>;
+}
+
+/// Reads the members of [trees](crate::core::tree).
+pub(super) trait TreeReader: Send + Sync {
+    /// Does a [step of a scan](Collection::scan) of this collection, which was read from this key.
+    fn scan<'a>(
+        &'a self,
+        key: &'a Bytes,
+        collection: &'a Collection,
+        cursor: u64,
+        count: usize,
+    ) -> BoxFuture<'a, Result<(Vec<Member>, u64), StoreError>>;
 }
 
 /// Checks a request where it reaches this node, from a client or from another node.

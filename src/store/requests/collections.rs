@@ -7,10 +7,10 @@
 //! A transaction that would get a larger tree fails before it commits. After its commit, nothing may fail it. So if its
 //! pages can't be read then, its get has an empty value and the content type of the root.
 
-use super::{Call, Requests};
+use super::{Call, Requests, stopped};
 use crate::core::accounts::{Account, Purpose};
 use crate::core::coordinator::{Operation, Reply, Request};
-use crate::core::record::structure::{Entry, FORMAT, Kind, Member, Structure};
+use crate::core::record::structure::{Entry, FORMAT, Kind, Structure};
 use crate::core::record::{MAX_VALUE_BYTES, Record};
 use crate::core::request::quorum::Consistency;
 use crate::core::transaction::Item;
@@ -36,16 +36,6 @@ const STEP_MEMBERS: usize = 8192;
 
 /// The result of a request.
 type Outcome = Result<Box<Reply>, StoreError>;
-
-/// Some members of a tree.
-pub(crate) struct Part {
-    pub(crate) kind: Kind,
-    pub(crate) members: Vec<Member>,
-    /// The number of all its members.
-    pub(crate) count: usize,
-    /// The cursor of the next part, unless this is the last one.
-    pub(crate) next: Option<u64>,
-}
 
 /// A record as listings without values show it. They can't tell a tree from a collection that is one value.
 pub(in crate::store) fn without_root(record: Record) -> Record {
@@ -117,42 +107,20 @@ impl Requests {
         });
     }
 
-    /// About `count` members of a tree, from a [cursor](Collection::scan) on.
-    pub(crate) async fn members(
-        self: &Arc<Self>,
+    /// Gets a key for a client, as it is stored. The caller reads a tree itself, and must not pass its root on.
+    pub(crate) async fn get_stored(
+        &self,
         key: Bytes,
-        cursor: u64,
-        count: usize,
         timeout: Duration,
         access: &Access,
-    ) -> Result<Part, StoreError> {
-        let deadline = Instant::now() + timeout;
-        let get = Request::new(key.clone(), Operation::Get, Consistency::Quorum);
+    ) -> Result<Reply, StoreError> {
+        let get = Request::new(key, Operation::Get, Consistency::Quorum);
         check_keys(&get, access)?;
-        let root = self.carry_out_own(self.call(0, get, deadline), Some(access.client())).await?;
-        if Kind::of_tree(&root.content_type).is_none() {
-            return Err(StoreError::Impossible(
-                "the key has no large collection: get its value instead".into(),
-            ));
-        }
-        let collection = collection(&key, &root.content_type, &root.value)?;
-        let read = self.scan_tree(&key, &collection, cursor, count);
-        let (members, next) = timeout_at(deadline, read).await.map_err(|_elapsed| too_late(&key))??;
-        Ok(Part {
-            kind: collection.kind(),
-            members,
-            count: collection.len(),
-            next: (next != 0).then_some(next),
-        })
+        self.carry_out_own(self.call(0, get, Instant::now() + timeout), Some(access.client())).await
     }
 
     /// Replaces all roots in a reply.
-    async fn show(
-        self: &Arc<Self>,
-        request: &Request,
-        caller: &Caller,
-        reply: &mut Reply,
-    ) -> Result<(), StoreError> {
+    async fn show(&self, request: &Request, caller: &Caller, reply: &mut Reply) -> Result<(), StoreError> {
         let deadline = self.deadline(caller.limit);
         let replace = async |key: &Bytes, value: &mut Bytes, content_type: &mut String| {
             let root = std::mem::take(value);
@@ -191,7 +159,7 @@ impl Requests {
 
     /// A tree as one value; `None` if the caller gets it without its members.
     async fn value_of(
-        self: &Arc<Self>,
+        &self,
         key: &Bytes,
         collection: Collection,
         request: &Request,
@@ -221,12 +189,13 @@ impl Requests {
     }
 
     /// Does what [`Collection::flat`] does, but keeps no thread of the runtime for long.
-    async fn flatten(self: &Arc<Self>, key: &Bytes, collection: &Collection) -> Result<Bytes, StoreError> {
+    async fn flatten(&self, key: &Bytes, collection: &Collection) -> Result<Bytes, StoreError> {
+        let trees = self.trees.upgrade().ok_or_else(stopped)?;
         let kind = collection.kind();
         let mut unsorted = Vec::with_capacity(collection.bytes());
         let mut cursor = 0;
         loop {
-            let (members, next) = self.scan_tree(key, collection, cursor, STEP_MEMBERS).await?;
+            let (members, next) = trees.scan(key, collection, cursor, STEP_MEMBERS).await?;
             for member in members {
                 member.entry().encode(kind, &mut unsorted);
             }
@@ -244,20 +213,9 @@ impl Requests {
         Ok(if collection.len() > STEP_MEMBERS { blocking::run(sort).await } else { sort() })
     }
 
-    /// See [`Collection::scan`].
-    async fn scan_tree(
-        self: &Arc<Self>,
-        key: &Bytes,
-        collection: &Collection,
-        cursor: u64,
-        count: usize,
-    ) -> Result<(Vec<Member>, u64), StoreError> {
-        todo!()
-    }
-
     /// Handles a transaction whose condition on a value has failed. If the key has a collection with that value, the
     /// transaction begins again, with a condition on the version of that collection.
-    async fn compare_again(self: &Arc<Self>, request: &Request, caller: &Caller, unmet: StoreError) {
+    async fn compare_again(&self, request: &Request, caller: &Caller, unmet: StoreError) {
         let fail = |error| caller.to.receive(caller.number, Err(error));
         let Some((position, key, value)) = compared(request, &unmet) else { return fail(unmet) };
         let get = Request::new(key.clone(), Operation::Get, Consistency::Quorum);
@@ -280,6 +238,7 @@ impl Requests {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::core::record::structure::Member;
     use crate::core::request::change::{Change, Edit};
     use crate::core::testing::ring_of;
     use crate::core::tree::{Pages, Replacement, Sizes};

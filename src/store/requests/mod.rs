@@ -8,7 +8,7 @@
 
 pub(crate) mod batch;
 mod cached;
-pub(crate) mod collections;
+pub(super) mod collections;
 mod count;
 pub(crate) mod failures;
 pub(crate) mod scan;

@@ -8,6 +8,7 @@
 //! The last part has no `next`.
 
 use crate::core::record::structure::{Member, Structure};
+use crate::core::tree::Collection;
 use crate::gateway::failed::Failed;
 use crate::gateway::json::structures::readable;
 use crate::gateway::native::query::{Query, key};
@@ -15,10 +16,9 @@ use crate::gateway::native::{Holds, TIMEOUT, hold, json, text};
 use crate::gateway::offload;
 use crate::location::access::Access;
 use crate::store::Store;
-use crate::store::requests::collections::Part;
 use axum::Extension;
 use axum::extract::State;
-use axum::http::Uri;
+use axum::http::{StatusCode, Uri};
 use axum::response::Response;
 use serde_json::json;
 
@@ -34,11 +34,19 @@ pub(super) async fn members(
     let query = Query::of(&uri, &["key", "cursor"])?;
     let key = key(&uri, &query)?;
     let cursor = query.number("cursor", 0..=u64::MAX)?.unwrap_or(0);
-    let Part { kind, members, count, next } =
-        store.requests.members(key, cursor, PART_MEMBERS, TIMEOUT, &access).await?;
+    let root = store.requests.get_stored(key.clone(), TIMEOUT, &access).await?;
+    let Some(collection) = Collection::of(&root.content_type, &root.value) else {
+        return Err(Failed::new(
+            StatusCode::CONFLICT,
+            "the key has no large collection: get its value instead",
+        ));
+    };
+    let (members, next) =
+        store.trees.read(&key, &collection, |pages| collection.scan(pages, cursor, PART_MEMBERS)).await?;
+    let kind = collection.kind();
     let flat = Structure { kind, entries: members.iter().map(Member::entry).collect() }.encode();
-    let mut object = json!({ "count": count });
-    if let Some(next) = next {
+    let mut object = json!({ "count": collection.len() });
+    if next != 0 {
         object["next"] = next.to_string().into();
     }
     let write = offload::run(text::work(Some(&flat), kind.content_type()), move || {
