@@ -107,14 +107,13 @@ impl Requests {
         });
     }
 
-    /// Gets a key for a client, as it is stored. The caller reads a tree itself, and must not pass its root on.
+    /// Carries out a get of a client, and returns what is stored. The caller reads a tree itself, and must not pass its root on.
     pub(crate) async fn get_stored(
         &self,
-        key: Bytes,
+        get: Request,
         timeout: Duration,
         access: &Access,
     ) -> Result<Reply, StoreError> {
-        let get = Request::new(key, Operation::Get, Consistency::Quorum);
         check_keys(&get, access)?;
         self.carry_out_own(self.call(0, get, Instant::now() + timeout), Some(access.client())).await
     }

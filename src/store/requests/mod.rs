@@ -16,7 +16,7 @@ mod task;
 
 use super::calls::{
     self, Call, Caller, DEFAULT_TIMEOUT, Event, Form, Holding, Inbox, Interpreter, OfWaitingPut, OneResult,
-    Recipient,
+    Recipient, TreeReader,
 };
 use super::counters::Counters;
 use super::error::StoreError;
@@ -41,8 +41,8 @@ use crate::wire::keepalive::Keepalive;
 use crate::wire::trace::Trace;
 use bytes::Bytes;
 use parking_lot::Mutex;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
@@ -57,6 +57,8 @@ pub(crate) struct Requests {
     owner: Arc<Owner>,
     links: Arc<Links>,
     interpreter: Arc<dyn Interpreter>,
+    /// It needs requests itself, so it is a later part.
+    trees: Weak<dyn TreeReader>,
     pub(super) full_keys: FullKeys,
     inbox: Inbox,
     /// The other end of the inbox. The task takes it when it starts.
@@ -123,6 +125,7 @@ impl Requests {
         links: Arc<Links>,
         (inbox, events): (Inbox, mpsc::UnboundedReceiver<Event>),
         interpreter: Arc<dyn Interpreter>,
+        trees: Weak<dyn TreeReader>,
         cache: CacheConfig,
     ) -> Self {
         let cache = cached::cache(cache, ring.clone());
@@ -132,6 +135,7 @@ impl Requests {
             owner,
             links,
             interpreter,
+            trees,
             full_keys: FullKeys::default(),
             inbox,
             events: Mutex::new(Some(events)),
@@ -239,12 +243,7 @@ impl Requests {
 
     /// Begins requests that this node makes itself. Those for a client, as for its watch, wait in that client's queue.
     /// The others are upkeep, and are never forwarded.
-    pub(super) fn begin(&self, client: Option<Client>, calls: Vec<Call>, to: &Arc<dyn Recipient>) {
-        self.begin_in(Form::Stored, client, calls, to);
-    }
-
-    /// The same, with trees in this form.
-    pub(super) fn begin_in(
+    pub(super) fn begin(
         &self,
         form: Form,
         client: Option<Client>,
@@ -365,7 +364,11 @@ impl Requests {
     }
 
     /// Carries out one request that this node [makes itself](Requests::begin).
-    async fn carry_out_own(&self, call: Call, client: Option<Client>) -> Result<Reply, StoreError> {
+    pub(super) async fn carry_out_own(
+        &self,
+        call: Call,
+        client: Option<Client>,
+    ) -> Result<Reply, StoreError> {
         self.carry_out_in(Form::Stored, call, client).await
     }
 
@@ -377,7 +380,7 @@ impl Requests {
         client: Option<Client>,
     ) -> Result<Reply, StoreError> {
         let (sender, result) = oneshot::channel::<Result<Box<Reply>, StoreError>>();
-        self.begin_in(form, client, vec![call], &(Arc::new(Mutex::new(Some(sender))) as Arc<dyn Recipient>));
+        self.begin(form, client, vec![call], &(Arc::new(Mutex::new(Some(sender))) as Arc<dyn Recipient>));
         result.await.map_err(|_dropped| stopped())?.map(|reply| *reply)
     }
 

@@ -150,6 +150,8 @@ struct Wanted {
     keys_only: bool,
     include_lost: bool,
     knows_large: bool,
+    /// Whether trees keep their content type in a scan without values. Only the node itself needs that.
+    tells_trees: bool,
     all_databases: bool,
     /// Whether the scan goes on after its limit, to the end of that segment.
     whole_segments: bool,
@@ -168,6 +170,7 @@ impl Wanted {
             keys_only: true,
             include_lost: false,
             knows_large: false,
+            tells_trees: false,
             all_databases: false,
             whole_segments: false,
             local: false,
@@ -377,6 +380,22 @@ impl Requests {
         self.scan_any(request, Some(deadline), &Access::FULL).await
     }
 
+    /// Lists keys without their values for this node itself, also lost ones. Without a prefix, it lists all databases.
+    pub(in crate::store) async fn list_own(self: &Arc<Self>, prefix: Bytes) -> Result<Scanning, StoreError> {
+        let (now, all_databases) = (Instant::now(), prefix.is_empty());
+        let wanted = Wanted {
+            include_lost: true,
+            knows_large: true,
+            tells_trees: true,
+            all_databases,
+            deadline: None,
+            ..Wanted::keys(prefix, now)
+        };
+        let permit = self.turn_to_scan(&Access::FULL, now + TURN_TIMEOUT).await?;
+        let from = Start::BySegment(Cursor { segment: Segment(0), after: Bytes::new() });
+        self.spawn_scan(wanted, from, u64::MAX, &Access::FULL, permit).await
+    }
+
     async fn scan_any(
         self: &Arc<Self>,
         request: ScanRequest,
@@ -390,6 +409,7 @@ impl Requests {
             keys_only: request.keys_only,
             include_lost: request.include_lost,
             knows_large: request.knows_large,
+            tells_trees: false,
             all_databases: request.all_databases,
             whole_segments: false,
             local: request.local,
@@ -605,7 +625,8 @@ impl Requests {
         allowance: Option<u32>,
     ) -> Result<Option<Shown>, StoreError> {
         if wanted.keys_only {
-            return Ok(Some((key, without_root(root), Consistency::All)));
+            let shown = if wanted.tells_trees { root } else { without_root(root) };
+            return Ok(Some((key, shown, Consistency::All)));
         }
         match Collection::peek(&root) {
             Some((_, bytes)) if bytes > MAX_VALUE_BYTES => {

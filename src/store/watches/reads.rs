@@ -119,6 +119,6 @@ impl Reads {
             self.running.insert(self.calls, read);
             calls.push(Call::new(self.calls, request, Limit::Backpressure(DEFAULT_TIMEOUT)));
         }
-        self.requests.begin_in(self.form, Some(self.client), calls, &self.recipient);
+        self.requests.begin(self.form, Some(self.client), calls, &self.recipient);
     }
 }

@@ -7,7 +7,9 @@
 //! `value` has the members as a get would show them, and `count` is the number of all. The cursors are those of `HSCAN`.
 //! The last part has no `next`.
 
+use crate::core::coordinator::Operation;
 use crate::core::record::structure::{Member, Structure};
+use crate::core::request::quorum::Consistency;
 use crate::core::tree::Collection;
 use crate::gateway::failed::Failed;
 use crate::gateway::json::structures::readable;
@@ -16,6 +18,7 @@ use crate::gateway::native::{Holds, TIMEOUT, hold, json, text};
 use crate::gateway::offload;
 use crate::location::access::Access;
 use crate::store::Store;
+use crate::store::calls::checked;
 use axum::Extension;
 use axum::extract::State;
 use axum::http::{StatusCode, Uri};
@@ -34,7 +37,8 @@ pub(super) async fn members(
     let query = Query::of(&uri, &["key", "cursor"])?;
     let key = key(&uri, &query)?;
     let cursor = query.number("cursor", 0..=u64::MAX)?.unwrap_or(0);
-    let root = store.requests.get_stored(key.clone(), TIMEOUT, &access).await?;
+    let get = checked(key.clone(), Operation::Get, Consistency::Quorum)?;
+    let root = store.requests.get_stored(get, TIMEOUT, &access).await?;
     let Some(collection) = Collection::of(&root.content_type, &root.value) else {
         return Err(Failed::new(
             StatusCode::CONFLICT,
