@@ -5,12 +5,14 @@ use crate::core::coordinator::{
     Client, Draft, Failure, Input, Limit, Operation, Reply, Request, RequestId, Wait, Waiter,
 };
 use crate::core::group::GroupName;
+use crate::core::record::structure::Member;
 use crate::core::request::change::{Change, Condition, Edit};
 use crate::core::request::judge::{Judged, Judging};
 use crate::core::request::quorum::Consistency;
 use crate::core::ring::node::NodeId;
 use crate::core::ring::users::Level;
 use crate::core::transaction::{Item, Transaction};
+use crate::core::tree::Collection;
 use crate::location::access::Access;
 use crate::wire::answers::{Answering, Frame};
 use crate::wire::budget::Held;
@@ -65,6 +67,18 @@ impl Call {
     }
 }
 
+/// The form in which a caller gets a collection that is a [tree](crate::core::tree).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Form {
+    /// Its root. Only nodes and the front end for Redis may see that.
+    Stored,
+    /// One value. The read of a larger collection fails.
+    Value,
+    /// The same, but a larger collection has an empty value and the content type of its root. The caller counts the
+    /// memory, and gives its reads an allowance for that.
+    Listed,
+}
+
 /// Takes the results of calls. Its methods run on the coordinator's task, so they must not take long.
 pub(crate) trait Recipient: Send + Sync {
     fn receive(&self, number: u64, result: Result<Box<Reply>, StoreError>);
@@ -75,6 +89,11 @@ pub(crate) trait Recipient: Send + Sync {
     /// See [`Waiter::calls_begun`].
     fn calls_begun(&self) -> Option<usize> {
         None
+    }
+
+    /// Asks whether it can take a value of this size, before the node makes that from the pages of a tree.
+    fn expect(&self, _bytes: usize) -> Result<(), StoreError> {
+        Ok(())
     }
 }
 
@@ -140,6 +159,10 @@ impl<R: Recipient> Recipient for Holding<R> {
     fn calls_begun(&self) -> Option<usize> {
         self.recipient.calls_begun()
     }
+
+    fn expect(&self, bytes: usize) -> Result<(), StoreError> {
+        self.recipient.expect(bytes)
+    }
 }
 
 /// The recipient of a waiting put that is a call of its own.
@@ -175,6 +198,10 @@ impl Recipient for Arc<dyn Recipient> {
     fn calls_begun(&self) -> Option<usize> {
         (**self).calls_begun()
     }
+
+    fn expect(&self, bytes: usize) -> Result<(), StoreError> {
+        (**self).expect(bytes)
+    }
 }
 
 /// The client or node that waits for a request.
@@ -192,6 +219,9 @@ pub(super) struct Caller {
     pub(super) name: &'static str,
     /// Whether it has sent a transaction whose steps take too long for the coordinator's task.
     pub(super) is_large: bool,
+    pub(super) form: Form,
+    /// See [`Call::limit`].
+    pub(super) limit: Limit,
 }
 
 impl Waiter for Caller {
@@ -246,6 +276,18 @@ pub(crate) trait Interpreter: Send + Sync {
 
     /// Runs the programs of a batch of transactions. The same holds for its first poll.
     fn run(&self, draft: Box<Draft>) -> BoxFuture<'static, Box<Draft>>;
+}
+
+/// Reads the members of [trees](crate::core::tree).
+pub(super) trait TreeReader: Send + Sync {
+    /// Does a [step of a scan](Collection::scan) of this collection, which was read from this key.
+    fn scan<'a>(
+        &'a self,
+        key: &'a Bytes,
+        collection: &'a Collection,
+        cursor: u64,
+        count: usize,
+    ) -> BoxFuture<'a, Result<(Vec<Member>, u64), StoreError>>;
 }
 
 /// Checks a request where it reaches this node, from a client or from another node.

@@ -140,8 +140,15 @@ impl Store {
             let interpreter = interpreter(trees.clone());
             let links = Arc::new(Links::new(ring.clone(), Inbox(inbox.clone())));
             let inbox = (Inbox(inbox), events);
-            let requests =
-                Requests::new(ring.clone(), owner.clone(), links.clone(), inbox, interpreter, cache);
+            let requests = Requests::new(
+                ring.clone(),
+                owner.clone(),
+                links.clone(),
+                inbox,
+                interpreter,
+                Weak::<Trees>::clone(trees),
+                cache,
+            );
             let (_, requests) = parts.insert((links, Arc::new(requests)));
             Trees::new(ring.clone(), requests.clone())
         });

@@ -18,6 +18,7 @@ mod bad_input;
 mod cache;
 mod collection;
 mod collection_backups;
+mod collection_doors;
 mod conditions;
 mod demo;
 mod dialects;

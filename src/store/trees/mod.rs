@@ -8,13 +8,16 @@ mod sweeps;
 
 pub(crate) use driver::PageRequests;
 
+use super::calls::TreeReader;
 use super::error::StoreError;
 use super::requests::Requests;
 use super::ring::Ring;
+use crate::core::record::structure::Member;
 use crate::core::ring::protocol::COLLECTIONS;
 use crate::core::tree::{self, Absent, Collection, Pages, Sizes};
 use bytes::Bytes;
 use cache::PageCache;
+use futures_util::future::BoxFuture;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
@@ -65,5 +68,17 @@ impl Trees {
             Ok(result) => Ok(result),
             Err(fault) => Err(requests.explain_read(fault, key, collection).await),
         }
+    }
+}
+
+impl TreeReader for Trees {
+    fn scan<'a>(
+        &'a self,
+        key: &'a Bytes,
+        collection: &'a Collection,
+        cursor: u64,
+        count: usize,
+    ) -> BoxFuture<'a, Result<(Vec<Member>, u64), StoreError>> {
+        Box::pin(self.read(key, collection, move |pages| collection.scan(pages, cursor, count)))
     }
 }
