@@ -62,7 +62,7 @@ impl Members {
     ) -> Result<pb::ReadMembersResponse, StoreError> {
         let get =
             calls::checked(request.key.clone(), Operation::Get, convert::consistency(request.consistency)?)?;
-        let found = self.requests.carry_out(get, timeout, access).await?;
+        let found = self.requests.get_stored(get, timeout, access).await?;
         let mut response = pb::ReadMembersResponse {
             version: Some(convert::version_to(found.version)),
             expires_at_ms: found.expires_at_ms,

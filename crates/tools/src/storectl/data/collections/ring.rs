@@ -103,7 +103,7 @@ impl<'a> Reading<'a> {
         if tree != step.tree {
             return self.begin_again();
         }
-        for Entry { name, value, score } in members.entries {
+        for Entry { name, value, score } in in_tree_order(members.entries) {
             let member =
                 Member { name: step.value.slice_ref(name), value: step.value.slice_ref(value), score };
             if let Some(piece) = cutter.push(member) {
@@ -154,9 +154,8 @@ pub(crate) async fn stage(
     piece: &Piece,
     value: &[u8],
 ) -> Result<(), ClientError> {
-    let mut entries = Structure::decode(piece.kind, value).map(|all| all.entries).unwrap_or_default();
-    // In the order of the tree, each call changes only a few pages.
-    entries.sort_by_cached_key(|entry| (Token::of(entry.name), entry.name));
+    let mut entries =
+        in_tree_order(Structure::decode(piece.kind, value).map(|all| all.entries).unwrap_or_default());
     entries.dedup_by_key(|entry| entry.name);
     for (number, some) in entries.chunks(STAGED_MEMBERS).enumerate() {
         let request = StageMembersRequest {
@@ -195,6 +194,12 @@ pub(crate) async fn commit(
         Err(ClientError::ConditionNotMet(_)) => Ok(false),
         Err(error) => Err(error),
     }
+}
+
+/// In this order, the members of one piece or call share their pages.
+fn in_tree_order(mut entries: Vec<Entry<'_>>) -> Vec<Entry<'_>> {
+    entries.sort_by_cached_key(|entry| (Token::of(entry.name), entry.name));
+    entries
 }
 
 async fn read(client: &Client, request: ReadMembersRequest) -> Result<Option<ReadMembersResponse>, Status> {
