@@ -322,7 +322,7 @@ pub(crate) mod tests {
     use crate::core::request::judge::{Judged, Judging};
     use crate::core::ring::layout::Kind;
     use crate::core::ring::node::NodeId;
-    use crate::core::ring::protocol::TRANSACTIONS;
+    use crate::core::ring::protocol::COLLECTIONS;
     use crate::core::ring::token::{Segment, Slot, Token};
     use crate::core::transaction::Ran;
     use crate::location::{LocationConfig, agent};
@@ -360,7 +360,7 @@ pub(crate) mod tests {
         let mut state = NodeState::open(Arc::new(MemoryVault::new())).unwrap();
         state.id = NodeId(1);
         // Without transactions, the node would vote for them, and so leave this epoch.
-        state.layout = Some(Arc::new(Layout { epoch: layout.epoch, ..layout.speaking(TRANSACTIONS) }));
+        state.layout = Some(Arc::new(Layout { epoch: layout.epoch, ..layout.speaking(COLLECTIONS) }));
         let store = new_store(&state, engine, space);
         let config = LocationConfig { kind: Kind::Store, ..LocationConfig::default() };
         let address = "127.0.0.1:1".parse().unwrap();

@@ -5,11 +5,13 @@ use crate::rig::redis::connect;
 use crate::rig::{Node, Rig, until};
 use std::collections::BTreeSet;
 use std::process::Command;
-use thrifty::core::ring::layout::Layout;
-use thrifty::core::ring::protocol::{Protocols, TRANSACTIONS, USERS};
+use thrifty::core::ring::protocol::{COLLECTIONS, Protocols, TRANSACTIONS, USERS};
 
 /// The versions of the protocol that 0.1.0 and 0.2.0 speak.
 const UP_TO_0_2_0: Protocols = Protocols { oldest: 0, newest: USERS };
+
+/// Those that 0.3.0 to 0.7.0 speak.
+const UP_TO_0_7_0: Protocols = Protocols { oldest: 0, newest: TRANSACTIONS };
 
 /// Unpacks recorded directories into the rig's folder.
 fn unpack(rig: &Rig, archive: &str) {
@@ -110,8 +112,7 @@ fn ring_of_version_0_2_0_comes_back() {
 fn ring_of_version_0_3_0_comes_back() {
     let rig = Rig::new();
     let (ports, nodes) = recorded_ring(&rig, "../released/0.3.0/ring.tgz");
-    let layout = has_recorded_keys(&rig, &ports);
-    assert!(layout.speaks(TRANSACTIONS) && layout.understands(Protocols { oldest: 0, newest: TRANSACTIONS }));
+    has_recorded_keys(&rig, &ports);
     has_recorded_structures(&nodes[0]);
 }
 
@@ -216,7 +217,7 @@ fn gets_transactions_while_a_member_is_down(archive: &str) {
     nodes.push(member(&rig, &ports, 2));
     nodes.push(member(&rig, &ports, 3));
     rig.settled(&nodes);
-    wait_for_transactions(&rig, &ports);
+    wait_for_collections(&rig, &ports);
     assert_eq!(transact(2).status, 200);
     assert!(tool(&["status", "--json"]).silent().contains(r#""transactions":true"#));
     assert_eq!(tool(&["get", "k7"]).ok(), "7");
@@ -232,13 +233,43 @@ fn wait_for_transactions(rig: &Rig, addresses: &[String]) {
     }
 }
 
+/// Waits until these nodes have a layout with large collections, which shuts out 0.7.0.
+fn wait_for_collections(rig: &Rig, addresses: &[String]) {
+    for address in addresses {
+        let layout = until(format!("{address} has large collections"), || {
+            rig.layout(address).filter(|layout| layout.speaks(COLLECTIONS))
+        });
+        assert!(!layout.understands(UP_TO_0_7_0));
+    }
+}
+
 #[test]
 #[ignore = "gate"]
-fn new_store_has_transactions_and_refuses_older_programs() {
+fn ring_of_version_0_7_0_gets_large_collections_when_its_last_member_is_back() {
+    let rig = Rig::new();
+    unpack(&rig, "../released/0.7.0/ring.tgz");
+    let ports = [7001, 7002, 7003].map(|port| rig.at(port));
+    let status = |more: &[&str]| rig.tool("storectl", &[&["--peer", &ports[0], "status"], more].concat());
+    let mut nodes = Vec::from_iter((0..2).map(|at| member(&rig, &ports, at)));
+    nodes[0].says(" is down");
+    let said = status(&[]).ok();
+    assert!(said.contains("does not answer: start it with the new program, or remove it"), "{said}");
+    assert!(status(&["--json"]).ok().contains(r#""large_collections":false"#));
+    assert!(rig.layout(&ports[0]).unwrap().understands(UP_TO_0_7_0));
+
+    nodes.push(member(&rig, &ports, 2));
+    wait_for_collections(&rig, &ports);
+    nodes[0].says("has large collections now");
+    assert!(status(&["--json"]).ok().contains(r#""large_collections":true"#));
+}
+
+#[test]
+#[ignore = "gate"]
+fn new_store_has_large_collections_and_refuses_older_programs() {
     let rig = Rig::new();
     let nodes = rig.ring_of(2);
     let layout = rig.layout(&nodes[1].address()).unwrap();
-    assert!(layout.speaks(TRANSACTIONS) && !layout.understands(UP_TO_0_2_0));
+    assert!(layout.speaks(COLLECTIONS) && !layout.understands(UP_TO_0_7_0));
     rig.tool("storectl", &["--peer", &nodes[1].address(), "status"]).silent();
 }
 
@@ -247,7 +278,7 @@ fn recorded_ring<'a>(rig: &'a Rig, archive: &str) -> ([String; 3], Vec<Node<'a>>
     unpack(rig, archive);
     let ports = [7001, 7002, 7003].map(|port| rig.at(port));
     let nodes: Vec<Node<'_>> = (0..3).map(|at| member(rig, &ports, at)).collect();
-    wait_for_transactions(rig, &ports);
+    wait_for_collections(rig, &ports);
     rig.settled(&nodes);
     (ports, nodes)
 }
@@ -266,14 +297,13 @@ fn comes_back(archive: &str) {
     has_recorded_keys(&rig, &ports);
 }
 
-/// Checks the keys that all recorded rings have. Returns the layout.
-fn has_recorded_keys(rig: &Rig, ports: &[String]) -> Layout {
+/// Checks the keys that all recorded rings have.
+fn has_recorded_keys(rig: &Rig, ports: &[String]) {
     let tool = |arguments: &[&str]| rig.tool("storectl", &[&["--peer", &ports[0]], arguments].concat());
     assert_eq!(tool(&["ls", "k"]).ok().lines().count(), 40);
     assert_eq!((tool(&["get", "k7"]).ok().as_str(), tool(&["incr", "count"]).ok().trim()), ("7", "42"));
     tool(&["get", "deleted"]).fails(1, &["no value"]);
     tool(&["verify"]).ok();
-    rig.layout(&ports[0]).unwrap()
 }
 
 /// Each released version has made a backup and an export of a few keys, with all kinds of values that it knew.

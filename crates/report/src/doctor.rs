@@ -18,7 +18,7 @@ use thrifty_core::record::MAX_VALUE_BYTES;
 use thrifty_core::record::database::Database;
 use thrifty_core::ring::census::Census;
 use thrifty_core::ring::layout::{Kind, Layout};
-use thrifty_core::ring::protocol::{OLDEST_RELEASE, is_outdated_release};
+use thrifty_core::ring::protocol::{COLLECTIONS, OLDEST_RELEASE, is_outdated_release};
 use thrifty_storage::memory_limit;
 use thrifty_wire::location::{Disk, Health, NodeStatus, StatusResponse, UnsupportedCommand};
 use thrifty_wire::text::{counted, mebibytes, one_line, utc};
@@ -146,6 +146,7 @@ pub fn examine(status: &StatusResponse, layout: &Layout, now_ms: u64) -> Vec<Fin
     let versions: Vec<&str> = versions.into_iter().collect();
     let mixed = format!("the nodes run different versions ({}): upgrade the older ones", versions.join(", "));
     all.one(if versions.len() > 1 { vec![mixed] } else { Vec::new() }, "all nodes run the same version");
+    all.found.extend(unfinished_upgrade(status, layout).map(|text| Finding { ok: false, text }));
     if layout.kind == Kind::Store {
         all.each("the disks are fast enough", |node, health| {
             if disk_hangs(node) {
@@ -208,6 +209,24 @@ pub fn outdated(node: &NodeStatus) -> Option<String> {
             "{} runs thrifty {version}, and this version works only with {OLDEST_RELEASE} or newer: upgrade that node",
             name(node)
         )
+    })
+}
+
+/// The members for which a store waits before it gets large collections, if there are any.
+pub fn unfinished_upgrade(status: &StatusResponse, layout: &Layout) -> Option<String> {
+    if !layout.lacks_collections() {
+        return None;
+    }
+    let obstacle = |node: &NodeStatus| match &node.health {
+        None => Some(format!("{} does not answer: start it with the new program, or remove it", name(node))),
+        Some(health) if health.newest_protocol < COLLECTIONS => {
+            Some(format!("{} runs thrifty {}: upgrade it", name(node), one_line(&health.version)))
+        }
+        Some(_) => None,
+    };
+    let obstacles = Vec::from_iter(status.nodes.iter().filter_map(obstacle));
+    (!obstacles.is_empty()).then(|| {
+        format!("hashes, sets and sorted sets end at 1 MiB until all members are upgraded; {}", obstacles.join("; "))
     })
 }
 
@@ -437,6 +456,22 @@ mod tests {
             examine(&status, &layout, NOW_MS).iter().any(|finding| finding.text.contains("--force"))
         };
         assert_eq!([[15, 15], [119, 600], [120, 600]].map(forces), [false, false, true]);
+    }
+
+    #[test]
+    fn the_members_that_delay_large_collections_are_named() {
+        let (mut status, upgraded) = ring();
+        let mut layout = upgraded.clone();
+        layout.members.iter_mut().for_each(|member| member.protocols.newest = COLLECTIONS - 1);
+        assert_eq!(unfinished_upgrade(&status, &layout), None, "the vote is under way");
+        status.nodes[1].health =
+            Some(Health { version: "0.7.0".into(), newest_protocol: COLLECTIONS - 1, ..Health::default() });
+        status.nodes[2].health = None;
+        let said = unfinished_upgrade(&status, &layout).unwrap();
+        assert!(said.contains("10.0.0.2:9900 runs thrifty 0.7.0: upgrade it"), "{said}");
+        assert!(said.contains("10.0.0.3:9900 does not answer") && !said.contains("10.0.0.1"), "{said}");
+        assert!(examine(&status, &layout, NOW_MS).contains(&Finding { ok: false, text: said }));
+        assert_eq!(unfinished_upgrade(&status, &upgraded), None);
     }
 
     #[test]

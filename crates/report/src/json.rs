@@ -10,7 +10,7 @@ use thrifty_core::ring::announcement::Announcement;
 use thrifty_core::ring::census::Redundancy;
 use thrifty_core::ring::layout::{Layout, Phase, Replicas, Standing, Table};
 use thrifty_core::ring::node::{Address, NodeId};
-use thrifty_core::ring::protocol::TRANSACTIONS;
+use thrifty_core::ring::protocol::{COLLECTIONS, TRANSACTIONS};
 use thrifty_core::ring::token::Token;
 use thrifty_wire::convert;
 use thrifty_wire::location::{NodeState, NodeStatus, StatusResponse};
@@ -57,6 +57,7 @@ pub fn status(status: &StatusResponse, layout: &Layout) -> Value {
         "moving": status.moving,
         "moving_least": status.moving_least,
         "transactions": layout.speaks(TRANSACTIONS),
+        "large_collections": layout.speaks(COLLECTIONS),
         "nodes": status.nodes.iter().map(node).collect::<Vec<_>>(),
     })
 }

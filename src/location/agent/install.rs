@@ -144,6 +144,13 @@ impl Agent {
                 new.name
             );
         }
+        if old.lacks_collections() && !new.lacks_collections() {
+            news!(
+                "all members are upgraded, so ring {} has large collections now: version 0.7.0 and older can never \
+                 run in it again",
+                new.name
+            );
+        }
         let has_its_replicas = |layout: &Layout| layout.replicas_so_far().is_none() && layout.short() == 0;
         if old.replicas != new.replicas {
             let (before, now) = (resume::as_option(old.replicas), resume::as_option(new.replicas));

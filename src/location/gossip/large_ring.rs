@@ -5,7 +5,7 @@ use crate::core::ring::ballot::Vote;
 use crate::core::ring::joins::Call;
 use crate::core::ring::layout::{self, Layout, Phase};
 use crate::core::ring::membership::{self, Membership, Output};
-use crate::core::ring::protocol::{Protocols, TRANSACTIONS};
+use crate::core::ring::protocol::{COLLECTIONS, Protocols};
 use crate::core::ring::transition::Patience;
 use crate::core::testing::{member, ring_of};
 use std::collections::{BTreeSet, VecDeque};
@@ -104,7 +104,7 @@ fn agree(ring: Layout, joiner: Option<layout::Member>, is_done: impl Fn(&Layout)
 
 #[test]
 fn a_join_takes_a_few_messages_for_each_member() {
-    let ring = ring_of(members().into(), 3, 1024).speaking(TRANSACTIONS);
+    let ring = ring_of(members().into(), 3, 1024).speaking(COLLECTIONS);
     let joiner = layout::Member { protocols: Protocols::OWN, ..member(u128::from(members()) + 1) };
     let id = joiner.id;
     let messages = agree(ring, Some(joiner), |layout| layout.phase == Phase::Stable && layout.is_member(id));
@@ -112,6 +112,6 @@ fn a_join_takes_a_few_messages_for_each_member() {
 }
 
 #[test]
-fn an_old_ring_whose_members_start_together_gets_transactions() {
-    agree(ring_of(members().into(), 3, 1024), None, |layout| !layout.lacks_transactions());
+fn an_old_ring_whose_members_start_together_gets_the_newest_version() {
+    agree(ring_of(members().into(), 3, 1024), None, |layout| layout.speaks(COLLECTIONS));
 }

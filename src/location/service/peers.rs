@@ -7,7 +7,7 @@ use crate::core::ring::layout::{Layout, Member};
 use crate::core::ring::membership::Message;
 use crate::core::ring::node::{Address, Liveness, NodeId};
 use crate::core::ring::obstacle::Obstacle;
-use crate::core::ring::protocol::TRANSACTIONS;
+use crate::core::ring::protocol::{COLLECTIONS, TRANSACTIONS};
 use crate::location::agent::{Event, Stranger};
 use crate::location::gossip::sender_of;
 use crate::location::joiners::advise_upgrade;
@@ -279,6 +279,12 @@ impl Service {
             ));
         }
         self.same_or_former_ring(&request.ring_id)?;
+        if joiner.protocols.newest < COLLECTIONS && layout.speaks(COLLECTIONS) {
+            return refuse(format!(
+                "this ring needs thrifty 0.8.0 or newer: upgrade the node at {}; nothing was changed",
+                joiner.address
+            ));
+        }
         if joiner.protocols.newest < TRANSACTIONS {
             return refuse(advise_upgrade(joiner));
         }

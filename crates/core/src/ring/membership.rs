@@ -21,7 +21,7 @@ use crate::ring::joins::{Call, Join};
 use crate::ring::layout::{Layout, Member, Phase, Replicas};
 use crate::ring::leave;
 use crate::ring::node::{Liveness, Moment, NodeId};
-use crate::ring::protocol::TRANSACTIONS;
+use crate::ring::protocol::{Protocols, TRANSACTIONS};
 use crate::ring::readiness::Lag;
 use crate::ring::token::Epoch;
 use crate::ring::transition::{ChangePlanner, KEEPS_NO_DATA, MAX_REMOVALS, Patience, Report, RingChange};
@@ -176,7 +176,7 @@ type View<'a> = &'a dyn Fn(NodeId) -> Liveness;
 impl Membership {
     /// A node that has installed `layout` and has stored `vote` for the epoch after it.
     pub fn new(me: NodeId, layout: Arc<Layout>, vote: Vote<Arc<Layout>>, patience: Patience) -> Self {
-        let report = Report { installed: layout.epoch, ..Report::default() };
+        let report = Report { installed: layout.epoch, newest_protocol: Protocols::OWN.newest, ..Report::default() };
         let highest_round = vote.promised.round;
         Membership {
             me,

@@ -5,10 +5,13 @@
 //! if [all members](Layout::speaks) speak that version. A restarted member that speaks other versions than before asks
 //! for a new layout, as it does for a new zone or weight.
 //!
-//! Older programs refuse a ring that uses a version which they don't speak. A new ring uses the newest version. A store
-//! that 0.1.0 or 0.2.0 has founded gets [`TRANSACTIONS`] by a vote that its members start by themselves:
-//! [one layout](Layout::speaking) lists the version for all members. No later layout lists less, because a node has to
-//! [speak it](Layout::understands) to be listed.
+//! Older programs refuse a ring that uses a version which they don't speak. A new ring uses the newest version. An older
+//! store gets it by votes that its members start by themselves: [one layout](Layout::speaking) lists the version for all
+//! members. No later layout lists less, because a node has to [speak it](Layout::understands) to be listed.
+//!
+//! The vote for [`TRANSACTIONS`] needs only a majority, because all programs since [`OLDEST_RELEASE`] speak it. The one
+//! for [`COLLECTIONS`] waits until each member [reports](crate::ring::transition::Report::newest_protocol) that its
+//! program speaks it.
 
 use crate::ring::layout::{Kind, Layout};
 
@@ -35,7 +38,7 @@ pub struct Protocols {
 
 impl Protocols {
     /// What this program speaks. It reads the stored layouts of all versions.
-    pub const OWN: Protocols = Protocols { oldest: 0, newest: TRANSACTIONS };
+    pub const OWN: Protocols = Protocols { oldest: 0, newest: COLLECTIONS };
 }
 
 /// From this version on, nodes lock keys for conditional writes.
@@ -46,6 +49,9 @@ pub const USERS: u32 = 2;
 
 /// From this version on, keys may have intents of transactions.
 pub const TRANSACTIONS: u32 = 3;
+
+/// From this version on, values may be the roots of [trees](crate::tree).
+pub const COLLECTIONS: u32 = 4;
 
 impl Layout {
     /// Whether all members speak this version.
@@ -58,6 +64,11 @@ impl Layout {
     /// Whether this is a store whose members still have to vote for transactions.
     pub fn lacks_transactions(&self) -> bool {
         self.kind == Kind::Store && !self.speaks(TRANSACTIONS)
+    }
+
+    /// Whether this is a store whose members still have to vote for large collections.
+    pub fn lacks_collections(&self) -> bool {
+        self.kind == Kind::Store && !self.speaks(COLLECTIONS)
     }
 
     /// The next layout, in which all members speak this version. Nothing else changes, so this works in every phase.
@@ -101,6 +112,9 @@ mod tests {
     /// What 0.1.0 and 0.2.0 speak.
     const BEFORE_TRANSACTIONS: Protocols = Protocols { oldest: 0, newest: USERS };
 
+    /// What 0.3.0 to 0.7.0 speak.
+    const BEFORE_COLLECTIONS: Protocols = Protocols { oldest: 0, newest: TRANSACTIONS };
+
     fn ids<const N: usize>(ids: [u128; N]) -> BTreeSet<NodeId> {
         ids.map(NodeId).into()
     }
@@ -116,8 +130,17 @@ mod tests {
             let founder = Member { protocols: Protocols::OWN, ..member(1) };
             let ring =
                 Layout::first(RingId(1), "new".into(), kind, Replicas::All, SegmentCount::DEFAULT, founder);
-            assert!(ring.speaks(TRANSACTIONS) && !ring.understands(BEFORE_TRANSACTIONS));
+            assert!(ring.speaks(COLLECTIONS) && !ring.understands(BEFORE_COLLECTIONS));
         }
+    }
+
+    #[test]
+    fn an_older_program_can_take_over_from_each_member_until_the_vote() {
+        let ring = ring_of(3, 3, 8).speaking(TRANSACTIONS);
+        assert_eq!(ring.lists(Protocols::OWN), BEFORE_COLLECTIONS);
+        assert!(ring.lacks_collections() && ring.understands(BEFORE_COLLECTIONS));
+        let voted = ring.speaking(COLLECTIONS);
+        assert!(!voted.lacks_collections() && !voted.understands(BEFORE_COLLECTIONS));
     }
 
     #[test]

@@ -26,6 +26,7 @@
 //! | Dual | A puller or a leaving node has failed or makes no progress, or a puller is down. | Stable, with the old table |
 //! | ReadNew | No read at the old table can succeed, as enough of its owners have installed this layout. | Stable |
 //! | any | An operator asks for other [users](crate::ring::users). | the same |
+//! | any | All members of a store report that they speak [`protocol::COLLECTIONS`], and the layout doesn't list it. | the same |
 //! | Stable | All members report that they [keep no data](Layout::keeps_data). | Stable |
 //! | any | The ring keeps no data, but a member reports that it does. | the same |
 //!
@@ -56,6 +57,7 @@ use crate::ring::census::{Census, Vitals};
 use crate::ring::joins::Joins;
 use crate::ring::layout::{Kind, Layout, Member, Phase, Replicas, Standing};
 use crate::ring::node::{Liveness, Moment, NodeId};
+use crate::ring::protocol;
 use crate::ring::token::Epoch;
 use crate::ring::users::Users;
 use std::collections::{BTreeMap, BTreeSet};
@@ -169,6 +171,8 @@ pub struct Report {
     pub found: Found,
     /// It has no space left for more segments.
     pub full: bool,
+    /// The newest version of the [`protocol`] that its program speaks. Those up to 0.7.0 don't say it, which reads as 0.
+    pub newest_protocol: u32,
 }
 
 impl Report {
@@ -289,7 +293,7 @@ pub enum RingChange {
     Resume(NodeId, Epoch),
     /// Other users. Everything else stays as it is.
     Users(Arc<Users>),
-    /// All members [speak](Layout::speaking) this version of the protocol from now on. Any voter may propose it.
+    /// All members [speak](Layout::speaking) this version of the protocol from now on.
     Speak(u32),
     /// Another number of replicas. The node that an operator has asked proposes it itself.
     Replicas(Replicas),
@@ -524,6 +528,9 @@ impl ChangePlanner {
         if self.listens(layout, now, liveness) {
             return None;
         }
+        if layout.lacks_collections() && self.all_speak(protocol::COLLECTIONS, layout, now, liveness) {
+            return Some(RingChange::Speak(protocol::COLLECTIONS));
+        }
         if layout.keeps_data {
             if self.all_keep_no_data(layout, now) {
                 return Some(RingChange::KeepsData(false));
@@ -548,6 +555,19 @@ impl ChangePlanner {
                 })
             }
         }
+    }
+
+    /// Whether the programs of all members speak this version now, also of those that join or leave. A member that is
+    /// down or silent may come back with an older program, which would stop.
+    fn all_speak(
+        &self,
+        version: u32,
+        layout: &Layout,
+        now: Moment,
+        liveness: &dyn Fn(NodeId) -> Liveness,
+    ) -> bool {
+        let speaks = |id| self.report(id, now).is_some_and(|report| report.newest_protocol >= version);
+        layout.ids().all(|id| liveness(id) == Liveness::Up && speaks(id))
     }
 
     /// Whether all members have said that they keep no data, and the layout can record that now.

@@ -1,6 +1,6 @@
 use super::*;
 use crate::ring::layout::Kind;
-use crate::ring::protocol::{CONDITIONAL_WRITES, Protocols, TRANSACTIONS, USERS};
+use crate::ring::protocol::{COLLECTIONS, CONDITIONAL_WRITES, Protocols, TRANSACTIONS, USERS};
 use crate::testing;
 use std::collections::BTreeMap;
 
@@ -9,9 +9,9 @@ fn member(id: u128) -> Member {
     Member { protocols: Protocols::OWN, ..testing::member(id) }
 }
 
-/// A ring that has transactions, so that its members propose nothing by themselves.
+/// A ring that uses the newest version, so that its members propose nothing by themselves.
 fn ring_of(count: u128, replicas: u16, segments: u64) -> Layout {
-    testing::ring_of(count, replicas, segments).speaking(TRANSACTIONS)
+    testing::ring_of(count, replicas, segments).speaking(COLLECTIONS)
 }
 
 fn answer_calls(node: &mut Membership, now: Moment) {
@@ -197,6 +197,8 @@ fn a_member_that_is_restarted_with_another_program_is_listed_anew_unless_that_is
     check(CONDITIONAL_WRITES, USERS, gets_the_layout);
     check(USERS, TRANSACTIONS, gets_the_layout);
     check(TRANSACTIONS, USERS, gets_the_layout);
+    check(TRANSACTIONS, COLLECTIONS, gets_the_layout);
+    check(COLLECTIONS, TRANSACTIONS, gets_the_layout);
 }
 
 #[test]
@@ -253,6 +255,50 @@ fn a_voter_proposes_no_transactions_while_another_node_proposes() {
     second.node.handle(NodeId(3), prepare, Moment::ZERO, &|_| Liveness::Up);
     assert_eq!(second.run(0, 3, &|_| Vec::new()), []);
     assert_eq!(second.run(3, 4, &|_| Vec::new())[0], RingChange::Speak(TRANSACTIONS));
+}
+
+/// A claimant of a store of 0.7.0, which has heard what these members speak. Returns the version that it proposes at
+/// this second.
+fn proposed_version(ring: &Layout, reports: &[(u128, u32)], second: u64, view: View) -> Option<u32> {
+    let mut claimant = Membership::new(NodeId(1), Arc::new(ring.clone()), Vote::default(), Patience::default());
+    for &(id, newest_protocol) in reports {
+        let report = Report { installed: ring.epoch, newest_protocol, ..Report::default() };
+        claimant.handle(NodeId(id), Message::Report(report), Moment::ZERO, view);
+    }
+    claimant.tick(Moment::ZERO, view);
+    claimant.attempt = None;
+    claimant.tick(Moment::from_secs(second), view);
+    match claimant.attempt?.change {
+        RingChange::Speak(version) => Some(version),
+        _ => None,
+    }
+}
+
+#[test]
+fn a_store_gets_collections_only_while_every_member_reports_them() {
+    let ring = testing::ring_of(3, 3, 8).speaking(TRANSACTIONS);
+    let up: View = &|_| Liveness::Up;
+    let upgraded = [(2, COLLECTIONS), (3, COLLECTIONS)];
+    assert_eq!(proposed_version(&ring, &upgraded, 1, up), Some(COLLECTIONS));
+    assert_eq!(proposed_version(&ring, &[(2, COLLECTIONS), (3, 0)], 1, up), None, "node 3 is old");
+    assert_eq!(proposed_version(&ring, &upgraded[..1], 4, up), None, "node 3 is silent");
+    assert_eq!(proposed_version(&ring, &upgraded, 4, up), None, "the reports have expired");
+    let went_back = [(3, COLLECTIONS), (3, 0), (2, COLLECTIONS)];
+    assert_eq!(proposed_version(&ring, &went_back, 1, up), None);
+    for liveness in [Liveness::Suspect, Liveness::Down] {
+        let view: View = &|id| if id.0 == 3 { liveness } else { Liveness::Up };
+        assert_eq!(proposed_version(&ring, &upgraded, 1, view), None, "{liveness:?}");
+    }
+    let locations = Layout { kind: Kind::Location, ..ring };
+    assert_eq!(proposed_version(&locations, &upgraded, 1, up), None);
+}
+
+#[test]
+fn a_joining_node_has_to_report_collections_too() {
+    let dual = testing::ring_of(2, 3, 8).dual(&[testing::member(9)], &BTreeSet::new()).unwrap();
+    let dual = dual.speaking(TRANSACTIONS);
+    let with_joiner = |newest| proposed_version(&dual, &[(2, COLLECTIONS), (9, newest)], 1, &|_| Liveness::Up);
+    assert_eq!([0, COLLECTIONS].map(with_joiner), [None, Some(COLLECTIONS)]);
 }
 
 #[test]

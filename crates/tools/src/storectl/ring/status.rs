@@ -11,7 +11,7 @@ use std::io::IsTerminal;
 use std::net::SocketAddr;
 use thrifty_client::client::{ScanOptions, Scanned};
 use thrifty_core::ring::layout::{Layout, Phase};
-use thrifty_report::doctor::{SURVIVES_ZONE, optional_tls, outdated, shortage, zone_problems};
+use thrifty_report::doctor::{SURVIVES_ZONE, optional_tls, outdated, shortage, unfinished_upgrade, zone_problems};
 use thrifty_report::json::{self as told, from_median, id, phase, redundancy, state};
 use thrifty_wire::convert;
 use thrifty_wire::location::{NodeStatus, StatusResponse};
@@ -103,10 +103,11 @@ impl Status {
     }
 }
 
-/// The headline, the table, and a line each for outdated nodes, for missing copies, for zones and for nodes that leave.
+/// The headline, the table, and lines for upgrades, for missing copies, for zones and for nodes that leave.
 fn report(status: &StatusResponse, layout: &Layout) -> String {
     let mut lines = vec![headline(status, layout), table(status).to_string()];
     lines.extend(status.nodes.iter().filter_map(outdated));
+    lines.extend(unfinished_upgrade(status, layout));
     lines.extend(shortage(status, layout));
     match zone_problems(status, layout) {
         Some(problems) if problems.is_empty() => lines.push(SURVIVES_ZONE.into()),
