@@ -23,7 +23,8 @@ fi
 "$venv/bin/buf" breaking . --against released.binpb --config '{"version":"v1","breaking":{"use":["WIRE_JSON"]}}'
 
 # Generated code keeps all its names, except these. Only nodes exchanged them, and those of 0.7.0 send them to no newer
-# node. buf can exempt only whole files. Empty this list with each release.
+# node; `full_keys` was a warning for `storectl doctor`. buf can exempt only whole files.
+# Empty this list with each release.
 removed=(
     'field "2" with name "write" on message "Question" was deleted'
     'field "3" with name "read" on message "Question" was deleted'
@@ -31,6 +32,8 @@ removed=(
     'field "6" with name "prepare" on message "Question" was deleted'
     'field "7" with name "trace_high" on message "Question" was deleted'
     'field "8" with name "trace_low" on message "Question" was deleted'
+    'field "18" with name "full_keys" on message "Health" was deleted'
+    'message "FullKey" was deleted'
     'message "WriteQuestion" was deleted'
     'message "ReadQuestion" was deleted'
     'message "PrepareQuestion" was deleted'

@@ -409,12 +409,6 @@ pub trait SegmentHost: Send + Sync + 'static {
     fn is_sentinel_in_use(&self) -> bool {
         false
     }
-
-    /// The keys whose hashes or sets are nearly full, with their sizes.
-    #[doc(hidden)]
-    fn full_keys(&self) -> Vec<(bytes::Bytes, usize)> {
-        Vec::new()
-    }
 }
 
 /// See [`SegmentHost::unsupported_commands`].

@@ -343,11 +343,6 @@ impl Metrics {
             "Messages that clients have published at this node.",
             Some(pubsub.published.load(Ordering::Relaxed)),
         );
-        self.gauge(
-            "nearly_full_keys",
-            "Hashes, sets and sorted sets that were changed here, and have three quarters of the largest size. Up to 64.",
-            store.requests.full_keys.all().len() as f64,
-        );
     }
 
     /// The watches of keys.

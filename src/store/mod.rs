@@ -20,7 +20,6 @@
 //! | `messages` | converts requests, replies and errors from and to protobuf |
 //! | `counters` | counts requests for status reports and metrics |
 //! | `unsupported` | counts the commands of Redis that this node doesn't have |
-//! | `full_keys` | remembers the hashes and sets that are nearly full |
 //! | `traffic` | knows the busiest keys and clients, and the slow and failed requests |
 //! | [`commit`] | writes to this node's own disk |
 //! | `owner` | answers questions from this node's replica |
@@ -40,7 +39,6 @@ pub(crate) mod calls;
 pub mod commit;
 mod counters;
 pub(crate) mod error;
-mod full_keys;
 pub(crate) mod groups;
 pub(crate) mod links;
 pub(crate) mod messages;
@@ -185,13 +183,11 @@ impl Store {
         // So has the part for Redis, because each message wakes it.
         let redis = self.redis.clone();
         coordinating.spawn(async move { redis.run().await });
-        let Store { owner, links, requests, watches, upkeep, .. } = &self;
-        let full_keys = requests.review_full_keys();
+        let Store { owner, links, watches, upkeep, .. } = &self;
         tokio::join!(
             coordinating.join_all(),
             owner.run(),
             links.run(),
-            full_keys,
             watches.run(),
             upkeep.run()
         );
@@ -307,10 +303,6 @@ impl SegmentHost for Store {
 
     fn is_sentinel_in_use(&self) -> bool {
         self.redis.sentinel.is_in_use()
-    }
-
-    fn full_keys(&self) -> Vec<(bytes::Bytes, usize)> {
-        self.requests.full_keys.all()
     }
 }
 

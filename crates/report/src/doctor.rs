@@ -14,8 +14,6 @@ pub use zones::{SURVIVES_ZONE, zone_problems};
 use super::json::{disk_hangs, id, redundancy, state};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use thrifty_core::record::MAX_VALUE_BYTES;
-use thrifty_core::record::database::Database;
 use thrifty_core::ring::census::Census;
 use thrifty_core::ring::layout::{Kind, Layout};
 use thrifty_core::ring::protocol::{COLLECTIONS, OLDEST_RELEASE, is_outdated_release};
@@ -130,7 +128,6 @@ pub fn examine(status: &StatusResponse, layout: &Layout, now_ms: u64) -> Vec<Fin
     if let Some(problems) = zone_problems(status, layout) {
         all.one(problems, SURVIVES_ZONE);
     }
-    all.found.extend(full_keys(nodes).map(|text| Finding { ok: false, text }));
     all.found.extend(optional_tls(status).map(|text| Finding { ok: false, text: text.into() }));
 
     all.each("the clocks agree", |node, _| {
@@ -243,25 +240,6 @@ fn namesakes(nodes: &[NodeStatus]) -> impl Iterator<Item = String> {
                 one_line(shared)
             )
         })
-    })
-}
-
-/// A problem for each hash or set that is nearly full, and one for all whose names the user may not read.
-fn full_keys(nodes: &[NodeStatus]) -> impl Iterator<Item = String> {
-    let mut sizes = BTreeMap::new();
-    for full in nodes.iter().filter_map(|node| node.health.as_ref()).flat_map(|health| &health.full_keys) {
-        sizes.entry(&full.key).and_modify(|bytes| *bytes = full.bytes.max(*bytes)).or_insert(full.bytes);
-    }
-    sizes.into_iter().map(|(key, bytes)| {
-        let what = match Database::of(key) {
-            _ if key.is_empty() => "a hash or set, which `storectl doctor` names to users who may read it,".into(),
-            (database, name) => format!("the hash or set \"{}\" of database {database}", name.escape_ascii()),
-        };
-        format!(
-            "{what} has {} % of the 1 MiB that a value may have, and commands that add to it fail beyond that: divide \
-             it among several keys, or remove entries",
-            bytes / (MAX_VALUE_BYTES as u64 / 100)
-        )
     })
 }
 

@@ -85,14 +85,8 @@ impl LocationService for Service {
         request: Request<pb::StatusRequest>,
     ) -> Result<Response<pb::StatusResponse>, Status> {
         let layout = self.layout()?;
-        let (is_local, access) = (request.get_ref().local, Access::of(request.extensions()).ok());
-        let mut nodes = if is_local { self.known_nodes(&layout) } else { self.ask_all(&layout).await };
-        for full in nodes.iter_mut().filter_map(|node| node.health.as_mut()).flat_map(|it| &mut it.full_keys)
-        {
-            if !access.as_ref().is_some_and(|access| access.may_read(&full.key)) {
-                full.key.clear();
-            }
-        }
+        let is_local = request.get_ref().local;
+        let nodes = if is_local { self.known_nodes(&layout) } else { self.ask_all(&layout).await };
         let census = if is_local { self.location.census(&layout) } else { convert::census(&nodes) };
         let (moving, moving_least) = moving(&layout);
         Ok(Response::new(pb::StatusResponse {

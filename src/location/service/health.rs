@@ -61,11 +61,6 @@ pub(super) fn health(
             let client = it.client.map(|client| client.to_string()).unwrap_or_default();
             pb::UnsupportedCommand { name: it.name, count: it.count, client }
         })),
-        full_keys: Vec::from_iter(
-            host.into_iter()
-                .flat_map(SegmentHost::full_keys)
-                .map(|(key, bytes)| pb::FullKey { key, bytes: bytes as u64 }),
-        ),
         disk: host.and_then(SegmentHost::disk).map(|disk| pb::Disk {
             lost_segments: disk.lost_segments,
             damaged_values: disk.damaged_values,

@@ -18,7 +18,6 @@ use super::calls::{
 };
 use super::counters::Counters;
 use super::error::StoreError;
-use super::full_keys::FullKeys;
 use super::links::Links;
 use super::owner::Owner;
 use super::ring::Ring;
@@ -46,16 +45,12 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 use tonic::Extensions;
 
-/// The time between two reads of keys that are nearly full. Each takes up to a megabyte.
-const REVIEW_EVERY: Duration = Duration::from_secs(5);
-
 /// See the module's documentation.
 pub(crate) struct Requests {
     ring: Arc<Ring>,
     owner: Arc<Owner>,
     links: Arc<Links>,
     interpreter: Arc<dyn Interpreter>,
-    pub(super) full_keys: FullKeys,
     inbox: Inbox,
     /// The other end of the inbox. The task takes it when it starts.
     events: Mutex<Option<mpsc::UnboundedReceiver<Event>>>,
@@ -128,7 +123,6 @@ impl Requests {
             owner,
             links,
             interpreter,
-            full_keys: FullKeys::default(),
             inbox,
             events: Mutex::new(Some(events)),
             budget: Budget::new(shares().total),
@@ -338,20 +332,6 @@ impl Requests {
             self.carry_out_own(self.call(0, request, Instant::now() + DEFAULT_TIMEOUT), None).await
         {
             tracing::debug!(%error, "a lock, an intent or a decision stays");
-        }
-    }
-
-    /// Reads the keys that are nearly full, one at a time, for as long as the node runs.
-    pub(super) async fn review_full_keys(&self) {
-        loop {
-            self.ring.location().pause(REVIEW_EVERY).await;
-            let Some(key) = self.full_keys.next() else { continue };
-            let request = Request::new(key.clone(), Operation::Get, Consistency::Quorum);
-            match self.carry_out_own(self.call(0, request, Instant::now() + DEFAULT_TIMEOUT), None).await {
-                Ok(found) => self.full_keys.review(&key, Some(&found.into_record())),
-                Err(StoreError::NotFound) => self.full_keys.review(&key, None),
-                Err(_) => {}
-            }
         }
     }
 

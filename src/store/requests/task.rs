@@ -280,13 +280,11 @@ impl Task {
         self.unasked.extend(own.into_iter().flat_map(|frame| frame.questions.into_batches()));
         self.ask_own_replica();
         for (round, judging) in outputs.judgings.drain(..) {
-            requests.full_keys.look_at(&judging.key, judging.base.as_ref());
             self.at_once_or_beside(
                 requests.interpreter.judge(judging).map(move |it| Input::Judged(round, it)),
             );
         }
         for (lead, draft) in outputs.drafts.drain(..) {
-            draft.found().for_each(|(key, record)| requests.full_keys.look_at(key, record));
             self.at_once_or_beside(requests.interpreter.run(draft).map(move |draft| Input::Ran(lead, draft)));
         }
         for need in outputs.needs.drain(..) {

@@ -1,12 +1,10 @@
 //! What `doctor` says about clients that need more than thrifty has.
 
-use super::logins::{replies, user};
 use crate::rig::redis::connect;
-use crate::rig::{Node, Rig, until};
-use crate::tls::{certify, lone_node};
+use crate::rig::{Node, Rig};
 
-fn doctor(rig: &Rig, node: &Node<'_>, options: &[&str]) -> String {
-    let ran = rig.tool("storectl", &[&["--peer", &node.address()], options, &["doctor"]].concat());
+fn doctor(rig: &Rig, node: &Node<'_>) -> String {
+    let ran = rig.tool("storectl", &["--peer", &node.address(), "doctor"]);
     String::from_utf8(ran.stdout).unwrap()
 }
 
@@ -29,7 +27,7 @@ fn each_kind_of_refusal_reaches_the_doctor() {
     ] {
         redis.say(command);
     }
-    let said = doctor(&rig, &node, &[]);
+    let said = doctor(&rig, &node);
     for what in [
         "values over 1 MiB",
         "hashes or sets over 1 MiB",
@@ -61,27 +59,6 @@ fn the_greetings_of_stock_clients_do_not_reach_the_doctor() {
     ] {
         assert!(redis.say(probe).starts_with("ERR "), "{probe}");
     }
-    let said = doctor(&rig, &node, &[]);
+    let said = doctor(&rig, &node);
     assert!(said.contains("all nodes answer") && !said.contains("refused commands"), "{said}");
-}
-
-#[test]
-#[ignore = "gate"]
-fn a_hash_that_is_nearly_full_is_named_to_those_who_may_read_it() {
-    let rig = Rig::new();
-    certify(&rig, "certs");
-    let mut node = lone_node(&rig);
-    let fill: String =
-        (0..82).map(|field| format!("HSET index {field} {}\nPING\n", "x".repeat(10_000))).collect();
-    replies(&rig, &node, &fill);
-    replies(&rig, &node, "HSET index last x");
-    node.says("the hash … (MD5 6a992d55) has 7");
-    assert!(doctor(&rig, &node, &["--tls", "certs/admin"]).contains("\"index\" of database 0 has 78 %"));
-    user(&rig, &node, "client", "other/");
-    let limited = doctor(&rig, &node, &["--tls", "certs/client"]);
-    assert!(limited.contains("has 78 %") && !limited.contains("index"), "{limited}");
-    rig.tool("storectl", &["--peer", &node.address(), "--tls", "certs/admin", "delete", "index"]).ok();
-    until("it is forgotten", || {
-        (!doctor(&rig, &node, &["--tls", "certs/admin"]).contains("of the 1 MiB")).then_some(())
-    });
 }

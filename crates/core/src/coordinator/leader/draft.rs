@@ -185,13 +185,6 @@ impl Draft {
         self.judge_items();
     }
 
-    /// The keys of its members, each with the record that its coordinator has found.
-    pub fn found(&self) -> impl Iterator<Item = (&Bytes, Option<&Record>)> {
-        let keys =
-            self.members.iter().flat_map(|member| member.transaction.keys().iter().zip(&member.numbers));
-        keys.map(|(key, number)| (&key.key, self.found.records[*number].as_ref()))
-    }
-
     /// Asks for each member that has missed keys whether its client may use them.
     pub(super) fn check_missed(
         &mut self,
