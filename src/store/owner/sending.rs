@@ -1,6 +1,7 @@
 //! Counts what this node sends to new owners while it leaves.
 
 use crate::core::record::Record;
+use crate::core::record::database::is_tree_part;
 use crate::core::ring::layout::{Layout, Phase, Standing};
 use crate::core::ring::leave::Sent;
 use crate::core::ring::node::NodeId;
@@ -35,7 +36,7 @@ impl Sending {
     pub(super) fn count(&self, records: &[(Bytes, Record)]) {
         let Some((sent, _)) = &mut *self.0.lock() else { return };
         for (key, record) in records {
-            sent.keys += u64::from(record.value.is_some());
+            sent.keys += u64::from(record.value.is_some() && !is_tree_part(key));
             sent.bytes += (key.len() + record.value.as_ref().map_or(0, Bytes::len)) as u64;
         }
     }

@@ -60,6 +60,23 @@ pub fn is_internal(key: &[u8]) -> bool {
     key.starts_with(RESERVED_KEY.as_bytes()) && !key.starts_with(OTHER_DATABASES.as_bytes())
 }
 
+/// What follows [`RESERVED_KEY`] in the keys of the anchors and the pages of [trees](crate::tree).
+const TREE_PARTS: [&str; 2] = ["anchor/", "page/"];
+
+/// Whether a key is that of a page or an anchor. Such a value takes space, but counts as no key.
+#[inline]
+pub fn is_tree_part(key: &[u8]) -> bool {
+    tree_part_prefix(key).is_some()
+}
+
+/// If a key is that of a page or an anchor, the prefix that all pages or all anchors share.
+#[inline]
+pub fn tree_part_prefix(key: &[u8]) -> Option<&[u8]> {
+    let rest = key.strip_prefix(RESERVED_KEY.as_bytes())?;
+    let part = TREE_PARTS.iter().find(|part| rest.starts_with(part.as_bytes()))?;
+    Some(&key[..RESERVED_KEY.len() + part.len()])
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

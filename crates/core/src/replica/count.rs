@@ -4,13 +4,14 @@
 //! each of these owners has every acknowledged write. Otherwise the segment has to be scanned.
 //!
 //! An engine counts its values as it stores them, but it doesn't know the time. So the replica remembers when the first
-//! value of each slot expires, and reads the slot only after that. Reserved keys are read and subtracted. An
-//! [intent](crate::record::intent) counts as expiring at once, because only a scan can tell whether its key has a
-//! value.
+//! value of each slot expires, and reads the slot only after that. The engine leaves the pages and anchors of trees
+//! out, and no count reads them. Other reserved keys are read and subtracted. An [intent](crate::record::intent) counts
+//! as expiring at once, because only a scan can tell whether its key has a value.
 
 use super::digest::Digest;
 use super::engine::{Engine, Entry};
 use super::{Refusal, Replica};
+use crate::record::database::{is_tree_part, tree_part_prefix};
 use crate::record::{RESERVED_KEY, Record, is_reserved};
 use crate::request::quorum::{Consistency, all_meet};
 use crate::ring::layout::Layout;
@@ -54,6 +55,14 @@ pub(super) struct Expiries {
 /// From when on a record doesn't count as one key any more.
 fn expiry(key: &[u8], record: &Record) -> Option<u64> {
     if record.is_intent() && !is_reserved(key) { Some(0) } else { record.expires_at_ms }
+}
+
+/// Where a count reads on after this key. After a page or an anchor, that is behind all others of them.
+fn resume_after(key: Bytes) -> Bytes {
+    match tree_part_prefix(&key) {
+        Some(prefix) => [prefix, &[u8::MAX]].concat().into(),
+        None => key,
+    }
 }
 
 impl Expiries {
@@ -137,14 +146,15 @@ impl<E: Engine> Replica<E> {
         Ok(Some(stats.keys.saturating_sub(reserved)))
     }
 
-    /// How many reserved keys of a slot have a value.
+    /// How many reserved keys the engine counts in a slot.
     fn reserved_keys(&self, slot: Slot) -> Result<u64, Refusal> {
         let (mut keys, mut after) = (0, Bytes::from(RESERVED_KEY));
         loop {
             // Each page has one record, so that no other keys are read.
             match self.engine.outline(slot, Bound::Excluded(&after), 1)?.pop() {
                 Some((key, record)) if is_reserved(&key) => {
-                    (keys, after) = (keys + u64::from(record.value.is_some()), key)
+                    keys += u64::from(record.value.is_some() && !is_tree_part(&key));
+                    after = resume_after(key);
                 }
                 _ => return Ok(keys),
             }
@@ -160,7 +170,7 @@ impl<E: Engine> Replica<E> {
             if page.iter().any(|(key, record)| record.is_intent() && !is_reserved(key)) {
                 return Ok((None, 0));
             }
-            after = last.clone();
+            after = resume_after(last.clone());
             keys += page
                 .iter()
                 .filter(|(key, record)| record.visible(now_ms).is_some() && !is_reserved(key))
@@ -180,7 +190,9 @@ mod tests {
     use crate::replica::engine::hooked::{Call, Hook, Hooked};
     use crate::replica::engine::memory::MemoryEngine;
     use crate::testing::ring_of;
+    use crate::tree::{PageId, TreeId};
     use std::sync::Arc;
+    use std::sync::atomic::{AtomicUsize, Ordering};
 
     #[test]
     fn deleted_expired_and_reserved_keys_do_not_count() {
@@ -202,6 +214,43 @@ mod tests {
         assert_eq!([0, 10].map(keys), [2, 2]);
         store("early", until(20));
         assert_eq!([19, 20, 29, 30, 40].map(keys), [3, 2, 2, 1, 1]);
+    }
+
+    #[derive(Default)]
+    struct Scans(AtomicUsize);
+
+    impl Hook for Arc<Scans> {
+        fn around<T>(
+            &self,
+            call: Call<'_>,
+            run: impl FnOnce() -> Result<T, StorageError>,
+        ) -> Result<T, StorageError> {
+            self.0.fetch_add(matches!(call, Call::Scan(_)).into(), Ordering::Relaxed);
+            run()
+        }
+    }
+
+    #[test]
+    fn pages_and_anchors_are_neither_counted_nor_read() {
+        let layout = Arc::new(ring_of(1, 1, 1));
+        let scans = Arc::new(Scans::default());
+        let engine = Hooked { engine: MemoryEngine::new(), hook: scans.clone() };
+        let replica = Replica::new(NodeId(1), engine, layout.clone(), Clock::resume(0)).unwrap();
+        let mut keys = vec![Bytes::from("before"), Bytes::from("~~after")];
+        keys.extend(["decision/1", "z"].map(|name| format!("{RESERVED_KEY}{name}").into()));
+        for tree in (0..20_000).map(TreeId) {
+            keys.extend([tree.anchor(), PageId { tree, serial: 1 }.key()]);
+        }
+        let value = Record::value(Version { hlc: 1, node: 1 }, "v");
+        let records = keys.into_iter().map(|key| (key, value.clone())).collect();
+        let slot = layout.slots(NodeId(1))[0];
+        replica.absorb(layout.epoch, slot, SnapshotPage { records, next: None, clock: 0 }).unwrap();
+        // The first count reads the slot, and the second one uses the stats.
+        for _ in 0..2 {
+            scans.0.store(0, Ordering::Relaxed);
+            assert_eq!(replica.count(layout.epoch, &[Segment(0)], 0).unwrap()[0].1.keys, 2);
+            std::assert_matches!(scans.0.load(Ordering::Relaxed), 1..=5);
+        }
     }
 
     /// Runs something once, before the next scan.

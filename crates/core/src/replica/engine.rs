@@ -21,6 +21,7 @@
 use crate::mutants::{Mutant, planted};
 use crate::prefetch::prefetch;
 use crate::record::clock::Stamp;
+use crate::record::database::is_tree_part;
 use crate::record::{MAX_CONTENT_TYPE_BYTES, MAX_KEY_BYTES, MAX_STORED_BYTES, Record, Version};
 use crate::replica::digest::{Digest, Held, Parts, part_of};
 use crate::replica::healing::Lost;
@@ -138,9 +139,9 @@ impl From<codec::Head> for Held {
 // In this order, the first fields share a cache line with the reference counts of an `Arc` around them.
 #[repr(C)]
 pub struct SlotStats {
-    /// Keys with a value. Expired values count, tombstones don't.
+    /// Keys with a value. Expired values count. Tombstones don't, nor do [pages and anchors](is_tree_part).
     pub keys: u64,
-    /// All records, with tombstones.
+    /// All records, also those that are no keys.
     pub records: u64,
     /// The size of all keys and values.
     pub bytes: u64,
@@ -151,7 +152,7 @@ pub struct SlotStats {
 impl SlotStats {
     /// Adds a record.
     pub fn add(&mut self, token: Token, key: &[u8], record: codec::Head) {
-        self.keys += u64::from(record.value_bytes.is_some());
+        self.keys += u64::from(record.value_bytes.is_some() && !is_tree_part(key));
         self.records += 1;
         self.bytes += size(key, record);
         self.parts.add(token, record);
@@ -166,7 +167,7 @@ impl SlotStats {
 
     /// Subtracts a record.
     pub fn remove(&mut self, token: Token, key: &[u8], record: codec::Head) {
-        self.keys -= u64::from(record.value_bytes.is_some());
+        self.keys -= u64::from(record.value_bytes.is_some() && !is_tree_part(key));
         self.records -= 1;
         self.bytes -= size(key, record);
         self.parts.remove(token, record);

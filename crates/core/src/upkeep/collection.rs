@@ -60,7 +60,8 @@ pub async fn run(node: &impl Driver) {
     }
 }
 
-/// Whether the node has much more data or many more tombstones than after the last search.
+/// Whether the node has much more data or many more tombstones than after the last search. The page of a tree counts as
+/// a tombstone from the start: it is written once, and the stats don't tell when it is deleted.
 fn has_grown(now: &SlotStats, before: &SlotStats) -> bool {
     let tombstones = |held: &SlotStats| held.records - held.keys;
     now.bytes > before.bytes + (before.bytes / 2).max(LEAST_GROWTH)

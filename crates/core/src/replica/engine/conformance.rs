@@ -11,6 +11,7 @@ use crate::replica::digest::{Digest, Held};
 use crate::replica::engine::{StorageError, codec};
 use crate::request::question::{Direction, Stretch};
 use crate::ring::token::{Segment, Slot, Token};
+use crate::tree::{PageId, TreeId};
 use bytes::Bytes;
 use proptest::prelude::*;
 use proptest::test_runner::{Config, TestRunner};
@@ -32,6 +33,7 @@ macro_rules! engine_suite {
             copies_of_other_owners_bring_records_and_locks,
             a_locked_record_is_not_forgotten,
             tombstones_are_records_but_not_keys,
+            pages_and_anchors_have_bytes_but_are_no_keys,
             all_fields_are_stored,
             slots_of_one_segment_are_separate,
             scans_page_in_byte_order_without_gaps_or_repeats,
@@ -109,7 +111,7 @@ pub fn counted(engine: &dyn Engine, slot: Slot) -> SlotStats {
     let mut stats = SlotStats::default();
     for (key, record) in all(engine, slot, 100) {
         let held = Held::from(&record);
-        stats.keys += u64::from(record.value.is_some());
+        stats.keys += u64::from(record.value.is_some() && TreeId::of_key(&key).is_none());
         stats.records += 1;
         stats.bytes += (key.len() + record.value.map_or(0, |value| value.len())) as u64;
         stats.parts.add(Token::of(&key), held);
@@ -221,6 +223,18 @@ pub fn tombstones_are_records_but_not_keys(engine: &dyn Engine) {
     assert_eq!((stats.keys, stats.records, stats.bytes), (0, 2, 5));
     assert_eq!(engine.get(slot(1), b"k").unwrap().unwrap().value, None);
     assert_eq!(engine.slots(), [(slot(1), stats)]);
+}
+
+pub fn pages_and_anchors_have_bytes_but_are_no_keys(engine: &dyn Engine) {
+    let parts = [PageId { tree: TreeId(1), serial: 2 }.key(), TreeId(1).anchor()];
+    let key_bytes = parts.iter().map(|key| key.len() as u64).sum::<u64>();
+    merge(engine, &[entry(1, "k", 1, Some("v"))]);
+    for (hlc, value, value_bytes) in [(2, Some("abc"), 6), (3, None, 0)] {
+        merge(engine, &parts.each_ref().map(|key| entry(1, key, hlc, value)));
+        let stats = engine.stats(slot(1));
+        assert_eq!((stats.keys, stats.records, stats.bytes), (1, 3, 2 + key_bytes + value_bytes));
+        assert_eq!(stats, counted(engine, slot(1)));
+    }
 }
 
 pub fn all_fields_are_stored(engine: &dyn Engine) {
