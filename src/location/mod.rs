@@ -409,6 +409,12 @@ pub trait SegmentHost: Send + Sync + 'static {
     fn is_sentinel_in_use(&self) -> bool {
         false
     }
+
+    /// The keys of the large collections that have lost a page on its disk.
+    #[doc(hidden)]
+    fn damaged_collections(&self) -> Vec<bytes::Bytes> {
+        Vec::new()
+    }
 }
 
 /// See [`SegmentHost::unsupported_commands`].

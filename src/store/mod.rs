@@ -184,13 +184,7 @@ impl Store {
         let redis = self.redis.clone();
         coordinating.spawn(async move { redis.run().await });
         let Store { owner, links, watches, upkeep, .. } = &self;
-        tokio::join!(
-            coordinating.join_all(),
-            owner.run(),
-            links.run(),
-            watches.run(),
-            upkeep.run()
-        );
+        tokio::join!(coordinating.join_all(), owner.run(), links.run(), watches.run(), upkeep.run());
     }
 
     /// Takes no new requests from streams, because this node stops. Waits until no request is in progress, and all
@@ -303,6 +297,10 @@ impl SegmentHost for Store {
 
     fn is_sentinel_in_use(&self) -> bool {
         self.redis.sentinel.is_in_use()
+    }
+
+    fn damaged_collections(&self) -> Vec<bytes::Bytes> {
+        self.upkeep.damaged_collections.lock().iter().cloned().collect()
     }
 }
 

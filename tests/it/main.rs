@@ -17,6 +17,7 @@ mod backup;
 mod bad_input;
 mod cache;
 mod collection;
+mod collection_pages;
 mod conditions;
 mod demo;
 mod dialects;

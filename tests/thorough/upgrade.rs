@@ -94,7 +94,10 @@ fn last_release_runs_in_a_ring_until_all_members_are_upgraded() {
     stop(&mut nodes[2]);
     nodes[2] = start("storeserver", 2, &[]);
     nodes[2].says("has large collections now");
-    is_refused(&mut start(&earlier, 3, &["--peer", &peers]), "this ring needs thrifty 0.8.0 or newer: upgrade");
+    is_refused(
+        &mut start(&earlier, 3, &["--peer", &peers]),
+        "this ring needs thrifty 0.8.0 or newer: upgrade",
+    );
     stop(&mut nodes[2]);
     is_refused(&mut start(&earlier, 2, &[]), "too old or too new");
     nodes[2] = start("storeserver", 2, &[]);

@@ -12,6 +12,7 @@ pub use traffic::traffic_hints;
 pub use zones::{SURVIVES_ZONE, zone_problems};
 
 use super::json::{disk_hangs, id, redundancy, state};
+use super::words;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use thrifty_core::ring::census::Census;
@@ -183,6 +184,7 @@ pub fn examine(status: &StatusResponse, layout: &Layout, now_ms: u64) -> Vec<Fin
         all.each("no disk is known to be damaged, and no scrub is overdue", |node, health| {
             Ok(health.disk.as_ref().and_then(|disk| damage(disk, node.clock_ms?)))
         });
+        all.found.extend(damaged_collections(nodes).into_iter().map(|text| Finding { ok: false, text }));
         all.one(Vec::new(), &last_backup(nodes, now_ms));
         let gone = nodes.iter().filter(|node| !node.durable);
         let gone = gone.map(|node| format!("{} keeps its keys in memory only", name(node)));
@@ -223,7 +225,10 @@ pub fn unfinished_upgrade(status: &StatusResponse, layout: &Layout) -> Option<St
     };
     let obstacles = Vec::from_iter(status.nodes.iter().filter_map(obstacle));
     (!obstacles.is_empty()).then(|| {
-        format!("hashes, sets and sorted sets end at 1 MiB until all members are upgraded; {}", obstacles.join("; "))
+        format!(
+            "hashes, sets and sorted sets end at 1 MiB until all members are upgraded; {}",
+            obstacles.join("; ")
+        )
     })
 }
 
@@ -241,6 +246,24 @@ fn namesakes(nodes: &[NodeStatus]) -> impl Iterator<Item = String> {
             )
         })
     })
+}
+
+/// A problem for each large collection that has lost a page, and one for all whose names the user may not read.
+pub fn damaged_collections(nodes: &[NodeStatus]) -> Vec<String> {
+    let healths = nodes.iter().filter_map(|node| node.health.as_ref());
+    let keys = BTreeSet::from_iter(healths.flat_map(|health| &health.damaged_collections));
+    let describe = |key: &[u8]| {
+        let what = match key {
+            [] => "a collection, which `storectl doctor` names to users who may read it,".into(),
+            _ => format!("the collection {}", words::key(key)),
+        };
+        format!(
+            "{what} has lost a page: it was damaged on a disk, and no owner that is up has a good copy. Start all \
+             owners. If commands for the key still fail with LOST, delete it with DEL; `storectl restore --merge` then \
+             brings it back from a backup"
+        )
+    };
+    keys.into_iter().map(|key| describe(key)).collect()
 }
 
 /// What may be on purpose, and so is no problem. For example, libraries try commands that they can do without.
@@ -506,6 +529,10 @@ mod tests {
         check(
             "run `storectl scrub`",
             &disk(Disk { scrubbed_at_ms: Some(NOW_MS - 2 * LATE_SCRUB_MS), ..Disk::default() }),
+        );
+        check(
+            "the collection scores has lost a page",
+            &health(|health| health.damaged_collections = vec!["scores".into()]),
         );
         check("10.0.0.2:9900 runs thrifty 0.6.0", &health(|health| health.version = "0.6.0".into()));
         check("different versions", &health(|health| health.version = "2".into()));

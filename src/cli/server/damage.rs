@@ -2,8 +2,10 @@
 //!
 //! Damaged records don't concern this module: the [store](crate::node::StoreSettings::on_disk) gets them back itself.
 
+use crate::core::record::Record;
 use crate::core::ring::layout::Layout;
 use crate::core::ring::node::NodeId;
+use crate::core::tree::{Anchor, Collection, PageId, TreeId};
 use crate::location::LocationError;
 use crate::location::state::{Memory, NodeState, backup, installed, peek, whose};
 use crate::node::open_engine;
@@ -13,6 +15,8 @@ use crate::storage::disk::{DiskEngine, Salvaged};
 use crate::storage::engine::Engine;
 use crate::text::{counted, escape};
 use anyhow::Context;
+use bytes::Bytes;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// The most lost keys in the log. The file has all.
@@ -76,12 +80,41 @@ pub(super) fn salvage(directory: &DataDir) -> anyhow::Result<()> {
         Err(error) => return Err(error.into()),
     }
     news!("salvaging: copying all that can be read in {path}");
-    let salvaged = DiskEngine::salvage(&directory.engine_path())?;
+    let mut salvaged = DiskEngine::salvage(&directory.engine_path())?;
+    name_collections(directory, &mut salvaged.lost_keys)?;
     let list = salvaged.aside.join(LOST_KEYS);
     let keys: String = salvaged.lost_keys.iter().map(|key| escape(key) + "\n").collect();
     std::fs::write(&list, keys).with_context(|| format!("writing {} failed", list.display()))?;
     news!("salvaged {}; {}", counted(salvaged.keys, "key"), losses(&salvaged));
     news!("the damaged files are in {}: delete them when you no longer need them", salvaged.aside.display());
+    Ok(())
+}
+
+/// Replaces the keys of lost pages by those of their collections. A page stays if this node lacks its anchor.
+fn name_collections(directory: &DataDir, lost: &mut BTreeSet<Bytes>) -> anyhow::Result<()> {
+    let tree_of = |key: &Bytes| PageId::of_key(key).map(|page| page.tree);
+    let trees = BTreeSet::from_iter(lost.iter().filter_map(tree_of));
+    let Some(layout) = installed(&directory.vault())?.filter(|_| !trees.is_empty()) else { return Ok(()) };
+    let engine = DiskEngine::reopen(directory.engine_path())?;
+    let slots = Vec::from_iter(engine.estimates().into_iter().map(|(slot, _)| slot));
+    let get = |key: &[u8]| -> Option<Record> {
+        let segment = layout.segment(key);
+        engine.get(*slots.iter().rfind(|slot| slot.segment == segment)?, key).ok()?
+    };
+    // A key that this node doesn't have may have the root.
+    let may_have_root = |key: &Bytes, tree: TreeId| {
+        get(key).is_none_or(|record| {
+            record.is_intent() || Collection::peek(&record).is_some_and(|(id, _)| id == tree)
+        })
+    };
+    let mut named = BTreeSet::new();
+    for tree in trees {
+        if let Some(anchor) = get(&tree.anchor()).and_then(|record| Anchor::decode(&record.value?)) {
+            lost.extend(anchor.keys.into_iter().filter(|key| may_have_root(key, tree)));
+            named.insert(tree);
+        }
+    }
+    lost.retain(|key| tree_of(key).is_none_or(|tree| !named.contains(&tree)));
     Ok(())
 }
 

@@ -86,7 +86,15 @@ impl LocationService for Service {
     ) -> Result<Response<pb::StatusResponse>, Status> {
         let layout = self.layout()?;
         let is_local = request.get_ref().local;
-        let nodes = if is_local { self.known_nodes(&layout) } else { self.ask_all(&layout).await };
+        let mut nodes = if is_local { self.known_nodes(&layout) } else { self.ask_all(&layout).await };
+        let access = Access::of(request.extensions()).ok();
+        for health in nodes.iter_mut().filter_map(|node| node.health.as_mut()) {
+            for key in &mut health.damaged_collections {
+                if !access.as_ref().is_some_and(|access| access.may_read(key)) {
+                    key.clear();
+                }
+            }
+        }
         let census = if is_local { self.location.census(&layout) } else { convert::census(&nodes) };
         let (moving, moving_least) = moving(&layout);
         Ok(Response::new(pb::StatusResponse {

@@ -61,6 +61,7 @@ pub(super) fn health(
             let client = it.client.map(|client| client.to_string()).unwrap_or_default();
             pb::UnsupportedCommand { name: it.name, count: it.count, client }
         })),
+        damaged_collections: host.map(SegmentHost::damaged_collections).unwrap_or_default(),
         disk: host.and_then(SegmentHost::disk).map(|disk| pb::Disk {
             lost_segments: disk.lost_segments,
             damaged_values: disk.damaged_values,

@@ -1,6 +1,7 @@
 //! Logs and counts what upkeep reports.
 
 use super::Upkeep;
+use crate::core::record::database::is_tree_part;
 use crate::core::record::redacted::Redacted;
 use crate::core::replica::repair::RepairProgress;
 use crate::core::upkeep::Event;
@@ -36,8 +37,15 @@ pub(super) fn report(upkeep: &Upkeep, event: Event<'_>) {
             // Damage seldom comes alone.
             upkeep.scrubber.begin_soon();
         }
+        Event::Unmended(left) if left.iter().all(|(_, key)| is_tree_part(key)) => tracing::error!(
+            target: "thrifty::news",
+            "no other owner has sent a good copy of some damaged parts of large collections, {} in all: \
+             `storectl doctor` names these collections",
+            left.len()
+        ),
         Event::Unmended(left) => {
-            let named = left.iter().take(MOST_NAMED).map(|(_, key)| Redacted(key).to_string());
+            let keys = left.iter().map(|(_, key)| key).filter(|key| !is_tree_part(key));
+            let named = keys.take(MOST_NAMED).map(|key| Redacted(key).to_string());
             tracing::error!(
                 target: "thrifty::news",
                 "no other owner has sent a good copy of some damaged values, {} in all, such as those of {}: if all \

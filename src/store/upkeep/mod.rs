@@ -3,14 +3,15 @@
 //! The core's [`upkeep`](crate::core::upkeep) hands off, heals, repairs, mends and collects. `driver` gives it the
 //! clock, the disk and the network, and `events` logs what it reports. `garbage` serves the nodes that collect.
 //!
-//! The rest watches this node's own disk: [`scrub`] looks for damage, `healing` notices when healing is stuck, and
-//! `backlog` watches the garbage that waits for a member that is down.
+//! The rest watches this node's own disk: [`scrub`] looks for damage, `lost_pages` names the collections that it has
+//! hit, `healing` notices when healing is stuck, and `backlog` watches the garbage that waits for a member that is down.
 
 mod backlog;
 mod driver;
 mod events;
 mod garbage;
 mod healing;
+mod lost_pages;
 pub(crate) mod repair;
 pub(crate) mod scrub;
 
@@ -23,7 +24,9 @@ use crate::core::replica::repair::RepairProgress;
 use crate::core::ring::token::Epoch;
 use crate::core::upkeep::repair::Repair;
 use crate::core::upkeep::{Progress, collection, mend};
+use bytes::Bytes;
 use parking_lot::Mutex;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use tokio::sync::watch;
@@ -45,6 +48,8 @@ pub(crate) struct Upkeep {
     /// The damaged values that were replaced since the start.
     pub(super) values_mended: AtomicU64,
     pub(super) scrubber: scrub::Scrubber,
+    /// The keys of the collections that have a page here of which no owner has a good copy.
+    pub(super) damaged_collections: Mutex<BTreeSet<Bytes>>,
     /// The progress of healing.
     pub(super) healed: Progress,
     /// Whether healing can't finish without help.
@@ -74,6 +79,7 @@ impl Upkeep {
             keys_repaired,
             values_mended,
             scrubber,
+            damaged_collections: Mutex::default(),
             healed: Progress::default(),
             is_stuck: AtomicBool::new(false),
             needs_collection: AtomicBool::new(false),
@@ -89,6 +95,7 @@ impl Upkeep {
             self.repair.run(self),
             collection::run(self),
             mend::run(self),
+            lost_pages::run(self),
             healing::run(self),
             backlog::run(self),
             scrub::run(self),

@@ -6,7 +6,7 @@
 //!
 //! Finding damage takes this node out of some quorums. So a scrub waits while another owner heals.
 
-use super::Upkeep;
+use super::{Upkeep, lost_pages};
 use crate::core::ring::token::Segment;
 use crate::core::upkeep::mend;
 use crate::storage::StorageError;
@@ -190,6 +190,8 @@ async fn scrub(upkeep: &Upkeep, request: Option<u64>) -> Result<(), StoreError> 
         (shown.mended, shown.damaged) = (mended - mended_before, shown.damaged + left);
         shown.done = number + 1 == segments;
         if shown.done {
+            // The operator's tool asks for these next.
+            lost_pages::look(upkeep).await;
             scrubs = Scrubs {
                 ended_ms: location.clocks().now_ms(),
                 found: scrubs.found_so_far,

@@ -16,7 +16,7 @@ pub(super) fn user(rig: &Rig, node: &Node<'_>, name: &str, prefix: &str) -> Stri
 }
 
 /// Sends these lines at once, with the certificate of a client. Returns the replies, with spaces between their lines.
-pub(super) fn replies(rig: &Rig, node: &Node<'_>, commands: &str) -> String {
+pub(crate) fn replies(rig: &Rig, node: &Node<'_>, commands: &str) -> String {
     let (tls, address) = (Tls::open(rig.data("certs/client")).unwrap(), node.address());
     rig.wait(async {
         let mut stream = tls.connect(TcpStream::connect(address).await.unwrap()).await.unwrap();

@@ -6,7 +6,7 @@ mod connections;
 mod gate;
 mod keyspace;
 mod lacking;
-mod logins;
+pub(crate) mod logins;
 mod moving;
 mod notifications;
 mod pubsub;

@@ -157,14 +157,15 @@ fn a_full_replica_refuses_pages_and_anchors_but_deletes_them() {
     let replica = alone();
     let tree = crate::tree::TreeId(1);
     for key in [tree.page_prefix() + "0", String::from_utf8(tree.anchor().into()).unwrap()] {
+        let key: &str = key.leak();
         replica.set_full(true);
-        assert_eq!(ask(&replica, &key, Ask::Write(written(5).into())), Handled::Now(Answer::NoSpace));
+        assert_eq!(ask(&replica, key, Ask::Write(written(5).into())), Handled::Now(Answer::NoSpace));
         replica.set_full(false);
-        ask(&replica, &key, Ask::Write(written(5).into()));
+        ask(&replica, key, Ask::Write(written(5).into()));
         replica.set_full(true);
         let deleted = Record::tombstone(written(6).version);
         let accepted = Handled::AfterSync(Answer::Accepted(deleted.version));
-        assert_eq!(ask(&replica, &key, Ask::Write(deleted.into())), accepted);
+        assert_eq!(ask(&replica, key, Ask::Write(deleted.into())), accepted);
     }
 }
 

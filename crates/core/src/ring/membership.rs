@@ -176,7 +176,8 @@ type View<'a> = &'a dyn Fn(NodeId) -> Liveness;
 impl Membership {
     /// A node that has installed `layout` and has stored `vote` for the epoch after it.
     pub fn new(me: NodeId, layout: Arc<Layout>, vote: Vote<Arc<Layout>>, patience: Patience) -> Self {
-        let report = Report { installed: layout.epoch, newest_protocol: Protocols::OWN.newest, ..Report::default() };
+        let report =
+            Report { installed: layout.epoch, newest_protocol: Protocols::OWN.newest, ..Report::default() };
         let highest_round = vote.promised.round;
         Membership {
             me,

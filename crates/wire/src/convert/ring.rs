@@ -353,8 +353,18 @@ impl pb::NodeStatus {
 
 /// A report to the claimant.
 pub fn report(report: pb::Report) -> Result<Report, Malformed> {
-    let pb::Report { installed, synced, failed, progress, leaving, removals, found, full, keeps_no_data, newest_protocol } =
-        report;
+    let pb::Report {
+        installed,
+        synced,
+        failed,
+        progress,
+        leaving,
+        removals,
+        found,
+        full,
+        keeps_no_data,
+        newest_protocol,
+    } = report;
     let progress = if keeps_no_data { KEEPS_NO_DATA } else { progress.min(KEEPS_NO_DATA - 1) };
     if removals.len() > MAX_REMOVALS {
         return Err(Malformed::Range("the number of removals"));
@@ -372,7 +382,8 @@ pub fn report(report: pb::Report) -> Result<Report, Malformed> {
 /// The protobuf form.
 pub fn report_to(report: Report) -> pb::Report {
     let keeps_no_data = !report.keeps_data();
-    let Report { installed, synced, failed, progress, leaving, removals, found, full, newest_protocol } = report;
+    let Report { installed, synced, failed, progress, leaving, removals, found, full, newest_protocol } =
+        report;
     let progress = if keeps_no_data { 0 } else { progress };
     let removals = removals.into_iter().map(|id| id_bytes(id.0)).collect();
     let found = match found {

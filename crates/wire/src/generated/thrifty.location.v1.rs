@@ -534,22 +534,13 @@ pub struct Health {
     /// is unknown.
     #[prost(uint64, optional, tag = "17")]
     pub memory_limit_bytes: ::core::option::Option<u64>,
-    /// Up to 64 hashes, sets and sorted sets that commands have changed here, and that are nearly full.
-    #[prost(message, repeated, tag = "18")]
-    pub full_keys: ::prost::alloc::vec::Vec<FullKey>,
     /// The hosts at which Sentinel sends clients of Redis to this node, and for which its certificate is not valid.
     #[prost(string, repeated, tag = "19")]
     pub uncertified_hosts: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-}
-/// A hash, set or sorted set that has at least three quarters of the size of the largest value.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct FullKey {
-    /// The key as it is stored; empty if the caller may not read it.
-    #[prost(bytes = "bytes", tag = "1")]
-    pub key: ::prost::bytes::Bytes,
-    /// The size of its value.
-    #[prost(uint64, tag = "2")]
-    pub bytes: u64,
+    /// The stored keys of up to 64 large collections that have a damaged page on its disk, of which no owner that is up
+    /// has a good copy. A key is empty if the caller may not read it.
+    #[prost(bytes = "bytes", repeated, tag = "20")]
+    pub damaged_collections: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
 /// The clients at one IP address that speak one protocol.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -867,6 +858,9 @@ pub struct Report {
     /// Whether it keeps no data for its segments.
     #[prost(bool, tag = "9")]
     pub keeps_no_data: bool,
+    /// The newest version of the protocol between nodes that its program speaks; 0 up to thrifty 0.7.0.
+    #[prost(uint32, tag = "10")]
+    pub newest_protocol: u32,
 }
 /// See LocationPeerService.Gossip. Each part may be absent.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -260,7 +260,8 @@ fn a_voter_proposes_no_transactions_while_another_node_proposes() {
 /// A claimant of a store of 0.7.0, which has heard what these members speak. Returns the version that it proposes at
 /// this second.
 fn proposed_version(ring: &Layout, reports: &[(u128, u32)], second: u64, view: View) -> Option<u32> {
-    let mut claimant = Membership::new(NodeId(1), Arc::new(ring.clone()), Vote::default(), Patience::default());
+    let mut claimant =
+        Membership::new(NodeId(1), Arc::new(ring.clone()), Vote::default(), Patience::default());
     for &(id, newest_protocol) in reports {
         let report = Report { installed: ring.epoch, newest_protocol, ..Report::default() };
         claimant.handle(NodeId(id), Message::Report(report), Moment::ZERO, view);
@@ -297,7 +298,8 @@ fn a_store_gets_collections_only_while_every_member_reports_them() {
 fn a_joining_node_has_to_report_collections_too() {
     let dual = testing::ring_of(2, 3, 8).dual(&[testing::member(9)], &BTreeSet::new()).unwrap();
     let dual = dual.speaking(TRANSACTIONS);
-    let with_joiner = |newest| proposed_version(&dual, &[(2, COLLECTIONS), (9, newest)], 1, &|_| Liveness::Up);
+    let with_joiner =
+        |newest| proposed_version(&dual, &[(2, COLLECTIONS), (9, newest)], 1, &|_| Liveness::Up);
     assert_eq!([0, COLLECTIONS].map(with_joiner), [None, Some(COLLECTIONS)]);
 }
 

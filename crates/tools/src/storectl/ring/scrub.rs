@@ -11,7 +11,9 @@ use futures_util::StreamExt;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
 use thrifty_client::client::Client;
-use thrifty_core::ring::node::Address;
+use thrifty_core::ring::node::{Address, NodeId};
+use thrifty_report::{doctor, json as told, words};
+use thrifty_wire::location::NodeStatus;
 use thrifty_wire::store::{ScrubRequest, ScrubResponse};
 use thrifty_wire::text::counted;
 use tonic::Status;
@@ -53,17 +55,30 @@ impl Scrub {
             };
             let ScrubResponse { bytes, mended, damaged, records_lost, .. } = said;
             is_damaged |= damaged > 0 || records_lost;
-            match self.json {
-                true => cli::print(json!({
+            let node = if damaged > 0 { status_of(&client, *id).await } else { None };
+            if self.json {
+                let keys =
+                    node.iter().flat_map(|node| &node.health).flat_map(|health| &health.damaged_collections);
+                cli::print(json!({
                     "id": id.to_string(), "address": address.as_str(), "bytes": bytes, "mended": mended,
                     "damaged": damaged, "records_lost": records_lost,
-                }))?,
-                false => cli::print(format!("node {id:.8} at {address}: {}", describe(&said)))?,
+                    "damaged_collections": Vec::from_iter(keys.map(|key| words::key(key))),
+                }))?;
+            } else {
+                cli::print(format!("node {id:.8} at {address}: {}", describe(&said)))?;
+                for problem in doctor::damaged_collections(node.as_slice()) {
+                    cli::print(format!("  {problem}"))?;
+                }
             }
         }
         let left = "some damage is left: see `storectl doctor`, and the log of that node";
         failure.or(is_damaged.then(|| Failure::new(Exit::Conflict, left))).map_or(Ok(()), Err)
     }
+}
+
+/// The status of one node. Without it, the scrub goes on, and its last line points to `storectl doctor`.
+async fn status_of(client: &Client, id: NodeId) -> Option<NodeStatus> {
+    client.status().await.ok()?.nodes.into_iter().find(|node| told::id(node) == id)
 }
 
 fn describe(said: &ScrubResponse) -> String {

@@ -11,7 +11,9 @@ use std::io::IsTerminal;
 use std::net::SocketAddr;
 use thrifty_client::client::{ScanOptions, Scanned};
 use thrifty_core::ring::layout::{Layout, Phase};
-use thrifty_report::doctor::{SURVIVES_ZONE, optional_tls, outdated, shortage, unfinished_upgrade, zone_problems};
+use thrifty_report::doctor::{
+    SURVIVES_ZONE, optional_tls, outdated, shortage, unfinished_upgrade, zone_problems,
+};
 use thrifty_report::json::{self as told, from_median, id, phase, redundancy, state};
 use thrifty_wire::convert;
 use thrifty_wire::location::{NodeStatus, StatusResponse};

@@ -1,0 +1,66 @@
+//! Finds out which keys of users the lost pages on this node's disk belong to.
+//!
+//! The key of a page names only its tree. The tree's anchor lists the keys that may have its root, and one of them has
+//! it, unless the collection was deleted.
+
+use super::Upkeep;
+use crate::core::record::redacted::Redacted;
+use crate::core::tree::{Anchor, Collection, PageId, TreeId};
+use crate::store::error::StoreError;
+use crate::store::requests::Requests;
+use bytes::Bytes;
+use futures_util::future::join_all;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// The pause between two looks. A look makes requests only while a page is damaged.
+const LOOK_EVERY: Duration = Duration::from_secs(5);
+
+/// The most trees of one look. Their keys are a part of each status.
+const MAX_TREES: usize = 64;
+
+/// Looks regularly, for as long as the node runs.
+pub(super) async fn run(upkeep: &Upkeep) {
+    loop {
+        upkeep.ring.location().pause(LOOK_EVERY).await;
+        look(upkeep).await;
+    }
+}
+
+/// Updates [`Upkeep::damaged_collections`], and logs the new ones.
+pub(super) async fn look(upkeep: &Upkeep) {
+    let mut pages = BTreeMap::new();
+    for page in upkeep.owner.engine.damaged().iter().filter_map(|(_, key)| PageId::of_key(key)) {
+        pages.insert(page.tree, page);
+    }
+    let lookups = pages.into_values().take(MAX_TREES).map(|page| key_if_lost(&upkeep.requests, page));
+    let found = BTreeSet::from_iter(join_all(lookups).await.into_iter().flatten());
+    let mut known = upkeep.damaged_collections.lock();
+    for key in found.difference(&known) {
+        tracing::error!(
+            target: "thrifty::news",
+            "the collection {} has lost a page: `storectl doctor` names it, and says what to do",
+            Redacted(key)
+        );
+    }
+    *known = found;
+}
+
+/// The key of the collection with this page, unless another owner has a good copy, or the answers are missing.
+async fn key_if_lost(requests: &Requests, page: PageId) -> Option<Bytes> {
+    match requests.get_own(page.key()).await {
+        Err(StoreError::ValueLost(_)) => key_of_root(requests, page.tree).await,
+        _ => None,
+    }
+}
+
+async fn key_of_root(requests: &Requests, tree: TreeId) -> Option<Bytes> {
+    let anchor = Anchor::decode(&requests.get_own(tree.anchor()).await.ok()?.value?)?;
+    for key in anchor.keys.into_iter().rev() {
+        let record = requests.get_own(key.clone()).await.ok();
+        if record.as_ref().and_then(Collection::peek).is_some_and(|(id, _)| id == tree) {
+            return Some(key);
+        }
+    }
+    None
+}
