@@ -73,7 +73,7 @@ sizing *flags:
     PYTHONPATH=benches python3 -B -m sizing --programs "${PROGRAMS:-${CARGO_TARGET_DIR:-target}/release}" {{flags}}
     THRIFTY_LARGE_RING=1000 cargo test --quiet --package thrifty --lib large_ring -- --nocapture
 
-# Replace the nodes of a ring under load, from the last release or from other commits: `just upgrade HEAD~10`.
+# Replace the nodes of a ring under load, from the last release or from other commits: `just upgrade 1b92af14`.
 upgrade +commits=released:
     THRIFTY_EARLIER_COMMITS="{{commits}}" bash .ci/long upgrade
 
