@@ -149,7 +149,13 @@ impl Store {
         ));
         let groups = Arc::new(Groups::new(ring.clone(), requests.clone(), watches.clone(), stage.clone()));
         let redis = Arc::new(Redis::new(ring.clone(), owner.clone(), links.clone(), requests.budget.clone()));
-        let upkeep = Arc::new(Upkeep::new(ring.clone(), owner.clone(), links.clone(), requests.clone()));
+        let upkeep = Arc::new(Upkeep::new(
+            ring.clone(),
+            owner.clone(),
+            links.clone(),
+            requests.clone(),
+            trees.clone(),
+        ));
         let backups = Arc::new(Backups::new(ring.clone(), owner.clone(), links.clone()));
         let peers = Peers::new(
             ring.clone(),

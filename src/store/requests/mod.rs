@@ -26,7 +26,6 @@ use super::weak_map::WeakMap;
 use crate::cache::{Cache, CacheConfig};
 use crate::core::accounts::Purpose;
 use crate::core::coordinator::{Client, Input, Limit, Operation, Reply, Request, Submitted};
-use crate::core::record::Record;
 use crate::core::record::wall::Time;
 use crate::core::request::quorum::Consistency;
 use crate::core::ring::users::Level;
@@ -338,13 +337,6 @@ impl Requests {
         {
             tracing::debug!(%error, "a lock, an intent or a decision stays");
         }
-    }
-
-    /// Reads a key at `QUORUM`, for this node itself.
-    pub(super) async fn get_own(&self, key: Bytes) -> Result<Record, StoreError> {
-        let request = Request::new(key, Operation::Get, Consistency::Quorum);
-        let call = self.call(0, request, Instant::now() + DEFAULT_TIMEOUT);
-        self.carry_out_own(call, None).await.map(Reply::into_record)
     }
 
     /// The ring's time, after another node has confirmed it. Nothing else shows that this machine was paused.

@@ -5,9 +5,8 @@
 
 use super::Upkeep;
 use crate::core::record::redacted::Redacted;
-use crate::core::tree::{Anchor, Collection, PageId, TreeId};
-use crate::store::error::StoreError;
-use crate::store::requests::Requests;
+use crate::core::tree::{Anchor, Collection, Driver, PageId, TreeId};
+use crate::store::trees::PageRequests;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,7 +32,8 @@ pub(super) async fn look(upkeep: &Upkeep) {
     for page in upkeep.owner.engine.damaged().iter().filter_map(|(_, key)| PageId::of_key(key)) {
         pages.insert(page.tree, page);
     }
-    let lookups = pages.into_values().take(MAX_TREES).map(|page| key_if_lost(&upkeep.requests, page));
+    let requests = upkeep.trees.requests();
+    let lookups = pages.into_values().take(MAX_TREES).map(|page| key_if_lost(&requests, page));
     let found = BTreeSet::from_iter(join_all(lookups).await.into_iter().flatten());
     let mut known = upkeep.damaged_collections.lock();
     for key in found.difference(&known) {
@@ -47,17 +47,15 @@ pub(super) async fn look(upkeep: &Upkeep) {
 }
 
 /// The key of the collection with this page, unless another owner has a good copy, or the answers are missing.
-async fn key_if_lost(requests: &Requests, page: PageId) -> Option<Bytes> {
-    match requests.get_own(page.key()).await {
-        Err(StoreError::ValueLost(_)) => key_of_root(requests, page.tree).await,
-        _ => None,
-    }
+async fn key_if_lost(requests: &PageRequests, page: PageId) -> Option<Bytes> {
+    let record = requests.get(page.key()).await.ok()?;
+    if record.is_lost() { key_of_root(requests, page.tree).await } else { None }
 }
 
-async fn key_of_root(requests: &Requests, tree: TreeId) -> Option<Bytes> {
-    let anchor = Anchor::decode(&requests.get_own(tree.anchor()).await.ok()?.value?)?;
+async fn key_of_root(requests: &PageRequests, tree: TreeId) -> Option<Bytes> {
+    let anchor = Anchor::decode(&requests.get(tree.anchor()).await.ok()?.value?)?;
     for key in anchor.keys.into_iter().rev() {
-        let record = requests.get_own(key.clone()).await.ok();
+        let record = requests.get(key.clone()).await.ok();
         if record.as_ref().and_then(Collection::peek).is_some_and(|(id, _)| id == tree) {
             return Some(key);
         }

@@ -19,6 +19,7 @@ use super::links::Links;
 use super::owner::Owner;
 use super::requests::Requests;
 use super::ring::Ring;
+use super::trees::Trees;
 use crate::core::replica::collection::Found;
 use crate::core::replica::repair::RepairProgress;
 use crate::core::ring::token::Epoch;
@@ -37,6 +38,7 @@ pub(crate) struct Upkeep {
     owner: Arc<Owner>,
     links: Arc<Links>,
     requests: Arc<Requests>,
+    trees: Arc<Trees>,
     clients: driver::Clients,
     /// Which garbage this node has found, and the epoch at which it waits to collect it.
     pub(super) found: watch::Sender<(Epoch, Found)>,
@@ -64,6 +66,7 @@ impl Upkeep {
         owner: Arc<Owner>,
         links: Arc<Links>,
         requests: Arc<Requests>,
+        trees: Arc<Trees>,
     ) -> Self {
         let (clients, found, repair, repaired, keys_repaired, values_mended) = Default::default();
         let scrubber = scrub::Scrubber::new(&*owner.vault);
@@ -72,6 +75,7 @@ impl Upkeep {
             owner,
             links,
             requests,
+            trees,
             clients,
             found,
             repair,
