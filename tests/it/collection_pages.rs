@@ -11,8 +11,9 @@ use thrifty::core::tree::page_prefix;
 
 /// Sets these fields of a hash to values of 1000 bytes, each of which begins with its number. Returns the reply.
 fn fill(redis: &mut Connection, key: &str, fields: std::ops::Range<usize>) -> String {
-    let pairs: String = fields.map(|field| format!(" {field} {}", value(field))).collect();
-    redis.say(&format!("HSET {key}{pairs}"))
+    let pairs = Vec::from_iter(fields.map(|field| (field, value(field))));
+    redis.send_packed_command(&redis::cmd("HSET").arg(key).arg(pairs).get_packed_command()).unwrap();
+    redis.next()
 }
 
 fn value(field: usize) -> String {

@@ -166,6 +166,37 @@ fn comes_back_and_takes_its_backup(archive: &str) {
     tool(&["backup", "earlier-ring/backup"]);
 }
 
+/// The first format of trees. `tests/released/record.py` has the commands that made them.
+#[test]
+fn ring_with_large_collections_comes_back() {
+    let rig = Rig::new();
+    let (ports, nodes) = recorded_ring(&rig, "large-collections.tgz");
+    let mut redis = connect(&nodes[0]);
+    let mut all = |command: &str| BTreeSet::from_iter(redis.say(command).split(' ').map(str::to_owned));
+    let mut hash = BTreeSet::from(["long".to_owned(), "x".repeat(5000)]);
+    hash.extend((5..60).flat_map(|number| [format!("field-{number}"), number.to_string()]));
+    assert_eq!(all("HGETALL hash"), hash);
+    assert_eq!(all("SMEMBERS set"), (5..60).map(|number| format!("member-{number}")).collect());
+    let by_score = (0..60).filter(|number| *number != 7).chain([7]).map(|number| format!("member-{number}"));
+    assert_eq!(redis.say("ZRANGE sorted 0 -1"), Vec::from_iter(by_score).join(" "));
+    for (command, expected) in [
+        ("HGET hash field-42", "42"),
+        ("HEXISTS hash field-4", "0"),
+        ("SCARD set", "55"),
+        ("EXPIRETIME set", "4900000000"),
+        ("ZSCORE sorted member-7", "107.5"),
+        ("ZRANK sorted member-30", "29"),
+        ("EXISTS deleted old-name", "0"),
+        ("DBSIZE", "3"),
+        ("ZADD sorted 0 first", "1"),
+        ("RENAME sorted moved", "OK"),
+        ("ZRANGE moved 0 1", "first member-0"),
+    ] {
+        assert_eq!(redis.say(command), expected, "{command}");
+    }
+    rig.identical(&ports[0]);
+}
+
 /// Checks what the rings from 0.3.0 on have besides. It changes one of these keys.
 fn has_recorded_structures(node: &Node<'_>) {
     let mut connection = connect(node);

@@ -3,8 +3,11 @@
 
 PROGRAMS is a folder with the programs of that version. `tests/it/released.rs` runs the same with the present ones, and
 `tests/it/earlier.rs` opens the data. The data of every release stays, but `options` and `session` only of the last one.
+
+`record.py PROGRAMS --collections ARCHIVE` records a ring with large collections instead, for a new format of their pages.
 """
 
+import contextlib
 import http.client
 import re
 import socket
@@ -12,6 +15,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Iterator
 from pathlib import Path
 
 PROGRAMS = ["storeserver", "location", "storeput", "storeget", "storectl", "storegate", "storebench"]
@@ -226,9 +230,10 @@ def session(folder: Path, work: str) -> list[str]:
     return lines
 
 
-def ring(folder: Path, work: str, archive: Path) -> None:
-    """Packs the directories of three nodes that were killed, with a backup and an export of their keys."""
-    place = "--ring earlier --data-dir earlier-ring/{0} --name node-{0}"
+@contextlib.contextmanager
+def packed_ring(folder: Path, work: str, archive: Path, more: str = "") -> Iterator[str]:
+    """Starts three nodes with these options, and gives the address of one. Then kills them, and packs their data."""
+    place = "--ring earlier --data-dir earlier-ring/{0} --name node-{0} " + more
     first, peer = start(folder, f"{place.format(1)} --bootstrap --segments 64", work)
     servers = [first]
     try:
@@ -236,14 +241,7 @@ def ring(folder: Path, work: str, archive: Path) -> None:
             servers.append(start(folder, f"{place.format(number)} --peer {peer}", work)[0])
         while "3 nodes, 3 replicas, may lose 1" not in answer(folder, peer, ["storectl", "status"], work)[1]:
             time.sleep(0.1)
-        puts = [f"put k{number} {number}" for number in range(40)]
-        for typed in ["HSET hash name ann", "SADD set x", "ZADD sorted 1.5 x", "MSET from 70 to 30"]:
-            assert not redis(peer, typed.split()).startswith("-"), typed
-        Path(work, "other.jsonl").write_text('{"database":1,"key":"other","value":"one"}\n')
-        for typed in [*puts, "import other.jsonl", "incr count 41", "put deleted x", "del deleted", "verify"]:
-            assert answer(folder, peer, ["storectl", *typed.split()], work)[0] == 0, typed
-        for typed in ["backup earlier-ring/backup", "export --output earlier-ring/export.jsonl"]:
-            assert answer(folder, peer, ["storectl", *typed.split()], work)[0] == 0, typed
+        yield peer
     finally:
         for server in servers:
             server.kill()
@@ -254,9 +252,46 @@ def ring(folder: Path, work: str, archive: Path) -> None:
         subprocess.run(["tar", "--sparse", "-czf", archive, "earlier-ring"], cwd=sparse, check=True)
 
 
+def ring(folder: Path, work: str, archive: Path) -> None:
+    """Records a ring with a few keys, with a backup and an export of them."""
+    with packed_ring(folder, work, archive) as peer:
+        puts = [f"put k{number} {number}" for number in range(40)]
+        for typed in ["HSET hash name ann", "SADD set x", "ZADD sorted 1.5 x", "MSET from 70 to 30"]:
+            assert not redis(peer, typed.split()).startswith("-"), typed
+        Path(work, "other.jsonl").write_text('{"database":1,"key":"other","value":"one"}\n')
+        for typed in [*puts, "import other.jsonl", "incr count 41", "put deleted x", "del deleted", "verify"]:
+            assert answer(folder, peer, ["storectl", *typed.split()], work)[0] == 0, typed
+        for typed in ["backup earlier-ring/backup", "export --output earlier-ring/export.jsonl"]:
+            assert answer(folder, peer, ["storectl", *typed.split()], work)[0] == 0, typed
+
+
+def collections(folder: Path, work: str, archive: Path) -> None:
+    """Records a ring with trees of several levels, whose buffers have changes and deletes."""
+    with packed_ring(folder, work, archive, "--tiny-pages") as peer:
+        numbers = range(60)
+        commands = [
+            "HSET hash " + " ".join(f"field-{number} {number}" for number in numbers),
+            "SADD set " + " ".join(f"member-{number}" for number in numbers),
+            "ZADD old-name " + " ".join(f"{number}.5 member-{number}" for number in numbers),
+            "SADD deleted " + " ".join(f"member-{number}" for number in numbers),
+            "HSET hash long " + "x" * 5000,
+            *(f"HDEL hash field-{number}" for number in range(5)),
+            *(f"SREM set member-{number}" for number in range(5)),
+            "ZINCRBY old-name 100 member-7",
+            "RENAME old-name sorted",
+            "EXPIREAT set 4900000000",
+            "DEL deleted",
+        ]
+        for typed in commands:
+            assert not redis(peer, typed.split()).startswith("-"), typed
+
+
 def main() -> None:
     """Writes the files `options`, `session` and `ring.tgz` of that version."""
     folder, version = Path(sys.argv[1]).resolve(), sys.argv[2]
+    if version == "--collections":
+        with tempfile.TemporaryDirectory() as work:
+            return collections(folder, work, Path(sys.argv[3]).resolve())
     here = Path(__file__).resolve().parent / version
     here.mkdir(exist_ok=True)
     with tempfile.TemporaryDirectory() as work:
