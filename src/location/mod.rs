@@ -414,9 +414,9 @@ pub trait SegmentHost: Send + Sync + 'static {
         false
     }
 
-    /// The keys whose hashes or sets are nearly full, with their sizes.
+    /// The keys of the large collections that have lost a page on its disk.
     #[doc(hidden)]
-    fn full_keys(&self) -> Vec<(bytes::Bytes, usize)> {
+    fn damaged_collections(&self) -> Vec<bytes::Bytes> {
         Vec::new()
     }
 }

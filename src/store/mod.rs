@@ -20,7 +20,6 @@
 //! | `messages` | converts requests, replies and errors from and to protobuf |
 //! | `counters` | counts requests for status reports and metrics |
 //! | `unsupported` | counts the commands of Redis that this node doesn't have |
-//! | `full_keys` | remembers the hashes and sets that are nearly full |
 //! | `traffic` | knows the busiest keys and clients, and the slow and failed requests |
 //! | [`commit`] | writes to this node's own disk |
 //! | `owner` | answers questions from this node's replica |
@@ -42,7 +41,6 @@ pub(crate) mod calls;
 pub mod commit;
 mod counters;
 pub(crate) mod error;
-mod full_keys;
 pub(crate) mod groups;
 pub(crate) mod links;
 mod members;
@@ -162,7 +160,13 @@ impl Store {
         ));
         let groups = Arc::new(Groups::new(ring.clone(), requests.clone(), watches.clone(), stage.clone()));
         let redis = Arc::new(Redis::new(ring.clone(), owner.clone(), links.clone(), requests.budget.clone()));
-        let upkeep = Arc::new(Upkeep::new(ring.clone(), owner.clone(), links.clone(), requests.clone()));
+        let upkeep = Arc::new(Upkeep::new(
+            ring.clone(),
+            owner.clone(),
+            links.clone(),
+            requests.clone(),
+            trees.clone(),
+        ));
         let backups = Arc::new(Backups::new(ring.clone(), owner.clone(), links.clone()));
         let members = Arc::new(Members::new(ring.clone(), requests.clone(), trees.clone()));
         let peers = Peers::new(
@@ -211,13 +215,11 @@ impl Store {
         // So has the part for Redis, because each message wakes it.
         let redis = self.redis.clone();
         coordinating.spawn(async move { redis.run().await });
-        let Store { owner, links, requests, trees, watches, upkeep, .. } = &self;
-        let full_keys = requests.review_full_keys();
+        let Store { owner, links, trees, watches, upkeep, .. } = &self;
         tokio::join!(
             coordinating.join_all(),
             owner.run(),
             links.run(),
-            full_keys,
             watches.run(),
             trees.run(),
             upkeep.run()
@@ -336,8 +338,8 @@ impl SegmentHost for Store {
         self.redis.sentinel.is_in_use()
     }
 
-    fn full_keys(&self) -> Vec<(bytes::Bytes, usize)> {
-        self.requests.full_keys.all()
+    fn damaged_collections(&self) -> Vec<bytes::Bytes> {
+        self.upkeep.damaged_collections.lock().iter().cloned().collect()
     }
 }
 
@@ -349,7 +351,7 @@ pub(crate) mod tests {
     use crate::core::request::judge::{Judged, Judging};
     use crate::core::ring::layout::Kind;
     use crate::core::ring::node::NodeId;
-    use crate::core::ring::protocol::TRANSACTIONS;
+    use crate::core::ring::protocol::COLLECTIONS;
     use crate::core::ring::token::{Segment, Slot, Token};
     use crate::core::transaction::Ran;
     use crate::location::{LocationConfig, agent};
@@ -387,7 +389,7 @@ pub(crate) mod tests {
         let mut state = NodeState::open(Arc::new(MemoryVault::new())).unwrap();
         state.id = NodeId(1);
         // Without transactions, the node would vote for them, and so leave this epoch.
-        state.layout = Some(Arc::new(Layout { epoch: layout.epoch, ..layout.speaking(TRANSACTIONS) }));
+        state.layout = Some(Arc::new(Layout { epoch: layout.epoch, ..layout.speaking(COLLECTIONS) }));
         let store = new_store(&state, engine, space);
         let config = LocationConfig { kind: Kind::Store, ..LocationConfig::default() };
         let address = "127.0.0.1:1".parse().unwrap();

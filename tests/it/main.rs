@@ -19,6 +19,7 @@ mod cache;
 mod collection;
 mod collection_backups;
 mod collection_doors;
+mod collection_pages;
 mod conditions;
 mod demo;
 mod dialects;

@@ -12,13 +12,12 @@ pub use traffic::traffic_hints;
 pub use zones::{SURVIVES_ZONE, zone_problems};
 
 use super::json::{disk_hangs, id, redundancy, state};
+use super::words;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use thrifty_core::record::MAX_VALUE_BYTES;
-use thrifty_core::record::database::Database;
 use thrifty_core::ring::census::Census;
 use thrifty_core::ring::layout::{Kind, Layout};
-use thrifty_core::ring::protocol::{OLDEST_RELEASE, is_outdated_release};
+use thrifty_core::ring::protocol::{COLLECTIONS, OLDEST_RELEASE, is_outdated_release};
 use thrifty_storage::memory_limit;
 use thrifty_wire::location::{Disk, Health, NodeStatus, StatusResponse, UnsupportedCommand};
 use thrifty_wire::text::{counted, mebibytes, one_line, utc};
@@ -130,7 +129,6 @@ pub fn examine(status: &StatusResponse, layout: &Layout, now_ms: u64) -> Vec<Fin
     if let Some(problems) = zone_problems(status, layout) {
         all.one(problems, SURVIVES_ZONE);
     }
-    all.found.extend(full_keys(nodes).map(|text| Finding { ok: false, text }));
     all.found.extend(optional_tls(status).map(|text| Finding { ok: false, text: text.into() }));
 
     all.each("the clocks agree", |node, _| {
@@ -146,6 +144,7 @@ pub fn examine(status: &StatusResponse, layout: &Layout, now_ms: u64) -> Vec<Fin
     let versions: Vec<&str> = versions.into_iter().collect();
     let mixed = format!("the nodes run different versions ({}): upgrade the older ones", versions.join(", "));
     all.one(if versions.len() > 1 { vec![mixed] } else { Vec::new() }, "all nodes run the same version");
+    all.found.extend(unfinished_upgrade(status, layout).map(|text| Finding { ok: false, text }));
     if layout.kind == Kind::Store {
         all.each("the disks are fast enough", |node, health| {
             if disk_hangs(node) {
@@ -185,6 +184,7 @@ pub fn examine(status: &StatusResponse, layout: &Layout, now_ms: u64) -> Vec<Fin
         all.each("no disk is known to be damaged, and no scrub is overdue", |node, health| {
             Ok(health.disk.as_ref().and_then(|disk| damage(disk, node.clock_ms?)))
         });
+        all.found.extend(damaged_collections(nodes).into_iter().map(|text| Finding { ok: false, text }));
         all.one(Vec::new(), &last_backup(nodes, now_ms));
         let gone = nodes.iter().filter(|node| !node.durable);
         let gone = gone.map(|node| format!("{} keeps its keys in memory only", name(node)));
@@ -211,6 +211,27 @@ pub fn outdated(node: &NodeStatus) -> Option<String> {
     })
 }
 
+/// The members for which a store waits before it gets large collections, if there are any.
+pub fn unfinished_upgrade(status: &StatusResponse, layout: &Layout) -> Option<String> {
+    if !layout.lacks_collections() {
+        return None;
+    }
+    let obstacle = |node: &NodeStatus| match &node.health {
+        None => Some(format!("{} does not answer: start it with the new program, or remove it", name(node))),
+        Some(health) if health.newest_protocol < COLLECTIONS => {
+            Some(format!("{} runs thrifty {}: upgrade it", name(node), one_line(&health.version)))
+        }
+        Some(_) => None,
+    };
+    let obstacles = Vec::from_iter(status.nodes.iter().filter_map(obstacle));
+    (!obstacles.is_empty()).then(|| {
+        format!(
+            "hashes, sets and sorted sets end at 1 MiB until all members are upgraded; {}",
+            obstacles.join("; ")
+        )
+    })
+}
+
 /// A problem for each name that several members have.
 fn namesakes(nodes: &[NodeStatus]) -> impl Iterator<Item = String> {
     let names = BTreeSet::from_iter(nodes.iter().map(|node| &node.name).filter(|name| !name.is_empty()));
@@ -227,23 +248,22 @@ fn namesakes(nodes: &[NodeStatus]) -> impl Iterator<Item = String> {
     })
 }
 
-/// A problem for each hash or set that is nearly full, and one for all whose names the user may not read.
-fn full_keys(nodes: &[NodeStatus]) -> impl Iterator<Item = String> {
-    let mut sizes = BTreeMap::new();
-    for full in nodes.iter().filter_map(|node| node.health.as_ref()).flat_map(|health| &health.full_keys) {
-        sizes.entry(&full.key).and_modify(|bytes| *bytes = full.bytes.max(*bytes)).or_insert(full.bytes);
-    }
-    sizes.into_iter().map(|(key, bytes)| {
-        let what = match Database::of(key) {
-            _ if key.is_empty() => "a hash or set, which `storectl doctor` names to users who may read it,".into(),
-            (database, name) => format!("the hash or set \"{}\" of database {database}", name.escape_ascii()),
+/// A problem for each large collection that has lost a page, and one for all whose names the user may not read.
+pub fn damaged_collections(nodes: &[NodeStatus]) -> Vec<String> {
+    let healths = nodes.iter().filter_map(|node| node.health.as_ref());
+    let keys = BTreeSet::from_iter(healths.flat_map(|health| &health.damaged_collections));
+    let describe = |key: &[u8]| {
+        let what = match key {
+            [] => "a collection, which `storectl doctor` names to users who may read it,".into(),
+            _ => format!("the collection {}", words::key(key)),
         };
         format!(
-            "{what} has {} % of the 1 MiB that a value may have, and commands that add to it fail beyond that: divide \
-             it among several keys, or remove entries",
-            bytes / (MAX_VALUE_BYTES as u64 / 100)
+            "{what} has lost a page: it was damaged on a disk, and no owner that is up has a good copy. Start all \
+             owners. If commands for the key still fail with LOST, delete it with DEL; `storectl restore --merge` then \
+             brings it back from a backup"
         )
-    })
+    };
+    keys.into_iter().map(|key| describe(key)).collect()
 }
 
 /// What may be on purpose, and so is no problem. For example, libraries try commands that they can do without.
@@ -440,6 +460,22 @@ mod tests {
     }
 
     #[test]
+    fn the_members_that_delay_large_collections_are_named() {
+        let (mut status, upgraded) = ring();
+        let mut layout = upgraded.clone();
+        layout.members.iter_mut().for_each(|member| member.protocols.newest = COLLECTIONS - 1);
+        assert_eq!(unfinished_upgrade(&status, &layout), None, "the vote is under way");
+        status.nodes[1].health =
+            Some(Health { version: "0.7.0".into(), newest_protocol: COLLECTIONS - 1, ..Health::default() });
+        status.nodes[2].health = None;
+        let said = unfinished_upgrade(&status, &layout).unwrap();
+        assert!(said.contains("10.0.0.2:9900 runs thrifty 0.7.0: upgrade it"), "{said}");
+        assert!(said.contains("10.0.0.3:9900 does not answer") && !said.contains("10.0.0.1"), "{said}");
+        assert!(examine(&status, &layout, NOW_MS).contains(&Finding { ok: false, text: said }));
+        assert_eq!(unfinished_upgrade(&status, &upgraded), None);
+    }
+
+    #[test]
     fn each_problem_is_found_and_named() {
         let (well, layout) = ring();
         assert!(examine(&well, &layout, NOW_MS).iter().all(|finding| finding.ok));
@@ -493,6 +529,10 @@ mod tests {
         check(
             "run `storectl scrub`",
             &disk(Disk { scrubbed_at_ms: Some(NOW_MS - 2 * LATE_SCRUB_MS), ..Disk::default() }),
+        );
+        check(
+            "the collection scores has lost a page",
+            &health(|health| health.damaged_collections = vec!["scores".into()]),
         );
         check("10.0.0.2:9900 runs thrifty 0.6.0", &health(|health| health.version = "0.6.0".into()));
         check("different versions", &health(|health| health.version = "2".into()));
