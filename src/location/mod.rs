@@ -613,6 +613,7 @@ impl Location {
     }
 
     /// See [`LocationConfig::tiny_pages`].
+    #[cfg(feature = "store")]
     pub(crate) fn has_tiny_pages(&self) -> bool {
         self.shared.config.tiny_pages
     }

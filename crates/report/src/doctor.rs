@@ -404,7 +404,8 @@ mod tests {
 
     /// The problems of a ring in these zones, whose first nodes are down.
     fn problems(zones: &[&str], down: usize) -> String {
-        let ((well, _), layout) = (ring(), thrifty_core::testing::in_zones(zones));
+        let ((well, _), layout) =
+            (ring(), thrifty_core::testing::in_zones(zones).speaking(Protocols::OWN.newest));
         let node = |member: &Member| NodeStatus {
             id: id_bytes(member.id.0),
             zone: member.zone.clone(),

@@ -353,7 +353,10 @@ const HEADINGS: &Headings = &[
     ("This node", &["name", "zone", "weight", "service", "label", "threads"]),
     ("Data", &["data_dir", "memory", "replace", "salvage", "disk_reserve", "max_memory"]),
     ("Leaving", &["leave_timeout", "drain_for", "on_term"]),
-    ("Upkeep", &["remove_after", "pull_timeout", "collect_every", "scrub_every", "accept_ahead"]),
+    (
+        "Upkeep",
+        &["remove_after", "pull_timeout", "collect_every", "scrub_every", "accept_ahead", "tiny_pages"],
+    ),
     ("Requests", &["strict", "gate_fallback", "cache_ttl", "cache_size"]),
     ("Sentinel", &["sentinel_name", "sentinel_port", "advertise_redis", "advertise_sentinel"]),
     ("Logging", &["log_level", "log_format"]),

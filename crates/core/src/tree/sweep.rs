@@ -7,7 +7,7 @@
 //! Two repairs keep the anchors right:
 //!
 //! - A change that has lost its locks may store pages after the anchor of a dead tree is gone. So one node lists all pages
-//!   now and then, and gives each tree without an anchor an [unknown](Anchor::unknown) one.
+//!   now and then, and gives each tree without an anchor an unknown one.
 //! - An anchor that is unknown, lost or older than a forced removal may lack keys. So it is *rebuilt* from the roots first.
 
 use super::anchor::Anchor;
