@@ -108,6 +108,7 @@ function explain({ code, message }: NodeJS.ErrnoException): string {
     case "ERR_SSL_WRONG_VERSION_NUMBER":
       return "it doesn't use TLS, so leave out the option tls and THRIFTY_TLS";
     case "CERT_SIGNATURE_FAILURE":
+    case "UNABLE_TO_GET_ISSUER_CERT_LOCALLY":
     case "UNABLE_TO_VERIFY_LEAF_SIGNATURE":
       return "its certificate is from another CA than the one in ca.crt";
     default:
