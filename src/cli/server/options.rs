@@ -501,7 +501,8 @@ impl Options {
             let option = if id == "remove_after" { option.default_value(None) } else { option };
             match LOCATION_HELP.into_iter().find(|(of, _)| id == *of) {
                 Some((_, help)) => option.help(help),
-                None => option.hide(OF_THE_STORE.contains(&id.as_str())),
+                None if OF_THE_STORE.contains(&id.as_str()) => option.hide(true),
+                None => option,
             }
         })
     }

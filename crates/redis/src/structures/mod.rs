@@ -2,7 +2,7 @@
 //!
 //! A small [structure](thrifty_core::record::structure) is one value. Its first command builds an index of it, which the
 //! next ones reuse. Changes edit that index, and the value is encoded after the last one. A large one is a
-//! [tree](thrifty_core::tree). Commands see both as [`Members`]. A key without a value counts as an empty structure, and
+//! [tree](thrifty_core::tree). Commands see both as `Members`. A key without a value counts as an empty structure, and
 //! one that becomes empty is deleted.
 //!
 //! A command that lacks pages of a tree fails, and changes nothing. Its node fetches them, and carries it out again.
