@@ -145,7 +145,7 @@ redis EVAL return(redis.call('get','a')) 0
 * storectl tls init certs
 redis EVAL return(server.call('get','a')) 0
 redis EVAL return(pcall(function()return(misspelt)end)or'refused') 0
-redis EVAL return(type(cmsgpack)) 0
+redis EVAL return(type(os)) 0
 storectl lock slots --holders 2 --wait 5s --text ann -- true
 * storectl locks
 * storectl unlock nope

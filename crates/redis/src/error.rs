@@ -98,15 +98,13 @@ pub enum Unsupported {
     ScriptMemory,
     ManyUndeclaredKeys,
     UnnamedPublish,
-    Cmsgpack,
-    Struct,
     SubscriptionInMulti,
     SplitMulti,
     EventNotifications,
 }
 
 /// Nodes send each other only the text of an error. These phrases tell what was unsupported.
-const PHRASES: [(&str, Unsupported); 16] = [
+const PHRASES: [(&str, Unsupported); 14] = [
     ("Unknown Redis command '", Unsupported::CommandInScript),
     ("a value has at most", Unsupported::LargeValue),
     ("bytes: divide it among several keys", Unsupported::LargeStructure),
@@ -121,8 +119,6 @@ const PHRASES: [(&str, Unsupported); 16] = [
     ("the script takes too long", Unsupported::ScriptTime),
     ("the script needs too much memory", Unsupported::ScriptMemory),
     ("a script can publish only", Unsupported::UnnamedPublish),
-    ("global 'cmsgpack'", Unsupported::Cmsgpack),
-    ("global 'struct'", Unsupported::Struct),
 ];
 
 impl Error {

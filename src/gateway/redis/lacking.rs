@@ -50,8 +50,6 @@ pub(super) fn of_error(error: &Error) -> Option<String> {
         Unsupported::ScriptMemory => "scripts beyond the limit on memory",
         Unsupported::ManyUndeclaredKeys => "scripts with too many undeclared keys",
         Unsupported::UnnamedPublish => "PUBLISH in a script that doesn't name it",
-        Unsupported::Cmsgpack => "cmsgpack in scripts",
-        Unsupported::Struct => "struct in scripts",
         Unsupported::SubscriptionInMulti => "subscriptions in a MULTI",
         Unsupported::SplitMulti => "MULTIs that can't be atomic",
         Unsupported::EventNotifications => "notifications that no watch can give",

@@ -22,7 +22,6 @@ fn each_kind_of_refusal_reaches_the_doctor() {
         "SENTINEL failover app",
         "SUBSCRIBE __keyevent@0__:hset",
         "EVAL \"redis.pcall('lpush', 'a', 1) return 1\" 1 a",
-        "EVAL \"return cmsgpack.pack(1)\" 0",
         "EVAL \"while true do end\" 0",
     ] {
         redis.say(command);
@@ -36,7 +35,6 @@ fn each_kind_of_refusal_reaches_the_doctor() {
         "SENTINEL FAILOVER",
         "notifications that no watch can give",
         "LPUSH",
-        "cmsgpack in scripts",
         "scripts beyond the limit on time",
     ] {
         assert!(said.contains(&format!("{what} (1 time")), "{what}: {said}");

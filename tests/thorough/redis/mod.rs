@@ -2,4 +2,5 @@
 
 mod compared;
 mod generated;
+mod libraries;
 mod under_load;

@@ -86,7 +86,7 @@ fn reading_an_unknown_global_fails_and_changes_nothing() {
 #[test]
 fn scripts_may_test_for_globals_that_they_or_redis_have() {
     for source in [
-        "return not (cmsgpack or struct or coroutine or collectgarbage or load or loadstring or os)",
+        "return not (coroutine or collectgarbage or load or loadstring or os)",
         "return rawget(_G, 'unknown') == nil and redis.setresp == nil and table.unpack == nil",
         "return not pcall(function() return unknown end)",
         "count = tonumber('none') return count == nil",
@@ -110,9 +110,9 @@ fn scripts_reach_only_the_listed_functions() {
                     table.sort(all) return table.concat(all, ' ')";
         run(&list.replace("TABLE", table), &[], None).0
     };
-    let globals = "ARGV KEYS _G _VERSION assert bit cjson error gcinfo getmetatable ipairs math next pairs pcall \
-                   rawequal rawget rawset redis select server setmetatable string table tonumber tostring type \
-                   unpack xpcall";
+    let globals = "ARGV KEYS _G _VERSION assert bit cjson cmsgpack error gcinfo getmetatable ipairs math next pairs \
+                   pcall rawequal rawget rawset redis select server setmetatable string struct table tonumber \
+                   tostring type unpack xpcall";
     assert_eq!(names("_G"), Ok(Reply::text(globals)));
     assert_eq!(names("table"), Ok(Reply::text("concat foreach foreachi getn insert maxn remove setn sort")));
     for strings in ["string", "getmetatable('').__index"] {
@@ -125,8 +125,8 @@ fn scripts_reach_only_the_listed_functions() {
 
 #[test]
 fn a_reused_interpreter_keeps_nothing_of_earlier_runs() {
-    let spoil = "local tables = {_G, getmetatable(_G), string, table, math, bit, cjson, redis, KEYS, ARGV, \
-                 getmetatable('')} \
+    let spoil = "local tables = {_G, getmetatable(_G), string, table, math, bit, cjson, cmsgpack, struct, redis, \
+                 KEYS, ARGV, getmetatable('')} \
                  local pairs, setmetatable, seen = pairs, setmetatable, 0 \
                  for _, t in pairs(tables) do \
                    if rawget(t, 'mark') or t ~= _G and getmetatable(t) then seen = seen + 1 end \
@@ -245,6 +245,59 @@ fn libraries_answer_as_in_redis() {
     assert_eq!(run("#!lua flags=no-writes\nlocal unused", &[], None).0, Ok(Reply::Null));
 }
 
+#[test]
+fn packed_values_have_the_bytes_of_redis() {
+    for (source, expected) in [
+        (
+            "cmsgpack.pack(1, -33, 256, 2^32, nil, true)",
+            &b"\x01\xd0\xdf\xcd\x01\0\xcf\0\0\0\x01\0\0\0\0\xc0\xc3"[..],
+        ),
+        ("cmsgpack.pack(1.5, 0.1, 2^63)", b"\xca?\xc0\0\0\xcb?\xb9\x99\x99\x99\x99\x99\x9a\xca_\0\0\0"),
+        (
+            r"cmsgpack.pack({}, {'\255'}, {[2] = type}, {a = false})",
+            b"\x90\x91\xa1\xff\x81\x02\xc0\x81\xa1a\xc2",
+        ),
+        ("struct.pack('>hI3<h', -2, 258, 1)", b"\xff\xfe\0\x01\x02\x01\0"),
+        ("struct.pack('!bi3bxd', 1, 2, 3, 4)", b"\x01\0\0\x02\0\0\x03\0\0\0\0\0\0\0\x10@"),
+        ("struct.pack('Bc0c2s>f', 2, 'ab', 'cde', 7, '1.5')", b"\x02abcd7\0?\xc0\0\0"),
+    ] {
+        assert_eq!(
+            run(&format!("return {source}"), &[], None).0,
+            Ok(Reply::Text(expected.into())),
+            "{source}"
+        );
+    }
+    let cycle = "local t = {} t[1] = t return cmsgpack.pack(t) == ('\\145'):rep(16) .. '\\192'";
+    assert_eq!(run(cycle, &[], None).0, Ok(Reply::Integer(1)));
+}
+
+#[test]
+fn unpacked_values_and_errors_are_those_of_redis() {
+    for (call, expected) in [
+        (r"cmsgpack.unpack('\1\208\223\161a\202?\192\0\0')", "1 -33 a 1.5"),
+        (r"cmsgpack.unpack('\147\1\192\129\161a\7')[3].a", "7"),
+        (r"cmsgpack.unpack_one('\1\2\3', 1)", "2 2"),
+        (r"cmsgpack.unpack_limit('\1\2\3', 5, 1)", "-1 2 3"),
+        (r"cmsgpack.unpack('\221\255\255\255\255\1')", "Missing bytes in input."),
+        (r"cmsgpack.unpack('\219\255\255\255\255')", "Missing bytes in input."),
+        (r"cmsgpack.unpack('\196\1a')", "Bad data format in input."),
+        (r"cmsgpack.unpack('\129\192\1')", "table index is nil"),
+        ("cmsgpack.unpack_one('a', 5)", "Start offset 5 greater than input length 1."),
+        (r"struct.unpack('>hHBc0s', '\255\254\255\254\2abcd\0')", "-2 65534 ab cd 11"),
+        ("struct.unpack('b', 'ab', 2)", "98 3"),
+        ("struct.size('!bdc5')", "21"),
+        (r"struct.unpack('bc0', '\255abc')", "bad argument #2 to 'unpack' (data string too short)"),
+        ("struct.unpack('b', 'a', 2^70)", "bad argument #2 to 'unpack' (data string too short)"),
+        ("struct.unpack('c0', 'a')", "format 'c0' needs a previous size"),
+        ("struct.pack('b')", "bad argument #2 to 'pack' (number expected, got nil)"),
+        ("struct.pack('c99999999999', 'a')", "integral size overflow"),
+        ("struct.size('s')", "bad argument #1 to 'size' (option 's' has no fixed size)"),
+    ] {
+        let source = format!("return table.concat({{select(2, pcall(function() return {call} end))}}, ' ')");
+        assert_eq!(run(&source, &[], None).0, Ok(Reply::text(expected)), "{call}");
+    }
+}
+
 /// Without a check of the clock, most of these take minutes.
 #[test]
 fn no_function_runs_on_after_the_time_is_over() {
@@ -263,6 +316,7 @@ fn no_function_runs_on_after_the_time_is_over() {
         "return ('a'):rep(4e6):find(('a'):rep(2e6) .. 'b', 1, true)".to_owned(),
         "return ('('):rep(1e6):match('%b()')".to_owned(),
         "return ('a'):rep(1e6):gsub('[' .. ('b'):rep(1e6) .. ']', '')".to_owned(),
+        "local t = {} for i = 1, 9 do t[i] = t end return cmsgpack.pack(t)".to_owned(),
         "for _ in ('a'):rep(1e6):gmatch('.-b') do end".to_owned(),
         format!("local a if a then return a{} end", " or a".repeat(60_000)),
     ] {
@@ -296,6 +350,13 @@ fn large_numbers_of_values_do_not_end_the_node() {
     fails("return unpack({}, 0, 2^31 - 1)", "a position in a table");
     fails("return unpack({}, -2^31, 2^31 - 1)", "a position in a table");
     fails("return unpack({}, 1, 1e6)", "too many results");
+    fails(r"return cmsgpack.unpack(('\161a'):rep(9000))", "too many return values");
+    fails(r"return cmsgpack.unpack(('\145'):rep(1e6))", "excessive nesting (129)");
+    fails(r"return cmsgpack.unpack('\221\0\16\0\0' .. ('\144'):rep(2^20))", "too much memory");
+    fails("return struct.unpack(('c'):rep(9000), ('a'):rep(9000))", "too many results");
+    let long = "local t = {('x'):rep(1e6)} for i = 2, 99 do t[i] = t[1] end";
+    fails(&format!("{long} struct.pack(('s'):rep(99), unpack(t))"), "too much memory");
+    fails(&format!("{long} cmsgpack.pack(t)"), "too much memory");
     let twice = "local t = {} for i = 1, 7000 do t[i] = 'x' end \
                  local function more(n, ...) if n == 0 then return redis.call(...) end \
                  return more(n - 1, 'x', 'x', 'x', 'x', 'x', 'x', 'x', 'x', 'x', 'x', ...) end \
@@ -325,6 +386,8 @@ fn any_allocation_of_a_script_may_fail() {
     for code in [
         "return {KEYS[1] .. ARGV[1], {ok = 'x'}, {map = {a = 1.5}}, {set = {b = true}}}",
         r#"return cjson.encode(cjson.decode('[{"id":1.5},{"tags":["a","\\u00e4"]},null]'))"#,
+        "return cmsgpack.unpack(cmsgpack.pack({1.5, {id = 'a'}, {{}}}, 'b'))",
+        "return {struct.unpack('Bc0sd', struct.pack('Bc0sd', 1, 'a', 7, '2'))}",
         "return #cjson.decode(('['):rep(20) .. (']'):rep(20))",
         "redis.call('zadd', 'k', 1, 'a', 2.5, 'b') return redis.call('zrange', 'k', 0, -1, 'withscores')",
         "return redis.call('exists', unpack(KEYS))",

@@ -23,6 +23,7 @@ allowed.math.random, allowed.math.randomseed = native.random, native.randomseed
 allowed.string = only(string, "byte char format len lower reverse sub upper")
 allowed.string.find, allowed.string.match, allowed.string.rep = native.find, native.match, native.rep
 allowed.bit, allowed.cjson, allowed.redis = native.bit, native.cjson, native.redis
+allowed.cmsgpack, allowed.struct = native.cmsgpack, native.struct
 
 -- This raises the end of the script's time or memory again, and returns other errors as the script should see them.
 local caught = native.caught
@@ -168,7 +169,7 @@ end
 
 -- Most scripts use none of these libraries, so only those that can reach one get a copy of it.
 local optional = {}
-for name, library in pairs(only(allowed, "bit cjson math table")) do
+for name, library in pairs(only(allowed, "bit cjson cmsgpack math struct table")) do
     local copied = copier(library)
     optional[name], allowed[name] = function() return copied(library) end, nil
 end
@@ -176,8 +177,7 @@ end
 local copied = copier(allowed)
 
 -- Redis or Valkey has these global variables. They are nil here, so that a script can test for them and do without.
-local lacking = {cmsgpack = true, collectgarbage = true, coroutine = true, load = true, loadstring = true, os = true,
-    struct = true}
+local lacking = {collectgarbage = true, coroutine = true, load = true, loadstring = true, os = true}
 
 -- The metatable of a run's global variables. As in Redis, it is an error to read one that doesn't exist, because its
 -- name is most likely misspelt. One that the script has set exists, even if its value is nil.

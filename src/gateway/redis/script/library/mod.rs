@@ -6,13 +6,19 @@
 mod bit;
 mod json;
 mod log;
+mod msgpack;
 mod pattern;
 mod random;
 mod redis;
 mod strings;
+mod structs;
 
 use super::failure::caught;
 use mlua::{Function, Lua};
+
+/// The most arguments of a command, and the most results of a function. Rust can refer to fewer than 8,000 values of
+/// Lua at a time.
+const MAX_VALUES: usize = 7000;
 
 /// Returns the function at the end of `globals.lua`.
 pub(super) fn load(lua: &Lua) -> mlua::Result<Function> {
@@ -22,6 +28,8 @@ pub(super) fn load(lua: &Lua) -> mlua::Result<Function> {
     native.set("randomseed", lua.create_function(random::seed)?)?;
     native.set("bit", bit::library(lua)?)?;
     native.set("cjson", json::library(lua)?)?;
+    native.set("cmsgpack", msgpack::library(lua)?)?;
+    native.set("struct", structs::library(lua)?)?;
     native.set("redis", redis::library(lua)?)?;
     lua.load(include_str!("globals.lua")).set_name("=library").call(native)
 }

@@ -2,15 +2,12 @@
 
 use super::super::failure::Failure;
 use super::super::{Run, sha1_hex, values};
-use super::log;
+use super::{MAX_VALUES, log};
 use crate::wire::MAX_MESSAGE_BYTES;
 use mlua::{Lua, MultiValue, Table, Value};
 use thrifty_redis::commands::LIKE_REDIS;
 use thrifty_redis::error::{Code, Error};
 use thrifty_redis::reply::Reply;
-
-/// The most arguments of a command in a script. Rust can refer to fewer than 8,000 values of Lua at a time.
-const MAX_ARGUMENTS: usize = 7000;
 
 /// The arguments of `set_repl`. They have no effect: all changes go to all owners.
 const REPLICATION: [(&str, i64); 5] =
@@ -45,7 +42,7 @@ fn protected_call(lua: &Lua, arguments: MultiValue) -> mlua::Result<Value> {
 /// Carries out a command of a script.
 fn command(lua: &Lua, arguments: MultiValue) -> Result<Reply, Error> {
     let bytes = arguments.iter().filter_map(Value::as_string).map(|text| text.as_bytes().len());
-    if arguments.len() > MAX_ARGUMENTS || bytes.sum::<usize>() > MAX_MESSAGE_BYTES {
+    if arguments.len() > MAX_VALUES || bytes.sum::<usize>() > MAX_MESSAGE_BYTES {
         return Err(Error::fixed(Code::Err, "the arguments of redis.call are too many or too large"));
     }
     let arguments: Option<Vec<_>> = arguments.iter().map(values::argument).collect();
