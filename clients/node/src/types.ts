@@ -139,7 +139,7 @@ export declare class Value {
 /** A key with its value, as the ring has stored it. */
 export declare class Found extends Value {
   readonly version: Version;
-  /** Whether this is a hash or a set that is too large for one value. Its `value` is empty. */
+  /** Whether this is a hash, set, list or stream that is too large for one value. Its `value` is empty. */
   get isLargeCollection(): boolean;
 }
 

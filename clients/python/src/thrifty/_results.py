@@ -54,7 +54,7 @@ class Found:
 
     @property
     def is_large_collection(self) -> bool:
-        """Whether this is a hash or a set that is too large for one value. Its `value` is empty."""
+        """Whether this is a hash, set, list or stream that is too large for one value. Its `value` is empty."""
         return self.content_type.startswith(LARGE)
 
 

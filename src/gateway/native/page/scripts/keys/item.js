@@ -4,8 +4,10 @@ import { counted } from "../dom.js";
 import { storedName } from "./address.js";
 import { encode, fromBase64, hasControls, utf8 } from "./bytes.js";
 
-const STRUCTURE_TYPE = /^x-thrifty-[0-9a-f]+\/(?:large-)?(hash|set|zset)$/;
+const STRUCTURE_TYPE = /^x-thrifty-[0-9a-f]+\/(?:large-)?(hash|set|zset|list|stream)$/;
 const LARGE_TYPE = /^x-thrifty-[0-9a-f]+\/large-/;
+// What the parts of a structure are called, in the singular and the plural.
+const ENTRY_NAMES = { hash: ["field"], list: ["element"], stream: ["entry", "entries"] };
 // A short value of such a type is often valid UTF-8 by chance.
 const BINARY_TYPES = [
   /^(image(?!\/svg)|audio|video|font)\//i,
@@ -25,7 +27,7 @@ export function bytesOf(item, name) {
 // The encoded key of an item, within the view's database.
 export const keyOf = (item, view) => encode(bytesOf(item, "key")).slice(storedName(view, "").length);
 
-// Returns "hash", "set" or "zset" for a structure of Redis.
+// Returns "hash", "set", "zset", "list" or "stream" for a structure of Redis.
 export const structureOf = (item) => item.content_type?.match(STRUCTURE_TYPE)?.[1];
 
 // Whether it is a structure that is too large for one value. The item lacks its members.
@@ -56,10 +58,11 @@ export function sizeOf(item) {
   const structure = structureOf(item);
   if (!structure) return counted(bytesOf(item, "value").length, "byte");
   if (isLarge(item)) return "more than 1 MiB";
-  return countedEntries(item, Object.keys(JSON.parse(item.value)[structure]).length);
+  const shown = JSON.parse(item.value)[structure];
+  return countedEntries(item, Object.keys(structure === "stream" ? shown.entries : shown).length);
 }
 
-export const countedEntries = (item, count) => counted(count, structureOf(item) === "hash" ? "field" : "member");
+export const countedEntries = (item, count) => counted(count, ...(ENTRY_NAMES[structureOf(item)] ?? ["member"]));
 
 export function expiryOf(item) {
   if (!item.expires_at_ms) return "never";

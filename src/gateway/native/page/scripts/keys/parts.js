@@ -26,6 +26,11 @@ export class Parts {
     return this.#cursors.length;
   }
 
+  // Where the part in view begins. In a list, that is the index of its first element.
+  get cursor() {
+    return this.#cursors.at(-1);
+  }
+
   // Reads the part again, because the collection has changed.
   refresh() {
     this.#isOutdated = true;
@@ -61,7 +66,7 @@ export class Parts {
     const { signal } = (this.#reading = new AbortController());
     while (this.#isOutdated) {
       this.#isOutdated = false;
-      const changes = await readPart(this.#storedName, this.#cursors.at(-1), signal).then(
+      const changes = await readPart(this.#storedName, this.cursor, signal).then(
         (current) => ({ current, error: "" }),
         (error) => ({ error: error.message }),
       );

@@ -11,6 +11,7 @@ import { Parts } from "./parts.js";
 // All of a large value would stall the browser. So these many bytes of hex, or rows of a table, are added at a time.
 const PAGE_HEX_BYTES = 4096;
 const PAGE_ROWS = 500;
+const NUMERIC_COLUMNS = ["score", "index"];
 const IMAGES = [[/^\x89PNG/, "png"], [/^\xff\xd8\xff/, "jpeg"], [/^GIF8[79]a/, "gif"], [/^RIFF....WEBP/s, "webp"]];
 
 // The buttons of the switch, by their formats.
@@ -63,7 +64,8 @@ function drawPartButtons() {
   const { number, current, error } = parts;
   $("previousPart").disabled = number === 1;
   $("nextPart").disabled = !current?.next;
-  const all = current && `Part ${number} of ${countedEntries(shownItem, current.count)}, in no order.`;
+  const order = ["list", "stream"].includes(structureOf(shownItem)) ? "" : ", in no order";
+  const all = current && `Part ${number} of ${countedEntries(shownItem, current.count)}${order}.`;
   setText($("part"), error ? `This part could not be read. ${error}` : (all ?? "Reading…"));
 }
 
@@ -102,16 +104,16 @@ function asHex(item) {
   return { content: element("pre", lines), rest: left && counted(left, "byte") };
 }
 
-function asTable(item) {
-  const { columns, entries, isRanked } = entriesOf(JSON.parse(item.value));
+function asTable(item, firstIndex = 0) {
+  const { columns, entries, isRanked } = entriesOf(JSON.parse(item.value), firstIndex);
   const tableRow = (tag, cells) => {
-    const styleOf = (index) => ({ className: columns[index] === "score" ? "" : "text" });
+    const styleOf = (index) => ({ className: NUMERIC_COLUMNS.includes(columns[index]) ? "" : "text" });
     return parent("tr", cells.map((cell, index) => element(tag, cell, styleOf(index))));
   };
   const rows = [];
   for (const entry of entries.slice(0, pages * PAGE_ROWS)) {
     const cells = entry.map(cellText);
-    // The view stays at a field or a member when others come and go. In a ranking, it stays at a rank.
+    // The view stays at a field, a member or an id when others come and go. In a ranking or a list, it stays at a rank.
     rows.push(isRanked ? tableRow("td", cells) : keyed(cells[0], tableRow("td", cells)));
   }
   const table = parent("table", [parent("thead", [tableRow("th", columns)]), parent("tbody", rows)]);
@@ -121,16 +123,23 @@ function asTable(item) {
 
 function asPart() {
   const value = parts.current?.value;
-  return value ? asTable({ value }) : { content: element("p", "") };
+  return value ? asTable({ value }, Number(parts.cursor)) : { content: element("p", "") };
 }
 
-function entriesOf({ hash, set, zset }) {
+function entriesOf({ hash, set, zset, list, stream }, firstIndex) {
   if (hash) return { columns: ["field", "value"], entries: Object.entries(hash) };
   if (set) return { columns: ["member"], entries: set.map((member) => [member]) };
+  if (list) {
+    const entries = list.map((element, offset) => [firstIndex + offset, element]);
+    return { columns: ["index", "element"], entries, isRanked: true };
+  }
+  if (stream) return { columns: ["id", "fields"], entries: stream.entries.map(({ id, fields }) => [id, fields]) };
   return { columns: ["member", "score"], entries: zset.map(({ member, score }) => [member, score]), isRanked: true };
 }
 
 function cellText(cell) {
+  // The fields of a stream's entry have a line each.
+  if (Array.isArray(cell)) return cell.map((field) => field.map(cellText).join(": ")).join("\n");
   return cell.base64 ? readable(encode(fromBase64(cell.base64))) : withVisibleControls(String(cell));
 }
 
