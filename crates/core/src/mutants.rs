@@ -669,6 +669,19 @@ mutants! {
         /// A key without a value counts as deleted, although it may have expired by only one clock.
         AbsenceUnconfirmed,
     }
+    /// The bugs that the simulation of blocked consumers has to find.
+    BLOCKING {
+        /// A try that finds nothing counts although its key has changed since it began.
+        ChangeDuringTryForgotten,
+        /// A waiter that leaves wakes no other one.
+        TurnNotPassedOn,
+        /// A new waiter sleeps without a try although its key may have elements.
+        NewcomerSleeps,
+        /// A change wakes all waiters of its key.
+        PushWakesAll,
+        /// The youngest waiter is woken first.
+        YoungestWoken,
+    }
     _ {
         /// A subscriber gets the result of a read that began before it joined.
         ReadFromBeforeJoining,

@@ -282,7 +282,10 @@ impl Action {
             Action::Set { says, .. } | Action::Delete { says, .. } => *says == Says::OldValue,
             Action::Read(_, read) => read.returns_value(),
             Action::Write(_, write) => write.returns_value(),
-            Action::Across(across) => across.only_reads() || matches!(**across, Across::PopFirst { .. }),
+            Action::Across(across) => {
+                across.only_reads()
+                    || matches!(**across, Across::PopFirst { .. } | Across::MoveElement { .. })
+            }
             _ => false,
         }
     }

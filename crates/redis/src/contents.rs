@@ -6,7 +6,8 @@ use super::pubsub::Message;
 use super::pubsub::channels::Channels;
 use super::reply::Reply;
 use super::structures::{
-    Combination, Form, Indexed, Members, Output, Range, Read, Shown, Step, Write, tree_work,
+    Combination, End, Form, Indexed, ListRead, ListWrite, MAX_REPLY_BYTES, Members, Output, REPLY_TOO_LARGE,
+    Range, Read, Shown, Step, StreamRead, Write, tree_work,
 };
 use super::undeclared::Undeclared;
 use crate::error::{Code, Error, Unsupported};
@@ -15,6 +16,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use thrifty_core::record::database::Database;
 use thrifty_core::record::structure::Kind;
+use thrifty_core::record::structure::stream::Id;
 use thrifty_core::record::wall::Time;
 use thrifty_core::record::{Record, Version};
 use thrifty_core::request::change::{Change, Edit};
@@ -93,12 +95,36 @@ pub enum Across {
         range: Range,
     },
     Combine(Combination),
-    /// `ZMPOP`.
+    /// Pops from the first of these keys that has a value.
     PopFirst {
         keys: Vec<Bytes>,
-        highest: bool,
+        kind: Kind,
+        pop: Write,
+        shown: Popped,
+    },
+    /// Has the end of each list.
+    MoveElement {
+        from: Bytes,
+        to: Bytes,
+        ends: (End, End),
+    },
+    /// Reads up to so many entries of each stream, after its id.
+    ReadStreams {
+        streams: Vec<(Bytes, Id)>,
         count: usize,
     },
+    /// The last ids that these streams have given, in one text.
+    LastIds(Vec<Bytes>),
+}
+
+/// How a reply shows what was popped.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Popped {
+    Alone,
+    /// The key, and then each item.
+    AfterKey,
+    /// The key, and then one list with the items.
+    BesideKey,
 }
 
 impl Across {
@@ -114,7 +140,13 @@ impl Across {
             Across::Copy { from, to, .. } | Across::StoreRange { from, to, .. } => {
                 vec![source(from, false), target(to)]
             }
-            Across::MoveMember { from, to, .. } => vec![source(from, true), source(to, true)],
+            Across::MoveMember { from, to, .. } | Across::MoveElement { from, to, .. } => {
+                vec![source(from, true), source(to, true)]
+            }
+            Across::ReadStreams { streams, .. } => {
+                streams.iter().map(|(key, _)| source(key, false)).collect()
+            }
+            Across::LastIds(keys) => keys.iter().map(|key| source(key, false)).collect(),
             Across::PopFirst { keys, .. } => keys.iter().map(|key| source(key, true)).collect(),
             Across::Combine(Combination { sources, output, .. }) => {
                 let stored = if let Output::Store(key) = output { Some(target(key)) } else { None };
@@ -130,7 +162,9 @@ impl Across {
             | Across::Rename { .. }
             | Across::Move { .. }
             | Across::MoveMember { .. } => Some(1),
-            Across::PopFirst { count, .. } => Some(*count),
+            Across::MoveElement { .. } | Across::LastIds(_) => Some(1),
+            Across::PopFirst { pop, .. } => return pop.tree_work(bytes),
+            Across::ReadStreams { count, .. } => Some(*count).filter(|count| *count != usize::MAX),
             Across::Copy { .. } | Across::StoreRange { .. } | Across::Combine(_) => None,
         };
         tree_work(members, bytes)
@@ -138,6 +172,7 @@ impl Across {
 
     pub(super) fn only_reads(&self) -> bool {
         matches!(self, Across::Combine(it) if !matches!(it.output, Output::Store(_)))
+            || matches!(self, Across::ReadStreams { .. } | Across::LastIds(_))
     }
 }
 
@@ -198,6 +233,11 @@ impl Content {
     fn unencoded(&self, kind: Kind) -> Option<&Arc<Indexed>> {
         self.unencoded.as_ref().filter(|structure| structure.kind() == kind)
     }
+}
+
+/// A key as its client names it.
+fn name_of(key: &Bytes) -> Reply {
+    Reply::Text(key.slice_ref(Database::of(key).1))
 }
 
 impl Contents {
@@ -430,8 +470,11 @@ impl Contents {
 
     fn write(&mut self, key: &[u8], kind: Kind, write: &Write) -> Result<Reply, Error> {
         let form = self.form(key, kind)?;
-        let (reply, changes) =
-            write.plan(&mut form.members(&mut self.workspace.pages)?, &mut self.workspace.random)?;
+        let (reply, changes) = write.plan(
+            &mut form.members(&mut self.workspace.pages)?,
+            &mut self.workspace.random,
+            self.time.now_ms,
+        )?;
         let Some(changes) = changes else { return Ok(reply) };
         let expires_at_ms = self.there(key)?.and_then(|record| record.expires_at_ms);
         let form = match (form.step(changes, &mut self.workspace)?, form) {
@@ -505,7 +548,10 @@ impl Contents {
         for (key, _) in across.keys() {
             self.there(&key)?;
             // These edit the indexes. All other commands need the encoded values.
-            if !matches!(across, Across::MoveMember { .. } | Across::PopFirst { .. }) {
+            if !matches!(
+                across,
+                Across::MoveMember { .. } | Across::MoveElement { .. } | Across::PopFirst { .. }
+            ) {
                 self.encode(&key);
             }
         }
@@ -545,25 +591,83 @@ impl Contents {
                 }
                 Ok(reply)
             }
-            Across::PopFirst { keys, highest, count } => {
-                self.pop_first(keys, &Write::Pop { count: Some(*count), highest: *highest })
+            Across::PopFirst { keys, kind, pop, shown } => self.pop_first(keys, *kind, pop, *shown),
+            Across::MoveElement { from, to, ends } => self.move_element(from, to, *ends),
+            Across::ReadStreams { streams, count } => self.read_streams(streams, *count),
+            Across::LastIds(keys) => {
+                let mut ids = Vec::new();
+                for key in keys {
+                    if let Reply::Text(id) = self.read(key, Kind::Stream, Read::Stream(StreamRead::LastId))? {
+                        ids.push(id);
+                    }
+                }
+                Ok(Reply::Text(ids.join(&b' ').into()))
             }
         }
     }
 
-    fn pop_first(&mut self, keys: &[Bytes], pop: &Write) -> Result<Reply, Error> {
+    fn read(&mut self, key: &[u8], kind: Kind, read: Read) -> Result<Reply, Error> {
+        self.judge(key, &Action::Read(kind, Box::new(read))).map(|(reply, _)| reply)
+    }
+
+    fn pop_first(&mut self, keys: &[Bytes], kind: Kind, pop: &Write, shown: Popped) -> Result<Reply, Error> {
         for key in keys {
-            if let Reply::Pairs(popped) = self.write(key, Kind::SortedSet, pop)?
-                && !popped.is_empty()
-            {
-                let popped = popped.into_iter().map(|(name, score)| Reply::List(vec![name, score])).collect();
-                return Ok(Reply::List(vec![
-                    Reply::Text(key.slice_ref(Database::of(key).1)),
-                    Reply::List(popped),
-                ]));
+            let popped = match self.write(key, kind, pop)? {
+                reply if shown == Popped::Alone => return Ok(reply),
+                Reply::Pairs(pairs) => {
+                    pairs.into_iter().map(|(name, score)| Reply::List(vec![name, score])).collect()
+                }
+                Reply::List(items) => items,
+                _ => continue,
+            };
+            if !popped.is_empty() {
+                let items = if shown == Popped::AfterKey { popped } else { vec![Reply::List(popped)] };
+                return Ok(Reply::List([name_of(key)].into_iter().chain(items).collect()));
             }
         }
         Ok(Reply::NullList)
+    }
+
+    fn move_element(&mut self, from: &Bytes, to: &Bytes, ends: (End, End)) -> Result<Reply, Error> {
+        let outermost = ListRead::Element(if ends.0 == End::Left { 0 } else { -1 });
+        let reply = self.read(from, Kind::List, Read::List(outermost))?;
+        if let Reply::Text(element) = &reply {
+            // The push comes first, so that a list of one element keeps its expiry.
+            let push = ListWrite::Push { to: ends.1, elements: vec![element.clone()], creates: true };
+            self.write_both(
+                Kind::List,
+                [(to, Write::List(push)), (from, Write::List(ListWrite::Pop(ends.0, None)))],
+            )?;
+        }
+        Ok(reply)
+    }
+
+    fn read_streams(&mut self, streams: &[(Bytes, Id)], count: usize) -> Result<Reply, Error> {
+        let (mut found, mut bytes) = (Vec::new(), 0);
+        for (key, after) in streams {
+            let ids = after.0.checked_add(1).map_or(Id::MAX..=Id::default(), |first| Id(first)..=Id::MAX);
+            let read = Read::Stream(StreamRead::Range { ids, is_reversed: false, count });
+            let entries = self.read(key, Kind::Stream, read)?;
+            bytes += entries.bytes();
+            if bytes > MAX_REPLY_BYTES {
+                return Err(REPLY_TOO_LARGE);
+            }
+            if entries != Reply::List(Vec::new()) {
+                found.push((name_of(key), entries));
+            }
+        }
+        Ok(if found.is_empty() { Reply::NullList } else { Reply::Named(found) })
+    }
+
+    /// Makes two writes, or none. Either may fail, so they work on a copy.
+    fn write_both(&mut self, kind: Kind, writes: [(&Bytes, Write); 2]) -> Result<(), Error> {
+        let mut part = self.part(&writes.each_ref().map(|(key, _)| Bytes::clone(key)));
+        let written = writes.iter().try_for_each(|(key, write)| part.write(key, kind, write).map(drop));
+        self.merge_missed(&mut part);
+        written?;
+        part.messages = std::mem::take(&mut self.messages);
+        self.merge(part);
+        Ok(())
     }
 
     /// The record that a copy or a rename gives its target; `None` if it does nothing.
@@ -606,16 +710,9 @@ impl Contents {
             self.judge(to, &has_it)?;
         }
         if reply == Reply::Integer(1) && from != to {
-            // Either step may fail, so they work on a copy.
-            let mut part = self.part(&[from.clone(), to.clone()]);
             let add =
                 Write::Put { entries: vec![(member.clone(), Bytes::new())], replaces: false, says_ok: false };
-            let added = part.write(to, Kind::Set, &add);
-            let moved = added.and_then(|_| part.write(from, Kind::Set, &Write::Remove(vec![member.clone()])));
-            self.merge_missed(&mut part);
-            moved?;
-            part.messages = std::mem::take(&mut self.messages);
-            self.merge(part);
+            self.write_both(Kind::Set, [(to, add), (from, Write::Remove(vec![member.clone()]))])?;
         }
         Ok(reply)
     }

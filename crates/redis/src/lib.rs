@@ -12,7 +12,8 @@
 //! | [`staging`] | writes the programs that restore a large collection |
 //! | [`commands`] | declares each command: its arguments, its keys, and how it runs |
 //! | [`action`] | decides what a command does with a string, or with a key of any type |
-//! | [`structures`] | the same for hashes, sets and sorted sets |
+//! | [`structures`] | the same for hashes, sets, sorted sets, lists and streams |
+//! | [`blocking`] | says which blocked client tries next |
 //! | [`contents`] | applies commands to keys, also those that concern several |
 //! | [`script`] | says which keys a script has, and carries out its commands |
 //! | [`undeclared`] | collects the keys that a script uses without declaring them |
@@ -32,6 +33,7 @@
 #![allow(missing_docs, reason = "most items are named after the commands of Redis and their arguments")]
 
 pub mod action;
+pub mod blocking;
 pub mod commands;
 pub mod contents;
 pub mod error;

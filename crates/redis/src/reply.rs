@@ -17,7 +17,7 @@ pub enum Version {
     /// It has maps, sets, scores, and a null of its own.
     Three,
     /// For the output of programs, which becomes one of the others later. It has the null of version 2, the other
-    /// types of version 3, `&` for [pairs](Reply::Pairs), and `^` for [messages](Reply::Publishing).
+    /// types of version 3, `&` for [pairs](Reply::Pairs), `@` for [named items](Reply::Named), and `^` for [messages](Reply::Publishing).
     Internal,
 }
 
@@ -40,6 +40,8 @@ pub enum Reply {
     Map(Vec<(Reply, Reply)>),
     /// The same in version 2. In version 3, a list with a list for each pair.
     Pairs(Vec<(Reply, Reply)>),
+    /// In version 2, a list with a list for each name and its item. In version 3, a map.
+    Named(Vec<(Reply, Reply)>),
     /// In version 2, a list.
     Set(Vec<Reply>),
     /// A floating-point number. In version 2, a text.
@@ -79,13 +81,17 @@ impl Reply {
             Reply::Map(all) | Reply::Pairs(all) => {
                 Reply::List(all.into_iter().flat_map(<[_; 2]>::from).map(Reply::in_version_two).collect())
             }
+            Reply::Named(all) => Reply::List(
+                all.into_iter().map(|(name, item)| Reply::List(vec![name, item.in_version_two()])).collect(),
+            ),
             other => other,
         }
     }
 
     /// Encodes a reply that has items. It then takes less memory, and sending it takes only a copy.
     pub fn compact(self, version: Version) -> Self {
-        if !matches!(self, Reply::List(_) | Reply::Set(_) | Reply::Map(_) | Reply::Pairs(_)) {
+        if !matches!(self, Reply::List(_) | Reply::Set(_) | Reply::Map(_) | Reply::Pairs(_) | Reply::Named(_))
+        {
             return self;
         }
         let mut encoded = BytesMut::new();
@@ -108,7 +114,9 @@ impl Reply {
             Reply::Publishing(it) => {
                 it.0.iter().map(Message::bytes).sum::<usize>() + sum([&it.1].into_iter())
             }
-            Reply::Map(all) | Reply::Pairs(all) => sum(all.iter().flat_map(|(key, value)| [key, value])),
+            Reply::Map(all) | Reply::Pairs(all) | Reply::Named(all) => {
+                sum(all.iter().flat_map(|(key, value)| [key, value]))
+            }
             Reply::Word(text) => text.len(),
             Reply::Integer(_) | Reply::Null | Reply::NullList | Reply::ListOf(_) => 0,
         };
@@ -138,6 +146,21 @@ impl Reply {
                 };
                 line(sign, all.len() as i64);
                 all.iter().for_each(|reply| reply.encode(version, out));
+            }
+            Reply::Named(all) => {
+                let sign = match version {
+                    Version::Two => '*',
+                    Version::Three => '%',
+                    Version::Internal => '@',
+                };
+                line(sign, all.len() as i64);
+                for (name, item) in all {
+                    if version == Version::Two {
+                        encode_number('*', 2, out);
+                    }
+                    name.encode(version, out);
+                    item.encode(version, out);
+                }
             }
             Reply::Publishing(it) => {
                 line('^', it.0.len() as i64);
@@ -186,11 +209,15 @@ impl Reply {
                 let items = items.collect::<Option<_>>()?;
                 if *sign == b'*' { Reply::List(items) } else { Reply::Set(items) }
             }
-            b'%' | b'&' if depth < DEEPEST => {
+            b'%' | b'&' | b'@' if depth < DEEPEST => {
                 let mut next = || Reply::decode(all, at, depth + 1);
                 let pairs =
                     (0..line.parse::<usize>().ok()?).map(|_| next().zip(next())).collect::<Option<_>>()?;
-                if *sign == b'%' { Reply::Map(pairs) } else { Reply::Pairs(pairs) }
+                match sign {
+                    b'%' => Reply::Map(pairs),
+                    b'&' => Reply::Pairs(pairs),
+                    _ => Reply::Named(pairs),
+                }
             }
             b'^' if depth == 0 => {
                 let mut text = || {

@@ -38,18 +38,26 @@ pub fn add(hidden: &[u8], members: &Structure<'_>) -> Bytes {
     for entry in &members.entries {
         let name = Bytes::copy_from_slice(entry.name);
         match members.kind {
-            Kind::Hash => arguments.extend([name, Bytes::copy_from_slice(entry.value)]),
+            Kind::Hash | Kind::List | Kind::Stream => {
+                arguments.extend([name, Bytes::copy_from_slice(entry.value)])
+            }
             Kind::Set => arguments.push(name),
             Kind::SortedSet => arguments.extend([score_text(entry.score), name]),
         }
     }
     let name = match members.kind {
-        Kind::Hash => b"HSET",
+        Kind::Hash | Kind::List | Kind::Stream => b"HSET",
         Kind::Set => b"SADD",
         Kind::SortedSet => b"ZADD",
     };
     let mut program = BytesMut::new();
-    encode_command(&[STAGED, hidden, name], &arguments, &mut program);
+    // No command names the entries of a list or a stream. So this line says what the fields of its `HSET` are.
+    let kind = members.kind.is_sequence().then(|| members.kind.name().as_bytes());
+    encode_command(
+        &Vec::from_iter([STAGED, hidden].into_iter().chain(kind).chain([&name[..]])),
+        &arguments,
+        &mut program,
+    );
     encode_command(&[STAGED, hidden, b"EXPIRE", seconds().as_bytes()], &[], &mut program);
     program.freeze()
 }
@@ -83,6 +91,16 @@ pub(super) fn part(words: &[Bytes], text: Bytes) -> Option<Part> {
     if let (UNTIL, [at_ms]) = (&name[..], arguments) {
         let expiry = Expiry::At(u64::from_be_bytes(at_ms[..].try_into().ok()?));
         return Some(Part { key: key.clone(), action: Action::Expire(expiry, IfExpiry::default()), text });
+    }
+    if let Some(kind) =
+        Kind::ALL.into_iter().find(|kind| kind.is_sequence() && kind.name().as_bytes() == name)
+    {
+        let Action::Write(_, put) =
+            part(&[std::slice::from_ref(key), arguments].concat(), Bytes::new())?.action
+        else {
+            return None;
+        };
+        return Some(Part { key: key.clone(), action: Action::Write(kind, put), text });
     }
     // The command is parsed with a key that a client could name.
     let arguments = [&[Bytes::from_static(b"-")], arguments].concat();

@@ -126,6 +126,8 @@ pub fn large_collection(key: &[u8], kind: Kind) -> String {
         Kind::Hash => ("hash", "HSCAN"),
         Kind::Set => ("set", "SSCAN"),
         Kind::SortedSet => ("sorted set", "ZSCAN"),
+        Kind::List => ("list", "LRANGE"),
+        Kind::Stream => ("stream", "XRANGE"),
     };
     format!(
         "the {name} {} is too large for one value, which has at most {} MiB: read it with {command} over the Redis \

@@ -5,6 +5,7 @@
 //! have arrived whole are still carried out and answered.
 
 use super::Client;
+use super::blocked::{Blocked, Next};
 use super::host::Host;
 use super::input::{Arrival, Facts, Input, Timer, Wait};
 use super::output::Output;
@@ -75,6 +76,7 @@ pub(crate) async fn serve(stream: impl AsyncRead + AsyncWrite + Unpin, client: C
         arguments: Vec::new(),
         session,
         subscriber: None,
+        blocked: None,
         open_items: 0,
         lacks_memory: None,
         taken: 0,
@@ -114,6 +116,7 @@ struct Connection {
     session: Session,
     pipeline: Pipeline<Host>,
     subscriber: Option<Box<Subscriber>>,
+    blocked: Option<Box<Blocked>>,
     /// How many replies the list of an `EXEC` in the output still lacks. No message may come between them.
     open_items: usize,
     /// Since when its commands have waited for others. Those of one pipeline don't wait one after the other.
@@ -167,6 +170,7 @@ impl Connection {
             let is_open = !matches!(self.input, Input::Closed);
             let is_subscribed = is_open && self.subscriber.is_some();
             let lacks_memory = matches!(self.input, Input::WaitingForMemory(_));
+            let is_blocked = self.blocked.is_some() && self.pipeline.is_idle();
             // Its messages wait for the memory of other connections.
             let is_starved =
                 self.subscriber.as_ref().is_some_and(|it| it.has_unsent()) && !self.output.is_due();
@@ -190,8 +194,10 @@ impl Connection {
                     (Ok(()), Some(subscriber)) => subscriber.wait_for_turn().map(|()| true).await,
                     _ => false,
                 },
+                // This comes after the read, so that a client that has gone begins no pop.
+                Some(()) = async { Some(self.blocked.as_mut()?.wait().await) }, if is_blocked => true,
                 () = async {}, if is_paused => true,
-                () = &mut probe, if probes || is_starved => {
+                () = &mut probe, if probes || is_starved || (is_blocked && !reads) => {
                     probe.as_mut().reset(Instant::now() + PROBE_EVERY);
                     self.output.probe(&mut writer).is_ok()
                 }
@@ -208,7 +214,7 @@ impl Connection {
     /// Goes on without the client while its commands have messages, or wait for earlier ones. Those may commit in any
     /// case, and some clients never wait for their replies.
     async fn finish_without_client(mut self: Box<Self>) {
-        self.subscriber = None;
+        (self.subscriber, self.blocked) = (None, None);
         self.close();
         let had_waiting = self.pipeline.has_waiting();
         while self.pipeline.may_publish() || (had_waiting && !self.pipeline.is_idle()) {
@@ -293,13 +299,15 @@ impl Connection {
     /// Takes no further commands.
     fn close(&mut self) {
         self.input = Input::Closed;
+        self.blocked.take_if(|blocked| !blocked.is_trying());
         self.subscriber.iter_mut().for_each(|it| it.close());
         self.reservation().end_command();
     }
 
     /// Its memory, with what the session and the output use now.
     fn reservation(&mut self) -> &mut Reservation {
-        self.pipeline.node.reservation.count(self.session.queued_bytes() + self.output.bytes());
+        let blocked = self.blocked.as_ref().map_or(0, |blocked| blocked.bytes);
+        self.pipeline.node.reservation.count(self.session.queued_bytes() + blocked + self.output.bytes());
         &mut self.pipeline.node.reservation
     }
 
@@ -360,7 +368,10 @@ impl Connection {
         if self.pipeline.is_behind() {
             self.submit();
         }
-        while !self.pipeline.is_behind() && self.take_commands() {
+        if self.has_sent_all && self.blocked.is_some() {
+            self.close();
+        }
+        while !self.pipeline.is_behind() && (self.unblock() || self.take_commands()) {
             self.pipeline.end_read();
             self.submit();
         }
@@ -376,6 +387,23 @@ impl Connection {
         }
     }
 
+    /// Goes on with the blocking command, once all earlier ones have ended. Returns whether the pipeline has got more.
+    #[inline]
+    fn unblock(&mut self) -> bool {
+        let Some(blocked) = self.blocked.as_mut().filter(|_| self.pipeline.is_idle()) else { return false };
+        let name = blocked.command.name();
+        let task = match blocked.next(self.now) {
+            Next::Wait => return false,
+            Next::Try(command) => Task::Command(command),
+            Next::Reply(reply) => {
+                self.blocked = None;
+                Task::Done(reply)
+            }
+        };
+        self.pipeline.add(task, name, COMMAND_BYTES, self.session.version);
+        true
+    }
+
     fn submit(&mut self) {
         let frees_memory = self.facts().frees_memory(self.now);
         Host::begin(&mut self.pipeline, frees_memory);
@@ -385,6 +413,17 @@ impl Connection {
     /// Moves the replies that are next in order to the output.
     fn deliver(&mut self) {
         let is_due = self.pipeline.deliver(|reply, version| {
+            let last_reply;
+            let reply = match self.blocked.as_mut().filter(|blocked| blocked.is_trying()) {
+                None => reply,
+                Some(blocked) => {
+                    let ended = blocked.tried(reply, self.now);
+                    self.blocked.take_if(|_| ended.is_some() || matches!(self.input, Input::Closed));
+                    let Some(ended) = ended else { return };
+                    last_reply = ended;
+                    &last_reply
+                }
+            };
             if let Reply::Error(why) = reply {
                 self.client.fails(why);
             }
@@ -412,7 +451,9 @@ impl Connection {
 
     /// Whether the next command has to wait for an earlier one, outside the pipeline.
     fn is_held_up(&self) -> bool {
-        self.session.awaited.is_some() || self.subscriber.as_ref().is_some_and(|it| it.is_confirming())
+        self.session.awaited.is_some()
+            || self.blocked.is_some()
+            || self.subscriber.as_ref().is_some_and(|it| it.is_confirming())
     }
 
     /// Takes the commands that have arrived, as far as there is memory for them. Returns whether there were any.
@@ -443,6 +484,7 @@ impl Connection {
                 self.pipeline.add(Task::Done(reply), name, bytes, version);
                 self.close();
             }
+            Step::Block(blocked) => self.blocked = Some(blocked),
             Step::Later => {}
         }
         // This comes last, so that a `MULTI` with a login in it belongs to the user who has begun it.

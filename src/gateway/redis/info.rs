@@ -67,8 +67,10 @@ pub(super) fn reply(info: &Info, client: &Client, keyspace: Option<Vec<String>>)
         format!("uptime_in_seconds:{uptime}"),
         format!("uptime_in_days:{}", uptime / 86_400),
     ];
-    let clients =
-        vec![format!("connected_clients:{}", client.memory.clients.count()), "blocked_clients:0".into()];
+    let clients = vec![
+        format!("connected_clients:{}", client.memory.clients.count()),
+        format!("blocked_clients:{}", client.memory.queues.count()),
+    ];
     let used = resident_bytes().into_iter().flat_map(|bytes| {
         let human = format!("used_memory_human:{:.2}M", bytes as f64 / f64::from(1 << 20));
         [format!("used_memory:{bytes}"), human, format!("used_memory_rss:{bytes}")]

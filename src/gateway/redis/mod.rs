@@ -10,6 +10,7 @@
 //! | `reservation` | holds the memory of the connection |
 //! | `inline` | tells Redis from HTTP |
 //! | `session` | knows the user, and takes each command as it is declared |
+//! | `blocked` | lets clients wait for lists, sorted sets and streams |
 //! | `host` | carries out what the pipeline of the connection asks for |
 //! | `program` | carries out the commands of one change while their keys are locked |
 //! | `script` | runs Lua scripts |
@@ -20,6 +21,7 @@
 //! | `info`, `clients`, `slowlog` | tell monitors about the node, its keys, its connections and its slow requests |
 //! | `output` | sends the replies |
 
+mod blocked;
 mod channels;
 mod clients;
 mod connection;
@@ -114,6 +116,7 @@ pub(crate) struct Memory {
     compiling: Compiling,
     statistics: Statistics,
     clients: Clients,
+    queues: Arc<blocked::Queues>,
     credits: Mutex<Credits>,
     /// The turn to send a subscriber a large batch of messages.
     large_batches: tokio::sync::Mutex<()>,

@@ -26,7 +26,7 @@ pub(super) struct Paging {
 impl Paging {
     /// For programs whose keys are locked, or are not.
     pub(super) fn new(trees: Option<Arc<Trees>>, is_locked: bool) -> Self {
-        let makes_trees = is_locked && trees.as_ref().is_some_and(|trees| trees.are_known());
+        let makes_trees = trees.as_ref().is_some_and(|trees| trees.are_known());
         Paging { trees, is_locked, makes_trees, requests: None }
     }
 

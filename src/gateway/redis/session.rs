@@ -6,6 +6,7 @@
 mod context;
 mod multi;
 
+use super::blocked::Blocked;
 use super::clients::Facts;
 use super::listing::Listing;
 use super::script::Misses;
@@ -19,6 +20,7 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use thrifty_redis::action::Watched;
+use thrifty_redis::blocking::Blocking;
 use thrifty_redis::commands::{
     Arguments, Change, Context, Control, InMulti, NO_AUTH, Parse, Query, Runs, SYNTAX, Spec, WhileSubscribed,
     unknown_command,
@@ -34,6 +36,8 @@ pub(super) enum Step {
     One(Task),
     /// The commands between `MULTI` and `EXEC`, each with the memory that it takes, and the keys that are watched.
     All(Vec<(Task, usize)>, Vec<(Bytes, Watched)>),
+    /// The connection takes no further command until this one has ended.
+    Block(Box<Blocked>),
     /// The connection ends after this reply.
     Last(Reply),
     /// The connection has to carry out what the session [awaits](Session::awaited).
@@ -244,8 +248,28 @@ impl Session {
             Runs::Control(control) => {
                 self.control(spec, control, arguments, bytes).unwrap_or_else(Step::error)
             }
+            _ if spec.blocks.is_some() => {
+                self.block(spec, arguments, text, bytes).unwrap_or_else(Step::error)
+            }
             _ => Step::One(self.task(spec, arguments, text)),
         }
+    }
+
+    /// Takes a command that may wait for its keys.
+    fn block(
+        &mut self,
+        spec: &'static Spec,
+        arguments: &[Bytes],
+        text: Bytes,
+        bytes: usize,
+    ) -> Result<Step, Error> {
+        let database = self.database()?;
+        let command = spec.command(database, arguments, text)?;
+        let Some(blocking) = Blocking::of(spec, database, arguments, &command)? else {
+            return Ok(Step::One(Task::Command(command)));
+        };
+        let access = self.access.clone().ok_or(NO_AUTH)?;
+        Ok(Step::Block(Box::new(Blocked::new(blocking, bytes, self.client.clone(), access))))
     }
 
     /// Checks that a command exists, can have these arguments, and may be used. If not, it breaks a transaction.

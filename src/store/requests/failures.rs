@@ -115,7 +115,7 @@ impl Requests {
                 StoreError::unavailable("this node's disk did not answer in time")
             }
             Failure::SlowDisk => nothing_done("this node's disk did not answer in time"),
-            Failure::SlowProgram => nothing_done("the scripts for this key took too long"),
+            Failure::SlowProgram => nothing_done("the commands or scripts for this key took too long: let each do less"),
             Failure::Owners(outcome, full) => {
                 let (consistency, owners) = (request.consistency.name(), self.describe_owners(segment));
                 let whom = format!("segment {segment} at epoch {epoch}, {consistency} of {owners}");

@@ -173,8 +173,8 @@ impl Watches {
         self.start_any(topic, Marker::default(), Some(held), access)
     }
 
-    /// Starts a watch of a reserved key without its values, for this node itself.
-    pub(super) fn start_own(self: &Arc<Self>, key: Bytes) -> Result<Watching, StoreError> {
+    /// Starts a watch of any key without its values, for this node itself.
+    pub(crate) fn start_own(self: &Arc<Self>, key: Bytes) -> Result<Watching, StoreError> {
         let topic =
             Topic { scope: messages::checked(&Scope::Key(key))?, keys_only: true, all_removals: false };
         self.start_any(topic, Marker::default(), None, Access::FULL)

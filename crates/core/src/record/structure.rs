@@ -1,13 +1,16 @@
-//! Structures: the hashes, sets and sorted sets of Redis.
+//! Structures: the hashes, sets, sorted sets, lists and streams of Redis.
 //!
 //! A structure is one value with a [reserved content type](super::RESERVED_CONTENT_TYPE). So it has a value's
 //! guarantees, expiry, handoff and watches. No string has such a content type, so none is ever taken for a structure.
 //!
 //! A large one is a [tree](crate::tree) instead, whose root has another such content type.
 //!
-//! **Format.** The byte 1, and then at least one entry. Each entry begins with its name. In a hash, the value follows.
-//! In a sorted set, the score follows as a big-endian IEEE 754 double. Names and values begin with their length in
+//! **Format.** The byte 1, and then at least one entry. Each entry begins with its name. In a hash, a
+//! [list] and a [stream], the value follows. In a sorted set, the score follows as a big-endian IEEE 754 double. Names and values begin with their length in
 //! LEB128. No two entries have the same name, and they are [in order](Structure::sort).
+
+pub mod list;
+pub mod stream;
 
 use bytes::Bytes;
 use std::cmp::Ordering;
@@ -24,11 +27,20 @@ pub enum Kind {
     Set,
     /// Members with scores.
     SortedSet,
+    /// Elements, whose names are their [positions](list).
+    List,
+    /// Entries with fields, whose names are their [ids](stream).
+    Stream,
 }
 
 impl Kind {
     /// All of them.
-    pub const ALL: [Kind; 3] = [Kind::Hash, Kind::Set, Kind::SortedSet];
+    pub const ALL: [Kind; 5] = [Kind::Hash, Kind::Set, Kind::SortedSet, Kind::List, Kind::Stream];
+
+    /// Whether its entries are in the order of their names' bytes, also in a tree.
+    pub fn is_sequence(self) -> bool {
+        matches!(self, Kind::List | Kind::Stream)
+    }
 
     /// The kind of a value with this content type; `None` for a string.
     #[inline]
@@ -54,6 +66,8 @@ impl Kind {
             Kind::Hash => "x-thrifty-e6015909b65650bfe1dc58a7/large-hash",
             Kind::Set => "x-thrifty-e6015909b65650bfe1dc58a7/large-set",
             Kind::SortedSet => "x-thrifty-e6015909b65650bfe1dc58a7/large-zset",
+            Kind::List => "x-thrifty-e6015909b65650bfe1dc58a7/large-list",
+            Kind::Stream => "x-thrifty-e6015909b65650bfe1dc58a7/large-stream",
         }
     }
 
@@ -63,6 +77,8 @@ impl Kind {
             Kind::Hash => "x-thrifty-e6015909b65650bfe1dc58a7/hash",
             Kind::Set => "x-thrifty-e6015909b65650bfe1dc58a7/set",
             Kind::SortedSet => "x-thrifty-e6015909b65650bfe1dc58a7/zset",
+            Kind::List => "x-thrifty-e6015909b65650bfe1dc58a7/list",
+            Kind::Stream => "x-thrifty-e6015909b65650bfe1dc58a7/stream",
         }
     }
 
@@ -77,7 +93,7 @@ impl Kind {
 pub struct Entry<'a> {
     /// The field or the member.
     pub name: &'a [u8],
-    /// Empty, except in a hash.
+    /// Empty in a set and in a sorted set.
     pub value: &'a [u8],
     /// 1, except in a sorted set. It is never NaN.
     pub score: f64,
@@ -94,7 +110,7 @@ impl<'a> Entry<'a> {
     pub fn decode(kind: Kind, rest: &mut &'a [u8]) -> Option<Self> {
         let mut entry = Entry::named(take_text(rest)?);
         match kind {
-            Kind::Hash => entry.value = take_text(rest)?,
+            Kind::Hash | Kind::List | Kind::Stream => entry.value = take_text(rest)?,
             Kind::Set => {}
             Kind::SortedSet => {
                 let (score, after) = rest.split_first_chunk()?;
@@ -108,7 +124,7 @@ impl<'a> Entry<'a> {
     pub fn encode(&self, kind: Kind, out: &mut Vec<u8>) {
         put_text(self.name, out);
         match kind {
-            Kind::Hash => put_text(self.value, out),
+            Kind::Hash | Kind::List | Kind::Stream => put_text(self.value, out),
             Kind::Set => {}
             Kind::SortedSet => out.extend(self.score.to_be_bytes()),
         }
@@ -117,7 +133,7 @@ impl<'a> Entry<'a> {
     /// The length of its encoded form.
     pub fn bytes(&self, kind: Kind) -> usize {
         match kind {
-            Kind::Hash => text_bytes(self.name) + text_bytes(self.value),
+            Kind::Hash | Kind::List | Kind::Stream => text_bytes(self.name) + text_bytes(self.value),
             Kind::Set => text_bytes(self.name),
             Kind::SortedSet => text_bytes(self.name) + size_of::<f64>(),
         }
@@ -170,13 +186,22 @@ impl<'a> Structure<'a> {
     pub fn is_valid(kind: Kind, value: &[u8]) -> bool {
         Structure::decode(kind, value).is_some_and(|Structure { mut entries, .. }| {
             let is_sorted = entries.is_sorted_by(|a, b| order(kind, a, b).is_le());
+            let has_its_names = match kind {
+                Kind::List => entries.iter().all(|entry| list::position(entry.name).is_some()),
+                Kind::Stream => entries.iter().all(stream::is_valid),
+                Kind::Hash | Kind::Set | Kind::SortedSet => true,
+            };
             entries.sort_unstable_by_key(|entry| entry.name);
-            is_sorted && !entries.is_empty() && entries.windows(2).all(|two| two[0].name != two[1].name)
+            is_sorted
+                && has_its_names
+                && !entries.is_empty()
+                && entries.windows(2).all(|two| two[0].name != two[1].name)
         })
     }
 
     /// Puts the entries in order. A hash keeps the order in which its fields were added. A set has shorter members
-    /// first, so that numbers ascend. A sorted set is ordered by scores, and then by members.
+    /// first, so that numbers ascend. A sorted set is ordered by scores, and then by members. A list and a stream
+    /// are ordered by names.
     pub fn sort(&mut self) {
         let kind = self.kind;
         self.entries.sort_by(|a, b| order(kind, a, b));
@@ -197,6 +222,7 @@ impl<'a> Structure<'a> {
 pub fn order(kind: Kind, a: &Entry<'_>, b: &Entry<'_>) -> Ordering {
     match kind {
         Kind::Hash => Ordering::Equal,
+        Kind::List | Kind::Stream => a.name.cmp(b.name),
         Kind::Set => (a.name.len(), a.name).cmp(&(b.name.len(), b.name)),
         // Adding 0 turns -0 into 0.
         Kind::SortedSet => (a.score + 0.0).total_cmp(&(b.score + 0.0)).then_with(|| a.name.cmp(b.name)),
@@ -244,7 +270,7 @@ mod tests {
         assert_eq!(encode(Kind::SortedSet), &b"\x01\x01c\x3f\xf0\0\0\0\0\0\0\x02bb\x40\0\0\0\0\0\0\0"[..]);
         let long = Structure { kind: Kind::Set, entries: vec![Entry::named(&[0; 300])] }.encode();
         assert_eq!(long[..3], [1, 0xac, 2]);
-        assert_eq!(Kind::ALL.map(Kind::name), ["hash", "set", "zset"]);
+        assert_eq!(Kind::ALL.map(Kind::name), ["hash", "set", "zset", "list", "stream"]);
     }
 
     #[test]

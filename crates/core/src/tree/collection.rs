@@ -1,7 +1,9 @@
-//! A hash, a set or a sorted set as the entries of a tree.
+//! A structure as the entries of a tree.
 //!
 //! Each member has an entry whose key is 53 bits of the MD5 of its name, in 7 bytes, and then the name. These bits are
 //! the cursor of a scan, which every client can keep as a number. The value is that of the field, or the score.
+//!
+//! In a list or a stream, the key is only the name, and the cursor of a scan is a rank.
 //!
 //! A member of a sorted set has a second entry without a value, after all of those. Its key is the byte 255, the score in
 //! 8 bytes that sort like it, and the name.
@@ -61,7 +63,10 @@ fn cursor_of(key: &[u8]) -> u64 {
     key.iter().take(CURSOR_BYTES).fold(0, |cursor, byte| cursor << 8 | u64::from(*byte))
 }
 
-fn name_key(name: &[u8]) -> Vec<u8> {
+fn name_key(kind: Kind, name: &[u8]) -> Vec<u8> {
+    if kind.is_sequence() {
+        return name.into();
+    }
     [&cursor_key((Token::of(name).0 >> (u128::BITS - CURSOR_BITS)) as u64), name].concat()
 }
 
@@ -133,16 +138,19 @@ impl Collection {
 
     /// The member with this name.
     pub fn find(&self, pages: &mut Pages, name: &Bytes) -> Result<Option<Member>, Absent> {
-        Ok(self.root.get(pages, &name_key(name))?.map(|value| self.member(name.clone(), value)))
+        Ok(self.root.get(pages, &name_key(self.kind, name))?.map(|value| self.member(name.clone(), value)))
     }
 
-    /// The number of members of a sorted set that come before this score and name.
+    /// The number of members of a sorted set that come before this score and name. A list or a stream has no scores.
     pub fn rank(&self, pages: &mut Pages, score: f64, name: &[u8]) -> Result<usize, Absent> {
+        if self.kind.is_sequence() {
+            return Ok(self.root.rank(pages, name)? as usize);
+        }
         Ok((self.root.rank(pages, &score_key(score, name))? as usize).saturating_sub(self.len()))
     }
 
-    /// The members with these ranks; `None` if their names and values exceed `most_bytes`. Those of a sorted set are in its
-    /// order, and others in that of a scan.
+    /// The members with these ranks; `None` if their names and values exceed `most_bytes`. Those of a hash or a set are
+    /// in the order of a scan.
     pub fn members(
         &self,
         pages: &mut Pages,
@@ -162,14 +170,16 @@ impl Collection {
     }
 
     /// About `count` members from a cursor on, but little more than 1 MiB, and the next cursor. A scan begins and ends with
-    /// the cursor 0. It returns each member once that exists all the time, whatever else changes.
+    /// the cursor 0. It returns each member once that exists all the time, whatever else changes. For a list or a
+    /// stream, that holds only while nothing changes.
     pub fn scan(&self, pages: &mut Pages, cursor: u64, count: usize) -> Result<(Vec<Member>, u64), Absent> {
-        let first = self.root.rank(pages, &cursor_key(cursor))?;
+        let is_sequence = self.kind.is_sequence();
+        let first = if is_sequence { cursor } else { self.root.rank(pages, &cursor_key(cursor))? };
         let ahead = count.saturating_mul(2 * self.bytes() / self.len().max(1) + 16).min(SCAN_BYTES);
         let (mut members, mut bytes, mut last, mut next) = (Vec::new(), 0, None, 0);
         let mut texts = BytesMut::new();
         self.root.visit(pages, first..self.len() as u64, ahead, &mut |key, value| {
-            let cursor = cursor_of(key);
+            let cursor = if is_sequence { first + members.len() as u64 } else { cursor_of(key) };
             // Members with one cursor stay together.
             if last.replace(cursor).is_some_and(|last| last != cursor)
                 && (members.len() >= count || bytes >= SCAN_BYTES)
@@ -214,7 +224,7 @@ impl Collection {
                 (Some(old), None) => (Effect::Remove, old, Bytes::new()),
                 (None, None) => continue,
             };
-            changes.push(Item { effect, key: name_key(&member.name).into(), value });
+            changes.push(Item { effect, key: name_key(self.kind, &member.name).into(), value });
             for (effect, member) in [(Effect::Remove, old), (Effect::Add, new)] {
                 if let (Kind::SortedSet, Some(Member { score, name, .. })) = (self.kind, member) {
                     changes.push(Item { effect, key: score_key(*score, name).into(), value: Bytes::new() });
@@ -230,7 +240,7 @@ impl Collection {
     fn stored(&self, member: &Member) -> Bytes {
         match self.kind {
             Kind::SortedSet => Bytes::copy_from_slice(&member.score.to_be_bytes()),
-            Kind::Hash | Kind::Set => member.value.clone(),
+            Kind::Hash | Kind::Set | Kind::List | Kind::Stream => member.value.clone(),
         }
     }
 
@@ -253,6 +263,9 @@ impl Collection {
             texts.extend_from_slice(text);
             texts.split().freeze()
         };
+        if self.kind.is_sequence() {
+            return self.member(copy(key), copy(value));
+        }
         if let Some((score, name)) = key.strip_prefix(&[BY_SCORE]).and_then(<[u8]>::split_first_chunk) {
             let sortable = u64::from_be_bytes(*score);
             let bits = if sortable >> 63 == 1 { sortable & !(1 << 63) } else { !sortable };

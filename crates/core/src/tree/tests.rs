@@ -72,7 +72,7 @@ impl Rig {
                 self.run(|it, pages| it.members(pages, ranks.clone(), usize::MAX)).unwrap(),
                 all[ranks]
             );
-            if kind == Kind::SortedSet {
+            if matches!(kind, Kind::SortedSet | Kind::List) {
                 assert_eq!(self.run(|it, pages| it.rank(pages, member.score, &member.name)), rank);
             }
         }
@@ -105,7 +105,9 @@ impl Rig {
 fn member(kind: Kind, name: impl Into<Bytes>, number: i32) -> (Bytes, Option<Member>) {
     let mut member = Member::named(name.into());
     match kind {
-        Kind::Hash => member.value = vec![7; number.unsigned_abs() as usize * 9].into(),
+        Kind::Hash | Kind::List | Kind::Stream => {
+            member.value = vec![7; number.unsigned_abs() as usize * 9].into()
+        }
         Kind::Set => {}
         Kind::SortedSet => member.score = f64::from(number) / 2.0,
     }
@@ -117,7 +119,7 @@ proptest! {
 
     #[test]
     fn a_tree_has_what_a_naive_collection_has(
-        kind in 0..3_usize,
+        kind in 0..4_usize,
         steps in vec(btree_map("[a-e]{0,3}", prop::option::weighted(0.55, -3..4), 0..20), 1..40),
     ) {
         let kind = Kind::ALL[kind];

@@ -33,6 +33,7 @@ mod table;
 use arguments::NO_SUCH_DATABASE;
 pub use arguments::{Arguments, SYNTAX};
 pub use context::{Context, Role};
+pub(crate) use data::streams::LAST_IDS;
 pub(crate) use left_out::left_out;
 pub use node::all_keys::Scan;
 pub(crate) use node::pubsub::PUBLISH;
@@ -43,7 +44,8 @@ pub(crate) use node::server::TIME;
 pub use node::server::{Info, LIKE_REDIS};
 pub use query::Query;
 pub use spec::{
-    Access, Answer, Call, Control, Effect, InMulti, InScript, Keys, Parse, Pick, Runs, Spec, WhileSubscribed,
+    Access, Answer, Call, Control, Effect, InMulti, InScript, Keys, Parse, Pick, Runs, Spec, Timeout,
+    WhileSubscribed,
 };
 
 use super::action::{Action, Watched};

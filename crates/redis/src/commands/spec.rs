@@ -7,6 +7,7 @@ use crate::pipeline::Stage;
 use crate::reply::Reply;
 use crate::script::Script;
 use bytes::Bytes;
+use std::time::Duration;
 use thrifty_core::record::database::Database;
 
 /// Reads the arguments of a command, whose number fits its [arity](Spec::arity).
@@ -20,6 +21,12 @@ pub type Call = fn(&Script, &mut Contents, &[Bytes]) -> Option<Result<Reply, Err
 
 /// Picks some of a command's arguments.
 pub type Pick = fn(&[Bytes]) -> &[Bytes];
+
+/// How long a command waits; `None` stands for ever.
+pub type Timeout = Option<Duration>;
+
+/// Finds the timeout in the valid arguments of a command, if it is to wait.
+pub type FindTimeout = fn(&[Bytes]) -> Option<Timeout>;
 
 /// A command. Its constructor says how it [runs](Runs), and sets the usual rules for that. Exceptions follow it.
 #[derive(Clone, Copy)]
@@ -43,6 +50,8 @@ pub struct Spec {
     pub script_hashes: Option<Pick>,
     /// Whether its reply often has the names of other keys, which a script may go on to use.
     pub may_return_keys: bool,
+    /// Set if it may [wait](crate::blocking) for its keys. In a `MULTI` or a script, it never does.
+    pub blocks: Option<FindTimeout>,
 }
 
 /// Which arguments are keys, as `COMMAND` reports it.
@@ -52,11 +61,14 @@ pub enum Keys {
     First,
     FirstTwo,
     All,
+    AllButLast,
     /// Each key is followed by its value.
     WithValues,
     /// An argument says how many keys follow.
     Counted,
     FirstAndCounted,
+    /// Half of those after `STREAMS`.
+    Streams,
 }
 
 /// What a command may do with stored data.
@@ -158,6 +170,7 @@ impl Spec {
             is_allowed_at_sentinel: false,
             script_hashes: None,
             may_return_keys: false,
+            blocks: None,
         }
     }
 
@@ -227,6 +240,10 @@ impl Spec {
 
     pub(super) const fn may_return_keys(self) -> Self {
         Spec { may_return_keys: true, ..self }
+    }
+
+    pub(super) const fn blocks(self, timeout: FindTimeout) -> Self {
+        Spec { blocks: Some(timeout), ..self }
     }
 
     /// Checks the number of arguments after the name.

@@ -15,12 +15,17 @@ const LARGE_MEMBER: Error = Error::fixed(
 )
 .because(Unsupported::LargeValue);
 
+const OLD_NODES: Error = Error::fixed(
+    Code::Err,
+    "lists and streams need version 0.8.0 on all nodes; nothing was done: upgrade those that `storectl status` names",
+);
+
 /// What a command does to the members of a structure.
 pub(crate) enum Changes {
     /// Each concerns another name. A hash that is one value adds new fields in this order.
     Some(Vec<Replacement>),
-    /// It removes all, without reading them.
-    All,
+    /// It keeps only these, and doesn't read the others.
+    Only(Vec<Member>),
 }
 
 /// How a structure changes. Making it may fail, but carrying it out doesn't.
@@ -55,9 +60,13 @@ impl Form {
     /// The step that makes these changes.
     pub(crate) fn step(&self, changes: Changes, workspace: &mut Workspace) -> Result<Step, Error> {
         let kind = self.kind();
-        let Changes::Some(replacements) = changes else {
-            return Ok(Step::Replace(Form::Flat(Arc::new(Indexed::empty(kind)))));
+        let replacements = match changes {
+            Changes::Some(replacements) => replacements,
+            Changes::Only(members) => return Form::of(kind, members, workspace).map(Step::Replace),
         };
+        if kind.is_sequence() && !workspace.makes_trees {
+            return Err(OLD_NODES);
+        }
         let size = |member: &Option<Member>| member.as_ref().map_or(0, |it| it.entry().bytes(kind));
         if replacements.iter().any(|it| size(&it.new) >= MAX_VALUE_BYTES) {
             return Err(LARGE_MEMBER);

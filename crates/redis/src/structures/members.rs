@@ -7,7 +7,7 @@ use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
-use thrifty_core::record::structure::{Entry, Kind, Member, order};
+use thrifty_core::record::structure::{Entry, Member, order};
 use thrifty_core::tree::{Absent, Collection, Pages};
 
 /// The most members that one reply can hold.
@@ -22,6 +22,16 @@ const DENSE: usize = 64;
 const TOO_MANY_PICKED: Error = Error::fixed(
     Code::Err,
     "one command picks at most 20000 random members of so large a collection; nothing was done: ask for fewer",
+)
+.because(Unsupported::MuchWork);
+
+/// The most members of a tree that one command removes without naming them. It has to end within its time.
+const MAX_REMOVED: usize = 100_000;
+
+const TOO_MANY_REMOVED: Error = Error::fixed(
+    Code::Err,
+    "one command removes at most 100000 members, or keeps as many; nothing was done: remove them in parts, as with \
+     ZREMRANGEBYRANK or LTRIM",
 )
 .because(Unsupported::MuchWork);
 
@@ -92,8 +102,10 @@ impl Members<'_> {
         }
     }
 
-    pub(super) fn is_tree(&self) -> bool {
-        matches!(self, Members::Tree(..))
+    /// Fails if one command can't remove so many of them within its time.
+    pub(super) fn check_removal(&self, count: usize) -> Result<(), Error> {
+        let is_too_much = matches!(self, Members::Tree(..)) && count.min(self.len()) > MAX_REMOVED;
+        if is_too_much { Err(TOO_MANY_REMOVED) } else { Ok(()) }
     }
 
     pub(super) fn find(&mut self, name: &Bytes) -> Result<Option<Member>, Error> {
@@ -160,12 +172,12 @@ impl Members<'_> {
         Ok(positions.iter().flat_map(|at| found[at].iter().cloned()).collect())
     }
 
-    /// The number of members of a sorted set that come before this score and name.
+    /// The number of members that come before this score and name, in a sorted set, a list or a stream.
     pub(super) fn rank(&mut self, score: f64, name: &[u8]) -> Result<usize, Error> {
         Ok(match self {
             Members::Flat(flat) => {
                 let wanted = Entry { score, ..Entry::named(name) };
-                flat.partition_point(|entry| order(Kind::SortedSet, entry, &wanted).is_lt())
+                flat.partition_point(|entry| order(flat.kind(), entry, &wanted).is_lt())
             }
             Members::Tree(tree, pages) => tree.rank(pages, score, name)?,
         })

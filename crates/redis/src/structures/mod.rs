@@ -1,4 +1,4 @@
-//! What commands do with hashes, sets and sorted sets.
+//! What commands do with hashes, sets, sorted sets, lists and streams.
 //!
 //! A small [structure](thrifty_core::record::structure) is one value. Its first command builds an index of it, which the
 //! next ones reuse. Changes edit that index, and the value is encoded after the last one. A large one is a
@@ -11,18 +11,22 @@ mod combine;
 mod form;
 mod indexed;
 mod indexes;
+mod lists;
 mod members;
 mod range;
 mod read;
+mod streams;
 mod write;
 
 pub use combine::{Aggregate, Combination, Operation, Output};
 pub(super) use form::{Changes, Step};
 pub(super) use indexed::Indexed;
 pub(super) use indexes::Indexes;
+pub use lists::{End, ListRead, ListWrite};
 pub(super) use members::{Form, Members};
 pub use range::{By, Range};
 pub use read::{Read, Shown};
+pub use streams::{Kept, NewId, StreamRead, StreamWrite, Trim};
 pub use write::{Scoring, Write};
 
 use super::action::Workspace;
@@ -34,13 +38,13 @@ use thrifty_core::record::Record;
 use thrifty_core::record::structure::Kind;
 
 /// The most memory of a reply.
-const MAX_REPLY_BYTES: usize = 24 << 20;
+pub(super) const MAX_REPLY_BYTES: usize = 24 << 20;
 
 /// The [work](crate::action::Action::work) of a command for a tree, and that of each member that it uses.
 const TREE_WORK: usize = 4 << 10;
 const MEMBER_WORK: usize = 512;
 
-const REPLY_TOO_LARGE: Error = Error::fixed(
+pub(super) const REPLY_TOO_LARGE: Error = Error::fixed(
     Code::Err,
     "the reply to a command has at most 24 MiB: ask for fewer entries, or use HSCAN, SSCAN or ZSCAN",
 )

@@ -1,7 +1,7 @@
 //! Commands that read one structure.
 
 use super::members::MAX_REPLY_MEMBERS;
-use super::{MAX_REPLY_BYTES, Members, REPLY_TOO_LARGE, Range, sample, tree_work};
+use super::{ListRead, MAX_REPLY_BYTES, Members, REPLY_TOO_LARGE, Range, StreamRead, sample, tree_work};
 use crate::error::Error;
 use crate::number::{Random, score_text};
 use crate::pattern::Pattern;
@@ -39,6 +39,8 @@ pub enum Read {
         is_reversed: bool,
         with_score: bool,
     },
+    List(ListRead),
+    Stream(StreamRead),
 }
 
 /// What a reply shows of each entry.
@@ -86,7 +88,11 @@ impl Read {
     /// Whether its reply may be as large as a value.
     pub fn returns_value(&self) -> bool {
         let is_small = matches!(self, Read::One(_, shown) if *shown != Shown::Value);
-        !is_small && !matches!(self, Read::Count | Read::CountRange(_) | Read::Rank { .. })
+        !is_small
+            && !matches!(
+                self,
+                Read::Count | Read::CountRange(_) | Read::Rank { .. } | Read::Stream(StreamRead::Length)
+            )
     }
 
     /// See [`Action::work`](crate::action::Action::work).
@@ -110,6 +116,8 @@ impl Read {
             Read::Some(names, _) => Some(names.len()),
             Read::Random(Some(count), _) => Some(wanted(*count).saturating_mul(16)),
             Read::Range(range, _) => range.most(),
+            Read::List(read) => read.most(),
+            Read::Stream(read) => read.most(),
             Read::All(_) | Read::CountRange(_) => None,
             Read::Scan { pattern, .. } => return tree_work(None, pattern.work(bytes.min(MAX_VALUE_BYTES))),
         };
@@ -125,6 +133,8 @@ impl Read {
         let len = members.len();
         Ok(match self {
             Read::Count => Reply::count(len),
+            Read::List(read) => read.reply(members)?,
+            Read::Stream(read) => read.reply(members)?,
             Read::One(name, shown) => shown.one(members.find(name)?),
             Read::Some(names, shown) => {
                 let found = members.find_all(names)?;

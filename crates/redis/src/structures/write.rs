@@ -1,7 +1,7 @@
 //! Commands that change one structure.
 
-use super::{By, Changes, Members, Range, Shown, sample, tree_work};
-use crate::error::{Code, Error, Unsupported};
+use super::{By, Changes, ListWrite, Members, Range, Shown, StreamWrite, sample, tree_work};
+use crate::error::{Code, Error};
 use crate::number::{OVERFLOW, Random, decimal_sum, float, integer, score_text};
 use crate::reply::Reply;
 use bytes::Bytes;
@@ -9,16 +9,6 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use thrifty_core::record::structure::Member;
 use thrifty_core::tree::Replacement;
-
-/// The most members of a tree that one command removes without naming them. It has to end within its time.
-const MAX_REMOVED: usize = 100_000;
-
-const TOO_MANY_REMOVED: Error = Error::fixed(
-    Code::Err,
-    "one command removes at most 100000 members, or all; nothing was done: remove them in parts, as with \
-     ZREMRANGEBYRANK",
-)
-.because(Unsupported::MuchWork);
 
 /// See the module's documentation.
 #[derive(Clone, PartialEq, Debug)]
@@ -42,6 +32,8 @@ pub enum Write {
         count: Option<usize>,
         highest: bool,
     },
+    List(ListWrite),
+    Stream(StreamWrite),
 }
 
 /// The options of `ZADD`.
@@ -74,16 +66,20 @@ impl Write {
             Write::Increment(..) | Write::IncrementDecimal(..) => Some(1),
             Write::PopRandom(count) | Write::Pop { count, .. } => Some(count.unwrap_or(1)),
             Write::RemoveRange(range) => range.most(),
+            Write::List(write) => write.most(),
+            Write::Stream(write) => write.most(),
         };
         tree_work(members, bytes)
     }
 
     /// Returns the reply, and the changes to make, if any.
-    pub(crate) fn plan(&self, old: &mut Members<'_>, random: &mut Random) -> Result<Planned, Error> {
-        let (len, is_tree) = (old.len(), old.is_tree());
-        let check = |count: usize| {
-            if is_tree && count.min(len) > MAX_REMOVED { Err(TOO_MANY_REMOVED) } else { Ok(()) }
-        };
+    pub(crate) fn plan(
+        &self,
+        old: &mut Members<'_>,
+        random: &mut Random,
+        now_ms: u64,
+    ) -> Result<Planned, Error> {
+        let len = old.len();
         let counted = |removed: Vec<Member>| (Reply::count(removed.len()), removed);
         let (reply, removed) = match self {
             Write::Put { entries, replaces, says_ok } => {
@@ -110,14 +106,18 @@ impl Write {
                     decimal_sum(value, by).map(|sum| (Reply::Text(sum.clone()), sum))
                 });
             }
+            Write::List(write) => return write.plan(old),
+            Write::Stream(write) => return write.plan(old, now_ms),
             Write::Score(scores, scoring) => return scoring.plan(old, scores),
             Write::Remove(names) => counted(old.find_all(names)?.into_values().collect()),
             Write::RemoveRange(range) => match range.count(old)? {
-                count if count == len && len > 0 => return Ok((Reply::count(len), Some(Changes::All))),
-                count => check(count).and_then(|()| range.select(old)).map(counted)?,
+                count if count == len && len > 0 => {
+                    return Ok((Reply::count(len), Some(Changes::Only(Vec::new()))));
+                }
+                count => old.check_removal(count).and_then(|()| range.select(old)).map(counted)?,
             },
             Write::PopRandom(count) => {
-                check(count.unwrap_or(1))?;
+                old.check_removal(count.unwrap_or(1))?;
                 let chosen = old.pick(&sample(len, count.unwrap_or(1), random)?)?;
                 let reply = match count {
                     None => Shown::Member.one(chosen.first().cloned()),
@@ -126,7 +126,7 @@ impl Write {
                 (reply, chosen)
             }
             Write::Pop { count, highest } => {
-                check(count.unwrap_or(1))?;
+                old.check_removal(count.unwrap_or(1))?;
                 let range =
                     Range { by: By::Rank(0, -1), is_reversed: *highest, limit: (0, count.unwrap_or(1)) };
                 let chosen = range.select(old)?;
@@ -139,14 +139,32 @@ impl Write {
                 (reply, chosen)
             }
         };
-        let removed =
-            Vec::from_iter(removed.into_iter().map(|old| Replacement { old: Some(old), new: None }));
-        Ok((reply, (!removed.is_empty()).then_some(Changes::Some(removed))))
+        Ok((reply, removals(removed)))
     }
 }
 
 /// A reply, and the changes to make, if any.
-type Planned = (Reply, Option<Changes>);
+pub(super) type Planned = (Reply, Option<Changes>);
+
+pub(super) fn removals(removed: Vec<Member>) -> Option<Changes> {
+    let removed = Vec::from_iter(removed.into_iter().map(|old| Replacement { old: Some(old), new: None }));
+    (!removed.is_empty()).then_some(Changes::Some(removed))
+}
+
+/// The changes that keep only so many members at the beginning, and those at these later positions. It reads either
+/// these or the others, whichever are fewer.
+pub(super) fn keep_only(
+    members: &mut Members<'_>,
+    first: usize,
+    kept: std::ops::Range<usize>,
+) -> Result<Option<Changes>, Error> {
+    let (len, count) = (members.len(), first + kept.len());
+    members.check_removal(count.min(len - count))?;
+    let read = if count < len - count { [0..first, kept] } else { [first..kept.start, kept.end..len] };
+    let [before, after] = read.map(|positions| members.slice(positions));
+    let read = [before?, after?].concat();
+    Ok(if count < len - count { Some(Changes::Only(read)) } else { removals(read) })
+}
 
 /// Gives a field the value that `change` makes of its present one. A missing field has 0.
 fn change_field(

@@ -26,6 +26,7 @@ pub fn readable(value: &Bytes, content_type: &str) -> Bytes {
         Kind::Hash => {
             entries.map(|entry| (entry.name.escape_ascii().to_string(), text(entry.value))).collect()
         }
+        Kind::List | Kind::Stream => entries.map(|entry| text(entry.value)).collect(),
         Kind::Set => entries.map(|entry| text(entry.name)).collect(),
         Kind::SortedSet => entries.map(scored).collect(),
     };

@@ -1,8 +1,8 @@
 //! The commands for sorted sets.
 
-use super::structures::Then;
+use super::structures::{Then, timeout_first, timeout_last};
 use crate::commands::{Arguments, Command, Keys, SYNTAX, Spec};
-use crate::contents::Across;
+use crate::contents::{Across, Popped};
 use crate::error::{Code, Error};
 use crate::number::{NOT_A_FLOAT, float, integer};
 use crate::pipeline::Stage;
@@ -15,6 +15,17 @@ use thrifty_core::record::structure::Kind;
 use thrifty_core::record::structure::Kind::SortedSet;
 
 pub(in crate::commands) const COMMANDS: &[Spec] = &[
+    Spec::writes("bzmpop", -5, Stage::Release, |args| {
+        args.timeout().and_then(|_| args.across(Arguments::pop_first))
+    })
+    .keys(Keys::Counted)
+    .blocks(timeout_first),
+    Spec::writes("bzpopmax", -3, Stage::Release, |args| args.pop_one(true))
+        .keys(Keys::AllButLast)
+        .blocks(timeout_last),
+    Spec::writes("bzpopmin", -3, Stage::Release, |args| args.pop_one(false))
+        .keys(Keys::AllButLast)
+        .blocks(timeout_last),
     Spec::writes("zadd", -4, Stage::Count, |args| args.writes(SortedSet, |args| args.scores(false))),
     Spec::reads("zcard", 2, |args| args.reads(SortedSet, |_| Ok(Read::Count))),
     Spec::reads("zcount", 4, |args| {
@@ -182,20 +193,19 @@ impl Arguments<'_> {
     }
 
     fn pop_first(&mut self) -> Result<Across, Error> {
-        let positive = |args: &mut Self, error| {
-            let number =
-                args.text().map(|text| integer(&text).ok().and_then(|it| usize::try_from(it).ok()))?;
-            number.filter(|number| *number > 0).ok_or(Error::fixed(Code::Err, error))
-        };
-        let keys = positive(self, "numkeys should be greater than 0")?;
-        let keys = (0..keys).map(|_| self.key()).collect::<Result<_, _>>()?;
+        let keys = self.counted_keys()?;
         let highest = match self.option().as_deref() {
             Some("MIN") => false,
             Some("MAX") => true,
             _ => return Err(SYNTAX),
         };
-        let count = if self.flag("COUNT") { positive(self, "count should be greater than 0")? } else { 1 };
-        Ok(Across::PopFirst { keys, highest, count })
+        let pop = Write::Pop { count: Some(self.count_option()?), highest };
+        Ok(Across::PopFirst { keys, kind: SortedSet, pop, shown: Popped::BesideKey })
+    }
+
+    fn pop_one(&mut self, highest: bool) -> Result<Command, Error> {
+        let (keys, pop) = (self.keys_and_timeout()?, Write::Pop { count: None, highest });
+        self.across(|_| Ok(Across::PopFirst { keys, kind: SortedSet, pop, shown: Popped::AfterKey }))
     }
 
     fn store_range(&mut self) -> Result<Across, Error> {

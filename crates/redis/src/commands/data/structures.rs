@@ -1,12 +1,14 @@
-//! Reads the arguments that the commands for hashes, sets and sorted sets have in common.
+//! Reads the arguments that the commands for structures have in common.
 
 use crate::action::Action;
-use crate::commands::{Arguments, Command, SYNTAX};
+use crate::commands::{Arguments, Command, SYNTAX, Timeout};
 use crate::contents::Across;
 use crate::error::{Code, Error};
-use crate::number::float;
+use crate::number::{float, integer};
 use crate::pattern::Pattern;
 use crate::structures::{Aggregate, Combination, Operation, Output, Read, Shown, Write};
+use bytes::Bytes;
+use std::time::Duration;
 use thrifty_core::record::structure::Kind;
 
 /// The longest pattern for the entries of a structure. Matching takes up to so many steps for each of its bytes.
@@ -20,7 +22,50 @@ pub(super) enum Then {
     Store,
 }
 
+/// A timeout in seconds. As in Redis, it is rounded up to milliseconds, and 0 stands for ever.
+fn seconds(text: &[u8]) -> Result<Timeout, Error> {
+    let seconds = float(text).ok_or(Error::fixed(Code::Err, "timeout is not a float or out of range"))?;
+    match (seconds * 1e3).ceil() {
+        ..0.0 => Err(Error::fixed(Code::Err, "timeout is negative")),
+        ms if ms >= i64::MAX as f64 => Err(Error::fixed(Code::Err, "timeout is out of range")),
+        ms => Ok(Some(Duration::from_millis(ms as u64)).filter(|time| !time.is_zero())),
+    }
+}
+
+pub(super) fn timeout_first(arguments: &[Bytes]) -> Option<Timeout> {
+    seconds(arguments.first()?).ok()
+}
+
+pub(super) fn timeout_last(arguments: &[Bytes]) -> Option<Timeout> {
+    seconds(arguments.last()?).ok()
+}
+
 impl Arguments<'_> {
+    pub(super) fn timeout(&mut self) -> Result<Timeout, Error> {
+        seconds(&self.text()?)
+    }
+
+    /// All remaining arguments, which are keys and then a timeout.
+    pub(super) fn keys_and_timeout(&mut self) -> Result<Vec<Bytes>, Error> {
+        let keys = (1..self.len()).map(|_| self.key()).collect::<Result<_, _>>()?;
+        self.timeout().map(|_| keys)
+    }
+
+    /// A number of keys, and then these.
+    pub(super) fn counted_keys(&mut self) -> Result<Vec<Bytes>, Error> {
+        (0..self.positive("numkeys should be greater than 0")?).map(|_| self.key()).collect()
+    }
+
+    /// The option `COUNT` of `LMPOP` and `ZMPOP`.
+    pub(super) fn count_option(&mut self) -> Result<usize, Error> {
+        if self.flag("COUNT") { self.positive("count should be greater than 0") } else { Ok(1) }
+    }
+
+    fn positive(&mut self, error: &'static str) -> Result<usize, Error> {
+        let number = integer(&self.text()?).ok().and_then(|number| usize::try_from(number).ok());
+        number.filter(|number| *number > 0).ok_or(Error::fixed(Code::Err, error))
+    }
+
     /// A command that reads the structure whose key is the first argument.
     pub(super) fn reads(
         &mut self,

@@ -109,15 +109,16 @@ fn describe(spec: &Spec) -> Reply {
         Access::Writes => flags.push(Reply::Word("write".into())),
         Access::Unspecified => {}
     }
-    if matches!(spec.keys, Keys::Counted | Keys::FirstAndCounted) {
+    if matches!(spec.keys, Keys::Counted | Keys::FirstAndCounted | Keys::Streams) {
         flags.push(Reply::Word("movablekeys".into()));
     }
     // A negative position counts from the end.
     let (first_key, last_key, step) = match spec.keys {
-        Keys::None | Keys::Counted => (0, 0, 0),
+        Keys::None | Keys::Counted | Keys::Streams => (0, 0, 0),
         Keys::First | Keys::FirstAndCounted => (1, 1, 1),
         Keys::FirstTwo => (1, 2, 1),
         Keys::All => (1, -1, 1),
+        Keys::AllButLast => (1, -2, 1),
         Keys::WithValues => (1, -1, 2),
     };
     Reply::List(vec![

@@ -222,7 +222,7 @@ fn type_name(reply: Reply) -> Result<String, Failure> {
 }
 
 fn kind(type_name: &str) -> Option<Kind> {
-    Kind::ALL.into_iter().find(|kind| kind.name() == type_name)
+    Kind::ALL.into_iter().find(|kind| !kind.is_sequence() && kind.name() == type_name)
 }
 
 /// The command that reads a small key of this type. For other types it reads nothing of use.
@@ -320,6 +320,8 @@ pub(super) fn scan_command(kind: Kind) -> &'static str {
         Kind::Hash => "HSCAN",
         Kind::Set => "SSCAN",
         Kind::SortedSet => "ZSCAN",
+        Kind::List => "LRANGE",
+        Kind::Stream => "XRANGE",
     }
 }
 
@@ -327,7 +329,7 @@ pub(super) fn scan_command(kind: Kind) -> &'static str {
 pub(super) fn entry<'a>(kind: Kind, name: &'a [u8], value: &'a [u8]) -> Option<Entry<'a>> {
     let named = Entry::named(name);
     Some(match kind {
-        Kind::Hash => Entry { value, ..named },
+        Kind::Hash | Kind::List | Kind::Stream => Entry { value, ..named },
         Kind::Set => named,
         Kind::SortedSet => {
             let score = str::from_utf8(value).ok()?.parse().ok().filter(|score: &f64| !score.is_nan())?;

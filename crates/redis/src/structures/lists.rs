@@ -1,0 +1,287 @@
+//! What commands do with a [list](thrifty_core::record::structure::list).
+
+use super::write::{Planned, keep_only, removals};
+use super::{Changes, MAX_REPLY_BYTES, Members, REPLY_TOO_LARGE, Shown};
+use crate::error::{Code, Error, Unsupported};
+use crate::reply::Reply;
+use bytes::Bytes;
+use std::collections::BTreeMap;
+use std::ops::{ControlFlow, Range};
+use thrifty_core::record::structure::Member;
+use thrifty_core::record::structure::list::{FIRST, STEP, name_at, position};
+use thrifty_core::tree::Replacement;
+
+/// A search reads so many elements first, and then twice as many each time, up to the second number.
+const CHUNKS: (usize, usize) = (32, 1 << 15);
+
+/// The most elements that one command compares, and the most bytes of them.
+const MAX_SEARCHED: usize = 1_000_000;
+const MAX_SEARCHED_BYTES: usize = 4 * MAX_REPLY_BYTES;
+
+const SEARCH_TOO_LONG: Error = Error::fixed(
+    Code::Err,
+    "one command searches at most 1000000 elements and 96 MiB of a list; nothing was done: begin at its other end, \
+     or keep such elements in a sorted set",
+)
+.because(Unsupported::MuchWork);
+
+const NO_POSITIONS: Error = Error::fixed(
+    Code::Err,
+    "the list has no positions left there; nothing was done: copy its elements to a new one",
+);
+
+/// Elements that have to move get at least this distance, so that many more fit between them.
+const ROOMY: u128 = 1 << 48;
+
+/// An end of a list.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum End {
+    Left,
+    Right,
+}
+
+/// A command that reads a list. Negative indexes count from its end.
+#[derive(Clone, PartialEq, Debug)]
+pub enum ListRead {
+    Element(i64),
+    Range(i64, i64),
+    /// `LPOS`. It skips so many matches, and compares at most `most` elements.
+    Find {
+        element: Bytes,
+        from: End,
+        skips: usize,
+        count: Option<usize>,
+        most: usize,
+    },
+}
+
+/// A command that changes it.
+#[derive(Clone, PartialEq, Debug)]
+pub enum ListWrite {
+    Push {
+        to: End,
+        elements: Vec<Bytes>,
+        creates: bool,
+    },
+    /// Removes one element, or so many, and returns them.
+    Pop(End, Option<usize>),
+    Insert {
+        beside: Bytes,
+        at: End,
+        element: Bytes,
+    },
+    Set(i64, Bytes),
+    /// Removes up to so many that equal this one.
+    Remove(Bytes, End, usize),
+    Trim(i64, i64),
+}
+
+fn index(at: i64, len: usize) -> Option<usize> {
+    usize::try_from(if at < 0 { at.saturating_add(len as i64) } else { at }).ok().filter(|at| *at < len)
+}
+
+/// The indexes from the first to the last.
+fn between(first: i64, last: i64, len: usize) -> Range<usize> {
+    let absolute = |at: i64| if at < 0 { at.saturating_add(len as i64) } else { at };
+    let [from, end] =
+        [absolute(first), absolute(last).saturating_add(1)].map(|at| at.clamp(0, len as i64) as usize);
+    from.min(end)..end
+}
+
+/// Up to so many elements at an end, beginning with the outermost, after those that are skipped.
+fn outermost(list: &mut Members<'_>, end: End, skipped: usize, count: usize) -> Result<Vec<Member>, Error> {
+    let (len, taken) = (list.len(), list.len().min(skipped.saturating_add(count)));
+    let mut found = list.slice(if end == End::Left { skipped..taken } else { len - taken..len - skipped })?;
+    if end == End::Right {
+        found.reverse();
+    }
+    Ok(found)
+}
+
+/// Gives `each` the entries that have this element, with their indexes, until it breaks. It compares at most `most`.
+fn search(
+    list: &mut Members<'_>,
+    (element, from, most): (&Bytes, End, usize),
+    mut each: impl FnMut(usize, Member) -> ControlFlow<()>,
+) -> Result<(), Error> {
+    let (len, mut compared, mut bytes, mut count) = (list.len(), 0, 0, CHUNKS.0);
+    while compared < len.min(most) {
+        if compared >= MAX_SEARCHED || bytes >= MAX_SEARCHED_BYTES {
+            return Err(SEARCH_TOO_LONG);
+        }
+        let chunk = match outermost(list, from, compared, count.min(most - compared)) {
+            Err(why) if why == REPLY_TOO_LARGE && count > 1 => {
+                count = count.div_ceil(8);
+                continue;
+            }
+            chunk => chunk?,
+        };
+        let (first, chunk_bytes) = (compared, chunk.iter().map(|it| it.value.len()).sum::<usize>());
+        (compared, bytes) = (compared + chunk.len().max(1), bytes + chunk_bytes);
+        for (at, found) in (first..).zip(chunk).filter(|(_, it)| it.value == element) {
+            if each(if from == End::Left { at } else { len - 1 - at }, found).is_break() {
+                return Ok(());
+            }
+        }
+        if chunk_bytes < MAX_REPLY_BYTES / 8 {
+            count = CHUNKS.1.min(2 * count);
+        }
+    }
+    Ok(())
+}
+
+fn stop_if(is_done: bool) -> ControlFlow<()> {
+    if is_done { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+}
+
+fn entry(position: u128, element: Bytes) -> Member {
+    Member { value: element, ..Member::named(name_at(position)) }
+}
+
+fn position_of(entry: &Member) -> Result<u128, Error> {
+    position(&entry.name).ok_or(NO_POSITIONS)
+}
+
+impl ListRead {
+    /// The most elements that it uses, if its arguments tell.
+    pub(super) fn most(&self) -> Option<usize> {
+        match *self {
+            ListRead::Element(_) => Some(1),
+            ListRead::Range(first, last) => {
+                ((first < 0) == (last < 0)).then(|| first.abs_diff(last) as usize)
+            }
+            ListRead::Find { .. } => None,
+        }
+    }
+
+    pub(super) fn reply(&self, list: &mut Members<'_>) -> Result<Reply, Error> {
+        let len = list.len();
+        Ok(match self {
+            ListRead::Element(at) => {
+                Shown::Value.one(list.slice(index(*at, len).map_or(0..0, |at| at..at + 1))?.pop())
+            }
+            ListRead::Range(first, last) => Shown::Value.all(list.slice(between(*first, *last, len))?),
+            ListRead::Find { element, from, skips, count, most } => {
+                let (mut found, mut matches) = (Vec::new(), 0);
+                search(list, (element, *from, *most), |at, _| {
+                    matches += 1;
+                    found.extend((matches > *skips).then(|| Reply::count(at)));
+                    stop_if(found.len() == count.unwrap_or(1))
+                })?;
+                if count.is_some() { Reply::List(found) } else { found.pop().unwrap_or_default() }
+            }
+        })
+    }
+}
+
+impl ListWrite {
+    /// See [`ListRead::most`].
+    pub(super) fn most(&self) -> Option<usize> {
+        match self {
+            ListWrite::Push { elements, .. } => Some(elements.len()),
+            ListWrite::Pop(_, count) => Some(count.unwrap_or(1)),
+            ListWrite::Set(..) => Some(1),
+            ListWrite::Insert { .. } | ListWrite::Remove(..) | ListWrite::Trim(..) => None,
+        }
+    }
+
+    pub(super) fn plan(&self, list: &mut Members<'_>) -> Result<Planned, Error> {
+        let len = list.len();
+        Ok(match self {
+            ListWrite::Push { creates: false, .. } | ListWrite::Insert { .. } if len == 0 => {
+                (Reply::count(0), None)
+            }
+            ListWrite::Push { to, elements, .. } => {
+                (Reply::count(len + elements.len()), Some(push(list, *to, elements)?))
+            }
+            ListWrite::Pop(_, Some(_)) if len == 0 => (Reply::NullList, None),
+            ListWrite::Pop(from, count) => {
+                list.check_removal(count.unwrap_or(1))?;
+                let popped = outermost(list, *from, 0, count.unwrap_or(1))?;
+                let reply = match count {
+                    Some(_) => Shown::Value.all(popped.iter().cloned()),
+                    None => Shown::Value.one(popped.first().cloned()),
+                };
+                (reply, removals(popped))
+            }
+            ListWrite::Insert { beside, at, element } => {
+                let mut found = None;
+                search(list, (beside, End::Left, usize::MAX), |at, _| {
+                    found = Some(at);
+                    ControlFlow::Break(())
+                })?;
+                let Some(found) = found else { return Ok((Reply::Integer(-1), None)) };
+                (Reply::count(len + 1), Some(insert(list, found + usize::from(*at == End::Right), element)?))
+            }
+            ListWrite::Set(..) if len == 0 => return Err(Error::fixed(Code::Err, "no such key")),
+            ListWrite::Set(at, element) => {
+                let at = index(*at, len).ok_or(Error::fixed(Code::Err, "index out of range"))?;
+                let old = list.slice(at..at + 1)?.pop();
+                let new = old.clone().map(|old| Member { value: element.clone(), ..old });
+                (Reply::OK, Some(Changes::Some(vec![Replacement { old, new }])))
+            }
+            ListWrite::Remove(element, from, most) => {
+                let mut found = Vec::new();
+                search(list, (element, *from, usize::MAX), |_, entry| {
+                    found.push(entry);
+                    stop_if(found.len() == *most)
+                })?;
+                list.check_removal(found.len())?;
+                (Reply::count(found.len()), removals(found))
+            }
+            ListWrite::Trim(first, last) => (Reply::OK, keep_only(list, 0, between(*first, *last, len))?),
+        })
+    }
+}
+
+fn push(list: &mut Members<'_>, to: End, elements: &[Bytes]) -> Result<Changes, Error> {
+    let outermost = outermost(list, to, 0, 1)?.pop().as_ref().map(position_of).transpose()?;
+    let mut last = outermost.map_or(FIRST, |position| position / STEP * STEP);
+    let add = |element: &Bytes| {
+        let next = if to == End::Left { last.checked_sub(STEP) } else { last.checked_add(STEP) };
+        last = next.filter(|next| *next > 0).ok_or(NO_POSITIONS)?;
+        Ok(Replacement { old: None, new: Some(entry(last, element.clone())) })
+    };
+    elements.iter().map(add).collect::<Result<_, _>>().map(Changes::Some)
+}
+
+/// Gives an element this index. If its neighbours have no position between them, ever more of them move apart.
+fn insert(list: &mut Members<'_>, at: usize, element: &Bytes) -> Result<Changes, Error> {
+    let len = list.len();
+    if at == 0 || at == len {
+        return push(list, if at == 0 { End::Left } else { End::Right }, std::slice::from_ref(element));
+    }
+    let mut reach = 1;
+    loop {
+        let window = at.saturating_sub(reach)..len.min(at + reach);
+        let (first, old) = (window.start, list.slice(window)?);
+        let [Some(lowest), Some(highest)] = [old.first(), old.last()] else { return Err(NO_POSITIONS) };
+        let (low, mut high) = (position_of(lowest)?, position_of(highest)?);
+        if first + old.len() == len && reach > 1 {
+            high = high.saturating_add(STEP);
+        }
+        let distance = high.saturating_sub(low) / old.len() as u128;
+        if reach == 1 && distance > 0 {
+            let new = Some(entry(low + distance, element.clone()));
+            return Ok(Changes::Some(vec![Replacement { old: None, new }]));
+        }
+        if distance >= ROOMY {
+            let mut elements = Vec::from_iter(old.iter().map(|it| it.value.clone()));
+            elements.insert(at - first, element.clone());
+            let new = (0..).zip(elements).map(|(number, element)| entry(low + number * distance, element));
+            return Ok(replace_all(old, new));
+        }
+        if old.len() == len && reach > 1 {
+            return Err(NO_POSITIONS);
+        }
+        reach *= 2;
+    }
+}
+
+/// The changes that replace these entries by those, some of which may have the same names.
+fn replace_all(old: Vec<Member>, new: impl Iterator<Item = Member>) -> Changes {
+    let mut old = BTreeMap::from_iter(old.into_iter().map(|entry| (entry.name.clone(), entry)));
+    let mut all = Vec::from_iter(new.map(|new| Replacement { old: old.remove(&new.name), new: Some(new) }));
+    all.extend(old.into_values().map(|old| Replacement { old: Some(old), new: None }));
+    Changes::Some(all)
+}

@@ -1,0 +1,201 @@
+//! What commands do with a [stream](thrifty_core::record::structure::stream). Its header has the position 0.
+
+use super::write::{Planned, keep_only, removals};
+use super::{Changes, Members};
+use crate::error::{Code, Error};
+use crate::reply::Reply;
+use bytes::Bytes;
+use std::ops::RangeInclusive;
+use thrifty_core::record::structure::Member;
+use thrifty_core::record::structure::stream::{self, Id};
+use thrifty_core::tree::Replacement;
+
+/// An approximate trim removes a multiple of so many entries. So most additions trim nothing.
+const TRIMMED_TOGETHER: usize = 100;
+
+const NOT_ABOVE: Error =
+    Error::fixed(Code::Err, "The ID specified in XADD is equal or smaller than the target stream top item");
+
+/// A command that reads a stream.
+#[derive(Clone, PartialEq, Debug)]
+pub enum StreamRead {
+    Length,
+    /// Up to so many entries with these ids.
+    Range {
+        ids: RangeInclusive<Id>,
+        is_reversed: bool,
+        count: usize,
+    },
+    /// The last id that it has given, as a text.
+    LastId,
+}
+
+/// A command that changes it.
+#[derive(Clone, PartialEq, Debug)]
+pub enum StreamWrite {
+    /// `fields` is the value of the new entry.
+    Add {
+        id: NewId,
+        fields: Bytes,
+        creates: bool,
+        trim: Option<Trim>,
+    },
+    Trim(Trim),
+    Delete(Vec<Bytes>),
+}
+
+/// The id of a new entry.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum NewId {
+    /// That of the present time, or the next one after the last. So ids rise, whatever the clocks do.
+    Any,
+    /// The next one with these milliseconds.
+    InMs(u64),
+    Exactly(Id),
+}
+
+/// Which of the oldest entries go.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Trim {
+    pub keeps: Kept,
+    /// If the trim is approximate, the most entries that it removes.
+    pub limit: Option<usize>,
+}
+
+/// What a trim keeps.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Kept {
+    Newest(usize),
+    From(Id),
+}
+
+/// The position of the first entry with at least this id.
+fn rank(stream: &mut Members<'_>, id: Id) -> Result<usize, Error> {
+    stream.rank(1.0, &id.name())
+}
+
+fn header(stream: &mut Members<'_>) -> Result<(Option<Member>, Id), Error> {
+    let header = stream.find(&Bytes::new())?;
+    let last = header.as_ref().and_then(|header| Id::of(&header.value)).unwrap_or_default();
+    Ok((header, last))
+}
+
+fn entry_reply(Member { name, value, .. }: Member) -> Reply {
+    let texts =
+        stream::decode(&value).unwrap_or_default().into_iter().map(|text| Reply::Text(value.slice_ref(text)));
+    Reply::List(vec![
+        Reply::text(Id::of(&name).unwrap_or_default().to_string()),
+        Reply::List(texts.collect()),
+    ])
+}
+
+impl StreamRead {
+    /// The most entries that it uses, if its arguments tell.
+    pub(super) fn most(&self) -> Option<usize> {
+        match self {
+            StreamRead::Length | StreamRead::LastId => Some(1),
+            StreamRead::Range { count, .. } => Some(*count).filter(|count| *count != usize::MAX),
+        }
+    }
+
+    pub(super) fn reply(&self, stream: &mut Members<'_>) -> Result<Reply, Error> {
+        let len = stream.len();
+        Ok(match self {
+            StreamRead::Length => Reply::count(len.saturating_sub(1)),
+            StreamRead::LastId => Reply::text(header(stream)?.1.to_string()),
+            StreamRead::Range { count: 0, .. } if len > 0 => Reply::NullList,
+            StreamRead::Range { ids, is_reversed, count } => {
+                let from = rank(stream, *ids.start());
+                let end = ids.end().0.checked_add(1).map_or(Ok(len), |next| rank(stream, Id(next)));
+                let (from, end) = (from?, end?);
+                let taken = end.saturating_sub(from).min(*count);
+                let mut entries =
+                    stream.slice(if *is_reversed { end - taken..end } else { from..from + taken })?;
+                if *is_reversed {
+                    entries.reverse();
+                }
+                Reply::List(entries.into_iter().map(entry_reply).collect())
+            }
+        })
+    }
+}
+
+impl StreamWrite {
+    /// See [`StreamRead::most`].
+    pub(super) fn most(&self) -> Option<usize> {
+        match self {
+            StreamWrite::Add { trim: None, .. } => Some(1),
+            StreamWrite::Delete(names) => Some(names.len()),
+            StreamWrite::Add { .. } | StreamWrite::Trim(_) => None,
+        }
+    }
+
+    pub(super) fn plan(&self, stream: &mut Members<'_>, now_ms: u64) -> Result<Planned, Error> {
+        let len = stream.len();
+        Ok(match self {
+            StreamWrite::Add { creates: false, .. } if len == 0 => (Reply::Null, None),
+            StreamWrite::Add { id, fields, trim, .. } => {
+                let (old, last) = header(stream)?;
+                let id = id.after(last, now_ms)?;
+                let entries = len.saturating_sub(1);
+                let removed = trim.map(|trim| trim.count(stream, Some(id))).transpose()?.unwrap_or(0);
+                let new = (removed <= entries)
+                    .then(|| Member { value: fields.clone(), ..Member::named(id.name()) });
+                let header = stream::header(id);
+                let changes = match trim_oldest(stream, removed.min(entries))? {
+                    Some(Changes::Only(mut kept)) => {
+                        kept.retain(|entry| !entry.name.is_empty());
+                        Changes::Only([header].into_iter().chain(kept).chain(new).collect())
+                    }
+                    other => {
+                        let mut all = if let Some(Changes::Some(all)) = other { all } else { Vec::new() };
+                        all.extend([Replacement { old, new: Some(header) }, Replacement { old: None, new }]);
+                        Changes::Some(all)
+                    }
+                };
+                (Reply::text(id.to_string()), Some(changes))
+            }
+            StreamWrite::Trim(trim) => {
+                let removed = trim.count(stream, None)?;
+                (Reply::count(removed), trim_oldest(stream, removed)?)
+            }
+            StreamWrite::Delete(names) => {
+                let found = Vec::from_iter(stream.find_all(names)?.into_values());
+                (Reply::count(found.len()), removals(found))
+            }
+        })
+    }
+}
+
+fn trim_oldest(stream: &mut Members<'_>, count: usize) -> Result<Option<Changes>, Error> {
+    if count == 0 { Ok(None) } else { keep_only(stream, 1, 1 + count..stream.len()) }
+}
+
+impl NewId {
+    fn after(self, last: Id, now_ms: u64) -> Result<Id, Error> {
+        let next = last.0.checked_add(1).map(Id).ok_or(Error::fixed(
+            Code::Err,
+            "The stream has exhausted the last possible ID, unable to add more items",
+        ))?;
+        match self {
+            NewId::Any => Ok(Id::new(now_ms, 0).max(next)),
+            NewId::InMs(ms) => Some(Id::new(ms, 0).max(next)).filter(|id| id.ms() == ms).ok_or(NOT_ABOVE),
+            NewId::Exactly(id) => (id >= next).then_some(id).ok_or(NOT_ABOVE),
+        }
+    }
+}
+
+impl Trim {
+    /// How many entries it removes, after one with this id was added.
+    fn count(self, stream: &mut Members<'_>, added: Option<Id>) -> Result<usize, Error> {
+        let count = match self.keeps {
+            Kept::Newest(count) => {
+                (stream.len().saturating_sub(1) + usize::from(added.is_some())).saturating_sub(count)
+            }
+            Kept::From(first) => {
+                rank(stream, first)?.saturating_sub(1) + usize::from(added.is_some_and(|id| id < first))
+            }
+        };
+        Ok(self.limit.map_or(count, |limit| count.min(limit) / TRIMMED_TOGETHER * TRIMMED_TOGETHER))
+    }
+}
