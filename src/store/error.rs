@@ -75,7 +75,7 @@ pub enum StoreError {
     #[error("{0}")]
     Impossible(String),
     /// An increment has found a structure of Redis. Nothing was done.
-    #[error("the value is a hash, a set or a sorted set, so it can't be incremented; nothing was done")]
+    #[error("the value is a hash, a set, a list or a stream, so it can't be incremented; nothing was done")]
     IsStructure,
     /// A get has found a collection under this key that is too large for one value. Nothing was done.
     #[error("{}; nothing was done", status::large_collection(.0, *.1))]

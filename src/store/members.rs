@@ -9,13 +9,13 @@ use super::requests::Requests;
 use super::ring::Ring;
 use super::trees::Trees;
 use crate::core::coordinator::{Operation, Reply, Request};
-use crate::core::record::structure::{Kind, Member, Structure};
+use crate::core::record::structure::{Kind, Member, Structure, stream};
 use crate::core::request::change::Condition;
 use crate::core::request::quorum::Consistency;
 use crate::core::ring::protocol::COLLECTIONS;
 use crate::core::ring::users::Level;
 use crate::core::transaction::{Item, Transaction, Usage};
-use crate::core::tree::Collection;
+use crate::core::tree::{Absent, Collection, Pages};
 use crate::location::access::Access;
 use crate::wire::convert;
 use crate::wire::store as pb;
@@ -78,7 +78,7 @@ impl Members {
         response.tree = convert::id_bytes(collection.id().0);
         response.content_type = kind.content_type().into();
         if !request.head_only {
-            let step = |pages: &mut _| collection.scan(pages, request.cursor, READ_MEMBERS);
+            let step = |pages: &mut _| next_members(&collection, pages, &request);
             let (members, cursor) = self.trees.read(&request.key, &collection, step).await?;
             response.value =
                 Structure { kind, entries: members.iter().map(Member::entry).collect() }.encode();
@@ -95,12 +95,12 @@ impl Members {
         access: &Access,
     ) -> Result<(), StoreError> {
         let hidden = self.hidden_key(&request.key, &request.upload, access)?;
-        convert::value(&request.value, &request.content_type)?;
+        convert::members(&request.value, &request.content_type)?;
         let members =
             Kind::of(&request.content_type).and_then(|kind| Structure::decode(kind, &request.value));
         let Some(members) = members.filter(|members| members.entries.len() <= MAX_STAGED_MEMBERS) else {
             return Err(StoreError::Invalid(format!(
-                "the value has to be a hash, a set or a sorted set of at most {MAX_STAGED_MEMBERS} members; nothing was done"
+                "the value has to be a collection of at most {MAX_STAGED_MEMBERS} members; nothing was done"
             )));
         };
         // Otherwise an upload that has expired would go on without its first members.
@@ -135,6 +135,11 @@ impl Members {
                 "the collection has {count} different members instead of {expected}; its key is as it was"
             )));
         }
+        if !self.is_whole(&request.key, &staged).await? {
+            return Err(StoreError::Invalid(
+                "the stream lacks its last id, or has an entry after it; its key is as it was".into(),
+            ));
+        }
         let mut items = vec![(hidden.clone(), Item::Require(Condition::Version(staged.version)))];
         items.extend(condition.map(|condition| (request.key.clone(), Item::Require(condition))));
         let program = staging::commit(&hidden, &request.key, request.expires_at_ms);
@@ -157,6 +162,23 @@ impl Members {
         }
     }
 
+    /// Whether the parts of an upload fit together. Only those of a stream may not.
+    async fn is_whole(&self, key: &Bytes, staged: &Reply) -> Result<bool, StoreError> {
+        if Kind::of_any(&staged.content_type) != Some(Kind::Stream) {
+            return Ok(true);
+        }
+        let Some(tree) = Collection::of(&staged.content_type, &staged.value) else {
+            return Ok(convert::value(&staged.value, &staged.content_type).is_ok());
+        };
+        let ends = |pages: &mut Pages| {
+            let first = tree.members(pages, 0..1, usize::MAX)?;
+            let last = tree.members(pages, tree.len().saturating_sub(1)..tree.len(), usize::MAX)?;
+            Ok(Vec::from_iter(first.into_iter().chain(last).flatten()))
+        };
+        let ends = self.trees.read(key, &tree, ends).await?;
+        Ok(stream::is_whole(&Vec::from_iter(ends.iter().map(Member::entry))))
+    }
+
     /// Fails unless the client may write the target, and all nodes have trees.
     fn hidden_key(&self, target: &Bytes, upload: &[u8], access: &Access) -> Result<Bytes, StoreError> {
         convert::key(target)?;
@@ -177,6 +199,22 @@ impl Members {
         let _turn = turn.map_err(|_late| StoreError::Overloaded)?;
         self.requests.carry_out_own(self.requests.call(0, request, deadline), Some(access.client())).await
     }
+}
+
+/// The members of one step, and the next cursor.
+fn next_members(
+    collection: &Collection,
+    pages: &mut Pages,
+    request: &pb::ReadMembersRequest,
+) -> Result<(Vec<Member>, u64), Absent> {
+    if !collection.kind().is_sequence() || request.from.is_empty() {
+        return collection.scan(pages, request.cursor, READ_MEMBERS);
+    }
+    // The known entry doesn't count, because it could fill the step alone.
+    let known = collection.find(pages, &request.from)?;
+    let next = collection.rank(pages, 0.0, &request.from)? + usize::from(known.is_some());
+    let (members, cursor) = collection.scan(pages, next as u64, READ_MEMBERS)?;
+    Ok((known.into_iter().chain(members).collect(), cursor))
 }
 
 /// `None` for a string.

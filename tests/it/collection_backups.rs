@@ -58,13 +58,13 @@ fn contents(redis: &mut Connection) -> BTreeMap<(u8, String), (String, Vec<Strin
     all
 }
 
-fn storectl(rig: &Rig, node: &Node<'_>, words: &str) -> Ran {
+pub(crate) fn storectl(rig: &Rig, node: &Node<'_>, words: &str) -> Ran {
     let words = format!("--peer {} {words}", node.address());
     without_progress(rig.tool("storectl", &Vec::from_iter(words.split(' '))))
 }
 
 /// The only node of another ring.
-fn new_ring<'a>(rig: &'a Rig, options: &[&str]) -> Node<'a> {
+pub(crate) fn new_ring<'a>(rig: &'a Rig, options: &[&str]) -> Node<'a> {
     let node = rig.node("new", &rig.any_port(), &[&["--bootstrap"], options].concat());
     rig.settled(std::slice::from_ref(&node));
     node

@@ -20,6 +20,7 @@ mod collection;
 mod collection_backups;
 mod collection_doors;
 mod collection_pages;
+mod collection_sequences;
 mod conditions;
 mod demo;
 mod dialects;

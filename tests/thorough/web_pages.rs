@@ -300,6 +300,7 @@ fn the_page_of_keys_shows_structures_as_tables_and_keeps_a_distant_expiry() {
     let mut connection = crate::rig::redis::connect(&nodes[0]);
     let mut all = redis::pipe();
     all.hset("hash", "<b>", b"\xff").sadd("set", "a").zadd("zset", "a", "inf").zadd("zset", "b", 1.5);
+    all.rpush("list", &["b", "a", "b"]).cmd("XADD").arg(&["stream", "5-1", "a", "1", "a", "<b>"]);
     all.exec(&mut connection).unwrap();
     // A date of JavaScript ends before this, and a number would round it.
     let distant = "9007199254740993";
@@ -310,6 +311,8 @@ fn the_page_of_keys_shows_structures_as_tables_and_keeps_a_distant_expiry() {
         ("hash", json!([["field", "value"], ["<b>", "\\xff"]])),
         ("set", json!([["member"], ["a"]])),
         ("zset", json!([["member", "score"], ["b", "1.5"], ["a", "inf"]])),
+        ("list", json!([["index", "element"], ["0", "b"], ["1", "a"], ["2", "b"]])),
+        ("stream", json!([["id", "fields"], ["5-1", "a: 1\na: <b>"]])),
     ] {
         follow(&mut browser, key);
         browser.until(cells, table);

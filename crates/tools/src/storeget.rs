@@ -17,7 +17,7 @@ Examples:
   storeget --json a                     value, version, consistency, and when it expires
 
 Exit codes: 0 found, 1 no such key, 2 wrong usage, 3 unavailable, 4 another kind of ring, the value was
-lost on a damaged disk, or it is a hash or a set of more than 1 MiB.";
+lost on a damaged disk, or it is a hash, set, list or stream of more than 1 MiB.";
 
 /// Print the value under a key.
 #[derive(Parser)]

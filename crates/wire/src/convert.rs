@@ -31,7 +31,7 @@ use bytes::Bytes;
 use std::sync::Once;
 use thrifty_core::record::clock::{Stamp, wall_ms};
 use thrifty_core::record::database::is_internal;
-use thrifty_core::record::structure::{Kind, Structure};
+use thrifty_core::record::structure::{Kind, Structure, stream};
 use thrifty_core::record::ttl::Ttl;
 use thrifty_core::record::{
     MAX_CONTENT_TYPE_BYTES, MAX_KEY_BYTES, MAX_STORED_BYTES, MAX_VALUE_BYTES, RESERVED_CONTENT_TYPE,
@@ -164,6 +164,17 @@ pub fn key(key: &Bytes) -> Result<(), Malformed> {
 
 /// Checks the value and the content type that a client wants to store.
 pub fn value(value: &Bytes, content_type: &str) -> Result<(), Malformed> {
+    members(value, content_type)?;
+    let is_whole =
+        || Structure::decode(Kind::Stream, value).is_some_and(|all| stream::is_whole(&all.entries));
+    if content_type == Kind::Stream.content_type() && !is_whole() {
+        return Err(Malformed::ReservedContentType);
+    }
+    Ok(())
+}
+
+/// Checks the same for a value that may be only a part of a collection.
+pub fn members(value: &Bytes, content_type: &str) -> Result<(), Malformed> {
     lengths(value, MAX_VALUE_BYTES, content_type)?;
     let is_structure = || Kind::of(content_type).is_some_and(|kind| Structure::is_valid(kind, value));
     if content_type.starts_with(RESERVED_CONTENT_TYPE) && !is_structure() {

@@ -71,14 +71,13 @@ fn an_import_from_redis_keeps_all_that_fits_and_counts_the_rest() {
 
     let large = vec![b'x'; (1 << 20) + 1];
     pipe()
-        .rpush("jobs", 1)
+        .pfadd("visitors", 1)
         .set("film", &large)
         .hset("films", 1, &large)
         .set("", 1)
         .exec(&mut theirs)
         .unwrap();
-    let words =
-        ["\"jobs\": thrifty has no type \"list\"", "\"film\": it has more than 1 MiB", "left out 4 keys"];
+    let words = ["\"visitors\": it is a HyperLogLog", "\"film\": it has more than 1 MiB", "left out 4 keys"];
     let ended = import(&format!("redis://{address}"));
     assert_eq!((ended.code, &ended.stdout[..]), (Some(4), &b"stored 21 keys\n"[..]));
     assert!(words.iter().all(|word| ended.stderr.contains(word)), "{ended:?}");
@@ -97,8 +96,8 @@ fn an_import_names_every_key_that_it_leaves_out_and_the_largest_first() {
     let Some((_redis, address)) = rig.redis_server() else { return };
     let nodes = rig.ring_of(1);
     let mut writes = pipe();
-    for list in 0..300 {
-        writes.rpush(format!("list{list}"), 1);
+    for day in 0..300 {
+        writes.pfadd(format!("day{day}"), 1);
     }
     writes.set("film", vec![b'x'; 2 << 20]).rpush("queue", vec![b'x'; 4 << 20]).pfadd("visitors", "ann");
     writes.set("text", "HYLL is no HyperLogLog").exec(&mut connect_to(&address)).unwrap();
@@ -148,7 +147,7 @@ fn keys_that_the_source_lacks_are_counted_and_only_an_exact_import_deletes_them(
     assert_eq!(contents(&mut ours), contents(&mut theirs));
 
     // A key that is left out is still one of the source.
-    pipe().del("stays").rpush("stays", 1).exec(&mut theirs).unwrap();
+    pipe().del("stays").pfadd("stays", 1).exec(&mut theirs).unwrap();
     assert_eq!(import(" --exactly").code, Some(4));
     assert!(ours.exists::<_, bool>("stays").unwrap());
 }

@@ -177,3 +177,27 @@ fn a_large_collection_is_shown_in_parts_and_cannot_be_edited() {
     connection.say("SET large small");
     browser.until("[parts.hidden, value.textContent]", json!([true, "small"]));
 }
+
+#[test]
+fn a_large_list_or_stream_is_shown_in_its_order() {
+    let rig = Rig::for_browser();
+    let nodes = rig.ring_of(1);
+    let mut connection = crate::rig::redis::connect(&nodes[0]);
+    let mut all = redis::pipe();
+    for number in 1..=1100 {
+        let text = format!("{number:01000}");
+        all.rpush("list", &text).cmd("XADD").arg("stream").arg(number).arg("field").arg(&text);
+    }
+    all.exec(&mut connection).unwrap();
+    let Some(mut browser) = rig.browser(&format!("http://{}/keys", nodes[0].address())) else { return };
+    let first_row =
+        "[...value.querySelector('tbody tr')?.cells ?? []].map(cell => cell.textContent.slice(-5))";
+    for (key, count, row) in
+        [("list", "elements", ["200", "00201"]), ("stream", "entries", ["200-0", "00200"])]
+    {
+        follow(&mut browser, key);
+        browser.until("part.textContent", json!(format!("Part 1 of 1,100 {count}.")));
+        browser.run("nextPart.click()");
+        browser.until(first_row, json!(row));
+    }
+}

@@ -64,8 +64,8 @@ impl Scanned {
         self.content_type == LOST_CONTENT_TYPE
     }
 
-    /// Whether this is a hash, a set or a sorted set that is too large for one value. Its value is empty. A client of
-    /// Redis can read it.
+    /// Whether this is a collection, such as a hash or a list, that is too large for one value. Its value is empty. A
+    /// client of Redis can read it.
     pub fn is_large_collection(&self) -> bool {
         Kind::of_tree(&self.content_type).is_some()
     }

@@ -1,4 +1,4 @@
-//! The hashes, sets and sorted sets of Redis as JSON, for HTTP and the tools.
+//! The hashes, sets, sorted sets, lists and streams of Redis as JSON, for HTTP and the tools.
 
 use bytes::Bytes;
 use serde::de::{Error, MapAccess, Visitor};
@@ -6,6 +6,7 @@ use serde::{Deserialize, Deserializer};
 use serde_json::{Value, json};
 use std::collections::HashSet;
 use std::fmt;
+use thrifty_core::record::structure::stream::{self, Id};
 use thrifty_core::record::structure::{Entry, Kind, Structure};
 use thrifty_wire::text::bytes::{base64, from_base64};
 use thrifty_wire::text::excerpt;
@@ -26,7 +27,8 @@ pub fn readable(value: &Bytes, content_type: &str) -> Bytes {
         Kind::Hash => {
             entries.map(|entry| (entry.name.escape_ascii().to_string(), text(entry.value))).collect()
         }
-        Kind::List | Kind::Stream => entries.map(|entry| text(entry.value)).collect(),
+        Kind::List => entries.map(|entry| text(entry.value)).collect(),
+        Kind::Stream => stream_of(entries.as_slice()),
         Kind::Set => entries.map(|entry| text(entry.name)).collect(),
         Kind::SortedSet => entries.map(scored).collect(),
     };
@@ -101,6 +103,23 @@ fn text(bytes: &[u8]) -> Value {
     str::from_utf8(bytes).map_or_else(|_| json!({ "base64": base64(bytes) }), Value::from)
 }
 
+/// The fields of an entry are pairs, because their order counts and a name may repeat. A part of a stream that lacks the
+/// header has no `last_id`.
+fn stream_of(entries: &[Entry<'_>]) -> Value {
+    let shown = entries.iter().filter_map(|entry| {
+        let id = Id::of(entry.name)?;
+        let texts = stream::decode(entry.value)?;
+        let fields = texts.chunks(2).map(|field| Value::from_iter(field.iter().copied().map(text)));
+        Some(json!({ "id": id.to_string(), "fields": Value::from_iter(fields) }))
+    });
+    let mut object = json!({ "entries": Value::from_iter(shown) });
+    let header = entries.first().filter(|first| first.name.is_empty());
+    if let Some(last) = header.and_then(|header| Id::of(header.value)) {
+        object["last_id"] = last.to_string().into();
+    }
+    object
+}
+
 /// JSON has no infinite numbers, so those are texts.
 fn scored(Entry { name, score, .. }: &Entry<'_>) -> Value {
     json!({ "member": text(name), "score": if score.is_finite() { json!(score) } else { json!(score.to_string()) } })
@@ -128,6 +147,24 @@ mod tests {
     }
 
     #[test]
+    fn a_stream_shows_its_header_as_its_last_id() {
+        let header = stream::header(Id::new(7, 1));
+        let name = Id::new(5, 0).name();
+        let value = stream::encode(&[&b"a"[..], b"1", b"a", b"\xff"]);
+        let entry = Entry { value: &value, ..Entry::named(&name) };
+        let shown = |entries| {
+            readable(&Structure { kind: Kind::Stream, entries }.encode(), Kind::Stream.content_type())
+        };
+        let entries = r#""entries":[{"fields":[["a","1"],["a",{"base64":"/w=="}]],"id":"5-0"}]"#;
+        assert_eq!(
+            shown(vec![header.entry(), entry]),
+            format!(r#"{{"stream":{{{entries},"last_id":"7-1"}}}}"#)
+        );
+        assert_eq!(shown(vec![entry]), format!(r#"{{"stream":{{{entries}}}}}"#));
+        assert_eq!(shown(vec![header.entry()]), r#"{"stream":{"entries":[],"last_id":"7-1"}}"#);
+    }
+
+    #[test]
     fn only_structures_become_json() {
         let entries = vec![
             Entry { name: b"a", value: b"\xff", score: 1.5 },
@@ -136,6 +173,7 @@ mod tests {
         let stored = |kind| Structure { kind, entries: entries.clone() }.encode();
         let shown = |kind| readable(&stored(kind), kind.content_type());
         assert_eq!(shown(Kind::Hash), r#"{"hash":{"\\xfe":"x","a":{"base64":"/w=="}}}"#);
+        assert_eq!(shown(Kind::List), r#"{"list":[{"base64":"/w=="},"x"]}"#);
         assert_eq!(shown(Kind::Set), r#"{"set":["a",{"base64":"/g=="}]}"#);
         assert_eq!(
             shown(Kind::SortedSet),

@@ -1128,6 +1128,10 @@ pub struct ReadMembersRequest {
     /// How many owners of the key have to answer.
     #[prost(enumeration = "Consistency", tag = "4")]
     pub consistency: i32,
+    /// For a list or a stream: the name of the last entry of the last answer. The step then ignores `cursor`, which is a
+    /// rank, and begins with this entry. If that is gone or has another value, the entries may have moved.
+    #[prost(bytes = "bytes", tag = "5")]
+    pub from: ::prost::bytes::Bytes,
 }
 /// See StoreService.ReadMembers.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2232,7 +2236,7 @@ pub enum Reason {
     Unspecified = 0,
     /// With RESOURCE_EXHAUSTED: the coordinator is overloaded. Its disk is not the cause.
     Overloaded = 1,
-    /// With FAILED_PRECONDITION: an increment has found a hash, a set or a sorted set.
+    /// With FAILED_PRECONDITION: an increment has found a collection, such as a hash or a list.
     IsStructure = 2,
     /// With FAILED_PRECONDITION: the sum of an increment would not fit into 64 bits.
     SumOutOfRange = 3,
@@ -2910,8 +2914,8 @@ pub mod store_service_client {
                 .insert(GrpcMethod::new("thrifty.store.v1.StoreService", "NoteBackup"));
             self.inner.unary(req, path, codec).await
         }
-        /// For `storectl`: reads a hash, a set or a sorted set of any size in steps. While `tree` stays the same, the steps
-        /// return each member once that exists all the time. NOT_FOUND if the key has no value.
+        /// For `storectl`: reads a collection of any size in steps. While `tree` stays the same, the steps return each member
+        /// once that exists all the time; a list or a stream needs `from` for that. NOT_FOUND if the key has no value.
         pub async fn read_members(
             &mut self,
             request: impl tonic::IntoRequest<super::ReadMembersRequest>,
@@ -3160,8 +3164,8 @@ pub mod store_service_server {
             tonic::Response<super::NoteBackupResponse>,
             tonic::Status,
         >;
-        /// For `storectl`: reads a hash, a set or a sorted set of any size in steps. While `tree` stays the same, the steps
-        /// return each member once that exists all the time. NOT_FOUND if the key has no value.
+        /// For `storectl`: reads a collection of any size in steps. While `tree` stays the same, the steps return each member
+        /// once that exists all the time; a list or a stream needs `from` for that. NOT_FOUND if the key has no value.
         async fn read_members(
             &self,
             request: tonic::Request<super::ReadMembersRequest>,

@@ -4,11 +4,11 @@
 //! {"count":100000,"next":"18014398509481","value":"{\"set\":[\"a\",\"b\"]}"}
 //! ```
 //!
-//! `value` has the members as a get would show them, and `count` is the number of all. The cursors are those of `HSCAN`.
-//! The last part has no `next`.
+//! `value` has the members as a get would show them, and `count` is the number of all. The cursors are those of `HSCAN`,
+//! or ranks in a list or a stream. The last part has no `next`.
 
 use crate::core::coordinator::Operation;
-use crate::core::record::structure::{Member, Structure};
+use crate::core::record::structure::{Kind, Member, Structure};
 use crate::core::request::quorum::Consistency;
 use crate::core::tree::Collection;
 use crate::gateway::failed::Failed;
@@ -49,7 +49,8 @@ pub(super) async fn members(
         store.trees.read(&key, &collection, |pages| collection.scan(pages, cursor, PART_MEMBERS)).await?;
     let kind = collection.kind();
     let flat = Structure { kind, entries: members.iter().map(Member::entry).collect() }.encode();
-    let mut object = json!({ "count": collection.len() });
+    let headers = usize::from(kind == Kind::Stream);
+    let mut object = json!({ "count": collection.len().saturating_sub(headers) });
     if next != 0 {
         object["next"] = next.to_string().into();
     }

@@ -73,6 +73,12 @@ pub fn decode(mut value: &[u8]) -> Option<Vec<&[u8]>> {
     Some(texts)
 }
 
+/// Whether sorted entries begin with a header, and end at its last id or before. A part of a stream may not.
+pub fn is_whole(entries: &[Entry<'_>]) -> bool {
+    let ends = entries.first().zip(entries.last());
+    ends.is_some_and(|(header, last)| header.name.is_empty() && last.name <= header.value)
+}
+
 /// Whether this is a header or an entry.
 pub(super) fn is_valid(entry: &Entry<'_>) -> bool {
     match entry.name {

@@ -42,7 +42,7 @@ const NOTES: &str = r#"Examples:
 
 Each line is a JSON object with key and value, or key_base64 and value_base64 if they are not UTF-8. Some
 have content_type and expires_at_ms (milliseconds since 1970), and with --versions all have version. Keys of
-Redis's databases 1 to 15 have database. Its hashes and sets keep their stored form and content_type. One
+Redis's databases 1 to 15 have database. Its collections keep their stored form and content_type. One
 above 1 MiB has several lines, which have to stay together and in order. An import refuses an expiry that looks
 like seconds, microseconds or nanoseconds, unless its line has a version. So the export always adds the version
 to such a line.

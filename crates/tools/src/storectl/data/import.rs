@@ -91,12 +91,13 @@ time. --only-newer never replaces the same or a newer version, even one that is 
 restores keys that were deleted since the export. The import stops at a broken line: all lines before it
 are stored, and none after it. Until the import is complete, FILE.imported holds its progress.
 
-A hash, a set or a sorted set of any size appears whole or not at all.
+A hash, set, sorted set, list or stream of any size appears whole or not at all.
 
-From Redis come strings, hashes, sets and sorted sets, with their expiry. Keys of Redis, etcd and Consul that
-the ring can't store as they are, such as lists, keys with a lease, or strings of more than 1 MiB, are left
-out and named, the largest first. The import fails unless it has scanned every requested database of a
-Redis that has all keys. It then says how many keys of the ring this Redis lacks.
+From Redis come these and strings, with their expiry. Keys of Redis, etcd and Consul that the ring can't store
+as they are, such as streams with consumer groups, keys with a lease, or strings of more than 1 MiB, are left
+out and named, the largest first. So is a long list that changes while it is read. The import fails unless it
+has scanned every requested database of a Redis that has all keys. It then says how many keys of the ring
+this Redis lacks.
 
 Exit codes: 0 all stored, 2 wrong usage or a broken line, 3 unavailable, 4 keys or broken lines were left
 out, the source may lack keys, or FILE has changed since the interrupted import, 5 outcome unknown. If the

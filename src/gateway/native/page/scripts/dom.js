@@ -2,7 +2,8 @@
 
 export const $ = (id) => document.getElementById(id);
 
-export const counted = (count, noun) => `${count.toLocaleString("en")} ${noun}${count === 1 ? "" : "s"}`;
+export const counted = (count, noun, plural = `${noun}s`) =>
+  `${count.toLocaleString("en")} ${count === 1 ? noun : plural}`;
 
 export function element(name, text, properties = {}) {
   return Object.assign(document.createElement(name), { textContent: text }, properties);

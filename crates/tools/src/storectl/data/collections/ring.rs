@@ -53,16 +53,29 @@ pub(crate) async fn head(client: &Client, key: &Bytes) -> Result<Option<Head>, C
 
 /// Reads a key as the values that are saved for it. These have each member that exists all the time.
 ///
-/// If clients replace the collection meanwhile, its pieces begin again. If they delete it, the pieces just stop. If a
-/// page is lost, a lost value follows them.
+/// A step of a list or a stream begins with the last entry of the step before, whose rank may have changed. If that entry
+/// is gone, it may have moved, and others with it.
+///
+/// Then, or if clients replace the collection meanwhile, its pieces begin again. If they delete it, the pieces just
+/// stop. If a page is lost, a lost value follows them.
 pub(crate) struct Reading<'a> {
     client: &'a Client,
     request: ReadMembersRequest,
-    /// The id of the tree that is being read, and its members that are in no piece yet.
-    tree: Option<(Bytes, Cutter)>,
+    tree: Option<Tree>,
     readings: u32,
     ready: VecDeque<Scanned>,
     has_ended: bool,
+}
+
+/// The tree that is being read.
+struct Tree {
+    id: Bytes,
+    /// Its members that are in no piece yet.
+    cutter: Cutter,
+    /// The last entry so far of a list or a stream.
+    last: Option<Member>,
+    /// The last id in a stream's header. The first piece has that, so later entries are left out.
+    last_id: Option<Bytes>,
 }
 
 impl<'a> Reading<'a> {
@@ -98,24 +111,38 @@ impl<'a> Reading<'a> {
         let members = Kind::of(&step.content_type).and_then(|kind| Structure::decode(kind, &step.value));
         let members =
             members.ok_or_else(|| ClientError::Refused("a node has sent no valid members".into()))?;
-        let (tree, mut cutter) =
-            self.tree.take().unwrap_or_else(|| (step.tree.clone(), Cutter::new(members.kind)));
-        if tree != step.tree {
+        let kind = members.kind;
+        let new = || Tree { id: step.tree.clone(), cutter: Cutter::new(kind), last: None, last_id: None };
+        let mut tree = self.tree.take().unwrap_or_else(new);
+        let mut members = in_tree_order(members).into_iter().map(|Entry { name, value, score }| Member {
+            name: step.value.slice_ref(name),
+            value: step.value.slice_ref(value),
+            score,
+        });
+        if tree.id != step.tree || (tree.last.is_some() && tree.last != members.next()) {
             return self.begin_again();
         }
-        for Entry { name, value, score } in in_tree_order(members.entries) {
-            let member =
-                Member { name: step.value.slice_ref(name), value: step.value.slice_ref(value), score };
-            if let Some(piece) = cutter.push(member) {
+        let mut is_last = step.cursor == 0;
+        for member in members {
+            if tree.last_id.as_ref().is_some_and(|last_id| member.name > last_id) {
+                is_last = true;
+                break;
+            }
+            if kind == Kind::Stream && member.name.is_empty() {
+                tree.last_id = Some(member.value.clone());
+            }
+            tree.last = kind.is_sequence().then(|| member.clone());
+            if let Some(piece) = tree.cutter.push(member) {
                 self.push(piece, &step);
             }
         }
-        self.request.cursor = step.cursor;
-        if step.cursor != 0 {
-            self.tree = Some((tree, cutter));
+        if !is_last {
+            self.request.cursor = step.cursor;
+            self.request.from = tree.last.as_ref().map(|last| last.name.clone()).unwrap_or_default();
+            self.tree = Some(tree);
             return Ok(());
         }
-        match cutter.finish() {
+        match tree.cutter.finish() {
             Some(last) => self.push(last, &step),
             // Clients have moved all members to the part that was read.
             None => return self.begin_again(),
@@ -126,12 +153,15 @@ impl<'a> Reading<'a> {
 
     fn begin_again(&mut self) -> Result<(), ClientError> {
         self.request.cursor = 0;
+        self.request.from.clear();
         self.readings += 1;
         if self.readings <= READINGS {
             return Ok(());
         }
         let key = thrifty_wire::status::quoted(&self.request.key);
-        Err(ClientError::Unavailable(format!("clients have replaced {key} each time that it was read")))
+        Err(ClientError::Unavailable(format!(
+            "clients have replaced or rearranged {key} each time that it was read"
+        )))
     }
 
     fn push(&mut self, Cut { value, content_type }: Cut, step: &ReadMembersResponse) {
@@ -154,8 +184,7 @@ pub(crate) async fn stage(
     piece: &Piece,
     value: &[u8],
 ) -> Result<(), ClientError> {
-    let mut entries =
-        in_tree_order(Structure::decode(piece.kind, value).map(|all| all.entries).unwrap_or_default());
+    let mut entries = Structure::decode(piece.kind, value).map(in_tree_order).unwrap_or_default();
     entries.dedup_by_key(|entry| entry.name);
     for (number, some) in entries.chunks(STAGED_MEMBERS).enumerate() {
         let request = StageMembersRequest {
@@ -197,8 +226,10 @@ pub(crate) async fn commit(
 }
 
 /// In this order, the members of one piece or call share their pages.
-fn in_tree_order(mut entries: Vec<Entry<'_>>) -> Vec<Entry<'_>> {
-    entries.sort_by_cached_key(|entry| (Token::of(entry.name), entry.name));
+fn in_tree_order(Structure { kind, mut entries }: Structure<'_>) -> Vec<Entry<'_>> {
+    if !kind.is_sequence() {
+        entries.sort_by_cached_key(|entry| (Token::of(entry.name), entry.name));
+    }
     entries
 }
 

@@ -1,9 +1,10 @@
-//! Reads the values of keys. It never keeps much more than 1 MiB of one, and leaves larger collections to [`large`].
+//! Reads the values of keys. It never keeps much more than 1 MiB of one, and leaves larger collections to [`large`]
+//! and [`sequences`].
 
 use super::connection::{Command, Connection};
 use super::reply::{Reply, foreign};
 use super::scan::{Cursor, KEYS, PAUSE};
-use super::{Checks, fields, large};
+use super::{Checks, fields, large, sequences};
 use crate::cli::Failure;
 use crate::storectl::data::import::chunks::Chunks;
 use crate::storectl::data::import::left_out::LeftOut;
@@ -33,11 +34,13 @@ pub(super) const EXPIRING_FIELDS: &str = "its fields have an expiry of their own
 
 const OLD_RING: &str = "it has more than 1 MiB, and the ring is too old for that: upgrade all its nodes";
 
+const OLD_RING_FOR_SEQUENCES: &str = "the ring is too old for lists and streams: upgrade all its nodes";
+
 /// The result of reading a key.
 pub(super) enum Content {
     /// The value and its content type.
     Value(Bytes, &'static str),
-    /// The rest of a large collection.
+    /// The last piece of a collection, or all of it.
     Rest(Cut),
     /// Why the ring can't store it.
     Unfit(String),
@@ -103,6 +106,7 @@ impl Copier<'_> {
             let (reply, left_ms) = (self.server.receive()?, self.server.receive()?.integer("PTTL")?);
             match first_content(type_name, reply)? {
                 Content::Unfinished | Content::TooLarge(Some(_)) => unfinished.push(*key),
+                Content::Rest(_) if !self.chunks.takes_pieces => unfinished.push(*key),
                 Content::Value(value, kind) if self.may_have_expiring_fields(kind) => {
                     if value.len() > MAX_WAITING_HASH_BYTES {
                         unfinished.push(*key);
@@ -141,8 +145,16 @@ impl Copier<'_> {
     /// The whole content of a key, or the rest of a large one. That of a hash has only lasting fields.
     fn checked_content(&mut self, key: &[u8]) -> Result<Content, Failure> {
         self.withdraw(key)?;
-        match whole_content(self.server, key)? {
-            Content::TooLarge(Some(kind)) if self.chunks.takes_pieces => self.copy_large(key, kind),
+        let type_name = type_name(self.server.ask(Command::new(&[&"TYPE", &key]))?)?;
+        if let Some(kind) = kind(&type_name).filter(|kind| kind.is_sequence()) {
+            // A ring gets these kinds together with large collections.
+            if !self.chunks.takes_pieces {
+                return Ok(Content::Unfit(OLD_RING_FOR_SEQUENCES.into()));
+            }
+            return self.copy_in_pieces(key, kind);
+        }
+        match whole_content(self.server, key, &type_name)? {
+            Content::TooLarge(Some(kind)) if self.chunks.takes_pieces => self.copy_in_pieces(key, kind),
             Content::Value(value, kind) if self.may_have_expiring_fields(kind) => {
                 let reply = self.server.ask(fields::request(key, &decode_hash(&value)?))?;
                 checked_hash(&value, reply)
@@ -152,16 +164,21 @@ impl Copier<'_> {
     }
 
     /// Adds all pieces of a collection but the last one.
-    fn copy_large(&mut self, key: &[u8], kind: Kind) -> Result<Content, Failure> {
+    fn copy_in_pieces(&mut self, key: &[u8], kind: Kind) -> Result<Content, Failure> {
         let empty = match Line::new(self.database, Bytes::copy_from_slice(key), Bytes::new(), "") {
             Ok(empty) => empty,
             Err(why) => return Ok(Content::Unfit(why)),
         };
         let may_expire = self.may_have_expiring_fields(kind.content_type());
-        large::read(self.server, key, kind, may_expire, |Cut { value, content_type }| {
+        let add = |Cut { value, content_type }| {
             let bytes = value.len() as u64;
             self.chunks.add(Ok(Some(Line { value, content_type, ..empty.clone() })), bytes)
-        })
+        };
+        if kind.is_sequence() {
+            sequences::read(self.server, key, kind, add)
+        } else {
+            large::read(self.server, key, kind, may_expire, add)
+        }
     }
 
     /// Takes back the pieces that were added for a key, if there are any.
@@ -222,17 +239,18 @@ fn type_name(reply: Reply) -> Result<String, Failure> {
 }
 
 fn kind(type_name: &str) -> Option<Kind> {
-    Kind::ALL.into_iter().find(|kind| !kind.is_sequence() && kind.name() == type_name)
+    Kind::ALL.into_iter().find(|kind| kind.name() == type_name)
 }
 
 /// The command that reads a small key of this type. For other types it reads nothing of use.
 fn first_request(key: &[u8], type_name: &str) -> Command {
     match kind(type_name) {
-        Some(kind) => Entries::new(kind).request(key),
+        Some(Kind::List) => sequences::first_request(key),
+        Some(kind @ (Kind::Hash | Kind::Set | Kind::SortedSet)) => Entries::new(kind).request(key),
         None if type_name == "string" => {
             Command::new(&[&"GETRANGE", &key, &"0", &MAX_VALUE_BYTES.to_string()])
         }
-        None => Command::new(&[&"PTTL", &key]),
+        Some(Kind::Stream) | None => Command::new(&[&"PTTL", &key]),
     }
 }
 
@@ -240,6 +258,8 @@ fn first_request(key: &[u8], type_name: &str) -> Command {
 fn first_content(type_name: &str, reply: Reply) -> Result<Content, Failure> {
     Ok(match kind(type_name) {
         _ if has_other_type(&reply) => Content::Unfinished,
+        Some(Kind::List) => sequences::first_content(reply)?,
+        Some(Kind::Stream) => Content::Unfinished,
         Some(kind) => Entries::new(kind).take(reply)?.unwrap_or(Content::Unfinished),
         None if type_name == "string" => match reply.text("GETRANGE")? {
             // `GETRANGE` doesn't tell an empty value from a missing one.
@@ -250,10 +270,9 @@ fn first_content(type_name: &str, reply: Reply) -> Result<Content, Failure> {
     })
 }
 
-/// The content of a key. It is unfinished only if its type changes meanwhile.
-fn whole_content(server: &mut Connection, key: &[u8]) -> Result<Content, Failure> {
-    let type_name = type_name(server.ask(Command::new(&[&"TYPE", &key]))?)?;
-    if let Some(kind) = kind(&type_name) {
+/// The content of a key that is no list or stream. It is unfinished only if its type changes meanwhile.
+fn whole_content(server: &mut Connection, key: &[u8], type_name: &str) -> Result<Content, Failure> {
+    if let Some(kind) = kind(type_name) {
         let mut entries = Entries::new(kind);
         loop {
             if let Some(content) = entries.take(server.ask(entries.request(key))?)? {
@@ -262,7 +281,7 @@ fn whole_content(server: &mut Connection, key: &[u8]) -> Result<Content, Failure
         }
     }
     if type_name != "string" {
-        return Ok(other(&type_name));
+        return Ok(other(type_name));
     }
     Ok(match server.ask(Command::new(&[&"GET", &key]))? {
         Reply::Null => Content::Gone,

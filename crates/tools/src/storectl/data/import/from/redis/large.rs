@@ -1,4 +1,4 @@
-//! Reads a collection that exceeds one value, and passes it on in pieces.
+//! Reads a hash, a set or a sorted set that exceeds one value, and passes it on in pieces.
 
 use super::connection::{Command, Connection};
 use super::fields;
@@ -16,7 +16,7 @@ use thrifty_core::tree::{MAX_BYTES, MAX_MEMBERS};
 /// A page that is too large is asked for again, with this many times fewer entries.
 const FEWER: usize = 10;
 
-const LARGE_MEMBER: &str = "it has a member of more than 1 MiB";
+pub(super) const LARGE_MEMBER: &str = "it has a member of more than 1 MiB";
 
 /// Gives `add` all pieces but the last one, which it returns. Two pieces may have the same member.
 pub(super) fn read(
@@ -81,8 +81,7 @@ pub(super) fn read(
             }
             names.insert(name);
         }
-        if cutter.count() > MAX_MEMBERS as u64 || bytes > MAX_BYTES {
-            let why = format!("a collection has at most {MAX_MEMBERS} members and {} GiB", MAX_BYTES >> 30);
+        if let Some(why) = beyond_limits(cutter.count(), bytes) {
             return Ok(Content::Unfit(why));
         }
         if next == 0 {
@@ -92,4 +91,10 @@ pub(super) fn read(
             return Err(foreign(command));
         }
     }
+}
+
+/// Why the ring can't store a collection of this size; `None` if it can.
+pub(super) fn beyond_limits(members: u64, bytes: usize) -> Option<String> {
+    (members > MAX_MEMBERS as u64 || bytes > MAX_BYTES)
+        .then(|| format!("a collection has at most {MAX_MEMBERS} members and {} GiB", MAX_BYTES >> 30))
 }

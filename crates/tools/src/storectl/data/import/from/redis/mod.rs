@@ -13,6 +13,7 @@ mod keys;
 mod large;
 mod reply;
 mod scan;
+mod sequences;
 mod source;
 mod source_url;
 #[cfg(test)]

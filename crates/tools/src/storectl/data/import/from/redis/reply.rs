@@ -50,6 +50,16 @@ impl Reply {
         Ok(if memory > MAX_REPLY_BYTES { Reply::TooLarge } else { reply })
     }
 
+    /// About the bytes that it takes. That is never 0.
+    pub(super) fn memory(&self) -> u64 {
+        ITEM_BYTES
+            + match self {
+                Reply::Text(text) => text.len() as u64,
+                Reply::List(items) => items.iter().map(Reply::memory).sum(),
+                _ => 0,
+            }
+    }
+
     /// The text with which the server has answered this command.
     pub(super) fn text(self, command: &str) -> Result<Vec<u8>, Failure> {
         match self {

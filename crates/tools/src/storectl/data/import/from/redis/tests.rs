@@ -296,3 +296,50 @@ fn the_pieces_of_a_large_hash_are_withdrawn_unless_all_of_it_can_be_stored() {
     assert_eq!(import(page(0, &[]), gone), (WITHDRAWN.into(), false));
     assert_eq!(import(page(0, &["third", &"x".repeat(2 << 20)]), lasting), (WITHDRAWN.into(), true));
 }
+
+#[test]
+fn a_long_list_is_stored_only_if_two_readings_agree() {
+    // Returns the content type of the last line, and how many keys are left out.
+    let import = |pops_at: usize| {
+        let mut elements = VecDeque::from_iter((100..250).map(|number| number.to_string().repeat(25_000)));
+        let mut requests = 0;
+        let all = chunks(false, move |command| match command {
+            ["SCAN", ..] => Some(page(0, &["a"])),
+            ["DBSIZE"] => Some(":1\r\n".into()),
+            ["TYPE", _] => Some("+list\r\n".into()),
+            ["LRANGE", _, first, last] => {
+                requests += 1;
+                elements.rotate_left(usize::from(requests == pops_at));
+                let [first, last]: [usize; 2] = [first, last].map(|index| index.parse().unwrap());
+                Some(list(&Vec::from_iter(elements.iter().map(String::as_str).take(last + 1).skip(first))))
+            }
+            _ => None,
+        });
+        assert!(all.last().unwrap().stop.is_none(), "{:?}", all.last().unwrap().stop);
+        let (_, last) = all.iter().flat_map(|chunk| &chunk.lines).last().unwrap();
+        (last.content_type.clone(), all.iter().map(|chunk| chunk.broken).sum::<u64>())
+    };
+    // The first two requests only measure the list. Each reading has two pages.
+    for pops_at in [0, 3] {
+        std::assert_matches!(import(pops_at), (last, 0) if last.ends_with("..150;last"));
+    }
+    for pops_at in 4..=6 {
+        assert_eq!(import(pops_at), (WITHDRAWN.into(), 1), "{pops_at}");
+    }
+}
+
+#[test]
+fn a_stream_needs_its_last_id_and_rising_ids_up_to_it() {
+    let facts = format!("*4\r\n{}{}{}:0\r\n", text("last-generated-id"), text("5-0"), text("groups"));
+    let stream = |facts: &str, ids: &[&str]| {
+        let entries = ids.iter().map(|id| format!("*2\r\n{}{}", text(id), list(&["field", "value"])));
+        let entries = format!("*{}\r\n{}", ids.len(), String::from_iter(entries));
+        replies(&[("TYPE", "+stream\r\n"), ("XINFO", facts), ("XRANGE", &entries)])
+    };
+    succeeds(stream(&facts, &["1-0", "5-0"]), 2);
+    succeeds(stream("-ERR no such key\r\n", &[]), 0);
+    fails(stream("*0\r\n", &[]), Exit::Usage, "answers XINFO differently");
+    for ids in [["1-0", "1-0"], ["1-0", "5-1"], ["1-0", "next"]] {
+        fails(stream(&facts, &ids), Exit::Usage, "answers XRANGE differently");
+    }
+}
