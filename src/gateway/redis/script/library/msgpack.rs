@@ -16,8 +16,8 @@ const MISSING_BYTES: &str = "Missing bytes in input.";
 pub(super) fn library(lua: &Lua) -> mlua::Result<Table> {
     lua.create_table_from([
         ("pack", lua.create_function(pack)?),
-        ("unpack", lua.create_function(|lua, packed| unpack(lua, (packed, 0, None)))?),
-        ("unpack_one", lua.create_function(|lua, (packed, offset)| unpack(lua, (packed, 1, offset)))?),
+        ("unpack", lua.create_function(|lua, packed| unpack(lua, (packed, 0.0, None)))?),
+        ("unpack_one", lua.create_function(|lua, (packed, offset)| unpack(lua, (packed, 1.0, offset)))?),
         ("unpack_limit", lua.create_function(unpack)?),
     ])
 }
