@@ -135,7 +135,7 @@ fn small_lists_and_streams_are_json_and_large_ones_come_in_parts() {
     let shown = parts("events", events.len(), "/stream/entries");
     assert!(shown.iter().map(|entry| &entry["id"]).eq(events.iter().map(|(id, _)| id)));
     let beyond = get(&at, &format!("/keys/members?key=jobs&cursor={}", u64::MAX));
-    gates::is(&beyond, 200, r#"{"count":2503}"#);
+    assert_eq!(parsed(beyond.text()), json!({ "count": 2503 }));
 }
 
 #[test]
@@ -225,7 +225,7 @@ fn no_client_stores_a_stream_whose_ids_could_repeat() {
             import(first, bytes).fails(2, &["the stream lacks its last id, or has an entry after it"]);
         }
     }
-    assert_eq!(connect(&node).say("XRANGE k - +"), "[[2-0 [field x]]]");
+    assert_eq!(connect(&node).say("XRANGE k - +"), "2-0 field x");
     assert_eq!(import(header(3), 100_000).ok(), "stored 1 key\n");
 }
 

@@ -62,7 +62,7 @@ for _ = 1, 5 do
     local format, values = "", {}
     for _ = 1, below(6) do
         local option = one_of({"<", ">", "!", "!2", "!3", " ", "x", "b", "B", "h", "H", "i", "I", "i3", "I5", "I16",
-            "l", "L", "T", "f", "d", "s", "c", "c2", "Bc0", "i33", "y"})
+            "l", "L", "T", "f", "d", "s", "c", "c2", "Bc0", "i33", "?"})
         format = format .. option
         if option:find("^[bBhHiIlLTfd]") then values[#values + 1] = option == "Bc0" and below(3) or number() end
         if option:find("[sc]") then values[#values + 1] = text() end

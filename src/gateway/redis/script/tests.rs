@@ -59,7 +59,7 @@ fn a_script_is_limited_to_its_commands_and_its_time() {
         assert_eq!(value, Some("5".into()));
     };
     fails("return redis.call('keys', '*')", "the commands for keys");
-    fails("return redis.call('LPUSH', 'k', 1)", "it has no lists");
+    fails("return redis.call('XACK', 'k', 'group', 1)", "without consumer groups");
     fails("while true do end", "takes too long");
     fails("local text = 'x' while true do text = text .. text end", "memory");
     fails("table.insert({}, -1e9, 1)", "takes too long");
