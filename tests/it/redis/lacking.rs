@@ -21,7 +21,7 @@ fn each_kind_of_refusal_reaches_the_doctor() {
         "CONFIG SET maxmemory 1",
         "SENTINEL failover app",
         "SUBSCRIBE __keyevent@0__:hset",
-        "EVAL \"redis.pcall('lpush', 'a', 1) return 1\" 1 a",
+        "EVAL \"redis.pcall('pfadd', 'a', 1) return 1\" 1 a",
         "EVAL \"while true do end\" 0",
     ] {
         redis.say(command);
@@ -34,7 +34,7 @@ fn each_kind_of_refusal_reaches_the_doctor() {
         "CONFIG SET",
         "SENTINEL FAILOVER",
         "notifications that no watch can give",
-        "LPUSH",
+        "PFADD",
         "scripts beyond the limit on time",
     ] {
         assert!(said.contains(&format!("{what} (1 time")), "{what}: {said}");
