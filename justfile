@@ -62,6 +62,13 @@ failover *flags:
     PYTHONPATH=benches python3 -B -m failover --clients target/failover \
         --programs "${PROGRAMS:-${CARGO_TARGET_DIR:-target}/${PROFILE:-release}}" {{flags}}
 
+# Measure Celery, RQ and BullMQ, and the jobs that faults lose, beside Redis. Needs root: `just queues --faults cut`.
+queues *flags:
+    [ -n "${PROGRAMS:-}" ] || cargo build --quiet --profile "${PROFILE:-release}" --bin storeserver
+    bash benches/queues/install.sh target/queue-libraries
+    PYTHONPATH=benches python3 -B -m queues --clients target/queue-libraries \
+        --programs "${PROGRAMS:-${CARGO_TARGET_DIR:-target}/${PROFILE:-release}}" {{flags}}
+
 # Measure what one node's slow link costs the others' clients, beside etcd: `just slow-link --rows 700ms`. Needs root.
 slow-link *flags:
     [ -n "${PROGRAMS:-}" ] || cargo build --quiet --profile "${PROFILE:-release}" --bin storeserver

@@ -23,6 +23,9 @@ LOOK_AGAIN = 0.1
 PORTS = itertools.count(19000)
 """No port is used twice. They are below those that Linux gives to outgoing connections."""
 
+DOWN_AFTER_MS = 2000
+"""As long as a node of thrifty has to fail until the others name a new master."""
+
 
 class BenchmarkError(Exception):
     """The servers don't do what the measurement needs."""
@@ -299,6 +302,33 @@ class RedisWithReplicas(Cluster):
 
     async def victim(self, run: int) -> Server:
         return self.servers[0]
+
+
+class RedisWithSentinels(RedisWithReplicas):
+    """Each machine has a server of Redis and a Sentinel."""
+
+    def __init__(self, work: Path, settings: Sequence[str] = ()) -> None:
+        super().__init__(work, settings)
+        self.sentinels: list[Server] = []
+
+    async def start(self, size: int) -> None:
+        # A Sentinel asks the master for its replicas at its start, and then only every ten seconds.
+        await super().start(size)
+        master = self.servers[0]
+        lines = [f"sentinel monitor mymaster {master.host} {master.port} {size // 2 + 1}"]
+        lines += [f"sentinel down-after-milliseconds mymaster {DOWN_AFTER_MS}"]
+        for machine in map(self.machine, range(size)):
+            self.sentinels.append(await self.add(machine, lines, "--sentinel"))
+        await self.settled()
+
+    async def is_settled(self) -> bool:
+        size = len(self.servers)
+        return all([f"slaves={size - 1},sentinels={size}" in await info(it) for it in self.sentinels])
+
+
+async def masters_host(sentinel: Server) -> str:
+    words = ["SENTINEL", "GET-MASTER-ADDR-BY-NAME", "mymaster"]
+    return (await command("redis-cli", "-e", "-h", sentinel.host, "-p", str(sentinel.port), *words)).split()[0]
 
 
 async def info(server: Server) -> str:

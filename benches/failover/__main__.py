@@ -31,11 +31,11 @@ from pathlib import Path
 
 from cluster.clients import RequestError
 from cluster.network import enter_own_network, machines
-from cluster.servers import LOOK_AGAIN, BenchmarkError, Cluster, Ring, Server, command
+from cluster.servers import LOOK_AGAIN, BenchmarkError, Cluster, RedisWithSentinels, Ring, command, masters_host
 
 from . import writers
 from .publishers import publishing
-from .servers import HAPROXY, RedisWithSentinels, haproxy
+from .servers import HAPROXY, haproxy
 from .writers import Writes, longest_gap
 
 FAULTS = ["killed", "hangs", "vanishes", "leaves"]
@@ -121,11 +121,6 @@ async def measure(cluster: Cluster, fault: str, clients: Path) -> dict[str, Writ
     for name, writes in run.items():
         writes.has_recovered = name not in stuck
     return run
-
-
-async def masters_host(sentinel: Server) -> str:
-    words = ["SENTINEL", "GET-MASTER-ADDR-BY-NAME", "mymaster"]
-    return (await command("redis-cli", "-e", "-h", sentinel.host, "-p", str(sentinel.port), *words)).split()[0]
 
 
 async def unsteady(run: dict[str, Writes]) -> list[str]:
