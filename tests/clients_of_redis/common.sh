@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# What libraries.sh and signals.sh share. It changes to an empty folder, and ends all background jobs at the exit.
+# What the scripts of this folder share. It changes to an empty folder, and ends all background jobs at the exit.
 
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 root=$(cd "$here/../.." && pwd)
@@ -13,12 +13,21 @@ mkdir -p "$work/run"
 cd "$work/run"
 
 finish() {
-    local code=$? pid
-    for pid in $(jobs -p); do kill_now "$pid" || true; done
+    local code=$?
+    kill_jobs
     [ "$code" -eq 0 ] || tail -n 30 ./*.log >&2
 }
 trap finish EXIT
 trap 'exit 130' INT TERM
+
+# A job that has a process group of its own ends with all its children.
+kill_jobs() {
+    local pid
+    for pid in $(jobs -p); do
+        kill -KILL -- -"$pid" || true
+        kill_now "$pid" || wait "$pid" || true
+    done 2>/dev/null
+}
 
 # kill_now PID: kills the process as a crash would, and waits until it has ended.
 kill_now() { kill -KILL "$1" && { wait "$1" || true; }; } 2>/dev/null
@@ -48,6 +57,7 @@ npm_install() {
 nodes=()
 declare -A pids=()
 start_ring() {
+    nodes=()
     start_node first --bootstrap
     start_node second --peer "${nodes[0]}"
     start_node third --peer "${nodes[0]}"
@@ -61,6 +71,12 @@ start_node() {
     nodes+=("$(sed -n 's/.*listens on \([^ ,]*\).*/\1/p' "$1.log")")
     pids[${nodes[-1]}]=$!
 }
+
+# redis ADDRESS WORD...: sends a command.
+redis() { redis-cli -e -h "${1%:*}" -p "${1##*:}" "${@:2}"; }
+
+# master_at ADDRESS: the master that this node names as a Sentinel.
+master_at() { redis "$1" SENTINEL GET-MASTER-ADDR-BY-NAME mymaster | paste -sd:; }
 
 is_complete() {
     local status

@@ -7,7 +7,7 @@ from pathlib import Path
 from celery import Celery, chord
 from celery.contrib.testing.worker import start_worker
 
-# A broker on Redis needs lists, which thrifty lacks.
+# Only the results use the ring here. queues.sh tests it as the broker.
 app = Celery("signals", broker="memory://", backend=";".join(f"sentinel://{node}" for node in sys.argv[1:]))
 app.conf.result_backend_transport_options = {"master_name": "mymaster"}
 # Otherwise, a worker drops a result that it fails to store during a failover, with any server.

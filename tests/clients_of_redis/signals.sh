@@ -19,11 +19,8 @@ cp "$here/signals.mjs" "$work/"
 PATH=$PATH:$work/traefik/bin
 command -v traefik >/dev/null || micromamba create --quiet --yes --prefix "$work/traefik" -c conda-forge traefik=3
 
-# redis ADDRESS WORD...: sends a command.
-redis() { redis-cli -e -h "${1%:*}" -p "${1##*:}" "${@:2}"; }
-
 start_ring
-master=$(redis "${nodes[0]}" SENTINEL GET-MASTER-ADDR-BY-NAME mymaster | paste -sd:)
+master=$(master_at "${nodes[0]}")
 for node in "${nodes[@]}"; do [ "$node" = "$master" ] || survivor=$node; done
 
 # Traefik doesn't log which port it got for port 0. So it takes the master's port, at another address.
