@@ -84,7 +84,7 @@ outlive() {
     local master
     master=$(master_at "${nodes[0]}")
     touch failed
-    kill -"$1" "${pids[$master]}"
+    if [ "$1" = KILL ]; then kill_now "${pids[$master]}"; else kill -"$1" "${pids[$master]}"; fi
     await has_replaced "$master"
 
     step resume

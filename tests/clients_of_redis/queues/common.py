@@ -10,6 +10,9 @@ SENTINEL_TIMEOUTS = {"socket_timeout": 1, "socket_connect_timeout": 1}
 BACKLOG = int(os.environ["BACKLOG"])
 """The jobs that `fill` leaves."""
 
+BATCH = 500
+"""The library itself pushes so many of them. The others are copies in its format, with one push for each batch."""
+
 DRAINED = 100
 """The jobs that `resume` takes of them."""
 

@@ -8,7 +8,7 @@ const BACKLOG = Number(process.env.BACKLOG);
 // The jobs that `resume` takes of them.
 const DRAINED = 100;
 // The jobs in one pipeline of `fill`.
-const BATCH = 1000;
+const BATCH = 500;
 
 const addresses = process.env.SENTINELS.split(" ").map((address) => address.split(":"));
 const connection = {

@@ -1,10 +1,13 @@
 """The steps of queues.sh for Celery, with the ring as its broker and for its results. The worker imports this, too."""
 
+import base64
+import json
 import time
 from pathlib import Path
+from typing import Any
 
 from celery import Celery, Task, chord
-from common import BACKLOG, DELAY, DRAINED, NODES, SENTINEL_TIMEOUTS, TIMEOUT, wait_until
+from common import BACKLOG, BATCH, DELAY, DRAINED, NODES, SENTINEL_TIMEOUTS, TIMEOUT, wait_until
 
 URL = ";".join(f"sentinel://{host}:{port}" for host, port in NODES)
 SENTINEL = {"master_name": "mymaster", "sentinel_kwargs": SENTINEL_TIMEOUTS}
@@ -71,9 +74,20 @@ def check() -> None:
 
 def fill() -> None:
     with app.producer_or_acquire() as producer, producer.batch():
-        for number in range(BACKLOG):
+        for number in range(BATCH):
             note.apply_async([number], queue="backlog", ignore_result=True, producer=producer)
+    redis = app.backend.client
+    message = json.loads(redis.lindex("backlog", 0))
+    for first in range(BATCH, BACKLOG, BATCH):
+        redis.lpush("backlog", *(copy(message, number) for number in range(first, first + BATCH)))
     assert waiting() == BACKLOG
+
+
+def copy(message: dict[str, Any], number: int) -> str:
+    body = base64.b64encode(json.dumps([[number], {}, {}]).encode()).decode()
+    headers = message["headers"] | {"id": f"copy-{number}"}
+    properties = message["properties"] | {"delivery_tag": f"copy-{number}"}
+    return json.dumps(message | {"body": body, "headers": headers, "properties": properties})
 
 
 def delay() -> None:

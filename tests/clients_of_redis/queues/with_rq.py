@@ -1,12 +1,11 @@
 """The steps of queues.sh for RQ. The worker takes its settings and its jobs from here, too."""
 
-import itertools
 import subprocess
 import sys
 import time
 from datetime import timedelta
 
-from common import BACKLOG, DELAY, DRAINED, NODES, SENTINEL_TIMEOUTS, TIMEOUT, wait_until
+from common import BACKLOG, BATCH, DELAY, DRAINED, NODES, SENTINEL_TIMEOUTS, TIMEOUT, wait_until
 from redis import Sentinel
 from rq import Queue, Retry, Worker, get_current_job
 from rq.job import Job
@@ -49,11 +48,14 @@ def check() -> None:
 
 
 def fill() -> None:
-    jobs = (Queue.prepare_data(square, [number], job_id=f"backlog-{number}") for number in range(BACKLOG))
-    while batch := list(itertools.islice(jobs, 1000)):
+    jobs = [Queue.prepare_data(square, [number], job_id=f"backlog-{number}") for number in range(BATCH)]
+    fields = redis.hgetall(backlog.enqueue_many(jobs)[0].key)
+    for first in range(BATCH, BACKLOG, BATCH):
+        ids = [f"backlog-{number}" for number in range(first, first + BATCH)]
         with redis.pipeline(transaction=False) as pipeline:
-            backlog.enqueue_many(batch, pipeline=pipeline)
-            pipeline.execute()
+            for job_id in ids:
+                pipeline.hset(Job.key_for(job_id), mapping=fields)
+            pipeline.rpush(backlog.key, *ids).execute()
     assert backlog.count == BACKLOG
 
 
