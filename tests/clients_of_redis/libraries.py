@@ -54,8 +54,8 @@ def flask_limiter(strategy):
     expect([200, 200, 429, 429])
 
 
-# Each check yields where the node is killed. The strategy `moving-window` is missing, because it needs lists.
-checks = [django_redis(), flask_limiter("fixed-window"), flask_limiter("sliding-window-counter")]
+# Each check yields where the node is killed.
+checks = [django_redis(), *map(flask_limiter, ["fixed-window", "moving-window", "sliding-window-counter"])]
 for check in checks:
     next(check)
 Path("python.halfway").touch()
