@@ -681,6 +681,18 @@ mutants! {
         PushWakesAll,
         /// The youngest waiter is woken first.
         YoungestWoken,
+        /// A new waiter tries although older ones sleep.
+        NewcomerOvertakes,
+        /// A new waiter tries although the watch shows that its key is empty.
+        NewcomerAlwaysTries,
+        /// Each success wakes only one waiter, however many there were in a row.
+        SuccessWakesOne,
+        /// A change wakes only the oldest of the waiters that read.
+        OneReaderWoken,
+        /// A watch that fails wakes no waiter.
+        FailedWatchIgnored,
+        /// A watch ends after its time without waiters, although one has come since.
+        UsedWatchEnds,
     }
     _ {
         /// A subscriber gets the result of a read that began before it joined.

@@ -7,6 +7,7 @@
 //!   nothing, and stays for a while after the last waiter, because workers return.
 //! - While a key *may have* elements, one of its waiters is trying. Each change wakes one more, the oldest. From the second
 //!   success in a row on, each wakes two. So a burst of pushes wakes about as many as it has elements.
+//! - A new waiter queues behind those that sleep. It tries at once only if there are none, or if its timeout is short.
 //! - Only the watch, or a try that began after the last change, shows that a key is empty. A watch that fails counts as a
 //!   change. So no wake-up is lost.
 //! - A change wakes all that only read, because they take nothing from each other.
@@ -140,22 +141,21 @@ impl Waiters {
     /// Adds a waiter of this client. Returns whether it has to try now. Otherwise it sleeps.
     pub fn arrive(&mut self, id: WaiterId, block: &Block, client: u64) -> bool {
         let is_patient = block.takes && block.timeout.is_none_or(|timeout| timeout >= PATIENT);
-        let mut are_empty = true;
+        let mut may_sleep = is_patient;
         for key in &block.keys {
             let queue = self.queues.entry(key.clone()).or_default();
-            if queue.waiters == 0 {
+            if queue.waiters == 0 && !planted(Mutant::UsedWatchEnds) {
                 self.idle.remove(&(queue.left_at, key.clone()));
             }
+            may_sleep &= queue.lets_newcomer_sleep();
             queue.waiters += 1;
             queue.sleepers(block.takes).insert(id);
-            are_empty &= queue.is_synced && (!queue.may_have || planted(Mutant::NewcomerSleeps));
         }
         self.waiters.insert(id, Waiter { keys: block.keys.clone(), takes: block.takes, client, seen: None });
-        let tries = !(is_patient && are_empty);
-        if tries {
+        if !may_sleep {
             self.begin_try(id);
         }
-        tries
+        !may_sleep
     }
 
     /// A try has found nothing, so its waiter sleeps. If that fails, it has to [leave](Waiters::leave).
@@ -205,6 +205,10 @@ impl Waiters {
         }
         for key in &keys {
             let is_streak = has_got && takes && self.queues.get(key).is_some_and(|queue| queue.streak > 1);
+            if planted(Mutant::SuccessWakesOne) {
+                self.settle(key, 0, out);
+                continue;
+            }
             self.settle(key, if is_streak { 2 } else { 0 }, out);
         }
     }
@@ -217,11 +221,18 @@ impl Waiters {
             News::Synced => queue.is_synced = true,
             News::Reset => queue.is_synced = false,
             News::Changed { has_value: false } => (queue.may_have, queue.streak) = (false, 0),
+            News::Failed if planted(Mutant::FailedWatchIgnored) => queue.is_synced = false,
             News::Changed { has_value: true } | News::Failed => {
                 queue.is_synced &= news != News::Failed;
                 (queue.may_have, queue.changes) = (true, queue.changes + 1);
                 let takers = if planted(Mutant::PushWakesAll) { queue.takers.len() } else { 1 };
-                queue.readers.clone().into_iter().for_each(|reader| self.wake(reader, out));
+                let mut readers = Vec::from_iter(queue.readers.iter().copied());
+                if planted(Mutant::OneReaderWoken) {
+                    readers.truncate(1);
+                }
+                for reader in readers {
+                    self.wake(reader, out);
+                }
                 self.settle(&key, takers, out);
             }
         }
@@ -293,6 +304,21 @@ impl Waiters {
 }
 
 impl Queue {
+    /// Whether a new taker needs no try for this key.
+    fn lets_newcomer_sleep(&self) -> bool {
+        if !self.is_synced || planted(Mutant::NewcomerAlwaysTries) {
+            return false;
+        }
+        if planted(Mutant::NewcomerSleeps) {
+            return true;
+        }
+        if planted(Mutant::NewcomerOvertakes) {
+            return !self.may_have;
+        }
+        // If takers sleep although the key may have elements, another one is trying, and will pass its turn on.
+        !self.may_have || !self.takers.is_empty()
+    }
+
     fn sleepers(&mut self, takes: bool) -> &mut BTreeSet<WaiterId> {
         if takes { &mut self.takers } else { &mut self.readers }
     }
