@@ -10,6 +10,7 @@ use crate::disk::Disk;
 use crate::env::{Env, Event, Index, MS, Micros, Packet, SECOND, Timer, index_of, node_id};
 use crate::faults::{Fault, Plan, Theme};
 use crate::node::{Ended, Process};
+use crate::queues::Queues;
 use crate::redis::Redis;
 use crate::rest::AFTERGLOW;
 use crate::schedule::{Schedule, Strike};
@@ -63,6 +64,7 @@ pub(crate) struct Cluster {
     pub(crate) watches: Vec<Served>,
     /// `None` in a run without pub/sub and Sentinel.
     pub(crate) redis: Option<Redis>,
+    pub(crate) queues: Queues,
     pub(crate) ended: BTreeMap<u64, Reply>,
     /// The given schedule, and the faults that have struck so far.
     pub(crate) schedule: Schedule,
@@ -91,6 +93,7 @@ impl Cluster {
             watchers: Vec::new(),
             watches: Vec::new(),
             redis: None,
+            queues: Queues::new(),
             ended,
             schedule: schedule.clone(),
             struck,
@@ -281,6 +284,9 @@ impl Cluster {
         if self.schedule.watched {
             self.start_watchers();
         }
+        if self.schedule.queues {
+            self.env.after(0, Event::QueueClients);
+        }
         if let Some(strikes) = self.schedule.strikes.clone() {
             strikes.into_iter().for_each(|strike| self.env.after(strike.at, Event::Strike(strike)));
         } else {
@@ -332,6 +338,9 @@ impl Cluster {
             Event::Deliver { from, to, ring, packet } => {
                 let sender = self.seats[from].member.id;
                 if let Packet::Hints { ask_id, hints } = *packet {
+                    if self.schedule.queues {
+                        return self.deliver_hints_to_queues(sender, to, ask_id, hints);
+                    }
                     return self.poll_ended(sender, ask_id, Some(hints));
                 }
                 if let Packet::Redis(packet) = *packet {
@@ -364,6 +373,9 @@ impl Cluster {
                 if let Timer::Redis(timer) = timer {
                     return self.wake_redis(node, timer);
                 }
+                if let Timer::Queue(timer) = timer {
+                    return self.wake_queues(node, timer);
+                }
                 if matches!(timer, Timer::Provide(Need::Time)) {
                     self.ask_clocks(node);
                 }
@@ -390,6 +402,7 @@ impl Cluster {
             }
             Event::Watcher(watcher) => self.wake_watcher(watcher),
             Event::RedisClients => self.step_redis_clients(),
+            Event::QueueClients => self.step_queue_clients(),
             Event::PollFailed(owner, ask_id) => self.poll_ended(owner, ask_id, None),
             Event::Client(client) => self.send_request(client),
             Event::Repeat(write) => self.repeat(*write),

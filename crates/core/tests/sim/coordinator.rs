@@ -8,6 +8,7 @@ use crate::counts::Kind;
 use crate::env::{Env, Event, Index, MS, Micros, Packet, Timer, index_of};
 use crate::node::Process;
 use crate::programs;
+use crate::queues;
 use crate::repeats;
 use crate::rounds::Rounds;
 use crate::scans::Scan;
@@ -67,6 +68,8 @@ pub(crate) enum Caller {
     Tree(oneshot::Sender<Outcome>),
     /// A [contender](crate::contenders) with the number of its call, and whether it has closed its connection.
     Contender(u64, Rc<Cell<bool>>),
+    /// The same for a producer, a consumer or a watch of a [queue](crate::queues).
+    Queue(u64, Rc<Cell<bool>>),
 }
 
 impl Caller {
@@ -83,9 +86,9 @@ impl Caller {
 }
 
 impl Waiter for Caller {
-    /// Only contenders say that they have given up, so other requests begin as late as they can.
+    /// Only contenders and consumers say that they have given up, so other requests begin as late as they can.
     fn is_gone(&self) -> bool {
-        matches!(self, Caller::Contender(_, is_closed) if is_closed.get())
+        matches!(self, Caller::Contender(_, is_closed) | Caller::Queue(_, is_closed) if is_closed.get())
     }
 
     fn client(&self) -> Option<Client> {
@@ -159,8 +162,9 @@ impl Requests {
 
     /// The programs of a round have run.
     pub(crate) fn judged(&mut self, round: RoundId) {
-        let judging = self.judgings.remove(&round);
-        self.inputs.extend(judging.map(|judging| Input::Judged(round, programs::run(&judging))));
+        let Some(judging) = self.judgings.remove(&round) else { return };
+        let judge = if queues::is_queue(&judging.key) { queues::judge } else { programs::run };
+        self.inputs.push(Input::Judged(round, judge(&judging)));
     }
 
     /// The programs of a batch have run.
@@ -367,7 +371,7 @@ impl Process {
             }
             self.requests.judgings.insert(round, judging);
             let longest = env.rng.pick(&[MS, MS, MS, 20 * MS, 300 * MS]);
-            let delay = env.rng.below(longest);
+            let delay = env.program_time(longest);
             self.wake_after(delay, Timer::Judged(round), env);
         }
         for (lead, mut draft) in out.drafts {
@@ -375,13 +379,14 @@ impl Process {
                 self.upkeep.spawn(|shell| trees.run(shell, lead, draft));
                 continue;
             }
-            transactions::run(&mut draft, env);
+            let run = if env.queues.is_some() { queues::run } else { transactions::run };
+            run(&mut draft, env);
             self.requests.drafts.insert(lead, draft);
             let longest = match env.plan.straggler() {
                 Some(Straggler::Program) => env.plan.lateness,
                 _ => env.rng.pick(&[1, 1, MS, 20 * MS, 300 * MS]),
             };
-            let delay = env.rng.below(longest);
+            let delay = env.program_time(longest);
             self.wake_after(delay, Timer::Ran(lead), env);
         }
         for need in out.needs {
@@ -488,6 +493,7 @@ impl Process {
             }
             Caller::Scan(scan) => self.continue_scan(scan, result, env),
             Caller::Contender(call, _) => _ = env.lock_answers.insert(call, result),
+            Caller::Queue(id, _) => self.queue_request_ended(id, result, env),
             Caller::Tree(done) => _ = done.send(result),
             Caller::Deal(id) => transactions::hears(id, &request, &result, env),
             Caller::Upkeep(done) => {

@@ -167,6 +167,18 @@ kinds! {
     PartReused = "parts of backups that were not read again",
     BackupBegunAgain = "backups that lost their snapshots, and began again",
     HeldBack = "writes held back by a barrier",
+    Tried = "tries of consumers",
+    Popped = "elements that reached a consumer",
+    StreamRead = "reads of streams that found entries",
+    SleptUntried = "consumers that slept without a try",
+    ConsumerTimedOut = "consumers that timed out",
+    TurnGivenUp = "consumers that disconnected in their turn",
+    TryFailed = "tries that failed, nothing done",
+    PopUnknown = "pops with an unknown outcome",
+    LostUnknown = "elements lost in a pop with an unknown outcome",
+    LostWithConsumer = "elements lost with their consumer or its node",
+    QueueWatchRead = "reads by the watches of consumers",
+    QueueWatchFailed = "watches of consumers that failed",
     NothingDone = "requests refused, nothing done",
     NoAnswer = "requests without a reply",
 }
@@ -212,6 +224,22 @@ impl Kind {
         Kind::AnchorsRebuilt,
     ];
 
+    /// The events that need queues.
+    pub(crate) const OF_QUEUES: [Kind; 12] = [
+        Kind::Tried,
+        Kind::Popped,
+        Kind::StreamRead,
+        Kind::SleptUntried,
+        Kind::ConsumerTimedOut,
+        Kind::TurnGivenUp,
+        Kind::TryFailed,
+        Kind::PopUnknown,
+        Kind::LostUnknown,
+        Kind::LostWithConsumer,
+        Kind::QueueWatchRead,
+        Kind::QueueWatchFailed,
+    ];
+
     /// The events that need backups.
     pub(crate) const OF_BACKUPS: [Kind; 9] = [
         Kind::BackedUp,
@@ -255,7 +283,7 @@ impl Kind {
             | Kind::FreedExpired => 350,
             Kind::TreeReadAgain | Kind::AnchorsRebuilt => 350,
             Kind::DataAgain | Kind::Wiped | Kind::ForcedTwice | Kind::NoRoom | Kind::Followed => 500,
-            Kind::Upgrade | Kind::LeaverUnlocked => 4_000,
+            Kind::Upgrade | Kind::LeaverUnlocked | Kind::LostUnknown => 4_000,
             _ => 200,
         }
     }

@@ -13,6 +13,7 @@ use crate::faults::Plan;
 use crate::gossip::Gossip;
 use crate::links::Links;
 use crate::newcomer::Setup;
+use crate::queues::{self, QueueTimer};
 use crate::redis::{RedisPacket, RedisTimer};
 use crate::results::Results;
 use crate::schedule::{Schedule, Strike};
@@ -148,6 +149,8 @@ pub(crate) enum Timer {
     Ran(LeadId),
     /// A timer of pub/sub and Sentinel.
     Redis(RedisTimer),
+    /// A timer of blocked consumers.
+    Queue(QueueTimer),
 }
 
 /// Something that happens at a point in time.
@@ -177,6 +180,8 @@ pub(crate) enum Event {
     Watcher(usize),
     /// The clients of Redis at all nodes take their next step.
     RedisClients,
+    /// A producer pushes, or a consumer connects.
+    QueueClients,
     /// The poll with this id fails, unless its owner has answered it.
     PollFailed(NodeId, u64),
     /// A client's request ended.
@@ -281,6 +286,8 @@ pub(crate) struct Env {
     pub(crate) deals: Deals,
     /// `None` in a run without trees.
     pub(crate) trees: Option<Trees>,
+    /// `None` in a run without queues.
+    pub(crate) queues: Option<queues::Ledger>,
     /// `None` in a run without backups.
     pub(crate) backups: Option<Backups>,
     /// Until when the requests that each node forwards, and their results, are held up.
@@ -315,13 +322,16 @@ impl Env {
             (true, _) => Plan::without_data(&mut rng),
             (_, true) => Plan::with_rot(&mut rng),
             _ if schedule.repeating => Plan::of_repeaters(&mut rng),
-            _ if schedule.trees => Plan::of_seconds(&mut rng),
+            _ if schedule.trees || schedule.queues => Plan::of_seconds(&mut rng),
             _ if schedule.transacts && schedule.seed.is_multiple_of(8) => Plan::of_stragglers(&mut rng),
             _ => Plan::random(&mut rng),
         };
         (plan.transacts, plan.orders_scans) = (schedule.transacts, schedule.ordered);
         if schedule.trees {
             plan.make_room_for_trees();
+        }
+        if schedule.queues {
+            plan.make_room_for_queues(schedule.seed);
         }
         if schedule.resizes {
             plan.resize();
@@ -356,6 +366,7 @@ impl Env {
             results: Results::default(),
             deals: Deals::default(),
             trees: schedule.trees.then(|| Trees::new(schedule.seed)),
+            queues: schedule.queues.then(|| queues::Ledger::new(schedule.seed)),
             backups: schedule.backs_up.then(Backups::default),
             stalled: BTreeMap::new(),
             plan,
@@ -395,6 +406,14 @@ impl Env {
     pub(crate) fn fresh(&mut self) -> u64 {
         self.numbers += 1;
         self.numbers
+    }
+
+    /// How long the programs of a round or a batch take, if that is less than `longest`.
+    pub(crate) fn program_time(&mut self, longest: Micros) -> Micros {
+        if self.queues.as_ref().is_some_and(|ledger| ledger.is_scripted) {
+            return 0;
+        }
+        self.rng.below(longest)
     }
 
     /// Adds a line to the trace.

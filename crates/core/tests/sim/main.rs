@@ -37,6 +37,7 @@
 //! | `transactions`, `serial` | transactions beside plain requests, and the one order that they must have |
 //! | `stragglers` | transactions whose steps are slower than collection |
 //! | `trees` | large collections that are changed, renamed and swept; no page is missing, and none is left |
+//! | `queues` | producers and blocked consumers; no element is popped twice, and no wake-up is lost |
 //! | `repeats`, `unnoticed` | writes that are sent again; one node fails, and no client of the others gets an error |
 //! | `links`, `slow_links` | links with a delay, a bandwidth or a wrong MTU; a slow node costs no more than a dead one |
 //! | `overload` | clients that send more than the disks can write, and modest ones beside them |
@@ -70,6 +71,7 @@ mod one_fault;
 mod operator;
 mod overload;
 mod programs;
+mod queues;
 mod redis;
 mod renewals;
 mod repeats;
@@ -214,6 +216,11 @@ fn simulate_trees() {
 }
 
 #[test]
+fn simulate_queues() {
+    check_seeds(Schedule::with_queues);
+}
+
+#[test]
 fn simulate_backups() {
     check_seeds(Schedule::backing_up);
 }
@@ -260,10 +267,14 @@ fn check_seeds(schedule_of: fn(u64) -> Schedule) {
         surveys,
         shares,
         trees,
+        queues,
         ..
     } = schedule_of(first);
     let slow_links = (first..first + many).any(|seed| schedule_of(seed).slow_links);
     let fits = |kind: &&Kind| {
+        if queues || Kind::OF_QUEUES.contains(kind) {
+            return queues && Kind::OF_QUEUES.contains(kind);
+        }
         if trees || Kind::OF_TREES.contains(kind) {
             return trees && Kind::OF_TREES.contains(kind);
         }

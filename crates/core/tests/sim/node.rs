@@ -248,7 +248,7 @@ impl Process {
             Timer::Provide(need) => self.provide(need, env),
             Timer::Judged(round) => self.requests.judged(round),
             Timer::Ran(lead) => self.requests.ran(lead),
-            Timer::Redis(_) => unreachable!("the cluster gives it to the part for Redis"),
+            Timer::Redis(_) | Timer::Queue(_) => unreachable!("the cluster handles it"),
             Timer::Deadlines => {
                 self.deadline_check_due = false;
                 self.requests.tick(env.now);

@@ -60,6 +60,7 @@ impl Cluster {
             return Err(format!("owners still differ: {difference}\n{}", self.describe()));
         }
         self.watch_at_last()?;
+        self.serve_at_last()?;
         if self.env.plan.collects {
             self.forget_at_last()?;
         }

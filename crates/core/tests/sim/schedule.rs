@@ -43,6 +43,8 @@ pub(crate) struct Schedule {
     pub(crate) transacts: bool,
     /// Whether clients also use [trees](crate::trees).
     pub(crate) trees: bool,
+    /// Whether clients also use [queues](crate::queues).
+    pub(crate) queues: bool,
     /// Whether [scans](crate::scans) are ordered.
     pub(crate) ordered: bool,
     /// Whether there are many scans, of prefixes, which skip the empty segments.
@@ -96,6 +98,11 @@ impl Schedule {
     /// What a seed generates for a ring with trees. Some of these have disks that rot, or repeat most writes.
     pub(crate) fn with_trees(seed: u64) -> Self {
         Schedule { trees: true, rotting: seed % 8 == 5, repeating: seed % 8 == 7, ..Schedule::of(seed) }
+    }
+
+    /// The same for a ring with queues.
+    pub(crate) fn with_queues(seed: u64) -> Self {
+        Schedule { queues: true, trees: false, ..Schedule::with_trees(seed) }
     }
 
     /// What a seed generates for a ring in which most writes are repeated. Some of these have transactions.
@@ -156,6 +163,7 @@ impl Schedule {
                 "rotting" => schedule.rotting = true,
                 "transacts" => schedule.transacts = true,
                 "trees" => schedule.trees = true,
+                "queues" => schedule.queues = true,
                 "ordered" => schedule.ordered = true,
                 "surveys" => schedule.surveys = true,
                 "shares" => schedule.shares = true,
@@ -216,6 +224,9 @@ impl fmt::Display for Schedule {
         if self.trees {
             writeln!(f, "trees")?;
         }
+        if self.queues {
+            writeln!(f, "queues")?;
+        }
         if self.backs_up {
             writeln!(f, "backs-up")?;
         }
@@ -260,6 +271,7 @@ fn schedule_survives_formatting_and_parsing() {
         rotting: true,
         transacts: true,
         trees: true,
+        queues: true,
         ordered: true,
         surveys: true,
         shares: true,

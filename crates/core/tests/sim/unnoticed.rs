@@ -19,7 +19,7 @@ const LASTS: Micros = 12 * SECOND;
 pub(crate) const FAULTY: Index = 0;
 
 #[derive(Clone, Copy, Debug)]
-enum Trouble {
+pub(crate) enum Trouble {
     Killed,
     Hangs,
     DiskHangs,
@@ -29,14 +29,30 @@ enum Trouble {
     Leaves,
 }
 
+impl Trouble {
+    pub(crate) const ALL: [Trouble; 7] = {
+        use Trouble::*;
+        [Killed, Hangs, DiskHangs, LinkCut, Restarts, Joins, Leaves]
+    };
+}
+
 impl Cluster {
     pub(crate) fn without_other_faults(seed: u64, nodes: usize) -> Self {
         Cluster::calm(Schedule::repeating(8 * seed), nodes)
     }
 
     pub(crate) fn calm(schedule: Schedule, nodes: usize) -> Self {
+        Cluster::calm_with_plan(schedule, nodes, |plan| plan)
+    }
+
+    /// The same with a change of its plan.
+    pub(crate) fn calm_with_plan(
+        schedule: Schedule,
+        nodes: usize,
+        change: impl FnOnce(Plan) -> Plan,
+    ) -> Self {
         let schedule = Schedule { calm: CALMED.to_vec(), strikes: Some(Vec::new()), ..schedule };
-        let mut cluster = Cluster::with_plan(&schedule, false, |plan| Plan {
+        let calm = |plan| Plan {
             nodes,
             replicas: Replicas::Count(3),
             segments: 8,
@@ -53,7 +69,8 @@ impl Cluster {
             patience: Default::default(),
             repeats: Repeats { notes: 1000, breaks: 0, by_clients: 0 },
             ..plan
-        });
+        };
+        let mut cluster = Cluster::with_plan(&schedule, false, |plan| change(calm(plan)));
         cluster.without_clients = Some(FAULTY);
         cluster
     }
@@ -62,24 +79,31 @@ impl Cluster {
     fn errors_with(&mut self, trouble: Trouble) -> Result<usize, String> {
         self.start_clients();
         self.run_until(|cluster| cluster.env.now >= SECOND)?;
-        match trouble {
-            Trouble::Killed => self.crash(FAULTY),
-            Trouble::Hangs => {
-                self.seats[FAULTY].paused_until = self.env.now + 3 * SECOND;
-                self.env.gossip.turned(FAULTY, false, self.env.now);
-                self.env.after(3 * SECOND, Event::Resume(FAULTY));
-            }
-            Trouble::DiskHangs => self.hang_disk(FAULTY, LASTS),
-            Trouble::LinkCut => _ = self.env.gossip.cut(Broken::Link(FAULTY, 1), false, self.env.now),
-            Trouble::Restarts => {
-                self.crash(FAULTY);
-                self.restart_later(FAULTY, 4 * SECOND);
-            }
-            Trouble::Joins => self.join(),
-            Trouble::Leaves => self.leave(FAULTY),
-        }
+        self.begin_trouble(trouble, FAULTY);
         self.run_until(|cluster| cluster.env.now >= SECOND + LASTS)?;
         Ok(self.errors())
+    }
+
+    pub(crate) fn begin_trouble(&mut self, trouble: Trouble, faulty: Index) {
+        match trouble {
+            Trouble::Killed => self.crash(faulty),
+            Trouble::Hangs => {
+                self.seats[faulty].paused_until = self.env.now + 3 * SECOND;
+                self.env.gossip.turned(faulty, false, self.env.now);
+                self.env.after(3 * SECOND, Event::Resume(faulty));
+            }
+            Trouble::DiskHangs => self.hang_disk(faulty, LASTS),
+            Trouble::LinkCut => {
+                let next = (faulty + 1) % self.seats.len();
+                self.env.gossip.cut(Broken::Link(faulty, next), false, self.env.now);
+            }
+            Trouble::Restarts => {
+                self.crash(faulty);
+                self.restart_later(faulty, 4 * SECOND);
+            }
+            Trouble::Joins => self.join(),
+            Trouble::Leaves => self.leave(faulty),
+        }
     }
 
     pub(crate) fn run_for(&mut self, time: Micros) -> Result<(), String> {
@@ -95,13 +119,9 @@ impl Cluster {
 #[test]
 #[ignore = "long"]
 fn the_clients_of_the_others_get_no_error_in_nine_of_ten_runs() {
-    use Trouble::*;
     let runs = crate::seeds().max(100) / 10;
     let mut noticed = Vec::new();
-    for (trouble, nodes) in [Killed, Hangs, DiskHangs, LinkCut, Restarts, Joins, Leaves]
-        .into_iter()
-        .flat_map(|it| [(it, 3), (it, 5)])
-    {
+    for (trouble, nodes) in Trouble::ALL.into_iter().flat_map(|it| [(it, 3), (it, 5)]) {
         let errors = |seed| Cluster::without_other_faults(seed, nodes).errors_with(trouble).unwrap();
         let with_errors =
             Vec::from_iter((0..runs).map(|seed| (seed, errors(seed))).filter(|(_, errors)| *errors > 0));
