@@ -38,7 +38,9 @@ impl Rig {
         command.current_dir(self.folder());
         // For Redis, port 0 means no port at all.
         let (ip, address) = (self.ip.to_string(), self.at(6380));
-        let arguments = ["--bind", &ip, "--port", "6380", "--save", "", "--protected-mode", "no"];
+        // It ends the waits of blocked clients only `hz` times a second.
+        let arguments =
+            ["--bind", &ip, "--port", "6380", "--save", "", "--protected-mode", "no", "--hz", "500"];
         let server = self.launch("redis", command, "redis-server", &arguments);
         until("Redis listens", || TcpStream::connect(&address));
         Some((server, address))

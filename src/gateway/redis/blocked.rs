@@ -184,6 +184,7 @@ impl Blocked {
                 state.waiters.arrive(self.id, &self.command.block, self.access.client().id)
             });
             self.phase = if tries { Phase::Woken } else { Phase::Asleep };
+            self.at_deadline = Reply::NullList;
         }
         if self.phase != Phase::Woken {
             return Next::Wait;
@@ -202,7 +203,7 @@ impl Blocked {
                 return None;
             }
             Tried::Nothing => {
-                (self.phase, self.at_deadline) = (Phase::Asleep, Reply::NullList);
+                self.phase = Phase::Asleep;
                 let slept = self.step(|state, _, orders| state.waiters.found_nothing(self.id, orders));
                 return slept.err().map(Reply::Error);
             }

@@ -195,7 +195,7 @@ impl Connection {
                     _ => false,
                 },
                 // This comes after the read, so that a client that has gone begins no pop.
-                Some(()) = async { Some(self.blocked.as_mut()?.wait().await) }, if is_blocked => true,
+                () = async { if let Some(blocked) = &mut self.blocked { blocked.wait().await } }, if is_blocked => true,
                 () = async {}, if is_paused => true,
                 () = &mut probe, if probes || is_starved || (is_blocked && !reads) => {
                     probe.as_mut().reset(Instant::now() + PROBE_EVERY);

@@ -88,8 +88,8 @@ fn failing_shards_and_hints_stand_under_the_headline() {
     let client = Arc::new(rig.client(&[nodes[0].address()]));
     let broken = GroupOptions::new("a").run(|_| std::future::ready(Err("no database")));
     let _worker = rig.wait(client.election("work", broken)).unwrap();
-    assert!(redis::cmd("LPOP").arg("list").exec(&mut crate::rig::redis::connect(&nodes[0])).is_err());
-    let expected = ["but 1 shard failed repeatedly", "work</a>: 1 shard failed", "LPOP (1 time"];
+    assert!(redis::cmd("PFADD").arg("seen").exec(&mut crate::rig::redis::connect(&nodes[0])).is_err());
+    let expected = ["but 1 shard failed repeatedly", "work</a>: 1 shard failed", "PFADD (1 time"];
     until("all are above the circle", || {
         let page = ends(&nodes[0], "GET /", &[], "", 200);
         let top = page.text().split_once("id=\"circle\"").unwrap().0;

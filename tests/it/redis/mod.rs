@@ -2,6 +2,7 @@
 
 mod addresses;
 mod batches;
+mod blocking;
 mod collections;
 mod connections;
 mod gate;
@@ -202,11 +203,8 @@ fn a_client_that_sends_too_much_or_nonsense_learns_why() {
         "no web page can send commands"
     );
     let mut redis = connect(&node);
-    let error = redis.lpush::<_, _, i64>("list", "x").unwrap_err();
-    assert!(
-        error.to_string().contains("unknown command 'lpush': thrifty keeps state, and is no queue"),
-        "{error}"
-    );
+    let error = redis::cmd("XACK").arg(&["stream", "group", "1-1"]).exec(&mut redis).unwrap_err();
+    assert!(error.to_string().contains("unknown command 'xack': thrifty has only plain streams"), "{error}");
     assert_eq!(redis.ping(), Ok("PONG".to_owned()), "the connection still works");
 }
 

@@ -28,7 +28,7 @@ fn what_a_node_does_not_do_is_not_confirmed() {
         ("WAIT 0 0; WAIT 1 100; WAIT 1 0; WAIT x 0; WAIT 0 -1", "0; 0; ERR; ERR; ERR"),
         ("CONFIG SET notify-keyspace-events Ex; CONFIG SET notify-keyspace-events x", "OK; ERR"),
         ("CLIENT NO-EVICT on; CLIENT NO-TOUCH maybe; COMMAND DOCS", "OK; ERR; ERR"),
-        ("COMMAND INFO ping lpush", "[[ping -1 [] 0 0 0 [] [] [] []] nil]"),
+        ("COMMAND INFO ping pfadd", "[[ping -1 [] 0 0 0 [] [] [] []] nil]"),
         ("EVAL return(redis.call('publish','news','x')) 0", "nil"),
         ("EVAL redis.call('set','a',1);return(redis.call('publish','news','x')>0) 1 a; GET a", "ERR; nil"),
     ] {

@@ -76,11 +76,11 @@ fn no_command_overtakes_a_script_that_used_to_declare_its_keys() {
 fn the_doctor_names_commands_that_were_refused() {
     let rig = Rig::new();
     let nodes = rig.ring_of(1);
-    let commands = "LPUSH a 1; lpush a; EVAL redis.call('keys','*') 0; GET";
+    let commands = "PFADD a 1; pfadd a; EVAL redis.call('keys','*') 0; GET";
     assert_eq!(replies(&mut connect(&nodes[0]), commands), "ERR; ERR; ERR; ERR");
     let said =
         String::from_utf8(rig.tool("storectl", &["--peer", &nodes[0].address(), "doctor"]).stdout).unwrap();
     let hint = said.lines().find(|line| line.starts_with("hint")).unwrap();
-    assert!(hint.contains("LPUSH (2 times, last from 127.") && hint.contains("KEYS (1 time,"), "{hint}");
+    assert!(hint.contains("PFADD (2 times, last from 127.") && hint.contains("KEYS (1 time,"), "{hint}");
     assert!(!hint.contains("GET"), "{hint}");
 }

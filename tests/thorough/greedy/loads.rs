@@ -29,6 +29,8 @@ pub(super) enum Work {
     OrderedListings,
     Keys,
     Watches,
+    /// Waits for 128 empty lists, and for others after each timeout.
+    BlockedClients,
     UnreadReplies,
     AbandonedRequests,
     /// Gets and appends of small values, and then of others.
@@ -94,6 +96,7 @@ impl Load {
             OrderedListings,
             Keys,
             Watches,
+            BlockedClients,
             UnreadReplies,
             AbandonedRequests,
             AfterSmallValues,
@@ -193,6 +196,13 @@ impl Work {
             Work::KeptMessages => {
                 // The node replaces its read buffer after a command of 16 KiB, so this one is just below that.
                 all.cmd("SCRIPT").arg("EXISTS").arg(vec![b'v'; 15_000]).publish("flood", "x");
+            }
+            Work::BlockedClients => {
+                let width = if size == Size::Small { 4 } else { 4_000 };
+                for first in (0..4).map(|turn| turn * 128) {
+                    let lists = (first..first + 128).map(|list| format!("{own}/{list:0width$}"));
+                    all.cmd("BLPOP").arg(Vec::from_iter(lists)).arg(1);
+                }
             }
             Work::Listings => return http("values=true"),
             Work::OrderedListings => return http("values=true&order=ascending"),

@@ -9,7 +9,8 @@
 //! - If a script returns a number of 2^63 or more, it becomes the highest integer. In Redis, that depends on the processor.
 //! - Commands beyond the [limits](LIMITS) are refused, so they are not sent.
 //! - The generator leaves out `INCR` of a value like `007`, sums of decimal numbers that Redis rounds, cursors other than
-//!   0, `SELECT` of a database that doesn't exist, and `KEYS` or `DBSIZE` between the writes of a `MULTI`.
+//!   0, `SELECT` of a database that doesn't exist, and `KEYS` or `DBSIZE` between the writes of a `MULTI`. It also leaves
+//!   out blocking commands in scripts, which Redis has only allowed since 7.2.
 
 use super::generated::{ABSOLUTE_FROM, Command, Generator, continues_scan, unwrapped};
 use crate::rig::redis::{Connection, connect, connect_to};
@@ -207,6 +208,7 @@ fn agree(command: &[String], ours: &Value, theirs: &Value) -> bool {
         }
         _ if our_text == "ERR" && refusal(command).is_some() => {
             ["ERR", "WRONGTYPE", "nil", "[\"0\", []]"].contains(&&*their_text)
+                || (name == "XDEL" && *theirs == Value::Int(0))
         }
         _ => our_text == their_text,
     }
@@ -228,7 +230,7 @@ fn comparable(name: &str, reply: &Value) -> String {
         Value::Double(score) => format!("score {}", score + 0.0),
         Value::BulkString(text) => {
             let text = String::from_utf8_lossy(text);
-            let score = text.parse::<f64>().ok().filter(|_| name.starts_with('Z'));
+            let score = text.parse::<f64>().ok().filter(|_| name.starts_with('Z') || name.starts_with("BZ"));
             format!("{:?}", score.map_or(text, |score| (score + 0.0).to_string().into()))
         }
         other => format!("{other:?}"),

@@ -27,6 +27,11 @@ const TEMPLATES: &str = "
     ZMSCORE z m m; ZCARD z; ZPOPMIN z | i; ZPOPMAX z | i; ZSCAN z 0 | MATCH g; ZREMRANGEBYRANK z i i
     ZRANGE z i i | REV | WITHSCORES | LIMIT i i; ZREVRANGE z i i | WITHSCORES; ZRANGESTORE z z i i | REV | WITHSCORES
     ZMPOP 2 z z MIN | COUNT i; ZMPOP 1 z MAX | COUNT i
+    LPUSH q m | m; RPUSH q m m m | m; LPUSHX q m; RPUSHX q m | m; LPOP q | i; RPOP q | i; LLEN q; LINDEX q i; LSET q i m
+    LRANGE q i i; LRANGE q 0 -1; LPOS q m | RANK i | COUNT i | MAXLEN i; LINSERT q BEFORE m m; LINSERT q AFTER m m
+    LREM q i m; LTRIM q i i; LMOVE q q u u; RPOPLPUSH q q; LMPOP 2 q q u | COUNT i
+    XLEN e; XRANGE e y y | COUNT i; XREVRANGE e y y | COUNT i; XRANGE e - +; XDEL e j | j; XTRIM e MAXLEN i
+    XTRIM e MINID j; XREAD STREAMS e j; XREAD COUNT i STREAMS e e j j
     ZDIFF 2 z z | WITHSCORES; ZDIFFSTORE k 2 z s; ZINTERCARD 2 z s | LIMIT i; PING | v; ECHO v; DBSIZE; KEYS g
 ";
 
@@ -40,6 +45,9 @@ const EXACT_TEMPLATES: &str = "
     ZUNIONSTORE z 2 z s | WEIGHTS w w | WITHSCORES; ZINTERSTORE k 2 z z | WEIGHTS w w | AGGREGATE SUM
     ZADD names 0 m 0 m 0 m; ZRANGEBYLEX names l l | LIMIT i i; ZREVRANGEBYLEX names l l; ZLEXCOUNT names l l
     ZRANGE names l l BYLEX | REV | LIMIT i i | WITHSCORES; ZREMRANGEBYLEX names l l
+    XADD e J m v | m v; XADD e J m v; XADD e NOMKSTREAM J m v; XADD e MAXLEN i J m v; XADD e MINID = j J m v
+    BLPOP q q 0.001; BRPOP q 0.001; BLMOVE q q u u 0.001; BRPOPLPUSH q q 0.001; BLMPOP 0.001 2 q q u | COUNT i
+    BZPOPMIN z z 0.001; BZPOPMAX z 0.001; BZMPOP 0.001 2 z z MAX | COUNT i; XREAD BLOCK 1 STREAMS e j
     CLIENT SETNAME m; CLIENT GETNAME; EVALSHA ffffffffffffffffffffffffffffffffffffffff 1 k; NOTHING k
     PUBSUB NUMSUB | m | m; PUBSUB CHANNELS | g; PUBSUB NUMPAT
 ";
@@ -66,16 +74,24 @@ const ODD: [&str; 12] = [
 ];
 
 /// All keys that a script has to declare.
-const KEYS: [&str; 11] = ["k1", "k2", "h1", "h2", "s1", "s2", "z1", "z2", "decimal", "decimals", "names"];
+const KEYS: [&str; 15] =
+    ["k1", "k2", "h1", "h2", "s1", "s2", "z1", "z2", "q1", "q2", "e1", "e2", "decimal", "decimals", "names"];
 
 /// What a letter stands for.
 fn words(letter: &str) -> &'static [&'static str] {
     match letter {
-        // Keys that mostly have strings, hashes, sets or sorted sets.
-        "k" => &["k1", "k1", "k1", "k1", "k2", "k2", "k2", "k2", "h2", "s2", "z2"],
+        // Keys that mostly have strings, hashes, sets, sorted sets, lists or streams.
+        "k" => &["k1", "k1", "k1", "k1", "k2", "k2", "k2", "k2", "h2", "s2", "z2", "q2", "e2"],
         "h" => &["h1", "h1", "h1", "h2", "h2", "k2"],
         "s" => &["s1", "s1", "s1", "s2", "s2", "s2", "k2"],
         "z" => &["z1", "z1", "z1", "z2", "z2", "z2", "s2"],
+        "q" => &["q1", "q1", "q1", "q1", "q2", "q2", "q2", "k2"],
+        "e" => &["e1", "e1", "e1", "e1", "e2", "e2", "e2", "k2"],
+        // Ends of lists. Ids of entries, those for new ones, and limits of ranges.
+        "u" => &["LEFT", "RIGHT"],
+        "j" => &["0", "1-1", "2", "2-1", "5-3", "9-0"],
+        "J" => &["0-0", "1-1", "2", "2-*", "5-3", "5-*", "9-*", "9-*"],
+        "y" => &["-", "+", "-", "+", "2", "(2", "5-3", "(5-3", "9", "x"],
         "v" => &["1", "25", "-3", "text", "", "9223372036854775807", "two words", "ä\r\n"],
         "m" => &["a", "b", "ab", "c", "1", "10", "2", ""],
         // Channels. In Redis, `*` doesn't match an empty one.
@@ -145,7 +161,8 @@ impl Generator {
         let (odd, at) =
             (ODD.choose(&mut self.random).unwrap().to_string(), self.random.random_range(0..command.len()));
         let has_keys_only = command.get(1).is_some_and(|key| KEYS.contains(&&**key))
-            && !["MOVE", "COPY"].contains(&&*command[0]);
+            && !["MOVE", "COPY"].contains(&&*command[0])
+            && Spec::named(command[0].as_bytes()).is_none_or(|spec| spec.blocks.is_none());
         match self.random.random_range(0..40) {
             0 | 1 if has_keys_only && command[0] != "NOTHING" => {
                 let script = ["EVAL", "return redis.call(unpack(ARGV))", &KEYS.len().to_string()];

@@ -26,7 +26,7 @@ pub type Pick = fn(&[Bytes]) -> &[Bytes];
 pub type Timeout = Option<Duration>;
 
 /// Finds the timeout in the valid arguments of a command, if it is to wait.
-pub type FindTimeout = fn(&[Bytes]) -> Option<Timeout>;
+pub(crate) type FindTimeout = fn(&[Bytes]) -> Option<Timeout>;
 
 /// A command. Its constructor says how it [runs](Runs), and sets the usual rules for that. Exceptions follow it.
 #[derive(Clone, Copy)]

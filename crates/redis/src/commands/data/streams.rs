@@ -34,7 +34,7 @@ pub(in crate::commands) const COMMANDS: &[Spec] = &[
 
 /// With this option, `XREAD` returns the last ids of its streams, in one text. A node asks that before a client waits for
 /// `$`.
-pub const LAST_IDS: &str = "LAST-IDS";
+pub(crate) const LAST_IDS: &str = "LAST-IDS";
 
 /// The most entries that an approximate trim removes, unless its command says otherwise.
 const USUAL_LIMIT: usize = 10_000;
