@@ -62,7 +62,8 @@ def test_write_needs_its_condition(client: Client, key: str) -> None:
 def test_ttl_counts_in_seconds(client: Client, key: str, hour: int | timedelta) -> None:
     before_ms = time.time_ns() // 1_000_000
     client.put(key, "a", ttl=hour)
-    after_ms = time.time_ns() // 1_000_000
+    # A time to live starts at an upper bound of the time, in whole milliseconds. So this is rounded up.
+    after_ms = -(-time.time_ns() // 1_000_000)
     [found] = client.scan(key)
     assert found.expires_at
     assert before_ms <= round(found.expires_at.timestamp() * 1000) - 3_600_000 <= after_ms
