@@ -70,8 +70,9 @@ const MOST_ATTEMPTS: u32 = 10;
 /// The pause before the second attempt, and the longest one. It doubles with each further attempt.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(4), Duration::from_millis(250));
 
-/// How many ids a node tries to find a decision whose owners are up, and that it coordinates itself to save two hops.
-const IDS_TRIED: usize = 32;
+/// How many ids a node tries to find a decision whose owners are up, and that it coordinates itself. That saves two hops,
+/// and no other node's death can hide the outcome. A larger ring needs the second number for each member.
+const IDS_TRIED: (usize, usize) = (32, 6);
 
 /// For so long, transactions share no batch after a node of 0.7.0 has reserved only one stamp for a lock.
 const UNSHARED_TIME: Duration = Duration::from_secs(10);
@@ -560,7 +561,7 @@ impl Leader {
     /// See [`IDS_TRIED`].
     fn choose_attempt_id<W>(&mut self, cx: &Context<W>, now: &Now<'_>) -> AttemptId {
         let (liveness, mut elsewhere) = (cx.detector.liveness(now), None);
-        for _ in 0..IDS_TRIED {
+        for _ in 0..IDS_TRIED.0.max(IDS_TRIED.1 * cx.layout.members.len()) {
             let id = self.new_attempt_id();
             let segment = cx.layout.segment(&id.decision());
             if all_meet(&cx.layout.owner_sets(segment), Consistency::Quorum, |id| {
