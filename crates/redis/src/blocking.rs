@@ -133,11 +133,6 @@ impl Waiters {
         WaiterId(self.last_id)
     }
 
-    /// The number of waiters.
-    pub fn count(&self) -> usize {
-        self.waiters.len()
-    }
-
     /// Adds a waiter of this client. Returns whether it has to try now. Otherwise it sleeps.
     pub fn arrive(&mut self, id: WaiterId, block: &Block, client: u64) -> bool {
         let is_patient = block.takes && block.timeout.is_none_or(|timeout| timeout >= PATIENT);

@@ -24,6 +24,15 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 /// The pause after a try that has found too few owners, and after a watch that has failed.
 const PAUSE: Duration = Duration::from_millis(250);
 
+/// The pause of a waiter doubles with each such try in a row, up to this.
+const LONGEST_PAUSE: Duration = Duration::from_secs(2);
+
+const TOO_MUCH_BEHIND: Error = Error::fixed(
+    Code::Oom,
+    "a command waits only while its connection has sent less than 64 KiB behind it; nothing was done: give blocking \
+     commands a connection of their own",
+);
+
 /// The blocked clients of a node.
 pub(super) struct Queues {
     /// Moments count from this one.
@@ -34,6 +43,8 @@ pub(super) struct Queues {
 #[derive(Default)]
 struct State {
     waiters: Waiters,
+    /// The blocked clients, with those that pause outside the queues.
+    blocked: usize,
     alarms: BTreeMap<WaiterId, Arc<Notify>>,
     watches: BTreeMap<WatchId, AbortHandle>,
 }
@@ -53,7 +64,7 @@ impl Drop for Queues {
 impl Queues {
     /// The number of blocked clients.
     pub(super) fn count(&self) -> usize {
-        self.state.lock().waiters.count()
+        self.state.lock().blocked
     }
 
     /// Gives the state machine an input, and carries out its orders.
@@ -129,6 +140,8 @@ pub(super) struct Blocked {
     id: WaiterId,
     alarm: Arc<Notify>,
     phase: Phase,
+    /// Its next pause.
+    pause: Duration,
     /// From its first turn on, unless it waits for ever.
     deadline: Option<Instant>,
     /// Its reply if its time ends now.
@@ -146,7 +159,10 @@ pub(super) enum Next {
 
 impl Blocked {
     pub(super) fn new(command: Blocking, bytes: usize, client: Client, access: Access) -> Self {
-        let id = client.memory.queues.state.lock().waiters.new_id();
+        let id = client.memory.queues.step(&client.store, |state, _, _| {
+            state.blocked += 1;
+            state.waiters.new_id()
+        });
         let (alarm, phase) = (Arc::default(), Phase::Outside(Instant::now()));
         Blocked {
             command,
@@ -156,6 +172,7 @@ impl Blocked {
             id,
             alarm,
             phase,
+            pause: PAUSE,
             deadline: None,
             at_deadline: Reply::NullList,
         }
@@ -166,7 +183,9 @@ impl Blocked {
     }
 
     /// Goes on. All earlier commands of the connection have ended.
-    pub(super) fn next(&mut self, now: Instant) -> Next {
+    ///
+    /// A connection whose buffer is full can't see that its client has gone. So its command doesn't wait.
+    pub(super) fn next(&mut self, now: Instant, is_buffer_full: bool) -> Next {
         if self.deadline.is_some_and(|deadline| now >= deadline) && self.phase != Phase::Woken {
             return Next::Reply(std::mem::take(&mut self.at_deadline));
         }
@@ -187,7 +206,7 @@ impl Blocked {
             self.at_deadline = Reply::NullList;
         }
         if self.phase != Phase::Woken {
-            return Next::Wait;
+            return if is_buffer_full { Next::Reply(Reply::Error(TOO_MUCH_BEHIND)) } else { Next::Wait };
         }
         self.phase = Phase::Trying;
         self.command.next_try().map_or_else(|why| Next::Reply(Reply::Error(why)), Next::Try)
@@ -203,13 +222,14 @@ impl Blocked {
                 return None;
             }
             Tried::Nothing => {
-                self.phase = Phase::Asleep;
+                (self.phase, self.pause) = (Phase::Asleep, PAUSE);
                 let slept = self.step(|state, _, orders| state.waiters.found_nothing(self.id, orders));
                 return slept.err().map(Reply::Error);
             }
             Tried::Unavailable => {
                 self.leave(false);
-                (self.phase, self.at_deadline) = (Phase::Outside(now + PAUSE), reply.clone());
+                (self.phase, self.at_deadline) = (Phase::Outside(now + self.pause), reply.clone());
+                self.pause = LONGEST_PAUSE.min(2 * self.pause);
                 return None;
             }
         }
@@ -247,5 +267,6 @@ impl Blocked {
 impl Drop for Blocked {
     fn drop(&mut self) {
         self.leave(false);
+        self.step(|state, _, _| state.blocked -= 1);
     }
 }

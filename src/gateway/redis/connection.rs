@@ -2,7 +2,7 @@
 //!
 //! A client may send many commands without waiting for the replies, which come in the order of the commands. If it
 //! sends more than the node can take, the connection stops reading. If it shuts its sending side, the commands that
-//! have arrived whole are still carried out and answered.
+//! have arrived whole are still carried out and answered, up to the first blocking one.
 
 use super::Client;
 use super::blocked::{Blocked, Next};
@@ -197,7 +197,7 @@ impl Connection {
                 // This comes after the read, so that a client that has gone begins no pop.
                 () = async { if let Some(blocked) = &mut self.blocked { blocked.wait().await } }, if is_blocked => true,
                 () = async {}, if is_paused => true,
-                () = &mut probe, if probes || is_starved || (is_blocked && !reads) => {
+                () = &mut probe, if probes || is_starved => {
                     probe.as_mut().reset(Instant::now() + PROBE_EVERY);
                     self.output.probe(&mut writer).is_ok()
                 }
@@ -300,6 +300,9 @@ impl Connection {
     fn close(&mut self) {
         self.input = Input::Closed;
         self.blocked.take_if(|blocked| !blocked.is_trying());
+        if self.blocked.is_some() {
+            self.pipeline.node.cancel_requests();
+        }
         self.subscriber.iter_mut().for_each(|it| it.close());
         self.reservation().end_command();
     }
@@ -392,7 +395,7 @@ impl Connection {
     fn unblock(&mut self) -> bool {
         let Some(blocked) = self.blocked.as_mut().filter(|_| self.pipeline.is_idle()) else { return false };
         let name = blocked.command.name();
-        let task = match blocked.next(self.now) {
+        let task = match blocked.next(self.now, self.received.len() >= READ_AHEAD) {
             Next::Wait => return false,
             Next::Try(command) => Task::Command(command),
             Next::Reply(reply) => {

@@ -58,7 +58,7 @@ const FLUSH_INTERRUPTED: Error = Error::fixed(
 struct Results {
     sender: ResultSender,
     period: Period,
-    is_overdrawn: Arc<AtomicBool>,
+    is_cancelled: Arc<AtomicBool>,
 }
 
 impl Recipient for Results {
@@ -66,7 +66,7 @@ impl Recipient for Results {
         if matches!(result, Err(StoreError::Unavailable(_))) {
             if self.period.had_ended() {
                 result = Err(StoreError::unavailable(INTERRUPTED));
-            } else if self.is_overdrawn.load(Ordering::Relaxed) {
+            } else if self.is_cancelled.load(Ordering::Relaxed) {
                 result = Err(StoreError::unavailable(OVERDRAWN));
             }
         }
@@ -75,7 +75,7 @@ impl Recipient for Results {
 
     fn is_gone(&self, number: u64) -> bool {
         // The coordinator has looked for a pause at the start of its step.
-        self.sender.is_gone(number) || self.period.had_ended() || self.is_overdrawn.load(Ordering::Relaxed)
+        self.sender.is_gone(number) || self.period.had_ended() || self.is_cancelled.load(Ordering::Relaxed)
     }
 }
 
@@ -102,7 +102,7 @@ pub(super) struct Host {
     calls: Vec<Call>,
     recipient: Arc<Holding<Results>>,
     /// See [`Host::cancel_requests`].
-    is_overdrawn: Arc<AtomicBool>,
+    is_cancelled: Arc<AtomicBool>,
     results: mpsc::UnboundedReceiver<(u64, Result<Box<Stored>, StoreError>)>,
     /// The results of messages; `None` until the first one.
     publications: Option<(mpsc::UnboundedSender<Published>, mpsc::UnboundedReceiver<Published>)>,
@@ -128,8 +128,8 @@ impl Host {
             (mpsc::unbounded_channel(), client.store.ring.location().sources().random());
         let (sequence, reservation) =
             (client.store.requests.new_sequence(), Reservation::new(&client.budget));
-        let (period, is_overdrawn) = (client.period.clone(), Arc::<AtomicBool>::default());
-        let recipient = Holding::new(Results { sender, period, is_overdrawn: is_overdrawn.clone() });
+        let (period, is_cancelled) = (client.period.clone(), Arc::<AtomicBool>::default());
+        let recipient = Holding::new(Results { sender, period, is_cancelled: is_cancelled.clone() });
         let (calls, local, arrived, made, loan) = Default::default();
         let host = Host {
             client,
@@ -139,7 +139,7 @@ impl Host {
             now: Moment::ZERO,
             calls,
             recipient,
-            is_overdrawn,
+            is_cancelled,
             results,
             publications: None,
             local,
@@ -218,9 +218,10 @@ impl Host {
         pipeline.node.arrived = arrived;
     }
 
-    /// Refuses all requests that the coordinator has not begun, because their replies would take still more memory.
+    /// Refuses all requests that the coordinator has not begun, because their replies would take still more memory, or
+    /// would reach no client.
     pub(super) fn cancel_requests(&self) {
-        self.is_overdrawn.store(true, Ordering::Relaxed);
+        self.is_cancelled.store(true, Ordering::Relaxed);
     }
 
     fn access(&self) -> &Access {

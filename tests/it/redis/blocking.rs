@@ -113,3 +113,28 @@ fn many_inserts_at_one_place_of_a_list_keep_their_order() {
     assert!(replies(&mut redis, &inserts.join("; ")).ends_with("; 302"));
     assert_eq!(redis.say("LRANGE list 0 -1"), format!("first {} last", inserted.join(" ")));
 }
+
+#[test]
+fn a_command_does_not_wait_if_its_node_could_not_see_its_client_go() {
+    let rig = Rig::new();
+    let nodes = rig.ring_of(1);
+    let behind = format!("ECHO {}; BLPOP jobs 0", "x".repeat(200_000));
+    let mut redis = connect(&nodes[0]);
+    assert!(
+        replies(&mut redis, &format!("RPUSH jobs 1 2; BLPOP jobs 0; {behind}")).starts_with("2; [jobs 1]")
+    );
+    assert!(replies(&mut redis, &format!("BLPOP jobs 0; RPUSH jobs 3; {behind}")).starts_with("OOM; 1"));
+    assert_eq!(replies(&mut redis, "XREAD LAST-IDS STREAMS BLOCK 100 $; PING"), "0-0 0-0 0-0; PONG");
+}
+
+#[test]
+fn a_capped_stream_takes_large_entries() {
+    let rig = Rig::new();
+    let nodes = rig.ring_of(1);
+    let (mut redis, entry) = (connect(&nodes[0]), "x".repeat(500_000));
+    for number in 1..=60 {
+        assert_eq!(replies(&mut redis, &format!("XADD log {number}-0 f {entry}")), format!("{number}-0"));
+    }
+    assert_eq!(replies(&mut redis, "XADD log MAXLEN ~ 60 61-0 f v; XLEN log"), "61-0; 60");
+    assert_eq!(replies(&mut redis, "XTRIM log MAXLEN ~ 1; XTRIM log MAXLEN ~ 1 LIMIT 5"), "14; 5");
+}

@@ -29,7 +29,7 @@ pub(super) enum Work {
     OrderedListings,
     Keys,
     Watches,
-    /// Waits for 128 empty lists, and for others after each timeout.
+    /// Waits for 128 empty lists, gives up, and begins again.
     BlockedClients,
     UnreadReplies,
     AbandonedRequests,
@@ -150,7 +150,8 @@ impl Load {
                     socket.bind((from, 0).into()).unwrap();
                     let mut stream = socket.connect(node).await.unwrap();
                     let flood = work.flood(&mut stream, &requests, &received);
-                    let gives_up = matches!(work, Work::Watches | Work::AbandonedRequests);
+                    let gives_up =
+                        matches!(work, Work::Watches | Work::BlockedClients | Work::AbandonedRequests);
                     let _ =
                         tokio::time::timeout(if gives_up { PATIENCE } else { Duration::MAX }, flood).await;
                     // A reset tells the node that this client has gone.
@@ -199,10 +200,8 @@ impl Work {
             }
             Work::BlockedClients => {
                 let width = if size == Size::Small { 4 } else { 4_000 };
-                for first in (0..4).map(|turn| turn * 128) {
-                    let lists = (first..first + 128).map(|list| format!("{own}/{list:0width$}"));
-                    all.cmd("BLPOP").arg(Vec::from_iter(lists)).arg(1);
-                }
+                let lists = (0..128).map(|list| format!("{own}/{list:0width$}"));
+                all.cmd("BLPOP").arg(Vec::from_iter(lists)).arg(0);
             }
             Work::Listings => return http("values=true"),
             Work::OrderedListings => return http("values=true&order=ascending"),
@@ -218,7 +217,13 @@ impl Work {
     /// Returns when the node has closed the connection.
     async fn flood(self, stream: &mut TcpStream, requests: &[u8], received: &AtomicU64) {
         let (mut reader, mut writer) = stream.split();
-        let write = async { while writer.write_all(requests).await.is_ok() {} };
+        let write = async {
+            while writer.write_all(requests).await.is_ok() {
+                if self == Work::BlockedClients {
+                    std::future::pending::<()>().await;
+                }
+            }
+        };
         let read = async {
             let mut buffer = vec![0; 64 << 10];
             while let Ok(bytes @ 1..) = reader.read(&mut buffer).await {

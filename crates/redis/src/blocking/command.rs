@@ -54,6 +54,7 @@ impl Blocking {
             return Ok(None);
         };
         let mut keys = match &**across {
+            Across::LastIds(_) => return Ok(None),
             Across::MoveElement { from, .. } => vec![from.clone()],
             other => Vec::from_iter(other.keys().into_iter().map(|(key, _)| key)),
         };

@@ -26,12 +26,12 @@ const TOO_MANY_PICKED: Error = Error::fixed(
 .because(Unsupported::MuchWork);
 
 /// The most members of a tree that one command removes without naming them. It has to end within its time.
-const MAX_REMOVED: usize = 100_000;
+pub(super) const MAX_REMOVED: usize = 100_000;
 
-const TOO_MANY_REMOVED: Error = Error::fixed(
+pub(super) const TOO_MANY_REMOVED: Error = Error::fixed(
     Code::Err,
-    "one command removes at most 100000 members, or keeps as many; nothing was done: remove them in parts, as with \
-     ZREMRANGEBYRANK or LTRIM",
+    "one command removes at most 100000 members and 24 MiB, or keeps as many; nothing was done: remove them in \
+     parts, as with ZREMRANGEBYRANK, LTRIM or XTRIM",
 )
 .because(Unsupported::MuchWork);
 
@@ -100,6 +100,15 @@ impl Members<'_> {
             Members::Flat(flat) => flat.len(),
             Members::Tree(tree, _) => tree.len(),
         }
+    }
+
+    /// The size of a member, on average.
+    pub(super) fn usual_bytes(&self) -> usize {
+        let bytes = match self {
+            Members::Flat(flat) => flat.bytes(),
+            Members::Tree(tree, _) => tree.bytes(),
+        };
+        bytes / self.len().max(1)
     }
 
     /// Fails if one command can't remove so many of them within its time.

@@ -1,7 +1,8 @@
 //! What commands do with a [stream](thrifty_core::record::structure::stream). Its header has the position 0.
 
+use super::members::MAX_REMOVED;
 use super::write::{Planned, keep_only, removals};
-use super::{Changes, Members};
+use super::{Changes, Members, REPLY_TOO_LARGE};
 use crate::error::{Code, Error};
 use crate::reply::Reply;
 use bytes::Bytes;
@@ -10,8 +11,9 @@ use thrifty_core::record::structure::Member;
 use thrifty_core::record::structure::stream::{self, Id};
 use thrifty_core::tree::Replacement;
 
-/// An approximate trim removes a multiple of so many entries. So most additions trim nothing.
-const TRIMMED_TOGETHER: usize = 100;
+/// An approximate trim removes a multiple of so many entries, or of as many as have so many bytes. So most additions
+/// trim nothing.
+const TRIMMED_TOGETHER: (usize, usize) = (100, 64 << 10);
 
 const NOT_ABOVE: Error =
     Error::fixed(Code::Err, "The ID specified in XADD is equal or smaller than the target stream top item");
@@ -196,6 +198,18 @@ impl Trim {
                 rank(stream, first)?.saturating_sub(1) + usize::from(added.is_some_and(|id| id < first))
             }
         };
-        Ok(self.limit.map_or(count, |limit| count.min(limit) / TRIMMED_TOGETHER * TRIMMED_TOGETHER))
+        let Some(limit) = self.limit else { return Ok(count) };
+        let (entries, fitting) =
+            (stream.len().saturating_sub(1), TRIMMED_TOGETHER.1 / stream.usual_bytes().max(1));
+        let together = TRIMMED_TOGETHER.0.min(fitting).min(limit).min(entries).max(1);
+        let mut count = count.min(limit).min(entries).min(MAX_REMOVED) / together * together;
+        // It may remove fewer than it was asked to, so it never fails because they are too large.
+        while count > 0 {
+            match stream.slice(1..1 + count) {
+                Err(why) if why == REPLY_TOO_LARGE => count /= 4,
+                read => return read.map(|_| count),
+            }
+        }
+        Ok(0)
     }
 }

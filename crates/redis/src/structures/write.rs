@@ -1,6 +1,7 @@
 //! Commands that change one structure.
 
-use super::{By, Changes, ListWrite, Members, Range, Shown, StreamWrite, sample, tree_work};
+use super::members::TOO_MANY_REMOVED;
+use super::{By, Changes, ListWrite, Members, REPLY_TOO_LARGE, Range, Shown, StreamWrite, sample, tree_work};
 use crate::error::{Code, Error};
 use crate::number::{OVERFLOW, Random, decimal_sum, float, integer, score_text};
 use crate::reply::Reply;
@@ -161,7 +162,9 @@ pub(super) fn keep_only(
     let (len, count) = (members.len(), first + kept.len());
     members.check_removal(count.min(len - count))?;
     let read = if count < len - count { [0..first, kept] } else { [first..kept.start, kept.end..len] };
-    let [before, after] = read.map(|positions| members.slice(positions));
+    let [before, after] = read.map(|positions| {
+        members.slice(positions).map_err(|why| if why == REPLY_TOO_LARGE { TOO_MANY_REMOVED } else { why })
+    });
     let read = [before?, after?].concat();
     Ok(if count < len - count { Some(Changes::Only(read)) } else { removals(read) })
 }

@@ -129,7 +129,8 @@ impl Arguments<'_> {
     }
 
     fn read_streams(&mut self) -> Result<Across, Error> {
-        if self.flag(LAST_IDS) && self.flag("STREAMS") {
+        if self.flag(LAST_IDS) {
+            self.flag("STREAMS").ok_or(SYNTAX)?;
             return (0..self.len()).map(|_| self.key()).collect::<Result<_, _>>().map(Across::LastIds);
         }
         let mut count = usize::MAX;
