@@ -133,7 +133,7 @@ enum Phase {
 /// The blocking command of a connection. Dropping it passes its turn on.
 pub(super) struct Blocked {
     pub(super) command: Blocking,
-    /// The memory that it takes.
+    /// The memory of its command. It takes as much again for the copies of its keys, and for each try.
     pub(super) bytes: usize,
     client: Client,
     access: Access,

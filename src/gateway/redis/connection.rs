@@ -309,7 +309,7 @@ impl Connection {
 
     /// Its memory, with what the session and the output use now.
     fn reservation(&mut self) -> &mut Reservation {
-        let blocked = self.blocked.as_ref().map_or(0, |blocked| blocked.bytes);
+        let blocked = self.blocked.as_ref().map_or(0, |blocked| 2 * blocked.bytes);
         self.pipeline.node.reservation.count(self.session.queued_bytes() + blocked + self.output.bytes());
         &mut self.pipeline.node.reservation
     }
@@ -394,7 +394,7 @@ impl Connection {
     #[inline]
     fn unblock(&mut self) -> bool {
         let Some(blocked) = self.blocked.as_mut().filter(|_| self.pipeline.is_idle()) else { return false };
-        let name = blocked.command.name();
+        let (name, bytes) = (blocked.command.name(), blocked.bytes);
         let task = match blocked.next(self.now, self.received.len() >= READ_AHEAD) {
             Next::Wait => return false,
             Next::Try(command) => Task::Command(command),
@@ -403,7 +403,7 @@ impl Connection {
                 Task::Done(reply)
             }
         };
-        self.pipeline.add(task, name, COMMAND_BYTES, self.session.version);
+        self.pipeline.add(task, name, bytes, self.session.version);
         true
     }
 

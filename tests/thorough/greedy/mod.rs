@@ -23,7 +23,7 @@ const UNCOUNTED_MIB: u64 = LIMIT_MIB - 640;
 /// What a node may add to its uncounted memory while it keeps messages for a member that hangs.
 const KEPT_MESSAGES_MIB: u64 = 128;
 
-/// The next row waits until each node uses no more than this. The allocator keeps freed memory for a second, which would
+/// The next row waits until each node uses no more than this. The allocator keeps freed memory for seconds, which would
 /// count against that row.
 const IDLE_MIB: u64 = 300;
 
@@ -164,7 +164,7 @@ fn some_greedy_clients_hurt_nobody() {
 
 /// `THRIFTY_GREEDY_WITH` has words that a row must contain.
 #[test]
-#[ignore = "takes ten minutes; `just greedy` runs it"]
+#[ignore = "takes a quarter of an hour; `just greedy` runs it"]
 fn no_greedy_client_hurts_anybody() {
     let words = std::env::var("THRIFTY_GREEDY_WITH").unwrap_or_default();
     run(

@@ -65,6 +65,8 @@ impl Blocking {
         let lacks_ids = !takes && arguments[arguments.len() - keys.len()..].iter().any(|id| id == "$");
         keys.sort_unstable();
         keys.dedup();
+        // A key's watch outlives this command, and must not keep the buffer in which that has arrived.
+        let keys = Vec::from_iter(keys.iter().map(|key| Bytes::copy_from_slice(key)));
         let (block, arguments, command) =
             (Block { keys, takes, timeout }, arguments.to_vec(), command.clone());
         Ok(Some(Blocking { block, spec, database, arguments, command, lacks_ids }))
