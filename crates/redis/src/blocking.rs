@@ -32,7 +32,7 @@ const MAX_WATCHED: usize = 3072;
 /// The most of these that one client has begun to wait for.
 const MAX_WATCHED_OF_CLIENT: usize = 2048;
 
-/// A watch stays for so long after the last waiter of its key.
+/// The time that a watch stays after the last waiter of its key has left.
 pub const LINGER: Duration = Duration::from_secs(15);
 
 /// A waiter with at least this timeout trusts the watches, and may sleep without a first try. They report far sooner.

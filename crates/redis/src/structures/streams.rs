@@ -11,9 +11,9 @@ use thrifty_core::record::structure::Member;
 use thrifty_core::record::structure::stream::{self, Id};
 use thrifty_core::tree::Replacement;
 
-/// An approximate trim removes a multiple of so many entries, or of as many as have so many bytes. So most additions
-/// trim nothing.
-const TRIMMED_TOGETHER: (usize, usize) = (100, 64 << 10);
+/// An approximate trim removes whole batches of entries, so most additions trim nothing. These are a batch's limits.
+const BATCH_ENTRIES: usize = 100;
+const BATCH_BYTES: usize = 64 << 10;
 
 const NOT_ABOVE: Error =
     Error::fixed(Code::Err, "The ID specified in XADD is equal or smaller than the target stream top item");
@@ -199,10 +199,10 @@ impl Trim {
             }
         };
         let Some(limit) = self.limit else { return Ok(count) };
-        let (entries, fitting) =
-            (stream.len().saturating_sub(1), TRIMMED_TOGETHER.1 / stream.usual_bytes().max(1));
-        let together = TRIMMED_TOGETHER.0.min(fitting).min(limit).min(entries).max(1);
-        let mut count = count.min(limit).min(entries).min(MAX_REMOVED) / together * together;
+        let entries = stream.len().saturating_sub(1);
+        let fitting = BATCH_BYTES / stream.usual_bytes().max(1);
+        let batch = BATCH_ENTRIES.min(fitting).min(limit).min(entries).max(1);
+        let mut count = count.min(limit).min(entries).min(MAX_REMOVED) / batch * batch;
         // It may remove fewer than it was asked to, so it never fails because they are too large.
         while count > 0 {
             match stream.slice(1..1 + count) {

@@ -185,7 +185,7 @@ fn woken_consumer_pops_another_key(ring: &mut Cluster) -> Result<(), String> {
     ring.expect_receiver(element, second)
 }
 
-/// The watch has reported the push while nobody waited, and won't report it again.
+/// The watch has reported the push while no consumer waited, and won't report it again.
 fn consumer_arrives_after_the_push(ring: &mut Cluster) -> Result<(), String> {
     ring.leave_idle_watch()?;
     let element = ring.push_one(LIST)?;
@@ -222,7 +222,7 @@ fn watch_cannot_start(ring: &mut Cluster) -> Result<(), String> {
     ring.expect_receiver(element, name)
 }
 
-/// A consumer takes over a watch that was about to end. Once nobody needs that, it ends.
+/// A consumer takes over a watch that was about to end. The watch ends once no consumer needs it.
 fn consumer_outlasts_an_idle_watch(ring: &mut Cluster) -> Result<(), String> {
     let linger = LINGER.as_micros() as Micros;
     ring.leave_idle_watch()?;

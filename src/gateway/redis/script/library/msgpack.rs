@@ -5,7 +5,7 @@ use super::MAX_VALUES;
 use mlua::{Lua, LuaString, MultiValue, Table, Value};
 use rmp::{Marker, decode, encode};
 
-/// As in Redis, a table inside of so many others is packed as `nil`. That ends cycles.
+/// The depth at which a table is packed as `nil`, as in Redis. That ends cycles.
 const MAX_PACKED_DEPTH: usize = 16;
 
 /// Arrays and maps may be nested so deeply in what is unpacked. Each level takes some of the thread's stack.
