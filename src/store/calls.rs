@@ -283,6 +283,7 @@ pub(super) trait TreeReader: Send + Sync {
     /// Does a [step of a scan](Collection::scan) of this collection, which was read from this key.
     fn scan<'a>(
         &'a self,
+        client: u64,
         key: &'a Bytes,
         collection: &'a Collection,
         cursor: u64,

@@ -79,7 +79,8 @@ impl Members {
         response.content_type = kind.content_type().into();
         if !request.head_only {
             let step = |pages: &mut _| next_members(&collection, pages, &request);
-            let (members, cursor) = self.trees.read(&request.key, &collection, step).await?;
+            let (members, cursor) =
+                self.trees.read(access.client().id, &request.key, &collection, step).await?;
             response.value =
                 Structure { kind, entries: members.iter().map(Member::entry).collect() }.encode();
             response.cursor = cursor;
@@ -135,7 +136,7 @@ impl Members {
                 "the collection has {count} different members instead of {expected}; its key is as it was"
             )));
         }
-        if !self.is_whole(&request.key, &staged).await? {
+        if !self.is_whole(&request.key, &staged, access).await? {
             return Err(StoreError::Invalid(
                 "the stream lacks its last id, or has an entry after it; its key is as it was".into(),
             ));
@@ -163,7 +164,7 @@ impl Members {
     }
 
     /// Whether the parts of an upload fit together. Only those of a stream may not.
-    async fn is_whole(&self, key: &Bytes, staged: &Reply) -> Result<bool, StoreError> {
+    async fn is_whole(&self, key: &Bytes, staged: &Reply, access: &Access) -> Result<bool, StoreError> {
         if Kind::of_any(&staged.content_type) != Some(Kind::Stream) {
             return Ok(true);
         }
@@ -175,7 +176,7 @@ impl Members {
             let last = tree.members(pages, tree.len().saturating_sub(1)..tree.len(), usize::MAX)?;
             Ok(Vec::from_iter(first.into_iter().chain(last).flatten()))
         };
-        let ends = self.trees.read(key, &tree, ends).await?;
+        let ends = self.trees.read(access.client().id, key, &tree, ends).await?;
         Ok(stream::is_whole(&Vec::from_iter(ends.iter().map(Member::entry))))
     }
 

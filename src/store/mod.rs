@@ -56,7 +56,7 @@ pub(crate) mod trees;
 mod unsupported;
 pub(crate) mod upkeep;
 pub(crate) mod watches;
-mod weak_map;
+pub(crate) mod weak_map;
 
 use crate::cache::CacheConfig;
 use crate::core::replica::collection::Found;

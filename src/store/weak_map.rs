@@ -6,15 +6,15 @@ use std::hash::Hash;
 use std::sync::{Arc, Weak};
 
 /// See the module's documentation.
-pub(super) struct WeakMap<K, V>(Mutex<HashMap<K, Weak<V>>>);
+pub(crate) struct WeakMap<K, V>(Mutex<HashMap<K, Weak<V>>>);
 
 impl<K: Hash + Eq, V> WeakMap<K, V> {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         WeakMap(Mutex::default())
     }
 
     /// The value of a key, which is made if nothing uses one.
-    pub(super) fn get_or_insert_with(&self, key: K, make: impl FnOnce() -> V) -> Arc<V> {
+    pub(crate) fn get_or_insert_with(&self, key: K, make: impl FnOnce() -> V) -> Arc<V> {
         let mut all = self.0.lock();
         if let Some(value) = all.get(&key).and_then(Weak::upgrade) {
             return value;

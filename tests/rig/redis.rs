@@ -4,7 +4,7 @@
 use super::{Node, Rig, not_tested, resumed, until};
 use redis::{ConnectionLike, Parser, RedisResult, Value};
 use std::io::{self, ErrorKind, Read, Write};
-use std::net::TcpStream;
+use std::net::{Shutdown, TcpStream};
 use std::process::Command;
 use std::time::Duration;
 
@@ -60,6 +60,10 @@ pub(crate) fn connect_to(address: &str) -> Connection {
 impl Connection {
     pub(crate) fn send_packed_command(&mut self, commands: &[u8]) -> RedisResult<()> {
         Ok(self.socket.0.write_all(commands)?)
+    }
+
+    pub(crate) fn shut_sending_side(&mut self) {
+        self.socket.0.shutdown(Shutdown::Write).unwrap();
     }
 
     pub(crate) fn recv_response(&mut self) -> RedisResult<Value> {

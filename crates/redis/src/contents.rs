@@ -1,5 +1,7 @@
 //! What keys have while several commands work on them as one change, and the commands whose keys depend on each other.
 
+mod savepoint;
+
 use super::action::{Action, Workspace, keeping_expiry};
 use super::number::Random;
 use super::pubsub::Message;
@@ -12,6 +14,7 @@ use super::structures::{
 use super::undeclared::Undeclared;
 use crate::error::{Code, Error, Unsupported};
 use bytes::Bytes;
+use savepoint::Savepoint;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use thrifty_core::record::database::Database;
@@ -20,7 +23,7 @@ use thrifty_core::record::structure::stream::Id;
 use thrifty_core::record::wall::Time;
 use thrifty_core::record::{Record, Version};
 use thrifty_core::request::change::{Change, Edit};
-use thrifty_core::transaction::{MAX_GROWTH_BYTES, Program, Usage};
+use thrifty_core::transaction::{KEY_BYTES, MAX_GROWTH_BYTES, Program, Usage};
 use thrifty_core::tree::{Collection, MAX_WORK_BYTES, Pages, Placement, TreeId, Unstored};
 
 /// The most bytes of structures that wait to be encoded, because each keeps its index. Further ones are encoded after
@@ -177,7 +180,7 @@ impl Across {
 }
 
 /// See the module's documentation.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub struct Contents {
     keys: BTreeMap<Bytes, Content>,
     /// Those among them that all scripts may use.
@@ -198,6 +201,7 @@ pub struct Contents {
     messages: (Vec<Message>, usize),
     /// The last command that a script has called in vain, because there is no such command.
     pub(super) lacked: Option<String>,
+    savepoint: Option<Box<Savepoint>>,
 }
 
 #[derive(Clone)]
@@ -262,6 +266,7 @@ impl Contents {
             channels,
             messages,
             lacked,
+            savepoint: None,
         }
     }
 
@@ -305,16 +310,9 @@ impl Contents {
         &self.missed
     }
 
-    /// A script is about to use a key. One that it doesn't have is missed, and seems to be empty.
-    pub(super) fn admit(&mut self, key: Bytes, usage: Usage) {
-        let is_locked = match self.undeclared.usage(&key) {
-            Some(allowed) => allowed.with(usage) == allowed,
-            None => self.has(&key) && self.missed.usage(&key).is_none(),
-        };
-        if !is_locked {
-            self.missed.add(key.clone(), usage);
-            self.keys.entry(key).or_insert(Content::of(None));
-        }
+    /// The memory that it has gained, beside pages: that of its values, and of the keys that scripts have missed.
+    pub fn gained_bytes(&self) -> usize {
+        self.growth.max(0).unsigned_abs() + self.missed.bytes() + self.missed.len() * KEY_BYTES
     }
 
     /// With this, later commands needn't decode the same structures again.
@@ -332,13 +330,9 @@ impl Contents {
         self.workspace.pages.as_ref().map_or(0, |pages| pages.misses())
     }
 
-    /// See [`Collection::read_ahead`].
-    pub(super) fn read_ahead(&mut self, key: &[u8]) {
-        if let Some(tree) = self.there(key).ok().flatten().and_then(Collection::of_record)
-            && let Some(pages) = self.pages()
-        {
-            tree.read_ahead(pages);
-        }
+    /// The collection of a key that has a tree.
+    pub fn collection(&self, key: &[u8]) -> Option<Collection> {
+        Collection::of_record(self.there(key).ok()??)
     }
 
     /// The key that had this tree before the change.
@@ -381,7 +375,7 @@ impl Contents {
             (self.undeclared.clone(), self.channels.clone(), self.workspace.clone());
         workspace.pages.iter_mut().for_each(|pages| drop(pages.take_missing()));
         let (missed, messages, lacked) = Default::default();
-        Contents { keys, undeclared, missed, workspace, channels, messages, lacked, ..*self }
+        Contents { keys, undeclared, missed, workspace, channels, messages, lacked, savepoint: None, ..*self }
     }
 
     /// Takes over what a [part](Contents::part) has missed. That also counts if its script has failed.

@@ -16,6 +16,7 @@
 //! | [`blocking`] | says which blocked client tries next |
 //! | [`contents`] | applies commands to keys, also those that concern several |
 //! | [`script`] | says which keys a script has, and carries out its commands |
+//! | [`source`] | keeps what follows from the text of a script |
 //! | [`undeclared`] | collects the keys that a script uses without declaring them |
 //! | [`pubsub`] | sends messages to their subscribers at all nodes |
 //! | [`sentinel`] | names the node that clients should use |
@@ -50,6 +51,7 @@ pub mod reply;
 pub mod resp;
 pub mod script;
 pub mod sentinel;
+pub mod source;
 pub mod staging;
 pub mod structures;
 pub mod undeclared;

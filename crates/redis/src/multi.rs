@@ -134,7 +134,7 @@ mod tests {
     fn item(text: &str) -> Item {
         let words = Vec::from_iter(text.split(' ').map(|word| Bytes::from(word.to_owned())));
         let database = Database::default();
-        let script = |read_only| Script::command(Bytes::new(), database, &["0".into()], read_only, false);
+        let script = |read_only| Script::command("".into(), database, &["0".into()], read_only, false);
         match &words[0][..] {
             b"KEYS" => Item::Query(database, words.get(1).cloned().unwrap_or_default()),
             b"INFO" => Item::QueryOfAll,

@@ -1,13 +1,16 @@
 //! Programs: commands that are carried out as one change, while their keys are locked.
 //!
-//! Nodes of other versions read their format, so it must not change. A program is its commands in RESP, as a client
-//! sends them, with the source of each script instead of its hash. A program with scripts begins with `CLIENT id`,
-//! which names the connection. `SELECT` chooses the database of the next commands, and has no reply. The output is the
-//! replies in their [internal form](Version::Internal). If the program fails as a whole, the output is one error, and
-//! nothing changes. The same holds if it has missed [undeclared](super::undeclared) keys. Its next run is a transaction.
+//! A program is its commands in RESP, as a client sends them. It begins with `CLIENT id`, unless the node has written it
+//! for itself: that client is charged for its memory and its time. A line `SCRIPT source` follows for each of its
+//! scripts, and `EVALSHA` names one by its position among these. `SELECT` chooses the database of the next commands.
+//! These lines have no replies.
 //!
-//! The commands of a `MULTI` follow an empty line, which 0.7.0 skips. Such a program fails as a whole if one of them meets
-//! a [limit](Error::is_limit).
+//! The output is the replies in their [internal form](Version::Internal). If the program fails as a whole, the output is
+//! one error, and nothing changes. The same holds if it has missed [undeclared](super::undeclared) keys, or if it is
+//! [too slow](too_slow) for its coordinator. Its next run is then a transaction.
+//!
+//! The commands of a `MULTI` follow an empty line. Such a program fails as a whole if one of them meets a
+//! [limit](Error::is_limit).
 //!
 //! Scripts may publish after `CHANNELS prefixes`. Their messages come with their replies.
 //! If a script has caught the error for an unknown command, its name follows the replies, between two zero bytes.
@@ -21,9 +24,11 @@ use super::pubsub::channels::Channels;
 use super::reply::{Reply, Version, encode_command};
 use super::resp::{Parser, Received};
 use super::script::Script;
+use super::source::Source;
 use super::staging::{self, STAGED};
 use crate::error::{Code, Error};
 use bytes::{Bytes, BytesMut};
+use std::collections::BTreeMap;
 use thrifty_core::record::database::Database;
 use thrifty_core::transaction::Ran;
 use thrifty_core::tree::Pages;
@@ -31,14 +36,22 @@ use thrifty_core::tree::Pages;
 /// The most bytes of a program, and of its output. A connection has no more memory.
 pub const MAX_PROGRAM_BYTES: usize = 32 << 20;
 
+/// Most programs are one short command, and need only one allocation of this size.
+const USUAL_BYTES: usize = 128;
+
 /// The work of a command besides its text and its values.
 const COMMAND_WORK: usize = 64;
 
-/// How a program with scripts begins.
-pub const WITH_SCRIPTS: &[u8] = b"*2\r\n$6\r\nCLIENT\r\n";
+/// How the first line begins, and the line of a script. Both are recognised without a parser.
+const CLIENT_LINE: &[u8] = b"*2\r\n$6\r\nCLIENT\r\n$8\r\n";
+const SCRIPT_LINE: &[u8] = b"*2\r\n$6\r\nSCRIPT\r\n";
+
+/// See [`too_slow`]. No reply ends with a zero, so no script can forge it.
+const TOO_SLOW: &[u8] = b"-TRYAGAIN the commands for this key took too long; nothing was done\r\n\0";
 
 /// The directives of the format. See the module's documentation.
 const CHANNELS: &[u8] = b"CHANNELS";
+const SCRIPT: &[u8] = b"SCRIPT";
 const SELECT: &[u8] = b"SELECT";
 const MULTI: &[u8] = b"\r\n";
 
@@ -65,6 +78,27 @@ pub fn failed(why: Error) -> Ended {
     (output.freeze(), None)
 }
 
+/// The end of a program that needs more time than the coordinator of its key has. A transaction has more.
+pub fn too_slow() -> Ended {
+    (TOO_SLOW.into(), None)
+}
+
+pub(super) fn is_too_slow(output: &[u8]) -> bool {
+    output == TOO_SLOW
+}
+
+/// The [id](thrifty_core::coordinator::Client::id) of a program's client, and the rest of the program.
+pub fn split_client(program: &[u8]) -> (Option<u64>, &[u8]) {
+    match program.strip_prefix(CLIENT_LINE).and_then(<[u8]>::split_first_chunk) {
+        Some((id, [b'\r', b'\n', rest @ ..])) => (Some(u64::from_be_bytes(*id)), rest),
+        _ => (None, program),
+    }
+}
+
+pub fn has_scripts(program: &[u8]) -> bool {
+    split_client(program).1.starts_with(SCRIPT_LINE)
+}
+
 /// What the program of a transaction with these keys has done. With the workspace, the next program needn't decode the
 /// same structures again.
 pub fn of_transaction((output, mut contents): Ended, keys: &[Bytes]) -> (Ran, Workspace) {
@@ -89,7 +123,7 @@ pub(super) fn take_lacked(output: &mut Bytes) -> Option<String> {
 
 /// A program in progress. It comes from another node, so it may be anything.
 pub struct Running {
-    has_scripts: bool,
+    sources: Vec<Source>,
     is_multi: bool,
     database: Database,
     parser: Parser,
@@ -106,23 +140,17 @@ pub struct Running {
 impl Running {
     pub fn new(program: &[u8], contents: Contents) -> Self {
         Running {
-            has_scripts: program.starts_with(WITH_SCRIPTS),
+            sources: Vec::new(),
             is_multi: false,
             database: Database::default(),
             parser: Parser::default(),
-            rest: program.into(),
+            rest: split_client(program).1.into(),
             arguments: Vec::new(),
             ahead: None,
             contents,
             random: Random::default(),
             output: BytesMut::new(),
         }
-    }
-
-    /// Reads the beginning of a program with scripts.
-    pub fn client(&mut self) -> Option<Bytes> {
-        self.has_scripts.then(|| self.parser.command(&mut self.rest, &mut self.arguments))?.ok()?;
-        self.arguments.pop().filter(|id| id.len() <= size_of::<u64>())
     }
 
     pub fn next_part(&mut self) -> Result<Option<Part>, Error> {
@@ -142,9 +170,9 @@ impl Running {
             }
             let command = match (Spec::named(name).map(|spec| (spec, spec.runs)), arguments) {
                 (Some((spec, Runs::OnKeys(_))), _) => spec.command(self.database, arguments, text),
-                (Some((_, Runs::Script(Eval { by_hash: false, read_only }))), [source, rest @ ..])
-                    if self.has_scripts =>
-                {
+                (Some((_, Runs::Script(Eval { by_hash: true, read_only }))), [position, rest @ ..]) => {
+                    let position = integer(position).ok().and_then(|at| usize::try_from(at).ok());
+                    let source = position.and_then(|at| self.sources.get(at)).ok_or(UNKNOWN_COMMAND)?;
                     Script::command(source.clone(), self.database, rest, read_only, false)
                 }
                 _ => {
@@ -164,6 +192,7 @@ impl Running {
         let (name, arguments) = self.arguments.split_first().ok_or(UNKNOWN_COMMAND)?;
         match (&name[..], arguments) {
             (CHANNELS, prefixes) => self.contents.allow_channels(Channels(prefixes.to_vec())),
+            (SCRIPT, [source]) => self.sources.push(source.clone().into()),
             (SELECT, [number]) => {
                 self.database = integer(number).ok().and_then(Database::new).ok_or(UNKNOWN_COMMAND)?
             }
@@ -232,19 +261,29 @@ impl Running {
     }
 }
 
-/// The program for these parts. `client` is set if they have scripts, which may publish on the `channels`.
+/// The program for these parts of a client. Its scripts may publish on the `channels`.
 pub(super) fn write<'a>(
     parts: impl Iterator<Item = &'a Part> + Clone,
     is_multi: bool,
-    client: Option<u64>,
+    client: u64,
     channels: impl FnOnce() -> Channels,
 ) -> Result<Bytes, Error> {
-    let mut program = BytesMut::new();
-    if let Some(client) = client {
-        encode_command(&[b"CLIENT", &client.to_be_bytes()], &[], &mut program);
-        if parts.clone().any(Part::may_publish) {
-            encode_command(&[CHANNELS], &channels().0, &mut program);
+    let mut program = BytesMut::with_capacity(USUAL_BYTES);
+    for piece in [CLIENT_LINE, &client.to_be_bytes(), b"\r\n"] {
+        program.extend_from_slice(piece);
+    }
+    let mut positions = BTreeMap::new();
+    for part in parts.clone() {
+        if let Action::Run(Script { source, .. }) = &part.action
+            && !positions.contains_key(&source.identity())
+        {
+            positions.insert(source.identity(), positions.len());
+            encode_command(&[SCRIPT, source], &[], &mut program);
+            check_size(&program)?;
         }
+    }
+    if parts.clone().any(Part::may_publish) {
+        encode_command(&[CHANNELS], &channels().0, &mut program);
     }
     if is_multi && parts.clone().nth(1).is_some() {
         program.extend_from_slice(MULTI);
@@ -259,16 +298,26 @@ pub(super) fn write<'a>(
         }
         match action {
             _ if !text.is_empty() => program.extend_from_slice(text),
-            Action::Run(script) => script.encode(&mut program),
+            Action::Run(script) => encode_call(script, positions[&script.source.identity()], &mut program),
             Action::GetIfString => encode_command(&[b"MGET", key], &[], &mut program),
             Action::Exists => encode_command(&[b"EXISTS", key], &[], &mut program),
             Action::Delete { .. } => encode_command(&[b"DEL", key], &[], &mut program),
             Action::Set { value, .. } => encode_command(&[b"SET", key, value], &[], &mut program),
             _ => unreachable!("no command with several parts does this"),
         }
-        if program.len() > MAX_PROGRAM_BYTES {
-            return Err(TOO_LARGE);
-        }
+        check_size(&program)?;
     }
     Ok(program.freeze())
+}
+
+fn check_size(program: &[u8]) -> Result<(), Error> {
+    if program.len() > MAX_PROGRAM_BYTES { Err(TOO_LARGE) } else { Ok(()) }
+}
+
+/// Appends the command that runs a script, whose source has this position.
+fn encode_call(script: &Script, position: usize, program: &mut BytesMut) {
+    let name = if script.read_only { "EVALSHA_RO" } else { "EVALSHA" };
+    let numbers = [position, script.keys.len()].map(|number| number.to_string());
+    let rest = Vec::from_iter(script.named_keys().chain(script.arguments.iter().cloned()));
+    encode_command(&[name.as_bytes(), numbers[0].as_bytes(), numbers[1].as_bytes()], &rest, program);
 }

@@ -94,7 +94,7 @@ impl Reply {
         {
             return self;
         }
-        let mut encoded = BytesMut::new();
+        let mut encoded = BytesMut::with_capacity(self.bytes());
         self.encode(version, &mut encoded);
         Reply::Encoded(Vec::from(encoded).into_boxed_slice().into())
     }

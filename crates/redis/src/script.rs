@@ -1,20 +1,17 @@
 //! A Lua script as a command, and the commands that it calls. The node runs the Lua itself.
 
-use super::action::{Action, Workspace};
+use super::action::Action;
 use super::commands::{
     Access, Command, InScript, PUBLISH, Part, Spec, TIME, left_out, shown, stored_key, wrong_number,
 };
 use super::contents::Contents;
 use super::number::integer;
 use super::pipeline::Stage;
-use super::reply::{Reply, encode_command};
+use super::reply::Reply;
+use super::source::{Source, names};
 use crate::error::{Code, Error, Unsupported};
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use thrifty_core::record::database::Database;
-use thrifty_core::tree::Absent;
-
-/// A script that lacks pages of trees goes on until it has missed so many.
-const MAX_MISSES: usize = 1024;
 
 pub(crate) const READ_ONLY: Error =
     Error::fixed(Code::Err, "a read-only script can't change its keys: use EVAL");
@@ -30,7 +27,7 @@ pub fn lacked_command(error: &Error) -> Option<&str> {
 /// A script with its arguments.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Script {
-    pub source: Bytes,
+    pub source: Source,
     pub database: Database,
     /// As they are stored. An empty name stays empty: libraries pass a prefix this way.
     pub keys: Vec<Bytes>,
@@ -43,7 +40,7 @@ pub struct Script {
 impl Script {
     /// Reads the arguments of `EVAL` that follow the script. The part of a script without keys has an empty key.
     pub fn command(
-        source: Bytes,
+        source: Source,
         database: Database,
         arguments: &[Bytes],
         read_only: bool,
@@ -75,31 +72,12 @@ impl Script {
 
     /// Whether its text or one of its arguments names the command `PUBLISH`.
     pub fn may_publish(&self) -> bool {
-        const NAME: &[u8] = PUBLISH.name.as_bytes();
-        let is_name = |text: &[u8]| text.eq_ignore_ascii_case(NAME);
-        self.source.windows(NAME.len()).any(|it| it[0] | 0x20 == NAME[0] && is_name(it))
-            || self.arguments.iter().any(|it| is_name(it))
+        self.source.names_publish()
+            || self.arguments.iter().any(|argument| argument.eq_ignore_ascii_case(PUBLISH.name.as_bytes()))
     }
 
-    /// Whether each `call` in its text begins with the name of a command that reads. Only a run can tell for certain.
-    pub fn seems_to_read(&self) -> bool {
-        let names_read = |after_call: &str| {
-            let quoted = after_call.trim_start().strip_prefix('(')?.trim_start().strip_prefix(['"', '\''])?;
-            let (name, _) = quoted.split_once(['"', '\''])?;
-            Spec::named(name.as_bytes()).filter(|spec| spec.access == Access::Reads)
-        };
-        str::from_utf8(&self.source)
-            .is_ok_and(|text| text.split("call").skip(1).all(|it| names_read(it).is_some()))
-    }
-
-    /// Appends the command that runs it.
-    pub fn encode(&self, out: &mut BytesMut) {
-        let name = if self.read_only { "EVAL_RO" } else { "EVAL" };
-        let rest: Vec<_> = self.named_keys().chain(self.arguments.iter().cloned()).collect();
-        encode_command(&[name.as_bytes(), &self.source, self.keys.len().to_string().as_bytes()], &rest, out);
-    }
-
-    /// Carries out a command that the script calls. If it fails, nothing changes.
+    /// Carries out a command that the script calls, after [`Contents::save`]. If it fails, nothing changes. If it has
+    /// [lacked pages](Contents::misses), the caller fetches those and repeats the call.
     pub fn call(&self, contents: &mut Contents, command: &[Bytes]) -> Result<Reply, Error> {
         let (name, arguments) =
             command.split_first().ok_or(Error::fixed(Code::Err, "redis.call needs a command"))?;
@@ -122,24 +100,17 @@ impl Script {
         if self.read_only && spec.access == Access::Writes {
             return Err(READ_ONLY);
         }
-        if contents.misses() >= MAX_MISSES {
-            return Err(Absent.into());
-        }
         let command = spec.command(self.database, arguments, Bytes::new())?;
-        command.parts().flat_map(Part::keys).for_each(|(key, usage)| contents.admit(key, usage));
-        let (misses, reply) = (contents.misses(), act(&command, contents));
-        if contents.misses() == misses {
-            return reply;
+        for (key, usage) in command.parts().flat_map(Part::keys) {
+            contents.admit(key, usage)?;
         }
-        // This run is in vain, but it may show further pages that the next one needs. So it gets a plausible reply.
-        let keys = command.parts().flat_map(Part::keys).map(|(key, _)| (key, None));
-        let keys = Vec::from_iter(keys.inspect(|(key, _)| {
-            if misses == 0 {
-                contents.read_ahead(key)
-            }
-        }));
-        let reply = act(&command, &mut Contents::new(keys, contents.shown_time(), Workspace::default()))?;
-        Ok(if reply == Reply::Null { Reply::text("0") } else { reply })
+        let random = *contents.source();
+        let reply = act(&command, contents);
+        if contents.misses() > 0 {
+            // Other random members would need other pages.
+            *contents.source() = random;
+        }
+        reply
     }
 }
 
@@ -150,14 +121,7 @@ fn act(command: &Command, contents: &mut Contents) -> Result<Reply, Error> {
 
 /// Whether a script or a program names the command `TIME`.
 pub fn may_read_time(text: &[u8]) -> bool {
-    const NAME: &[u8] = TIME.name.as_bytes();
-    text.windows(NAME.len()).any(|word| word.eq_ignore_ascii_case(NAME))
-}
-
-/// Whether a script names a command whose [declaration](Spec) says that it may return keys.
-pub fn may_find_keys(source: &[u8]) -> bool {
-    let source = String::from_utf8_lossy(source).to_ascii_lowercase();
-    Spec::all().any(|spec| spec.may_return_keys && source.contains(spec.name))
+    names(text, &TIME)
 }
 
 /// The error for a command that scripts don't have. The contents note its name, because the script may catch the error.

@@ -4,12 +4,26 @@
 //! nothing, and [returns](Undeclared::output) these keys instead of replies. The node that has the client runs it again
 //! as a transaction that also locks them. An [open](thrifty_core::transaction::Transaction::is_open) one does so itself.
 
+use crate::error::{Code, Error, Unsupported};
+use crate::structures::MAX_REPLY_BYTES;
 use bytes::{Buf, BufMut, Bytes};
 use std::collections::BTreeMap;
-use thrifty_core::transaction::Usage;
+use thrifty_core::transaction::{MAX_KEYS, Usage};
 
-/// The most bytes of all undeclared keys of a program, as they are encoded. They have to fit into a message.
-pub const MAX_UNDECLARED_BYTES: usize = 2 << 20;
+/// The most bytes of all undeclared keys of a program, as they are encoded. One reply may name them all.
+const MAX_BYTES: usize = MAX_REPLY_BYTES;
+
+/// The most keys in an output, and their most bytes. They have to fit into a message, and into the memory of a
+/// connection. The next run finds the others.
+const MAX_OUTPUT_KEYS: usize = 1 << 15;
+const MAX_OUTPUT_BYTES: usize = 2 << 20;
+
+pub(crate) const TOO_MANY_KEYS: Error = Error::fixed(
+    Code::Err,
+    "the script still used new keys after 32 runs, or it uses more than 262144 keys or 24 MiB of their names; nothing \
+    was done: declare its keys, or use fewer at once",
+)
+.because(Unsupported::ManyUndeclaredKeys);
 
 /// How an output with undeclared keys begins. No reply begins with a zero, so no script can forge it.
 const OUTPUT: &[u8] =
@@ -49,17 +63,24 @@ impl Undeclared {
         self.keys.get(key).copied()
     }
 
+    /// Whether it has this key, or could take it.
+    pub(super) fn has_room_for(&self, key: &[u8]) -> bool {
+        (self.keys.len() < MAX_KEYS && self.bytes + HEADER_BYTES + key.len() <= MAX_BYTES)
+            || self.keys.contains_key(key)
+    }
+
     /// Adds a key or another use of it, unless there are too many. Returns whether that has changed anything.
     pub(super) fn add(&mut self, key: Bytes, usage: Usage) -> bool {
         let before = self.usage(&key);
-        let bytes = self.bytes + before.map_or(HEADER_BYTES + key.len(), |_| 0);
         let usage = usage.with(before.unwrap_or_default());
-        let is_new = before != Some(usage) && bytes <= MAX_UNDECLARED_BYTES;
-        if is_new {
-            self.keys.insert(key, usage);
-            self.bytes = bytes;
+        if before == Some(usage) || !self.has_room_for(&key) {
+            return false;
         }
-        is_new
+        if before.is_none() {
+            self.bytes += HEADER_BYTES + key.len();
+        }
+        self.keys.insert(key, usage);
+        true
     }
 
     /// Adds the keys of another run. Returns whether that has changed anything.
@@ -68,8 +89,11 @@ impl Undeclared {
     }
 
     fn encode(&self) -> Vec<u8> {
-        let mut bytes = Vec::with_capacity(self.bytes);
-        for (key, usage) in &self.keys {
+        let mut bytes = Vec::with_capacity(self.bytes.min(MAX_OUTPUT_BYTES));
+        for (key, usage) in self.keys.iter().take(MAX_OUTPUT_KEYS) {
+            if bytes.len() + HEADER_BYTES + key.len() > MAX_OUTPUT_BYTES {
+                break;
+            }
             bytes.put_u8((u8::from(usage.writes) * WRITES) | (u8::from(usage.needs_value) * NEEDS_VALUE));
             bytes.put_u16(key.len() as u16);
             bytes.put_slice(key);
@@ -111,7 +135,6 @@ impl FromIterator<(Bytes, Usage)> for Undeclared {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::error::Error;
     use crate::reply::{Reply, Version};
 
     const READ: Usage = Usage { writes: false, needs_value: true };
@@ -140,7 +163,7 @@ mod tests {
     #[test]
     fn their_size_is_limited() {
         let mut keys = Undeclared::default();
-        let added = (0..3000).filter(|at| keys.add(format!("{at:1021}").into(), READ)).count();
-        assert_eq!((added, keys.encode().len()), (2048, MAX_UNDECLARED_BYTES));
+        let added = (0..30_000).filter(|at| keys.add(format!("{at:1021}").into(), READ)).count();
+        assert_eq!((added, keys.encode().len()), (24 << 10, MAX_OUTPUT_BYTES));
     }
 }

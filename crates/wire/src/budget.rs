@@ -116,6 +116,11 @@ impl Budget {
         self.accounts.lock().held_for(purpose)
     }
 
+    /// See [`max_loan`](accounts::Accounts::max_loan).
+    pub fn max_loan(&self, purpose: Purpose) -> usize {
+        self.accounts.lock().max_loan(purpose)
+    }
+
     /// Whether all of it is free.
     pub fn is_free(&self) -> bool {
         self.held() == 0
@@ -200,6 +205,15 @@ impl Held {
     pub fn grow(&self, bytes: usize) -> Result<(), Status> {
         self.budget.take(bytes)?;
         self.bytes.fetch_add(bytes, Ordering::AcqRel);
+        Ok(())
+    }
+
+    /// Takes more bytes that another share of its account has reserved, and gives back next. Only its own limit applies.
+    pub fn grow_reserved(&self, bytes: usize) -> Result<(), Status> {
+        if bytes == 0 || self.budget.held() + bytes > self.budget.most {
+            return self.grow(bytes);
+        }
+        self.grow_beyond(bytes);
         Ok(())
     }
 

@@ -15,6 +15,7 @@ use super::session::{Awaited, Session, Step, Task};
 use super::subscriber::{BATCH_BYTES, Subscriber};
 use crate::gateway::offload;
 use crate::store::calls::Stage;
+use crate::wire::budget::Held;
 use bytes::{Bytes, BytesMut};
 use futures_util::FutureExt;
 use std::future::poll_fn;
@@ -77,6 +78,7 @@ pub(crate) async fn serve(stream: impl AsyncRead + AsyncWrite + Unpin, client: C
         session,
         subscriber: None,
         blocked: None,
+        borrowed: Vec::new(),
         open_items: 0,
         lacks_memory: None,
         taken: 0,
@@ -117,6 +119,8 @@ struct Connection {
     pipeline: Pipeline<Host>,
     subscriber: Option<Box<Subscriber>>,
     blocked: Option<Box<Blocked>>,
+    /// The memory that large transactions have borrowed, each with the number of replies after which it is free.
+    borrowed: Vec<(u64, Held)>,
     /// How many replies the list of an `EXEC` in the output still lacks. No message may come between them.
     open_items: usize,
     /// Since when its commands have waited for others. Those of one pipeline don't wait one after the other.
@@ -288,6 +292,9 @@ impl Connection {
 
     fn has_received(&mut self, bytes: usize) {
         self.has_sent_all = bytes == 0;
+        if self.has_sent_all {
+            self.pipeline.node.has_sent_all.send_replace(true);
+        }
         let read = SocketRead {
             continues_input: self.received.len() > bytes,
             fills_buffer: self.received.len() == self.received.capacity(),
@@ -434,6 +441,9 @@ impl Connection {
                 if let Reply::ListOf(items) = reply { *items } else { self.open_items.saturating_sub(1) };
             self.output.push(reply, version);
         });
+        let undelivered = self.pipeline.undelivered();
+        self.borrowed.extend(self.session.borrowed.drain(..).map(|held| (undelivered.end, held)));
+        self.borrowed.retain(|(end, _)| *end > undelivered.start);
         let has_messages = self.subscriber.is_some() && self.deliver_messages();
         self.output.end_push(is_due || has_messages);
         self.settle();

@@ -2,7 +2,8 @@
 
 use super::listing::Listing;
 use super::paging::Paging;
-use super::replies::Making;
+use super::program::Place;
+use super::replies::{Making, Reader};
 use super::reservation::Reservation;
 use super::{Client, TIMEOUT, program};
 use crate::core::coordinator::{Limit, Reply as Stored, Request};
@@ -15,6 +16,7 @@ use crate::location::interruptions::Period;
 use crate::store::calls::{Call, Holding, Recipient, ResultSender, check};
 use crate::store::error::StoreError;
 use crate::store::traffic::Work;
+use crate::wire::budget::Held;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -34,7 +36,8 @@ use thrifty_redis::pubsub::broadcast::Failure;
 use thrifty_redis::pubsub::channels::Channels;
 use thrifty_redis::reply::{Reply, Version};
 use thrifty_redis::script::may_read_time;
-use tokio::sync::mpsc;
+use thrifty_redis::source::Source;
+use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 /// The capacity for results that an idle connection keeps.
@@ -82,7 +85,8 @@ impl Recipient for Results {
 /// What has ended, other than requests.
 enum Made {
     Output(u64, Bytes),
-    Replies(u64, Vec<Reply>),
+    /// With the memory that they have.
+    Replies(u64, Vec<Reply>, Held),
     Listing(Reply),
     Published(Published),
 }
@@ -94,6 +98,10 @@ pub(super) struct Host {
     client: Client,
     /// `None` until the client has logged in.
     access: Option<Access>,
+    /// The id of that client.
+    client_id: u64,
+    /// Whether it has shut its sending side.
+    pub(super) has_sent_all: watch::Sender<bool>,
     sequence: u64,
     opened: Instant,
     /// The time since then, as of the last turn. One reading of the clock serves all requests of a turn.
@@ -124,7 +132,7 @@ impl Drop for Host {
 
 impl Host {
     pub(super) fn pipeline(client: Client, access: Option<Access>) -> Pipeline<Host> {
-        let ((sender, results), id) =
+        let ((sender, results), seed) =
             (mpsc::unbounded_channel(), client.store.ring.location().sources().random());
         let (sequence, reservation) =
             (client.store.requests.new_sequence(), Reservation::new(&client.budget));
@@ -133,6 +141,8 @@ impl Host {
         let (calls, local, arrived, made, loan) = Default::default();
         let host = Host {
             client,
+            client_id: access.as_ref().map_or(0, |access| access.client().id),
+            has_sent_all: watch::Sender::new(false),
             access,
             sequence,
             opened: Instant::now(),
@@ -148,7 +158,7 @@ impl Host {
             reservation,
             loan,
         };
-        Pipeline::new(host, id)
+        Pipeline::new(host, seed)
     }
 
     /// Submits the requests that may begin. See [`Pipeline::begin`].
@@ -207,7 +217,10 @@ impl Host {
         for made in take(&mut pipeline.node.made) {
             match made {
                 Made::Output(number, output) => pipeline.ran(number, output),
-                Made::Replies(number, replies) => pipeline.made(number, replies),
+                Made::Replies(number, replies, held) => {
+                    pipeline.node.reservation.merge(held);
+                    pipeline.made(number, replies);
+                }
                 Made::Listing(reply) => pipeline.listed(reply),
                 Made::Published((slot, result)) => pipeline.published(slot, result),
             }
@@ -237,13 +250,16 @@ impl Node for Host {
         self.now
     }
 
+    fn client_id(&self) -> u64 {
+        self.client_id
+    }
+
     fn reserve(&self, bytes: usize) -> Result<(), Error> {
         self.reservation.reserve(bytes)
     }
 
     fn borrow_credits(&mut self, wanted: usize) -> usize {
-        let client = self.access().client().id;
-        self.client.memory.credits.lock().resize(&mut self.loan, client, wanted)
+        self.client.memory.credits.lock().resize(&mut self.loan, self.client_id, wanted)
     }
 
     fn has_room_for_listing(&self) -> bool {
@@ -269,10 +285,11 @@ impl Node for Host {
     }
 
     fn log_in(&mut self, access: Access) {
+        self.client_id = access.client().id;
         self.access = Some(access);
     }
 
-    fn script_has_run(&self, source: &Bytes, declares: bool) {
+    fn script_has_run(&self, source: &Source, declares: bool) {
         self.client.scripts().has_run(source, declares);
     }
 
@@ -302,7 +319,7 @@ impl Node for Host {
                 None if key.is_empty() && may_read_time(&text) => requests.confirmed_time().await,
                 None => location.learn_time().await,
             };
-            let run = program::run(&text, &key, there.as_ref(), time, &mut paging);
+            let run = program::run(&text, &key, there.as_ref(), time, &mut paging, Place::Elsewhere);
             let (output, edit) = requests.traffic.timed(Work::Script(name, &key), &access, run).await.0;
             Made::Output(number, if edit.is_some() { failed(denied).0 } else { output })
         };
@@ -319,9 +336,11 @@ impl Node for Host {
     ) {
         let output_bytes = if let Replies::Output(output, _) = &replies { output.len() } else { 0 };
         let held = self.reservation.separate(output_bytes.saturating_sub(reserved));
-        let made =
-            Making::new(replies, commands, reserved, held).finish(self.client.store.trees.clone(), key);
-        self.local.push_back(made.map(move |it| Made::Replies(number, it)).boxed());
+        let reader = Reader { client: self.client_id, has_sent_all: self.has_sent_all.subscribe() };
+        let making =
+            Making::new(replies, commands, (reserved, held), self.client.store.trees.clone(), reader);
+        let made = making.finish(key).map(move |(replies, held)| Made::Replies(number, replies, held));
+        self.local.push_back(made.boxed());
     }
 
     fn list(&mut self, listing: Listing, version: Version) {
@@ -345,8 +364,7 @@ impl Node for Host {
         // It keeps the memory of the messages if the connection ends first.
         let recipient = self.recipient.clone();
         let publisher = move |result| drop((sender.send((slot, result)), recipient));
-        let client = self.access.as_ref().map_or(0, |access| access.client().id);
-        self.client.store.redis.pubsub.publish(client, messages, Box::new(publisher));
+        self.client.store.redis.pubsub.publish(self.client_id, messages, Box::new(publisher));
     }
 }
 

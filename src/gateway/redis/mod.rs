@@ -13,6 +13,8 @@
 //! | `blocked` | lets clients wait for lists, sorted sets and streams |
 //! | `host` | carries out what the pipeline of the connection asks for |
 //! | `program` | carries out the commands of one change while their keys are locked |
+//! | `replies` | makes the replies that take much work |
+//! | `paging` | gives programs the pages of trees, and their memory |
 //! | `script` | runs Lua scripts |
 //! | `subscriber`, `channels` | send a subscriber its messages, and count the subscribers of channels |
 //! | `sentinel` | answers as a Sentinel |
@@ -55,10 +57,12 @@ use crate::wire::bearer::BearerToken;
 use crate::wire::budget::Budget;
 use crate::wire::{MAX_CONNECTION_BYTES, MAX_MESSAGE_BYTES};
 use clients::Clients;
+use futures_util::FutureExt;
 use info::Statistics;
 use parking_lot::Mutex;
 use script::{Compiling, Scripts};
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use thrifty_redis::error::Error;
@@ -70,7 +74,20 @@ use tonic::Status;
 /// How long a request may take, once it may begin.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
+/// How long the node works on one program, or on the replies of one read. That includes the waits for threads, memory and
+/// pages. A transaction has twice as long.
+const LONGEST_WORK: Duration = Duration::from_secs(30);
+
 const _: () = assert!(MAX_COMMAND_BYTES == MAX_MESSAGE_BYTES && MAX_PROGRAM_BYTES == MAX_CONNECTION_BYTES);
+
+/// The result of some work, unless it takes longer than this. Most work ends at once, and so needs no timer.
+async fn within<T>(time: Duration, work: impl Future<Output = T>) -> Option<T> {
+    let mut work = pin!(work);
+    if let Some(result) = work.as_mut().now_or_never() {
+        return Some(result);
+    }
+    tokio::time::timeout(time, work).await.ok()
+}
 
 /// Checks the token of a client, or what it may do without one.
 pub(crate) type Login = Arc<dyn Fn(Option<BearerToken<'_>>) -> Result<Access, Status> + Send + Sync>;

@@ -1,13 +1,13 @@
 //! Runs [programs](thrifty_redis::program). A program for one key runs on its coordinator. That of a transaction
 //! runs on the node that has the client.
 //!
-//! **Time.** The first program of a judging always runs, and its scripts may use the full limits. So does that of a
-//! transaction that is alone. The others get [`OTHERS`] together, because other nodes take over a lock after 100 ms.
+//! **Time.** The first program of a judging always runs, and so does that of a transaction that is alone. Its [`Place`]
+//! says how long it may take. The others get [`OTHERS`] together, because other nodes take over a lock after 100 ms.
 //! Those that don't end by then, or exceed the limits of a quick script, change nothing and wait for the next round or
 //! batch.
 //!
-//! **Trees.** A program that lacks pages waits for them, and one that has made pages waits until they are stored. Its keys
-//! stay locked meanwhile.
+//! **Trees.** A command that lacks pages waits for them, and a program that has made pages waits until they are stored. Its
+//! keys stay locked meanwhile.
 //!
 //! **Threads.** Commands run on the calling task as long as their [work](offload) is little, and then on other threads.
 
@@ -16,16 +16,16 @@
     reason = "programs have limits in real time, and pick members at random"
 )]
 
-use super::TIMEOUT;
-use super::paging::{Paging, unstored};
-use super::script::{RUNNER, run_quickly};
+use super::paging::{Paging, concerns_only_command, unstored};
+use super::script::{self, Ending, RUNNER, run_quickly};
+use super::{LONGEST_WORK, within};
 use crate::core::coordinator::Draft;
 use crate::core::record::Record;
 use crate::core::record::wall::Time;
 use crate::core::request::change::Edit;
 use crate::core::request::judge::{Judged, Judging, Ran};
 use crate::core::transaction::Program;
-use crate::core::tree::Unstored;
+use crate::core::tree::{Absent, Unstored};
 use crate::gateway::offload::{self, INLINE_WORK, KEY_WORK, SLICE};
 use crate::store::calls::Interpreter;
 use crate::store::trees::Trees;
@@ -39,7 +39,7 @@ use thrifty_redis::commands::Part;
 use thrifty_redis::contents::Contents;
 use thrifty_redis::error::{Code, Error};
 use thrifty_redis::number::Random;
-use thrifty_redis::program::{Ended, Running, UNKNOWN_COMMAND, WITH_SCRIPTS, failed, of_transaction};
+use thrifty_redis::program::{Ended, Running, failed, has_scripts, of_transaction, split_client, too_slow};
 
 /// See the module's documentation.
 const OTHERS: Duration = Duration::from_millis(20);
@@ -47,8 +47,25 @@ const OTHERS: Duration = Duration::from_millis(20);
 /// A round judges no further program once the changes of the earlier ones have so many bytes.
 const ROUND_BYTES: usize = 32 << 20;
 
-const LATE: Error =
-    Error::fixed(Code::TryAgain, "this command and those before it took more than 2 s; nothing was done");
+/// How long the first program of a round may take. That is half of the timeout of its request.
+const ROUND_TIME: Duration = Duration::from_secs(1);
+
+/// The processor time of each script in it. What it has done is lost if it needs more.
+const ROUND_SCRIPT_TIME: Duration = Duration::from_millis(250);
+
+const LATE: Error = Error::fixed(
+    Code::TryAgain,
+    "this command and those before it took more than 30 s; nothing was done: try again, with less at once",
+);
+
+/// Where a program runs by itself.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Place {
+    /// In a round, which has the timeout of a request. One that needs more runs again as a transaction.
+    Round,
+    /// On the node that has the client. That renews the locks of its keys, if it has any.
+    Elsewhere,
+}
 
 /// Runs the programs of the keys that a node coordinates.
 pub(crate) fn interpreter(trees: Weak<Trees>) -> Arc<dyn Interpreter> {
@@ -64,7 +81,7 @@ impl Interpreter for Programs {
     }
 
     fn run(&self, draft: Box<Draft>) -> BoxFuture<'static, Box<Draft>> {
-        let paging = Paging::new(self.0.upgrade(), true);
+        let paging = Paging::new(self.0.upgrade(), !draft.only_reads());
         if draft.is_shared() { run_shared(draft, paging).boxed() } else { run_alone(draft, paging).boxed() }
     }
 }
@@ -72,14 +89,17 @@ impl Interpreter for Programs {
 /// Runs the program of a batch of one.
 async fn run_alone(mut draft: Box<Draft>, mut paging: Paging) -> Box<Draft> {
     let Some(program) = draft.program() else { return draft };
-    let (text, keys, contents) = Contents::of_program(program, paging.equip(Workspace::default()));
-    let ended = run_on(&text, contents, &mut paging).await;
+    let workspace = paging.equip(Workspace::default(), &program.text);
+    let work = program.keys.len() * KEY_WORK;
+    let prepare = move || Contents::of_program(program, workspace);
+    let (text, keys, contents) = offload::run_for(paging.client(), work, prepare).await;
+    let ended = run_on(&text, contents, &mut paging, Place::Elsewhere).await;
     let work = keys.len() * KEY_WORK + ended.1.as_ref().map_or(0, Contents::unencoded_bytes);
     let conclude = move || {
         draft.ran(of_transaction(ended, &keys).0);
         draft
     };
-    offload::run(work, conclude).await
+    offload::run_for(paging.client(), work, conclude).await
 }
 
 /// The programs that share [`OTHERS`]. Each gets the workspace of the one before, so a structure is decoded once.
@@ -115,9 +135,8 @@ impl Others {
             return Some(*ended);
         }
         self.work = self.work.checked_sub(program.len())?;
-        let workspace = self.paging.equip(self.workspace.take().unwrap_or_else(new_workspace));
+        let workspace = self.paging.equip(self.workspace.take().unwrap_or_else(new_workspace), program);
         let mut running = Running::new(program, contents(workspace));
-        running.client();
         while Instant::now() < self.until {
             let part = match running.next_part() {
                 Ok(Some(part)) => part,
@@ -125,7 +144,11 @@ impl Others {
                 Err(why) => return Some(failed(why)),
             };
             let reply = if let Action::Run(script) = &part.action {
-                run_quickly(script, &mut running.contents)?
+                match run_quickly(script, &mut running.contents) {
+                    Some(reply) => reply,
+                    None if running.lacks_pages() => Err(Absent.into()),
+                    None => return None,
+                }
             } else {
                 self.work = self.work.checked_sub(running.work(&part))?;
                 running.contents.act(&part.key, &part.action)
@@ -173,13 +196,15 @@ struct Batch {
 async fn run_shared(draft: Box<Draft>, paging: Paging) -> Box<Draft> {
     let mut batch = Box::new(Batch { draft, others: Others::new(paging, None, usize::MAX), next: None });
     // The wait for a thread doesn't count.
-    batch = RUNNER.quickly(move || batch.begin().run()).await;
+    batch.next = batch.draft.program();
+    let client = batch.next.as_ref().and_then(|first| split_client(&first.text).0).unwrap_or_default();
+    batch = RUNNER.quickly(client, move || batch.begin().run()).await;
     while batch.next.is_some() {
         if !batch.others.wait().await {
             batch.next = None;
             batch.draft.skip();
         }
-        batch = RUNNER.quickly(move || batch.run()).await;
+        batch = RUNNER.quickly(client, move || batch.run()).await;
     }
     batch.draft
 }
@@ -228,8 +253,10 @@ async fn judge(judging: Judging, mut paging: Paging) -> Judged {
         None
     });
     let Some((program, there)) = first else { return before };
-    let (first, workspace) = run(&program, &judging.key, there.as_ref(), judging.time, &mut paging).await;
-    let has_scripts = judging.programs().skip(1).any(|program| program.starts_with(WITH_SCRIPTS));
+    let (first, workspace) =
+        run(&program, &judging.key, there.as_ref(), judging.time, &mut paging, Place::Round).await;
+    let client = paging.client();
+    let has_scripts = judging.programs().skip(1).any(|program| has_scripts(program));
     let others = Others::new(paging, workspace, if has_scripts { usize::MAX } else { INLINE_WORK });
     let mut round = Box::new(Round { judging, others, ran: vec![first], bytes: 0 });
     let mut is_first_turn = true;
@@ -239,8 +266,8 @@ async fn judge(judging: Judging, mut paging: Paging) -> Judged {
         let turn = move || round.judge(begins);
         let judged;
         (judged, round) = match has_scripts {
-            true => RUNNER.quickly(turn).await,
-            false => offload::run(if is_inline { 0 } else { usize::MAX }, turn).await,
+            true => RUNNER.quickly(client, turn).await,
+            false => offload::run_for(client, if is_inline { 0 } else { usize::MAX }, turn).await,
         };
         if judged.effects.len() == round.judging.mutations.len() {
             return judged;
@@ -284,9 +311,10 @@ pub(super) async fn run(
     there: Option<&Record>,
     time: Time,
     paging: &mut Paging,
+    place: Place,
 ) -> (Ran, Option<Workspace>) {
-    let contents = contents_of(key, there, time, paging.equip(new_workspace()));
-    of_key(run_on(program, contents, paging).await, key)
+    let contents = contents_of(key, there, time, paging.equip(new_workspace(), program));
+    of_key(run_on(program, contents, paging, place).await, key)
 }
 
 fn contents_of(key: &Bytes, there: Option<&Record>, time: Time, workspace: Workspace) -> Contents {
@@ -302,49 +330,64 @@ fn of_key((output, mut contents): Ended, key: &[u8]) -> (Ran, Option<Workspace>)
     ((output, edit), contents.map(Contents::into_workspace))
 }
 
-/// Runs a program, and stores its pages. Its scripts and its long commands wait for other threads.
-async fn run_on(program: &Bytes, contents: Contents, paging: &mut Paging) -> Ended {
-    let ran = async {
-        let until = Instant::now() + TIMEOUT;
-        let text = program.clone();
-        let mut running = offload::run(program.len(), move || Running::new(&text, contents)).await;
-        let mut turn = match running.client() {
-            Some(client) => Some(RUNNER.wait_for_others_of(&client).await),
-            None => None,
-        };
-        let mut work = 0;
-        while let Some(part) = running.next_part()? {
-            if Instant::now() >= until {
-                return Err(LATE);
-            }
-            if let Action::Run(script) = &part.action {
-                let reply =
-                    RUNNER.run(script, &mut running.contents, turn.as_mut().ok_or(UNKNOWN_COMMAND)?).await;
-                running.reply(part, reply)?;
+/// Runs a program, and stores its pages, within the time of its place.
+async fn run_on(program: &Bytes, contents: Contents, paging: &mut Paging, place: Place) -> Ended {
+    let time = if place == Place::Round { ROUND_TIME } else { LONGEST_WORK };
+    match within(time, run_to_end(program, contents, paging, place)).await {
+        Some(ended) => ended.unwrap_or_else(failed),
+        None if place == Place::Round => too_slow(),
+        None => failed(LATE),
+    }
+}
+
+/// Its scripts and its long commands wait for other threads.
+async fn run_to_end(
+    program: &Bytes,
+    contents: Contents,
+    paging: &mut Paging,
+    place: Place,
+) -> Result<Ended, Error> {
+    let (client, text) = (paging.client(), program.clone());
+    let mut running = offload::run_for(client, program.len(), move || Running::new(&text, contents)).await;
+    let mut work = 0;
+    while let Some(part) = running.next_part()? {
+        if let Action::Run(script) = &part.action {
+            let time = if place == Place::Round { ROUND_SCRIPT_TIME } else { script::MAX_TIME };
+            let reply = match Box::pin(RUNNER.run(script, &mut running.contents, paging, time)).await {
+                Ending::Replied(reply) => reply,
+                Ending::TimedOut(_) if place == Place::Round => return Ok(too_slow()),
+                Ending::TimedOut(why) => Err(why),
+                Ending::Aborted(why) => return Err(why),
+            };
+            running.reply(part, reply)?;
+        } else {
+            let more = running.work(&part);
+            work = more.saturating_add(work);
+            if work <= INLINE_WORK {
+                offload::pace(more).await;
+                running.act(part)?;
             } else {
-                let more = running.work(&part);
-                work = more.saturating_add(work);
-                if work <= INLINE_WORK {
-                    offload::pace(more).await;
-                    running.act(part)?;
-                } else {
-                    running =
-                        offload::run(std::mem::take(&mut work), move || run_slice(running, part)).await?;
-                }
-            }
-            if running.lacks_pages() {
-                match Box::pin(paging.fetch(&mut running.contents)).await {
-                    Err(why) if why.code() == Code::Lost || why.is_limit() => running.give_up(why)?,
-                    fetched => fetched?,
-                }
+                let slice = move || run_slice(running, part);
+                running = offload::run_for(client, std::mem::take(&mut work), slice).await?;
             }
         }
-        if let Some(unstored) = unstored(&running.contents) {
-            Box::pin(paging.store(unstored)).await?;
+        if !paging.charge(&mut running.contents, 0) {
+            Box::pin(paging.wait_for_memory(&mut running.contents, usize::MAX)).await?;
         }
-        Ok(running.end())
-    };
-    ran.await.unwrap_or_else(failed)
+        if running.lacks_pages() {
+            match Box::pin(paging.fetch(&mut running.contents)).await {
+                Err(why) if concerns_only_command(&why) => running.give_up(why)?,
+                fetched => fetched?,
+            }
+        }
+    }
+    // Nothing counts of a run that has missed keys.
+    if running.contents.missed().is_empty()
+        && let Some(unstored) = unstored(&running.contents)
+    {
+        Box::pin(paging.store(unstored)).await?;
+    }
+    Ok(running.end())
 }
 
 /// Carries out this command and the next ones, for one [`SLICE`], or up to a script or one that lacks pages.
@@ -442,7 +485,10 @@ mod tests {
             let contents =
                 Contents::new(keys.iter().map(|key| (key.clone(), None)), Time::default(), new_workspace());
             let text = program(&commands.collect::<Vec<_>>());
-            let (ran, _) = of_transaction(run_on(&text, contents, &mut Paging::new(None, true)).await, &keys);
+            let (ran, _) = of_transaction(
+                run_on(&text, contents, &mut Paging::new(None, true), Place::Elsewhere).await,
+                &keys,
+            );
             assert_eq!(ran.output.starts_with(b"-OOM"), !is_done, "{ran:?}");
             assert!(ran.edits.iter().all(|edit| edit.is_some() == is_done));
         }
@@ -450,7 +496,11 @@ mod tests {
 
     #[test]
     fn long_commands_need_another_thread_wherever_they_are_in_a_round() {
-        let runtime = tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).build().unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_time()
+            .max_blocking_threads(1)
+            .build()
+            .unwrap();
         let _entered = runtime.enter();
         let (_keeps_the_thread, freed) = std::sync::mpsc::channel::<()>();
         runtime.spawn_blocking(move || freed.recv());
@@ -461,9 +511,18 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_script_that_is_too_slow_for_a_round_changes_nothing_and_says_so() {
+        let endless = program(&["SCRIPT redis.call('incr','k')while\ttrue\tdo\tend", "EVALSHA 0 1 k"]);
+        let (ran, _) =
+            run(&endless, &"k".into(), None, Time::default(), &mut Paging::new(None, true), Place::Round)
+                .await;
+        assert_eq!(ran, (too_slow().0, None));
+    }
+
+    #[tokio::test]
     async fn only_the_first_program_may_be_slow() {
-        let large = "EVAL s='x';for\ti=1,21\tdo\ts=s..s;end;return(redis.call('incr','k')) 1 k";
-        let (slow, quick) = (program(&["CLIENT a", "INCR k", large]), program(&["INCR k"]));
+        let large = "SCRIPT s='x';for\ti=1,21\tdo\ts=s..s;end;return(redis.call('incr','k'))";
+        let (slow, quick) = (program(&[large, "INCR k", "EVALSHA 0 1 k"]), program(&["INCR k"]));
         let (replies, value) = judged("0", &[slow.clone(), slow, quick]).await;
         assert_eq!((replies, value), (vec![[1, 2].map(Reply::Integer).into()], Some("2".into())));
     }

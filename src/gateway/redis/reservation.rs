@@ -51,6 +51,11 @@ impl Reservation {
         self.held.another_beyond(bytes)
     }
 
+    /// Takes back such memory, for the replies that were made with it.
+    pub(super) fn merge(&self, part: Held) {
+        self.held.merge(part);
+    }
+
     /// The memory that the pipeline's requests keep if the connection ends before them.
     pub(super) fn of_requests(&self) -> Held {
         self.separate(self.held.bytes().saturating_sub(self.next + self.beside))

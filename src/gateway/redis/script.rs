@@ -5,7 +5,7 @@
 //! only the last run counts.
 //!
 //! **Isolation.** Runs reuse interpreters, with the scripts that these have compiled. A run gets its own copy of every
-//! table that it can reach. An interpreter is discarded when a script has exceeded its limits, or when it has grown.
+//! table that it can reach. An interpreter is discarded when a script has exceeded its memory, or when it has grown.
 //!
 //! **Limits.** A script has no access to anything but its keys and the [`library`]. Its memory and time are limited,
 //! see [`limits`]. The clock is checked while the script is compiled, at each call of a function, and after some
@@ -18,25 +18,27 @@ mod cache;
 mod failure;
 mod library;
 mod limits;
+mod long_run;
 mod misses;
 mod runner;
 mod shebang;
 mod values;
 
 pub(super) use cache::{Compiling, Scripts};
+pub(super) use limits::MAX_TIME;
 pub(super) use misses::{Misses, SocketRead};
-pub(super) use runner::RUNNER;
+pub(super) use runner::{Ending, RUNNER};
 
+use crate::gateway::offload::cores;
 use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use bytes::Bytes;
 use failure::Failure;
-use limits::{Budget, Limits, QUICK};
-use mlua::debug::DebugEvent;
+use limits::{Budget, QUICK};
 use mlua::{FromLuaMulti, Function, HookTriggers, Lua, LuaOptions, LuaString, StdLib, Table, Value, VmState};
 use parking_lot::Mutex;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use thrifty_redis::contents::Contents;
-use thrifty_redis::error::{Error, Unsupported};
+use thrifty_redis::error::Error;
 use thrifty_redis::number::Random;
 use thrifty_redis::reply::Reply;
 use thrifty_redis::script::Script;
@@ -47,8 +49,12 @@ const CHECK_EVERY: u32 = 100;
 /// The bytes of a script that are compiled between two checks of the clock. Some scripts take quadratic time.
 const COMPILE_BYTES: usize = 512;
 
-/// An interpreter that uses more memory after a run is discarded. This limits its compiled scripts, too.
-const KEPT_BYTES: usize = 512 << 10;
+/// An interpreter that uses more memory after a run is discarded, unless half of that is garbage. This limits its compiled
+/// scripts, too. Those of BullMQ take about a quarter of it.
+const KEPT_BYTES: usize = 8 << 20;
+
+/// The most interpreters that are kept: enough for the quick runs and the long ones that have a turn.
+static MAX_IDLE: LazyLock<usize> = LazyLock::new(|| 2 * cores());
 
 /// What errors call a script, as in Redis.
 const NAME: &str = "@user_script";
@@ -59,26 +65,26 @@ const LIBRARY_DEPTH: usize = 8;
 /// With this byte, compiled code begins. The interpreter does not check such code.
 const COMPILED: u8 = 0x1b;
 
-fn exceeds_limits<T>(reply: &Result<T, Error>) -> bool {
-    reply.as_ref().is_err_and(|why| {
-        matches!(why.unsupported(), Some(Unsupported::ScriptTime | Unsupported::ScriptMemory))
-    })
-}
-
-/// Runs a script on this thread. Returns `None` if it needs more than the limits of a first run.
+/// Runs a script on this thread. Returns `None` if it needs more than the limits of a first run, or
+/// [lacks pages](Contents::misses).
 pub(super) fn run_quickly(script: &Script, contents: &mut Contents) -> Option<Result<Reply, Error>> {
-    Some(run(script, contents, QUICK)).filter(|reply| !exceeds_limits(reply))
+    match run(script, contents, Budget::start(QUICK, None)) {
+        Err(failure) if failure.needs_long_run() => None,
+        result => Some(result.map_err(Error::from)),
+    }
 }
 
 /// Runs a script on this thread. If it fails, the contents stay as they were.
-fn run(script: &Script, contents: &mut Contents, limits: Limits) -> Result<Reply, Error> {
-    with_machine(&IDLE, limits, |machine| machine.run(script, contents))
+fn run(script: &Script, contents: &mut Contents, budget: Budget) -> Result<Reply, Failure> {
+    with_machine(&IDLE, budget, |machine| machine.run(script, contents))
 }
 
 /// Compiles a script on this thread, and returns its error. One that is too long for a first run passes.
 fn check(source: &Bytes) -> Result<(), Error> {
-    let compiled = with_machine(&IDLE, QUICK, |machine| machine.compiled(source).map(drop));
-    if exceeds_limits(&compiled) { Ok(()) } else { compiled }
+    match with_machine(&IDLE, Budget::start(QUICK, None), |machine| machine.compiled(source).map(drop)) {
+        Err(failure) if !failure.needs_long_run() => Err(failure.into()),
+        _ => Ok(()),
+    }
 }
 
 /// The SHA-1 of a text in hexadecimal digits. Clients name a script by it.
@@ -91,21 +97,26 @@ fn sha1_hex(text: &[u8]) -> String {
 /// Does some work with one of these interpreters, or with a new one.
 fn with_machine<T>(
     idle: &Mutex<Vec<Machine>>,
-    limits: Limits,
+    budget: Budget,
     work: impl FnOnce(&Machine) -> mlua::Result<T>,
-) -> Result<T, Error> {
-    let reply = |error: mlua::Error| Error::from(Failure::from(&error));
+) -> Result<T, Failure> {
+    let failure = |error: mlua::Error| Failure::from(&error);
     let last = idle.lock().pop();
-    let machine = last.map_or_else(Machine::new, Ok).map_err(reply)?;
-    let result = machine.limit(limits).and_then(|()| work(&machine)).map_err(reply);
+    let machine = last.map_or_else(Machine::new, Ok).map_err(failure)?;
+    let result = machine.limit(budget).and_then(|()| work(&machine)).map_err(failure);
     machine.reset();
-    if !exceeds_limits(&result) && machine.lua.used_memory() <= KEPT_BYTES {
-        idle.lock().push(machine);
+    if !matches!(result, Err(Failure::TooLarge)) && machine.is_worth_keeping() {
+        // A long run gives up its turn and its memory with its budget.
+        machine.lua.remove_app_data::<Arc<Budget>>();
+        let mut idle = idle.lock();
+        if idle.len() < *MAX_IDLE {
+            idle.push(machine);
+        }
     }
     result
 }
 
-/// The interpreters that no run uses: at most as many as have run at once. They outlive their threads, which end after
+/// The interpreters that no run uses. They outlive their threads, which end after
 /// a short pause, because a new one costs as much as dozens of runs.
 static IDLE: Mutex<Vec<Machine>> = Mutex::new(Vec::new());
 
@@ -139,15 +150,17 @@ impl Machine {
     }
 
     /// Limits the time of all that the interpreter does from now on.
-    fn limit(&self, limits: Limits) -> mlua::Result<()> {
-        let budget = Arc::new(Budget::start(limits));
+    fn limit(&self, budget: Budget) -> mlua::Result<()> {
+        let budget = Arc::new(budget);
         self.lua.set_app_data(budget.clone());
-        self.lua.set_global_hook(HookTriggers::ON_CALLS.every_nth_instruction(CHECK_EVERY), move |_, at| {
-            if at.event() == DebugEvent::Call {
-                budget.count_call();
-            }
-            budget.check_time().map(|()| VmState::Continue)
-        })
+        let triggers = HookTriggers::ON_CALLS.every_nth_instruction(CHECK_EVERY);
+        self.lua.set_global_hook(triggers, move |_, _| budget.check_time().map(|()| VmState::Continue))
+    }
+
+    /// See [`KEPT_BYTES`].
+    fn is_worth_keeping(&self) -> bool {
+        self.lua.used_memory() <= KEPT_BYTES
+            || (self.lua.gc_collect().is_ok() && self.lua.used_memory() <= KEPT_BYTES / 2)
     }
 
     /// Calls a function with the memory limit. The call is protected, and its arguments exist already. Functions of
@@ -177,27 +190,28 @@ impl Machine {
         globals.raw_set("KEYS", values::list(lua, script.named_keys().map(Reply::Text))?)?;
         globals.raw_set("ARGV", values::list(lua, script.arguments.iter().cloned().map(Reply::Text))?)?;
         lua.set_type_metatable::<LuaString>(Some(of_strings));
+        contents.save(&script.keys);
         let random = contents.random();
         lua.set_app_data(Run {
-            contents: contents.part(&script.keys),
+            contents: std::mem::take(contents),
             script: script.clone(),
             random,
             line: None,
         });
         let called = self.call_limited(xpcall, (&function, Value::Function(handler.clone())));
-        let mut run = lua.remove_app_data::<Run>();
-        run.iter_mut().for_each(|run| contents.merge_missed(&mut run.contents));
-        let (has_ended, result): (bool, Value) = called?;
+        let Some(run) = lua.remove_app_data::<Run>() else { unreachable!("no script can remove it") };
+        *contents = run.contents;
         // Reading the result runs no code of the script, and has limits of its own.
         self.reset();
-        if !has_ended {
-            return Err(Failure::raised(lua, result)?
-                .at(&script.source, run.and_then(|run| run.line))
-                .into());
+        let reply = called.and_then(|(has_ended, result): (bool, Value)| match has_ended {
+            true => values::reply(result, &*Budget::of(lua)?),
+            false => Err(Failure::raised(lua, result)?.at(&script.source, run.line).into()),
+        });
+        match reply {
+            Ok(_) => contents.keep(),
+            Err(_) => contents.roll_back(),
         }
-        let reply = values::reply(result, &*Budget::of(lua)?)?;
-        run.into_iter().for_each(|run| contents.merge(run.contents));
-        Ok(reply)
+        reply
     }
 
     /// The function that begins a run of this script.

@@ -14,6 +14,7 @@ use super::{Client, info};
 use crate::core::record::database::Database;
 use crate::core::ring::users::Level;
 use crate::location::access::Access;
+use crate::wire::budget::Held;
 use bytes::Bytes;
 use multi::{TOO_LARGE, Transaction, refused_in_multi};
 use parking_lot::Mutex;
@@ -99,6 +100,8 @@ pub(super) struct Session {
     /// The keys for which the next transaction has conditions, and the memory for them.
     watched: (Vec<(Bytes, Watched)>, usize),
     transaction: Option<Transaction>,
+    /// The memory that the last transactions have borrowed, until the connection has taken it.
+    pub(super) borrowed: Vec<Held>,
 }
 
 /// A command after `MULTI`. It is read at `EXEC`, because those before it may select a database or load a script.
@@ -137,6 +140,7 @@ impl Session {
             watch_refused: false,
             watched: Default::default(),
             transaction: None,
+            borrowed: Vec::new(),
         }
     }
 

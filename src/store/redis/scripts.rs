@@ -11,6 +11,7 @@ use crate::store::ring::Ring;
 use crate::wire::store as pb;
 use crate::wire::store::redis_answer::Answer;
 use crate::wire::store::redis_question::Ask;
+use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use known::Known;
@@ -67,7 +68,7 @@ impl Scripts {
     pub(super) fn share(&self, hash: &str) -> Option<pb::Script> {
         let script = self.get(hash).filter(|script| script.source.len() <= MAX_VALUE_BYTES)?;
         let age_ms = script.age(self.ring.now()).as_millis() as u64;
-        Some(pb::Script { source: script.source, age_ms })
+        Some(pb::Script { source: Bytes::clone(&script.source), age_ms })
     }
 
     /// Asks the other members for these scripts, and remembers those that one has. `hash_of` checks their answers.

@@ -184,17 +184,17 @@ impl Requests {
             // The deadline ends the wait. From its delivery on, the front end counts the value.
             memory.merge(memory.wait_for(bytes).await);
         }
-        Ok(Some((kind, self.flatten(key, &collection).await?)))
+        Ok(Some((kind, self.flatten(client.id, key, &collection).await?)))
     }
 
     /// Does what [`Collection::flat`] does, but keeps no thread of the runtime for long.
-    async fn flatten(&self, key: &Bytes, collection: &Collection) -> Result<Bytes, StoreError> {
+    async fn flatten(&self, client: u64, key: &Bytes, collection: &Collection) -> Result<Bytes, StoreError> {
         let trees = self.trees.upgrade().ok_or_else(stopped)?;
         let kind = collection.kind();
         let mut unsorted = Vec::with_capacity(collection.bytes());
         let mut cursor = 0;
         loop {
-            let (members, next) = trees.scan(key, collection, cursor, STEP_MEMBERS).await?;
+            let (members, next) = trees.scan(client, key, collection, cursor, STEP_MEMBERS).await?;
             for member in members {
                 member.entry().encode(kind, &mut unsorted);
             }

@@ -1,5 +1,6 @@
 //! Carries out the calls of trees as requests, and puts their faults into words.
 
+use super::charge::Charge;
 use crate::core::coordinator::{Operation, Reply, Request};
 use crate::core::record::{Record, Version};
 use crate::core::request::change::{Change, Condition, Edit};
@@ -11,30 +12,30 @@ use crate::store::calls::DEFAULT_TIMEOUT;
 use crate::store::error::StoreError;
 use crate::store::requests::Requests;
 use crate::store::ring::Ring;
-use crate::wire::budget::Held;
 use crate::wire::status::quoted;
 use crate::wire::texts::LOST_VALUE;
 use bytes::Bytes;
-use std::sync::{Arc, OnceLock};
+use parking_lot::Mutex;
+use std::sync::Arc;
 use tokio::time::Instant;
 
 /// The requests for the pages of one change, read or cycle of sweeps.
 pub(crate) struct PageRequests {
     pub(super) ring: Arc<Ring>,
     pub(super) requests: Arc<Requests>,
-    held: Held,
-    /// The first tree of which a page was not found.
-    damaged: OnceLock<TreeId>,
+    pub(crate) charge: Charge,
+    /// The last tree of which a page was not found.
+    damaged: Mutex<Option<TreeId>>,
 }
 
 impl PageRequests {
-    pub(super) fn new(ring: Arc<Ring>, requests: Arc<Requests>) -> Self {
-        PageRequests { held: requests.budget.nothing(), ring, requests, damaged: OnceLock::new() }
+    pub(super) fn new(ring: Arc<Ring>, requests: Arc<Requests>, charge: Charge) -> Self {
+        PageRequests { ring, requests, charge, damaged: Mutex::default() }
     }
 
     /// The tree whose page is [lost](Fault::Lost).
     pub(crate) fn damaged(&self) -> Option<TreeId> {
-        self.damaged.get().copied()
+        *self.damaged.lock()
     }
 
     async fn carry_out(&self, request: Request) -> Result<Reply, StoreError> {
@@ -99,19 +100,19 @@ impl Fetch for PageRequests {
         }
         match self.carry_out(get(Consistency::Quorum)).await {
             Err(StoreError::NotFound | StoreError::ValueLost(_)) => {
-                TreeId::of_key(&key).into_iter().for_each(|tree| _ = self.damaged.set(tree));
+                *self.damaged.lock() = TreeId::of_key(&key);
                 Ok(None)
             }
             found => Ok(Some(found?.value)),
         }
     }
 
-    fn reserve(&self, bytes: usize) -> Result<(), StoreError> {
-        self.held.grow(bytes.saturating_sub(self.held.bytes())).map_err(|_full| {
-            StoreError::exhausted(
-                "this node has too little free memory for the pages of a collection; nothing was done",
-            )
-        })
+    fn reserve(&self, bytes: usize) -> bool {
+        self.charge.reserve(bytes)
+    }
+
+    async fn wait_for_memory(&self, kept: usize, bytes: usize) -> Result<(), StoreError> {
+        self.charge.wait(kept, bytes).await
     }
 }
 

@@ -32,7 +32,7 @@ impl Trees {
         loop {
             location.pause(if location.has_tiny_pages() { TINY_PAUSE } else { PAUSE }).await;
             if self.are_known()
-                && let Err(fault) = sweeper.cycle(&self.requests()).await
+                && let Err(fault) = sweeper.cycle(&self.requests(super::Payer::Node)).await
             {
                 tracing::debug!(?fault, "pages that are not used any more stay until the next sweep");
             }

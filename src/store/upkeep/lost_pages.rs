@@ -32,7 +32,7 @@ pub(super) async fn look(upkeep: &Upkeep) {
     for page in upkeep.owner.engine.damaged().iter().filter_map(|(_, key)| PageId::of_key(key)) {
         pages.insert(page.tree, page);
     }
-    let requests = upkeep.trees.requests();
+    let requests = upkeep.trees.requests(crate::store::trees::Payer::Node);
     let lookups = pages.into_values().take(MAX_TREES).map(|page| key_if_lost(&requests, page));
     let found = BTreeSet::from_iter(join_all(lookups).await.into_iter().flatten());
     let mut known = upkeep.damaged_collections.lock();

@@ -1,6 +1,7 @@
 //! Clients of Redis, as their users write programs with them.
 
 mod addresses;
+mod backlogs;
 mod batches;
 mod blocking;
 mod collections;

@@ -2,6 +2,7 @@
 
 use crate::rig::Node;
 use crate::rig::redis::{Connection, connect};
+use redis::Commands;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,6 +16,12 @@ const MANY: u8 = 200;
 
 /// A client that gives up does so after this time, and connects again.
 const PATIENCE: Duration = Duration::from_millis(500);
+
+/// The number of hashes with large fields, and that of the fields of each. Together they exceed the cache of pages.
+const HASHES: usize = 6;
+const FIELDS: usize = 20;
+
+const ORIGINS: [Origin; 3] = [Origin::OneConnection, Origin::ManyConnections, Origin::ManyAddresses];
 
 /// What a greedy client does.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -43,6 +50,14 @@ pub(super) enum Work {
     ListedChannels,
     /// Publishes one byte at a time between larger commands. A member hangs, so the node keeps the messages.
     KeptMessages,
+    /// Reads twenty fields of a megabyte each.
+    LargeFields,
+    /// Reads twenty elements of that size.
+    LargeRanges,
+    /// Picks thousands of random members of a large set, gives up, and begins again.
+    LongReads,
+    /// Runs scripts that never end.
+    LongScripts,
 }
 
 /// Where it comes from. It never has the address of the modest client.
@@ -81,9 +96,23 @@ impl Size {
     }
 }
 
+/// Stores the collections that greedy clients read.
+pub(super) fn store_collections(node: &Node<'_>) {
+    let (mut redis, value) = (connect(node), Size::Large.value());
+    for at in 0..HASHES * FIELDS {
+        redis.hset::<_, _, _, ()>(format!("hash/{}", at / FIELDS), at % FIELDS, &value).unwrap();
+    }
+    for _ in 0..2 * FIELDS {
+        redis.rpush::<_, _, ()>("list", &value).unwrap();
+    }
+    for first in (0..100_000).step_by(5_000) {
+        redis.sadd::<_, _, ()>("set", Vec::from_iter(first..first + 5_000)).unwrap();
+    }
+}
+
 impl Load {
-    /// The whole table.
-    pub(super) fn all() -> impl Iterator<Item = Load> {
+    /// The rows that need only strings.
+    pub(super) fn on_strings() -> impl Iterator<Item = Load> {
         use Work::*;
         let works = [
             Puts,
@@ -106,11 +135,20 @@ impl Load {
             // It comes last, because the modest client may lose its lock while a member hangs.
             KeptMessages,
         ];
-        let origins = [Origin::OneConnection, Origin::ManyConnections, Origin::ManyAddresses];
-        let pairs = works.into_iter().flat_map(move |work| origins.map(|origin| (work, origin)));
+        let pairs = works.into_iter().flat_map(move |work| ORIGINS.map(|origin| (work, origin)));
         let loads =
             pairs.flat_map(|(work, origin)| [Size::Small, Size::Large].map(|size| Load(work, origin, size)));
         loads.filter(|load| !matches!(load, Load(KeptMessages, _, Size::Large)))
+    }
+
+    /// The rows that need [collections](store_collections).
+    pub(super) fn on_collections() -> impl Iterator<Item = Load> {
+        let works = [Work::LargeFields, Work::LargeRanges, Work::LongReads, Work::LongScripts];
+        works.into_iter().flat_map(|work| ORIGINS.map(|origin| Load(work, origin, Size::Large)))
+    }
+
+    pub(super) fn uses_collections(self) -> bool {
+        Load::on_collections().any(|load| load.0 == self.0)
     }
 
     pub(super) fn has_hanging_member(self) -> bool {
@@ -150,8 +188,10 @@ impl Load {
                     socket.bind((from, 0).into()).unwrap();
                     let mut stream = socket.connect(node).await.unwrap();
                     let flood = work.flood(&mut stream, &requests, &received);
-                    let gives_up =
-                        matches!(work, Work::Watches | Work::BlockedClients | Work::AbandonedRequests);
+                    let gives_up = matches!(
+                        work,
+                        Work::Watches | Work::BlockedClients | Work::AbandonedRequests | Work::LongReads
+                    );
                     let _ =
                         tokio::time::timeout(if gives_up { PATIENCE } else { Duration::MAX }, flood).await;
                     // A reset tells the node that this client has gone.
@@ -203,6 +243,14 @@ impl Work {
                 let lists = (0..128).map(|list| format!("{own}/{list:0width$}"));
                 all.cmd("BLPOP").arg(Vec::from_iter(lists)).arg(0);
             }
+            Work::LargeFields => {
+                _ = all.cmd("HMGET").arg(format!("hash/{}", number % HASHES)).arg(Vec::from_iter(0..FIELDS))
+            }
+            Work::LargeRanges => {
+                _ = all.cmd("LRANGE").arg("list").arg(number % FIELDS).arg(number % FIELDS + FIELDS - 1)
+            }
+            Work::LongReads => _ = all.srandmember_multiple("set", 4_000),
+            Work::LongScripts => _ = all.cmd("EVAL").arg("while true do end").arg(1).arg(own),
             Work::Listings => return http("values=true"),
             Work::OrderedListings => return http("values=true&order=ascending"),
             Work::Watches => return http("watch"),
@@ -219,7 +267,7 @@ impl Work {
         let (mut reader, mut writer) = stream.split();
         let write = async {
             while writer.write_all(requests).await.is_ok() {
-                if self == Work::BlockedClients {
+                if matches!(self, Work::BlockedClients | Work::LongScripts) {
                     std::future::pending::<()>().await;
                 }
             }

@@ -9,7 +9,7 @@ mod modest;
 use crate::rig::http::metrics;
 use crate::rig::{Node, Rig, Signal, addresses, files, until};
 use futures_util::future::join_all;
-use loads::{Load, Origin, Size, Work};
+use loads::{Load, Origin, Size, Work, store_collections};
 use modest::{Modest, Use};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -26,6 +26,9 @@ const KEPT_MESSAGES_MIB: u64 = 128;
 /// The next row waits until each node uses no more than this. The allocator keeps freed memory for seconds, which would
 /// count against that row.
 const IDLE_MIB: u64 = 300;
+
+/// The cache of pages counts as memory for requests, and stays filled.
+const PAGE_CACHE_MIB: u64 = 80;
 
 /// A row lasts for at least this long, and until the modest client has done each thing so often.
 const LEAST_TIME: Duration = Duration::from_secs(4);
@@ -73,6 +76,7 @@ fn run_row(rig: &Rig, nodes: &[Node<'_>], modest: &Modest, load: Load) -> Vec<St
     let mut all_uses = Vec::from_iter(
         Use::ALL.into_iter().filter(|it| !matches!(it, Use::Message) || modest.timeout == DEFAULT_TIMEOUT),
     );
+    all_uses.retain(|what| !matches!(what, Use::Collections) || load.uses_collections());
     let subscribers = load.subscribers(nodes);
     let mut running = nodes;
     let mut uncounted_mib = UNCOUNTED_MIB;
@@ -108,9 +112,10 @@ fn run_row(rig: &Rig, nodes: &[Node<'_>], modest: &Modest, load: Load) -> Vec<St
         losses.extend(modest.losses());
     }
     let stopped = Instant::now();
+    let cached = if load.uses_collections() { PAGE_CACHE_MIB } else { 0 };
     until(format!("the memory of {load:?} is free"), || {
         let now = Vec::from_iter(nodes.iter().map(|node| Peaks { used: used(node), counted: counted(node) }));
-        now.iter().all(|it| it.counted == 0 && it.used <= IDLE_MIB).ok_or(now)
+        now.iter().all(|it| it.counted <= cached && it.used <= IDLE_MIB).ok_or(now)
     });
 
     let uses = rig.wait(uses).unwrap();
@@ -126,8 +131,10 @@ fn run_row(rig: &Rig, nodes: &[Node<'_>], modest: &Modest, load: Load) -> Vec<St
     faults.chain(excessive.map(|it| format!("{it:?}"))).map(|fault| format!("{load:?}: {fault}")).collect()
 }
 
-/// The modest client has this `timeout`.
+/// The modest client has this `timeout`. Either all loads use collections, or none does.
 fn run(timeout: Duration, loads: impl IntoIterator<Item = Load>) {
+    let mut loads = loads.into_iter().peekable();
+    let Some(uses_collections) = loads.peek().map(|load| load.uses_collections()) else { return };
     files(500);
     let rig = Rig::new();
     let Some(nodes) = rig.ring_with_memory(3, LIMIT_MIB) else { return };
@@ -135,9 +142,13 @@ fn run(timeout: Duration, loads: impl IntoIterator<Item = Load>) {
     for size in [Size::Small, Size::Large] {
         (0..size.count()).for_each(|at| _ = rig.wait(client.put(size.key(at), size.value())).unwrap());
     }
+    if uses_collections {
+        store_collections(&nodes[0]);
+        Modest::store_collections(&nodes[0]);
+    }
     let modest = rig.wait(Modest::start(client, &nodes, Size::Large.value().into(), timeout));
     let began = Instant::now();
-    let faults = Vec::from_iter(loads.into_iter().flat_map(|load| run_row(&rig, &nodes, &modest, load)));
+    let faults = Vec::from_iter(loads.flat_map(|load| run_row(&rig, &nodes, &modest, load)));
     assert!(faults.is_empty(), "{faults:#?}");
     let logged = nodes[0].stderr().matches("of messages unread").count() as u64;
     assert!(logged <= 1 + began.elapsed().as_secs() / 10, "the log names {logged} slow subscribers");
@@ -162,13 +173,18 @@ fn some_greedy_clients_hurt_nobody() {
     );
 }
 
+#[test]
+fn some_greedy_readers_of_collections_hurt_nobody() {
+    let works = [Work::LargeFields, Work::LongReads];
+    run(10 * DEFAULT_TIMEOUT, works.map(|work| Load(work, Origin::ManyConnections, Size::Large)));
+}
+
 /// `THRIFTY_GREEDY_WITH` has words that a row must contain.
 #[test]
 #[ignore = "takes a quarter of an hour; `just greedy` runs it"]
 fn no_greedy_client_hurts_anybody() {
     let words = std::env::var("THRIFTY_GREEDY_WITH").unwrap_or_default();
-    run(
-        DEFAULT_TIMEOUT,
-        Load::all().filter(|load| words.split_whitespace().all(|word| format!("{load:?}").contains(word))),
-    );
+    let is_chosen = |load: &Load| words.split_whitespace().all(|word| format!("{load:?}").contains(word));
+    run(DEFAULT_TIMEOUT, Load::on_strings().filter(is_chosen));
+    run(DEFAULT_TIMEOUT, Load::on_collections().filter(is_chosen));
 }

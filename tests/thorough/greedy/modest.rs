@@ -17,6 +17,9 @@ use tonic::{Request, Status, Streaming};
 
 const PREFIX: &str = "key ";
 
+/// The number of fields in its hash.
+const FIELDS: usize = 2_000;
+
 /// What it does again and again.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Use {
@@ -27,11 +30,13 @@ pub(super) enum Use {
     Watch,
     /// It publishes at its node, and subscribes at another one.
     Message,
+    /// It reads a large hash, and moves a large job with a script that is too large to be a quick one.
+    Collections,
 }
 
 impl Use {
-    pub(super) const ALL: [Use; 6] =
-        [Use::Get, Use::LargePut, Use::Transaction, Use::Listing, Use::Watch, Use::Message];
+    pub(super) const ALL: [Use; 7] =
+        [Use::Get, Use::LargePut, Use::Transaction, Use::Listing, Use::Watch, Use::Message, Use::Collections];
 }
 
 #[derive(Clone)]
@@ -43,6 +48,8 @@ pub(super) struct Modest {
     pub(super) timeout: Duration,
     lock: Arc<Lock>,
     worker: Arc<(Group, Shard)>,
+    /// Its connection for collections.
+    worker_of_jobs: Arc<Mutex<BufReader<TcpStream>>>,
     /// Its publisher and its subscriber.
     redis: Arc<Mutex<[BufReader<TcpStream>; 2]>>,
 }
@@ -89,8 +96,20 @@ impl Modest {
             timeout,
             lock: lock.into(),
             worker: (group, shard).into(),
+            worker_of_jobs: Arc::new(connect(&nodes[0]).await.into()),
             redis: Arc::new(redis.into()),
         }
+    }
+
+    /// Stores its collections.
+    pub(super) fn store_collections(node: &Node<'_>) {
+        let fields = Vec::from_iter((0..FIELDS).map(|field| (field, "v".repeat(100))));
+        let jobs = vec!["j".repeat(20_000); 100];
+        redis::pipe()
+            .hset_multiple("cart", &fields)
+            .rpush("jobs", jobs)
+            .exec(&mut crate::rig::redis::connect(node))
+            .unwrap();
     }
 
     /// What it has lost.
@@ -129,6 +148,16 @@ impl Modest {
                     exchange(subscriber, "", 7).await
                 };
                 let late = |_elapsed| Status::deadline_exceeded("no message");
+                tokio::time::timeout(self.timeout, both).await.map_err(late)??;
+            }
+            Use::Collections => {
+                let redis = &mut *self.worker_of_jobs.lock().await;
+                let script = "local large = ('x'):rep(2e6) return redis.call('rpush', KEYS[1], redis.call('lpop', KEYS[1]))";
+                let both = async {
+                    exchange(redis, "HGETALL cart\r\n", 1 + 4 * FIELDS).await?;
+                    exchange(redis, &format!("EVAL \"{script}\" 1 jobs\r\n"), 1).await
+                };
+                let late = |_elapsed| Status::deadline_exceeded("no reply");
                 tokio::time::timeout(self.timeout, both).await.map_err(late)??;
             }
             Use::Watch => {

@@ -43,7 +43,7 @@ fn no_acknowledged_increment_is_lost_when_nodes_are_killed() {
 fn endless_scripts_do_not_keep_a_node_from_other_clients() {
     let rig = Rig::new();
     let nodes = rig.ring_of(1);
-    // Each transaction takes ten minutes.
+    // Each transaction would take many hours.
     let endless = |keys: usize| {
         let mut all = pipe();
         for number in 0..12_000 {

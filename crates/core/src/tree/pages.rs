@@ -9,6 +9,12 @@ use std::sync::Arc;
 /// The most bytes of pages that one command may fetch, and that one change may make.
 pub const MAX_WORK_BYTES: usize = 128 << 20;
 
+/// A change that has fetched leaves so often reads ahead. It probably goes through a list, and would wait for each leaf.
+const READS_AHEAD_AFTER: u32 = 2;
+
+/// The most bytes of leaves that one fetch reads ahead.
+const READ_AHEAD_BYTES: usize = 1 << 20;
+
 /// Pages that a node keeps in memory. They never change, so they are never outdated.
 pub trait Cache: Send + Sync {
     /// The page, if it is there.
@@ -37,6 +43,10 @@ pub struct Pages {
     pub(super) made: BTreeMap<PageId, (PageRef, Arc<Page>)>,
     made_bytes: usize,
     missing: Vec<PageRef>,
+    /// How often leaves were missing.
+    leaf_fetches: u32,
+    /// The last page above leaves that it has used before it missed one, if it [reads ahead](READS_AHEAD_AFTER).
+    last_parent: Option<Arc<Page>>,
 }
 
 impl Pages {
@@ -44,7 +54,19 @@ impl Pages {
     pub fn new(cache: Option<Arc<dyn Cache>>, sizes: Sizes, nonce: u128) -> Self {
         let (fetched, made, missing) = Default::default();
         let first_id = nonce << u32::BITS;
-        Pages { cache, sizes, first_id, ids: 0, fetched, fetched_bytes: 0, made, made_bytes: 0, missing }
+        Pages {
+            cache,
+            sizes,
+            first_id,
+            ids: 0,
+            fetched,
+            fetched_bytes: 0,
+            made,
+            made_bytes: 0,
+            missing,
+            leaf_fetches: 0,
+            last_parent: None,
+        }
     }
 
     /// The sizes for what it makes.
@@ -63,6 +85,26 @@ impl Pages {
         missing.sort_unstable();
         missing.dedup();
         missing
+    }
+
+    /// The leaves that are worth fetching with these missing pages: their siblings, as far as those are absent.
+    pub(super) fn take_ahead(&mut self, missing: &[PageRef]) -> Vec<PageRef> {
+        self.leaf_fetches += u32::from(missing.iter().any(|at| at.level == 0));
+        let (Some(parent), Some(cache)) = (self.last_parent.take(), &self.cache) else { return Vec::new() };
+        let leaves = Vec::from_iter(parent.children.iter().map(|child| child.page));
+        let Some(first_missing) = leaves.iter().position(|at| missing.contains(at)) else {
+            return Vec::new();
+        };
+        let mut absent = Vec::from_iter(leaves.into_iter().enumerate().filter(|(_, at)| {
+            !missing.contains(at) && !self.made.contains_key(&at.id) && cache.get(&at.id).is_none()
+        }));
+        absent.sort_by_key(|(position, _)| position.abs_diff(first_missing));
+        let mut bytes = 0;
+        let fits = |at: &PageRef| {
+            bytes += at.bytes as usize;
+            bytes <= READ_AHEAD_BYTES
+        };
+        absent.into_iter().map(|(_, at)| at).take_while(fits).collect()
     }
 
     /// Takes over what a clone has missed.
@@ -94,10 +136,14 @@ impl Pages {
 
     pub(super) fn get(&mut self, at: PageRef) -> Result<Arc<Page>, Absent> {
         let own = self.made.get(&at.id).map(|(_, page)| page).or_else(|| self.fetched.get(&at.id));
-        own.cloned().or_else(|| self.cache.as_ref()?.get(&at.id)).ok_or_else(|| {
+        let Some(page) = own.cloned().or_else(|| self.cache.as_ref()?.get(&at.id)) else {
             self.missing.push(at);
-            Absent
-        })
+            return Err(Absent);
+        };
+        if self.leaf_fetches >= READS_AHEAD_AFTER && at.level == 1 && self.missing.is_empty() {
+            self.last_parent = Some(page.clone());
+        }
+        Ok(page)
     }
 
     /// The first of so many new ids.

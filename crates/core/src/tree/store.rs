@@ -15,6 +15,9 @@ use std::sync::Arc;
 /// So many pages are read, written or deleted at once.
 pub(super) const AT_ONCE: usize = 128;
 
+/// Fewer large pages are fetched at once: about so many bytes. Until a page is copied, its message takes memory, too.
+const FETCHED_AT_ONCE_BYTES: usize = 4 << 20;
+
 /// So often an anchor is read and written again, if another node changes it meanwhile.
 const ANCHOR_ATTEMPTS: usize = 4;
 
@@ -30,9 +33,18 @@ pub trait Fetch: Sync {
         bytes: usize,
     ) -> impl Future<Output = Result<Option<Bytes>, Self::Error>> + Send;
 
-    /// Lets the pages of one change take so much memory.
-    fn reserve(&self, _bytes: usize) -> Result<(), Self::Error> {
-        Ok(())
+    /// Lets the pages of one change take so much memory, if that is free now. Returns whether it is.
+    fn reserve(&self, _bytes: usize) -> bool {
+        true
+    }
+
+    /// Waits until they may take so many `bytes`. Meanwhile they have only those that are `kept`.
+    fn wait_for_memory(
+        &self,
+        _kept: usize,
+        _bytes: usize,
+    ) -> impl Future<Output = Result<(), Self::Error>> + Send {
+        async { Ok(()) }
     }
 }
 
@@ -80,20 +92,45 @@ pub async fn read<F: Fetch, T>(
     }
 }
 
-/// Gets the pages that are [missing](Pages::take_missing).
+/// Gets the pages that are [missing](Pages::take_missing), once there is memory for them. The caller then tries again.
 pub async fn fetch<F: Fetch>(from: &F, pages: &mut Pages) -> Result<(), Fault<F::Error>> {
     let missing = pages.take_missing();
-    let bytes: usize = missing.iter().map(|at| at.bytes as usize).sum();
-    if pages.fetched_bytes + bytes > MAX_WORK_BYTES {
+    let missing_bytes = size(&missing);
+    if pages.fetched_bytes + missing_bytes > MAX_WORK_BYTES {
         return Err(Fault::TooMuch);
     }
-    from.reserve(pages.bytes() + bytes).map_err(Fault::Driver)?;
-    let mut fetched = stream::iter(missing).map(|at| fetch_page(from, at)).buffer_unordered(AT_ONCE);
-    while let Some((at, page)) = fetched.try_next().await? {
-        pages.cache.iter().for_each(|cache| cache.insert(at.id, page.clone()));
-        pages.insert(at.id, page);
+    let needed = pages.bytes() + missing_bytes;
+    if !from.reserve(needed) {
+        // Readers that wait with some of their pages could wait for each other.
+        pages.release();
+        return from.wait_for_memory(pages.bytes(), needed).await.map_err(Fault::Driver);
+    }
+    let mut ahead = pages.take_ahead(&missing);
+    if !from.reserve(needed + size(&ahead)) {
+        ahead.clear();
+    }
+    let at_once = FETCHED_AT_ONCE_BYTES * missing.len() / missing_bytes.max(1);
+    let wanted = missing.into_iter().map(|at| (at, true)).chain(ahead.into_iter().map(|at| (at, false)));
+    let get = |(at, is_missing)| async move { (fetch_page(from, at).await, is_missing) };
+    let mut fetched = stream::iter(wanted).map(get).buffer_unordered(at_once.clamp(1, AT_ONCE));
+    while let Some((result, is_missing)) = fetched.next().await {
+        let (at, page) = match result {
+            Ok(found) => found,
+            Err(fault) if is_missing => return Err(fault),
+            Err(_) => continue,
+        };
+        if let Some(cache) = &pages.cache {
+            cache.insert(at.id, page.clone());
+        }
+        if is_missing {
+            pages.insert(at.id, page);
+        }
     }
     Ok(())
+}
+
+fn size(pages: &[PageRef]) -> usize {
+    pages.iter().map(|at| at.bytes as usize).sum()
 }
 
 pub(super) async fn fetch_page<F: Fetch>(
@@ -153,7 +190,10 @@ impl Pages {
 /// Stores what a change needs, while its keys are locked. If this fails, its roots must not be written.
 pub async fn store<D: Driver>(driver: &D, unstored: Unstored) -> Result<(), Fault<D::Error>> {
     let Unstored { moved, pages, cache } = unstored;
-    driver.reserve(pages.iter().map(|(at, _)| at.bytes as usize).sum()).map_err(Fault::Driver)?;
+    let bytes = pages.iter().map(|(at, _)| at.bytes as usize).sum();
+    if !driver.reserve(bytes) {
+        driver.wait_for_memory(0, bytes).await.map_err(Fault::Driver)?;
+    }
     let anchor = |(root, is_new): (Placement, bool)| async move {
         if !is_new {
             return if planted(Mutant::RenameUnanchored) { Ok(()) } else { register(driver, &root).await };

@@ -10,6 +10,7 @@ use crate::script::{READ_ONLY, Script};
 use crate::undeclared::Undeclared;
 use bytes::Bytes;
 use smallvec::SmallVec;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use thrifty_core::coordinator::Operation;
 use thrifty_core::record::MAX_VALUE_BYTES;
@@ -106,7 +107,7 @@ pub(super) struct Sum {
     bytes: usize,
     /// How many of the largest values their replies may hold.
     pub(super) values: usize,
-    /// The most bytes that they make beyond their texts: padding, and a copy of each script's source.
+    /// The most bytes of padding that they make beyond their texts.
     made: usize,
     pub(super) writes: bool,
     pub(super) has_scripts: bool,
@@ -121,7 +122,6 @@ impl Sum {
         self.writes |= !action.only_reads();
         if let Action::Run(script) = action {
             self.values += MOST_SENT.div_ceil(MAX_VALUE_BYTES);
-            self.made += script.source.len();
             (self.has_scripts, self.blocks) = (true, self.blocks || !script.declares);
         } else {
             self.values += usize::from(action.returns_value());
@@ -267,26 +267,32 @@ impl Group {
         // A program has a copy of each command. Small commands are counted generously, so their copies need no more.
         let is_change = || matches!(&self.parts[..], [(_, only)] if only.action.change().is_some());
         let copied = if bytes <= self.parts.len() * SMALL_COMMAND || is_change() { 0 } else { bytes };
-        (values, made.min(most) + copied)
+        let sources = if has_scripts { self.source_bytes() } else { 0 };
+        (values, (made + sources).min(most) + copied)
     }
 
-    /// The program of its commands. `client` names their connection.
-    pub(super) fn program(&self, client: u64, node: &impl Node) -> Result<Bytes, Error> {
-        let client = self.sum.has_scripts.then_some(client);
-        program::write(self.parts(), self.name == EXEC, client, || node.channels())
+    /// The size of its scripts. Its program has each of them once, however often it is called.
+    fn source_bytes(&self) -> usize {
+        let mut counted = BTreeSet::new();
+        let sources = self.scripts().map(|script| &script.source);
+        sources.filter(|source| counted.insert(source.identity())).map(|source| source.len()).sum()
+    }
+
+    /// The program of its commands.
+    pub(super) fn program(&self, node: &impl Node) -> Result<Bytes, Error> {
+        program::write(self.parts(), self.name == EXEC, node.client_id(), || node.channels())
     }
 
     /// The operation of its request, and its state meanwhile.
     #[inline]
     pub(super) fn operation(
         &mut self,
-        client: u64,
         node: &impl Node,
         may_open: bool,
     ) -> Result<(Operation, State), Error> {
         let Sum { writes, has_scripts, .. } = self.sum;
         if self.locking.is_some() {
-            let transaction = self.transaction(client, node)?;
+            let transaction = self.transaction(node)?;
             let transaction = if may_open { transaction.opened() } else { transaction };
             self.locking.get_or_insert_default().is_open = transaction.is_open();
             return Ok((Operation::Transact(Arc::new(transaction)), State::Running));
@@ -299,7 +305,7 @@ impl Group {
         {
             return Ok((Operation::Change(change), State::Changing));
         }
-        let program = self.program(client, node)?;
+        let program = self.program(node)?;
         // A user who may only read can run a script that turns out to change nothing.
         let denied = if writes {
             has_scripts.then(|| node.check_write(self.key()).err()).flatten()
@@ -314,23 +320,24 @@ impl Group {
 
     /// Whether it is just a script that seems to read, and has not missed a key.
     fn is_first_run_of_reader(&self) -> bool {
-        let is_reader = |part: &Part| matches!(&part.action, Action::Run(script) if script.seems_to_read());
+        let is_reader =
+            |part: &Part| matches!(&part.action, Action::Run(script) if script.source.seems_to_read());
         self.undeclared().is_none() && matches!(&self.parts[..], [(_, only)] if is_reader(only))
     }
 
     /// Its transaction, which runs only if the watched keys are unchanged.
-    fn transaction(&self, client: u64, node: &impl Node) -> Result<Transaction, Error> {
+    fn transaction(&self, node: &impl Node) -> Result<Transaction, Error> {
         let unchanged =
             |(key, watched): &(Bytes, Watched)| Some((key.clone(), Item::Require(*watched.get()?)));
         let conditions = self.watched().iter().map(unchanged).collect::<Option<_>>().ok_or(WATCH_FAILED)?;
         let keys = self.parts().flat_map(Part::keys);
         if self.is_first_run_of_reader() {
             // It needs no locks. If the script writes after all, it has missed that key.
-            let mut transaction = Transaction::with_program(conditions, self.program(client, node)?, []);
+            let mut transaction = Transaction::with_program(conditions, self.program(node)?, []);
             transaction.allow(keys.map(|(key, usage)| (key, Usage { writes: false, ..usage })));
             return Ok(transaction);
         }
-        let mut transaction = Transaction::with_program(conditions, self.program(client, node)?, keys);
+        let mut transaction = Transaction::with_program(conditions, self.program(node)?, keys);
         if let Some(undeclared) = self.undeclared() {
             transaction.allow(undeclared.iter());
         }

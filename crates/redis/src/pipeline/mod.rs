@@ -15,7 +15,7 @@
 //! | `batching` | whether it is a transaction, so that it can share a batch |
 //! | `credits` | how many requests all connections of a node have in progress |
 //! | `results` | which replies follow from its result |
-//! | `reruns` | whether it runs again, because a script has missed keys |
+//! | `reruns` | whether it runs again, because a script has missed keys or needs more time |
 //! | `outbox` | when a message is published |
 //! | `order` | when a reply may leave |
 //!
@@ -51,6 +51,7 @@ use super::pubsub::channels::Channels;
 use super::reply::{Reply, Version};
 use super::script::READ_ONLY;
 use crate::error::Error;
+use crate::source::Source;
 use batching::{Seekers, Streaks};
 use bytes::Bytes;
 use credits::OWN_CREDITS;
@@ -61,6 +62,7 @@ use numbered::IDLE_CAPACITY;
 use order::{ReplyQueue, Slot};
 use outbox::Outbox;
 use std::collections::VecDeque;
+use std::ops::Range;
 use steps::{Arrived, Steps};
 use thrifty_core::coordinator::Request;
 use thrifty_core::record::Record;
@@ -81,6 +83,9 @@ pub trait Node {
 
     /// The time of the present [`Pipeline::begin`] or [`Pipeline::ended`], by the steady clock.
     fn now(&self) -> Moment;
+
+    /// The [id](thrifty_core::coordinator::Client::id) of the present client.
+    fn client_id(&self) -> u64;
 
     /// Lets the pipeline use so much memory in all.
     fn reserve(&self, bytes: usize) -> Result<(), Error>;
@@ -107,7 +112,7 @@ pub trait Node {
     fn log_in(&mut self, user: Self::User);
 
     /// Notes whether a script has declared all keys that it has used.
-    fn script_has_run(&self, source: &Bytes, declares: bool);
+    fn script_has_run(&self, source: &Source, declares: bool);
 
     /// Notes that a script has gone on after calling a command that doesn't exist.
     fn script_has_lacked(&self, command: &str);
@@ -170,8 +175,6 @@ enum Barrier<N: Node> {
 /// See the module's documentation.
 pub struct Pipeline<N: Node> {
     pub node: N,
-    /// Tells the scripts of this connection from those of others, on all nodes.
-    id: u64,
     random: Random,
     /// The commands of the present read, and their memory.
     arrived: Vec<Arrived<N>>,
@@ -201,13 +204,12 @@ pub struct Pipeline<N: Node> {
 }
 
 impl<N: Node> Pipeline<N> {
-    /// `id` is a new random number.
-    pub fn new(node: N, id: u64) -> Self {
+    /// `seed` is a new random number.
+    pub fn new(node: N, seed: u64) -> Self {
         let (grouping, limits, replies, outbox, barriers, listing, blocking) = Default::default();
-        let (random, begun, hashed, large_until) = (Random(id), 0, 0, 0);
+        let (random, begun, hashed, large_until) = (Random(seed), 0, 0, 0);
         Pipeline {
             node,
-            id,
             random,
             arrived: Vec::new(),
             arrived_bytes: 0,
@@ -237,6 +239,11 @@ impl<N: Node> Pipeline<N> {
     /// Whether all commands have got their replies.
     pub fn is_idle(&self) -> bool {
         self.replies.slots.start() == self.replies.slots.end()
+    }
+
+    /// The numbers of the replies that have not left, as of the last [`Pipeline::end_read`].
+    pub fn undelivered(&self) -> Range<u64> {
+        self.replies.slots.start()..self.replies.slots.end()
     }
 
     /// Whether some requests wait for earlier commands.
@@ -572,7 +579,7 @@ impl<N: Node> Pipeline<N> {
         if !group.has_keys() {
             let program = LocalProgram {
                 name: group.name,
-                text: group.program(self.id, &self.node)?,
+                text: group.program(&self.node)?,
                 key: Bytes::new(),
                 found: None,
                 denied: READ_ONLY,
@@ -584,7 +591,7 @@ impl<N: Node> Pipeline<N> {
         self.choose_transaction(number);
         let may_open = !self.blocking.is_empty() && self.may_open(number);
         let group = &mut self.grouping.groups[number];
-        let (operation, state) = group.operation(self.id, &self.node, may_open)?;
+        let (operation, state) = group.operation(&self.node, may_open)?;
         group.state = state;
         let (request, commands) = match (&group.locking, &group.parts[..]) {
             (None, all @ [(_, first), ..]) => (

@@ -1,4 +1,5 @@
-//! Runs a request again whose scripts have met [undeclared](crate::undeclared) keys.
+//! Runs a request again as a transaction, if its scripts have met [undeclared](crate::undeclared) keys, or if it was
+//! [too slow](crate::program::too_slow) for the coordinator of its key.
 //!
 //! The commands after a script may use those keys, too, and must not overtake it. So they wait for its end, unless it
 //! has run on this node before and has always declared its keys. If such a script misses a key after all, it runs again
@@ -10,23 +11,23 @@
 use super::group::{Group, State};
 use super::{MANY_KEYS, Node, Pipeline};
 use crate::commands::Part;
-use crate::error::{Code, Error, Unsupported};
-use crate::undeclared::Undeclared;
+use crate::error::{Code, Error};
+use crate::program::is_too_slow;
+use crate::undeclared::{TOO_MANY_KEYS, Undeclared};
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use thrifty_core::transaction::{KEY_BYTES, MAX_RUNS, Usage};
-
-const TOO_MANY: Error = Error::fixed(
-    Code::Err,
-    "the script still used new keys after 32 runs, or their names exceed 2 MiB; nothing was \
-    done: declare its keys, or use fewer at once",
-)
-.because(Unsupported::ManyUndeclaredKeys);
 
 const OVERTAKEN: Error = Error::fixed(
     Code::TryAgain,
     "the script has used a key that it doesn't declare, and it could not keep its \
     order with another command for that key; nothing was done: send it again, and the node will keep the order",
+);
+
+const SLOW_AND_OVERTAKEN: Error = Error::fixed(
+    Code::TryAgain,
+    "this command needs more time, and a later one of this connection has begun to use its key; nothing was done: send \
+    it again, and wait for its reply",
 );
 
 impl Group {
@@ -46,7 +47,12 @@ impl<N: Node> Pipeline<N> {
         has_undeclared: bool,
     ) -> Result<bool, Error> {
         let group = &self.grouping.groups[number];
-        let missed = group.sum.has_scripts.then(|| Undeclared::of_output(output)).flatten();
+        let is_too_slow = is_too_slow(output);
+        let missed = match group.sum.has_scripts {
+            _ if is_too_slow => Some(Undeclared::default()),
+            true => Undeclared::of_output(output),
+            false => None,
+        };
         if group.undeclared().is_none() && (missed.is_some() || group.sum.blocks) {
             let declares = missed.is_none() && !(has_undeclared && group.is_open());
             for script in group.scripts() {
@@ -56,21 +62,22 @@ impl<N: Node> Pipeline<N> {
         }
         let Some(missed) = missed else { return Ok(false) };
         if group.is_open() {
-            return Err(TOO_MANY);
+            return Err(TOO_MANY_KEYS);
         }
         let bytes = missed.bytes() + missed.len() * KEY_BYTES;
         self.reserve(bytes)?;
         self.replies.charge(group.parts[0].0, bytes);
         let locking = self.grouping.groups[number].locking.get_or_insert_default();
         locking.earlier_runs += 1;
-        if !locking.undeclared.merge(missed) || locking.earlier_runs >= MAX_RUNS {
-            return Err(TOO_MANY);
+        let gets_further = is_too_slow || locking.undeclared.merge(missed);
+        if !gets_further || locking.earlier_runs >= MAX_RUNS {
+            return Err(TOO_MANY_KEYS);
         }
         if locking.undeclared.len() > MANY_KEYS {
             self.large_until = self.replies.slots.end();
         }
         if self.is_overtaken(number) {
-            return Err(OVERTAKEN);
+            return Err(if is_too_slow { SLOW_AND_OVERTAKEN } else { OVERTAKEN });
         }
         self.grouping.groups[number].state = State::Queued;
         if let Err(at) = self.blocking.binary_search(&number) {

@@ -102,7 +102,13 @@ impl Replies {
     pub fn next(&mut self, action: &Action) -> Reply {
         match self {
             Replies::Read(there, time, workspace) => {
-                action.judge(there.as_ref(), *time, workspace).map_or_else(Reply::Error, |(reply, _)| reply)
+                let random = workspace.random;
+                let judged = action.judge(there.as_ref(), *time, workspace);
+                if workspace.lacks_pages() {
+                    // Other random members would need other pages.
+                    workspace.random = random;
+                }
+                judged.map_or_else(Reply::Error, |(reply, _)| reply)
             }
             Replies::Output(output, at) => {
                 Reply::decode(output, at, 0).unwrap_or_else(|| Reply::Error(UNREADABLE))

@@ -41,7 +41,7 @@ fn words(text: &str) -> Vec<Bytes> {
 enum Sent {
     Command(String),
     /// Its source has commands, with `;` between them. It may claim wrongly that it declares its keys. It
-    /// [seems to read](Script::seems_to_read) unless it begins with "call".
+    /// [seems to read](Source::seems_to_read) unless it begins with "call".
     Script {
         source: String,
         keys: Vec<&'static str>,
@@ -205,16 +205,8 @@ impl Store {
 
 fn run(program: &[u8], contents: Contents) -> Ended {
     let mut running = Running::new(program, contents);
-    running.client();
     while let Some(part) = running.next_part().unwrap() {
-        let reply = if let Action::Run(script) = &part.action {
-            let mut declared = running.contents.part(&script.keys);
-            let reply = act(&part, &mut declared);
-            running.contents.merge(declared);
-            reply
-        } else {
-            act(&part, &mut running.contents)
-        };
+        let reply = act(&part, &mut running.contents);
         running.reply(part, Ok(reply)).unwrap();
     }
     running.end()
@@ -225,7 +217,10 @@ fn act(part: &Part, contents: &mut Contents) -> Reply {
         return contents.act(&part.key, &part.action).unwrap_or_else(Reply::Error);
     };
     let commands = str::from_utf8(&script.source).unwrap().trim_start_matches("call ").split(';');
-    Reply::List(commands.map(|it| script.call(contents, &words(it)).unwrap_or_else(Reply::Error)).collect())
+    contents.save(&script.keys);
+    let replies = commands.map(|it| script.call(contents, &words(it)).unwrap_or_else(Reply::Error)).collect();
+    contents.keep();
+    Reply::List(replies)
 }
 
 /// What the node does for a pipeline, and has not told it yet.
@@ -274,6 +269,10 @@ impl Node for Simulated {
         self.now
     }
 
+    fn client_id(&self) -> u64 {
+        1
+    }
+
     fn reserve(&self, bytes: usize) -> Result<(), Error> {
         if self.lacks_memory || self.memory.is_some_and(|most| bytes > most) {
             Err(Error::fixed(Code::Oom, "no memory"))
@@ -316,7 +315,7 @@ impl Node for Simulated {
         self.user = user;
     }
 
-    fn script_has_run(&self, _: &Bytes, _: bool) {}
+    fn script_has_run(&self, _: &Source, _: bool) {}
 
     fn script_has_lacked(&self, _: &str) {}
 

@@ -38,7 +38,7 @@ use thrifty_core::record::Record;
 use thrifty_core::record::structure::Kind;
 
 /// The most memory of a reply.
-pub(super) const MAX_REPLY_BYTES: usize = 24 << 20;
+pub const MAX_REPLY_BYTES: usize = 24 << 20;
 
 /// The [work](crate::action::Action::work) of a command for a tree, and that of each member that it uses.
 const TREE_WORK: usize = 4 << 10;

@@ -45,8 +45,10 @@ pub(super) async fn members(
             "the key has no large collection: get its value instead",
         ));
     };
-    let (members, next) =
-        store.trees.read(&key, &collection, |pages| collection.scan(pages, cursor, PART_MEMBERS)).await?;
+    let (members, next) = store
+        .trees
+        .read(access.client().id, &key, &collection, |pages| collection.scan(pages, cursor, PART_MEMBERS))
+        .await?;
     let kind = collection.kind();
     let flat = Structure { kind, entries: members.iter().map(Member::entry).collect() }.encode();
     let headers = usize::from(kind == Kind::Stream);

@@ -14,7 +14,8 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 use thrifty_redis::commands::{Command, Eval, SYNTAX};
 use thrifty_redis::error::{Code, Error};
-use thrifty_redis::script::{Script, may_find_keys};
+use thrifty_redis::script::Script;
+use thrifty_redis::source::Source;
 
 /// `SCRIPT LOAD` compiles on the task of its connection, and one of this many parts of the time may go to that.
 const COMPILING_SHARE: u32 = 20;
@@ -39,10 +40,10 @@ fn hash(text: &[u8]) -> Option<String> {
 
 impl Scripts<'_> {
     /// Notes whether a run of a script has used only the keys that it declares.
-    pub(in crate::gateway::redis) fn has_run(&self, source: &[u8], declares: bool) {
+    pub(in crate::gateway::redis) fn has_run(&self, source: &Source, declares: bool) {
         // Sets often hold the names of keys, as the tags of a cache do. So a run with an empty set proves nothing.
-        let declares = declares && !may_find_keys(source);
-        self.known.has_run(&sha1_hex(source), declares);
+        let declares = declares && !source.may_find_keys();
+        self.known.has_run(source.hash(sha1_hex), declares);
     }
 
     /// The first of these hashes for which the other members have to be asked: as many as a node can remember.
@@ -97,8 +98,8 @@ impl Scripts<'_> {
             self.named(script).ok_or(Error::fixed(Code::NoScript, "No matching script. Please use EVAL."))
         });
         let named = named.transpose()?;
-        let source = named.as_ref().map_or(script, |it| &it.source).clone();
-        let read_only = match (shebang::flags(&source)?, eval.read_only) {
+        let source = named.as_ref().map_or(script, |known| &known.source);
+        let read_only = match (shebang::flags(source)?, eval.read_only) {
             (Some(Flags { no_writes: false }), true) => {
                 return Err(Error::fixed(
                     Code::Err,
@@ -108,8 +109,7 @@ impl Scripts<'_> {
             (Some(Flags { no_writes }), _) => no_writes,
             (None, read_only) => read_only,
         };
-        let declares =
-            named.unwrap_or_else(|| self.known.add(&sha1_hex(&source), &source)).declares == Some(true);
-        Script::command(source, database, rest, read_only, declares)
+        let known = named.unwrap_or_else(|| self.known.add(&sha1_hex(script), script));
+        Script::command(known.source, database, rest, read_only, known.declares == Some(true))
     }
 }

@@ -1,14 +1,21 @@
 //! Why a script fails, what it can catch, and what its client then reads.
 
 use super::{NAME, sha1_hex};
+use crate::core::tree::Absent;
 use mlua::{Lua, Value};
 use thrifty_redis::error::{Code, Error, Unsupported};
 
-pub(super) const TOO_LONG: Error =
-    Error::fixed(Code::Err, "the script takes too long").because(Unsupported::ScriptTime);
+pub(super) const TOO_LONG: Error = Error::fixed(
+    Code::Err,
+    "the script takes too long: it may use 5 s of CPU time; it has changed nothing: let each call do less",
+)
+.because(Unsupported::ScriptTime);
 
-pub(super) const TOO_LARGE: Error =
-    Error::fixed(Code::Err, "the script needs too much memory").because(Unsupported::ScriptMemory);
+pub(super) const TOO_LARGE: Error = Error::fixed(
+    Code::Err,
+    "the script needs too much memory: it may have 64 MiB; it has changed nothing: let each call do less",
+)
+.because(Unsupported::ScriptMemory);
 
 /// How Lua says the same.
 const NO_MEMORY: &str = "not enough memory";
@@ -25,6 +32,15 @@ pub(super) enum Failure {
     /// Its memory is full. It can't catch this either.
     #[error("{}", TOO_LARGE)]
     TooLarge,
+    /// A command lacks pages, and this run must not wait. It can't catch this, nor the next two.
+    #[error("the script lacks pages")]
+    LacksPages,
+    /// The pages of a command are lost, or too many.
+    #[error("{0}")]
+    Unreadable(Error),
+    /// The node can't go on with the script's program.
+    #[error("{0}")]
+    Aborted(Error),
     /// An error with the first word that clients look for, such as that of a command. In Lua, it is `{err = text}`.
     #[error("{0}")]
     Reply(String),
@@ -37,6 +53,11 @@ impl Failure {
     /// The failure of a command.
     pub(super) fn of_command(why: &Error) -> Self {
         Failure::Reply(cut(why.to_string().as_bytes()))
+    }
+
+    /// Whether a quick run has ended only because it is one.
+    pub(super) fn needs_long_run(&self) -> bool {
+        matches!(self, Failure::TooLong | Failure::TooLarge | Failure::LacksPages)
     }
 
     /// What it means that this value was raised. No code of the script runs for that.
@@ -58,7 +79,7 @@ impl Failure {
 
     /// Adds the script and its line, in the words of Redis.
     pub(super) fn at(self, source: &[u8], line: Option<usize>) -> Self {
-        if matches!(self, Failure::TooLong | Failure::TooLarge) {
+        if !matches!(self, Failure::Reply(_) | Failure::Lua(_)) {
             return self;
         }
         let line = line.map(|line| format!(":{line}")).unwrap_or_default();
@@ -91,6 +112,8 @@ impl From<Failure> for Error {
         match failure {
             Failure::TooLong => TOO_LONG,
             Failure::TooLarge => TOO_LARGE,
+            Failure::LacksPages => Absent.into(),
+            Failure::Unreadable(why) | Failure::Aborted(why) => why,
             Failure::Reply(line) => Error::parse(&line).with_cause_from_text(),
             Failure::Lua(message) => Error::new(Code::Err, message),
         }
@@ -103,7 +126,7 @@ impl From<Failure> for mlua::Error {
     }
 }
 
-/// What a script gets of an error that it has caught. The end of its time or memory is raised again.
+/// What a script gets of an error that it has caught. One that it can't catch is raised again.
 pub(super) fn caught(lua: &Lua, error: Value) -> mlua::Result<Value> {
     match error {
         Value::Error(error) => match Failure::from(&*error) {

@@ -1,129 +1,174 @@
-//! Runs scripts on other threads, and shares these among the connections.
+//! Runs scripts on other threads, and shares these among the clients.
+//!
+//! So scripts never delay gossip or other requests. Each first runs with small limits, which are enough for nearly all.
+//! One that exceeds them, or lacks a page, begins again as a [long run](LongRun). Long runs take short turns on half of
+//! the processors. So none waits for the end of another, and they hardly delay the quick ones.
 
-use super::limits::{FULL, QUICK, Queues};
-use super::{exceeds_limits, run};
-use bytes::Bytes;
-use parking_lot::Mutex;
-use std::collections::HashMap;
-use std::sync::{Arc, LazyLock, Weak};
+use super::failure::Failure;
+use super::limits::{Budget, Limits, MEMORIES, QUICK};
+use super::long_run::LongRun;
+use super::run;
+use crate::gateway::offload::{Permits, cores};
+use crate::gateway::redis::paging::Paging;
+use crate::store::blocking;
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
 use thrifty_redis::contents::Contents;
 use thrifty_redis::error::Error;
 use thrifty_redis::reply::Reply;
 use thrifty_redis::script::Script;
-use tokio::sync::OwnedMutexGuard;
+
+/// One of this many processors may be used by long runs, but at least one.
+const CORES_PER_LONG_RUN: usize = 2;
+
+/// The most long runs at once. The runtime has twice as many blocking threads.
+const MAX_LONG_RUNS: usize = 256;
+
+/// The same for one client.
+const MAX_LONG_RUNS_OF_CLIENT: usize = 16;
 
 /// Shares the processors among the scripts of this process.
 pub(in crate::gateway::redis) static RUNNER: LazyLock<Runner> = LazyLock::new(Runner::default);
 
 /// See the module's documentation.
-#[derive(Default)]
 pub(in crate::gateway::redis) struct Runner {
-    queues: Queues,
-    /// The connections whose scripts run or wait, each with the lock that they wait for.
-    clients: Mutex<HashMap<Bytes, Weak<tokio::sync::Mutex<Author>>>>,
-    /// The connections whose last script has exceeded the full limits take turns. So they have one place in the queues
-    /// together, however many they are, and the scripts of others end in time.
-    exceeding: tokio::sync::Mutex<()>,
+    quick: Permits,
+    long_runs: Permits,
+    /// The turns of the long runs.
+    processors: Arc<Permits>,
 }
 
-/// What is known of a connection while its scripts run or wait.
-#[derive(Default)]
-pub(in crate::gateway::redis) struct Author {
-    has_exceeded: bool,
+/// How a script has ended.
+#[derive(PartialEq, Debug)]
+pub(in crate::gateway::redis) enum Ending {
+    Replied(Result<Reply, Error>),
+    /// It has used up its processor time, and has changed nothing.
+    TimedOut(Error),
+    /// The node can't run it now. Its whole program fails.
+    Aborted(Error),
+}
+
+impl Default for Runner {
+    fn default() -> Self {
+        Runner {
+            quick: Permits::new(cores()),
+            long_runs: Permits::with_share(MAX_LONG_RUNS, MAX_LONG_RUNS_OF_CLIENT),
+            processors: Arc::new(Permits::new(cores().div_ceil(CORES_PER_LONG_RUN))),
+        }
+    }
 }
 
 impl Runner {
-    /// Waits for the earlier scripts of a connection. So a long pipeline takes only one place in the queues.
-    pub(in crate::gateway::redis) async fn wait_for_others_of(
-        &self,
-        client: &[u8],
-    ) -> OwnedMutexGuard<Author> {
-        let lock = {
-            let mut clients = self.clients.lock();
-            if clients.len() == clients.capacity() {
-                clients.retain(|_, lock| lock.strong_count() > 0);
-            }
-            let known = clients.entry(Bytes::copy_from_slice(client)).or_default();
-            let lock = known.upgrade().unwrap_or_default();
-            *known = Arc::downgrade(&lock);
-            lock
-        };
-        lock.lock_owned().await
-    }
-
-    /// Runs a script on the contents of its keys, with the full limits if it needs them.
+    /// Runs a script on the contents of its program, for at most this processor time.
     pub(in crate::gateway::redis) async fn run(
         &self,
         script: &Script,
         contents: &mut Contents,
-        author: &mut Author,
-    ) -> Result<Reply, Error> {
-        let _turn = if author.has_exceeded { Some(self.exceeding.lock().await) } else { None };
-        let job = |limits| {
-            let (script, mut changed) = (script.clone(), contents.part(&script.keys));
-            move || (run(&script, &mut changed, limits), changed)
-        };
-        let (mut reply, mut changed) = self.queues.quick.run(job(QUICK)).await;
-        if exceeds_limits(&reply) {
-            (reply, changed) = self.queues.slow.run(job(FULL)).await;
+        paging: &mut Paging,
+        time: Duration,
+    ) -> Ending {
+        let (own, mut moved) = (script.clone(), std::mem::take(contents));
+        let first_run = move || (run(&own, &mut moved, Budget::start(QUICK, None)), moved);
+        let mut result;
+        (result, *contents) = self.quickly(paging.client(), first_run).await;
+        if result.as_ref().is_err_and(Failure::needs_long_run) {
+            result = self.run_long(script, contents, paging, time).await;
         }
-        contents.merge(changed);
-        author.has_exceeded = exceeds_limits(&reply);
-        reply
+        match result {
+            Err(Failure::Aborted(why)) => Ending::Aborted(why),
+            Err(Failure::TooLong) => Ending::TimedOut(Failure::TooLong.into()),
+            result => Ending::Replied(result.map_err(Error::from)),
+        }
     }
 
-    /// Does work that calls [`run_quickly`](super::run_quickly).
+    async fn run_long(
+        &self,
+        script: &Script,
+        contents: &mut Contents,
+        paging: &mut Paging,
+        time: Duration,
+    ) -> Result<Reply, Failure> {
+        let place = Arc::new(self.long_runs.take(paging.client()).await);
+        for memory in MEMORIES {
+            if !paging.charge(contents, memory) {
+                paging.wait_for_memory(contents, 0).await.map_err(Failure::Aborted)?;
+            }
+            let (mut long_run, _presence) = LongRun::new(self.processors.clone(), paging.clone());
+            let (script, mut moved, place) = (script.clone(), std::mem::take(contents), place.clone());
+            let job = move || {
+                // The thread goes on for a moment if this task is dropped.
+                let _place = place;
+                let result = long_run.take_turn().and_then(|()| {
+                    run(&script, &mut moved, Budget::start(Limits { time, memory }, Some(long_run)))
+                });
+                (result, moved)
+            };
+            let result;
+            (result, *contents) = blocking::run(job).await;
+            if !matches!(result, Err(Failure::TooLarge)) {
+                return result;
+            }
+        }
+        Err(Failure::TooLarge)
+    }
+
+    /// Does work of this client that calls [`run_quickly`](super::run_quickly).
     pub(in crate::gateway::redis) async fn quickly<T: Send + 'static>(
         &self,
+        client: u64,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> T {
-        self.queues.quick.run(work).await
+        self.quick.take(client).await.compute(work).await
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::failure::TOO_LONG;
+    use super::super::failure::{TOO_LARGE, TOO_LONG};
     use super::*;
     use crate::core::record::wall::Time;
-    use std::cell::Cell;
+    use bytes::Bytes;
 
-    #[tokio::test]
-    async fn a_quick_script_does_not_wait_for_slow_ones() {
-        let runner = Runner::default();
-        let run = async |source: &'static str| {
-            let script = Script { source: source.into(), keys: vec!["k".into()], ..Script::default() };
-            let mut contents =
-                Contents::new([("k".into(), None)], Time::new(1_000, 1_000), Default::default());
-            (runner.run(&script, &mut contents, &mut Author::default()).await, contents.value("k"))
-        };
-        let threads = &runner.queues.slow.free;
-        let taken = threads.acquire_many(threads.available_permits() as u32).await.unwrap();
-        let slow = run("redis.call('incr', 'k') local s = 'x' for i = 1, 21 do s = s .. s end return #s");
-        let quick = async {
-            assert_eq!(run("return 1").await, (Ok(Reply::Integer(1)), None));
-            drop(taken);
-        };
-        let (slow, ()) = tokio::join!(slow, quick);
-        assert_eq!(slow, (Ok(Reply::Integer(1 << 21)), Some("1".into())), "only its last run counts");
-        assert_eq!(run("redis.call('incr', 'k') while true do end").await, (Err(TOO_LONG), None));
+    const LARGE: &str = "redis.call('incr', 'k') local s = 'x' for i = 1, 23 do s = s .. s end return #s";
+    const ENDLESS: &str = "redis.call('incr', 'k') while true do end";
+
+    async fn run(runner: &Runner, source: &'static str, time: Duration) -> (Ending, Option<Bytes>) {
+        let script = Script { source: source.into(), keys: vec!["k".into()], ..Script::default() };
+        let mut contents = Contents::new([("k".into(), None)], Time::new(1_000, 1_000), Default::default());
+        let ending = runner.run(&script, &mut contents, &mut Paging::new(None, true), time).await;
+        (ending, contents.value("k"))
+    }
+
+    fn number(number: i64) -> Ending {
+        Ending::Replied(Ok(Reply::Integer(number)))
     }
 
     #[tokio::test]
-    async fn connections_with_endless_scripts_have_one_place_in_the_queue_together() {
-        let (runner, runs) = (Runner::default(), Cell::new(0));
-        let script =
-            Script { source: "while true do end".into(), keys: vec!["k".into()], ..Script::default() };
-        let run = async |has_exceeded| {
-            let (mut contents, mut author) = (
-                Contents::new([("k".into(), None)], Time::default(), Default::default()),
-                Author { has_exceeded },
-            );
-            runner.run(&script, &mut contents, &mut author).await.unwrap_err();
-            assert!(author.has_exceeded);
-            runs.replace(runs.get() + 1)
+    async fn only_the_last_run_of_a_script_counts() {
+        let runner = Runner::default();
+        assert_eq!(run(&runner, LARGE, Duration::MAX).await, (number(1 << 23), Some("1".into())));
+        assert_eq!(
+            run(&runner, ENDLESS, Duration::from_millis(20)).await,
+            (Ending::TimedOut(TOO_LONG), None)
+        );
+        let doubles = "redis.call('incr', 'k') local s = 'x' while true do s = s .. s end";
+        assert_eq!(run(&runner, doubles, Duration::MAX).await, (Ending::Replied(Err(TOO_LARGE)), None));
+    }
+
+    #[tokio::test]
+    async fn no_script_waits_for_the_end_of_a_long_one_and_that_stops_with_its_caller() {
+        let runner = Runner { processors: Arc::new(Permits::new(1)), ..Runner::default() };
+        let others = async {
+            while runner.processors.free.available_permits() > 0 {
+                tokio::task::yield_now().await;
+            }
+            assert_eq!(run(&runner, "return 1", Duration::MAX).await, (number(1), None));
+            assert_eq!(run(&runner, LARGE, Duration::MAX).await.0, number(1 << 23));
         };
-        let (_, before) = tokio::join!(futures_util::future::join_all([true; 8].map(run)), run(false));
-        assert!(before < 4, "a new connection has waited for {before} scripts");
+        tokio::select! {
+            ended = run(&runner, ENDLESS, Duration::MAX) => panic!("{ended:?}"),
+            () = others => {}
+        }
+        drop(runner.long_runs.free.acquire_many(MAX_LONG_RUNS as u32).await.unwrap());
     }
 }

@@ -2,19 +2,20 @@
 
 use super::failure::Failure;
 use super::limits::Budget;
-use crate::wire::MAX_MESSAGE_BYTES;
 use bytes::Bytes;
-use mlua::{Lua, Table, Value};
+use mlua::{Lua, LuaString, Table, Value};
 use thrifty_redis::error::Error;
 use thrifty_redis::number::score_text;
 use thrifty_redis::reply::{DEEPEST, Reply};
+use thrifty_redis::structures::MAX_REPLY_BYTES;
 
 /// The argument of a command, if the value is a string or a number.
 pub(super) fn argument(value: &Value) -> Option<Bytes> {
     match value {
         Value::String(text) => Some(Bytes::copy_from_slice(&text.as_bytes())),
         Value::Integer(number) => Some(number.to_string().into()),
-        Value::Number(number) => Some(number_text(*number)),
+        // Adding 0 turns -0 into 0, which is an integer for commands.
+        Value::Number(number) => Some(number_text(*number + 0.0)),
         _ => None,
     }
 }
@@ -72,7 +73,7 @@ impl Reader<'_> {
         };
         let has_items = matches!(reply, Reply::List(_) | Reply::Map(_) | Reply::Set(_));
         self.bytes += if has_items { size_of::<Reply>() } else { reply.bytes() };
-        if self.bytes > MAX_MESSAGE_BYTES { Err(too_large()) } else { Ok(reply) }
+        if self.bytes > MAX_REPLY_BYTES { Err(too_large()) } else { Ok(reply) }
     }
 
     fn table(&mut self, table: &Table, depth: usize) -> mlua::Result<Reply> {
@@ -81,6 +82,9 @@ impl Reader<'_> {
         }
         if let Value::String(text) = table.raw_get("ok")? {
             return Ok(Reply::Word(text.to_string_lossy().into()));
+        }
+        if let Some(text) = special_text(table)? {
+            return Ok(Reply::Text(Bytes::copy_from_slice(&text.as_bytes())));
         }
         match table.raw_get("double")? {
             Value::Integer(number) => return Ok(Reply::Score(number_text(number as f64))),
@@ -105,8 +109,20 @@ impl Reader<'_> {
     }
 }
 
+/// The text of a big number or of a verbatim string. Version 2 of the protocol has both as plain texts.
+fn special_text(table: &Table) -> mlua::Result<Option<LuaString>> {
+    if let Value::String(digits) = table.raw_get("big_number")? {
+        return Ok(Some(digits));
+    }
+    let Value::Table(verbatim) = table.raw_get("verbatim_string")? else { return Ok(None) };
+    match (verbatim.raw_get("format")?, verbatim.raw_get("string")?) {
+        (Value::String(_), Value::String(text)) => Ok(Some(text)),
+        _ => Ok(None),
+    }
+}
+
 fn too_large() -> mlua::Error {
-    let most = MAX_MESSAGE_BYTES >> 20;
+    let most = MAX_REPLY_BYTES >> 20;
     let why = format!(
         "the result of the script is too large: it may have {most} MiB, and {DEEPEST} levels of tables"
     );

@@ -2,6 +2,7 @@
 
 use super::{Awaited, Queued, Session, Step, Task};
 use crate::core::record::database::Database;
+use crate::wire::budget::Held;
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::mem::take;
@@ -10,9 +11,11 @@ use thrifty_redis::action::Watched;
 use thrifty_redis::commands::{Arguments, Command, Effect, InMulti, Query, Runs, Spec};
 use thrifty_redis::error::{Code, Error, Unsupported};
 use thrifty_redis::multi::{self, Item};
+use thrifty_redis::program::MAX_PROGRAM_BYTES;
 use thrifty_redis::pubsub::channels::check_payload;
 use thrifty_redis::reply::Reply;
 use thrifty_redis::script::Script;
+use thrifty_redis::source::Source;
 
 /// Some short commands have long replies, which `EXEC` makes all at once. A transaction has at most so many of them.
 const MAX_REPORTS: usize = 100;
@@ -23,8 +26,17 @@ const LONG_REPORT: usize = 50;
 /// No limit concerns an argument of such a size. So most commands need no check before the transaction.
 const USUAL_BYTES: RangeInclusive<usize> = 1..=1024;
 
-pub(super) const TOO_LARGE: &str = "the commands of a MULTI have at most 32 MiB, and each counts 1 KiB more than its \
-    size: send fewer at once, or a pipeline without MULTI; nothing was done";
+/// A transaction has so much of its connection's memory. Further commands borrow from the account of its client: a job
+/// queue that has fallen behind sends a hundred thousand at once.
+const OWN_BYTES: usize = 24 << 20;
+
+/// The memory of such a command and of each of its arguments, beside two copies of its text. It shares a request with the
+/// others, so it needs less than one that is alone.
+const BORROWING_COMMAND_BYTES: usize = 512;
+const BORROWING_ARGUMENT_BYTES: usize = 64;
+
+pub(super) const TOO_LARGE: &str = "the commands of a MULTI have at most 32 MiB, and as much memory as their client may \
+    use: send fewer at once, or a pipeline without MULTI; nothing was done";
 
 const BROKEN: Error =
     Error::fixed(Code::ExecAbort, "Transaction discarded because of previous errors; nothing was done");
@@ -45,8 +57,11 @@ const WATCHED_SETTINGS: Error = Error::fixed(
 #[derive(Default)]
 pub(super) struct Transaction {
     pub(super) commands: Vec<Queued>,
-    /// The memory for them.
+    /// The memory that the connection has for them, and what they have [borrowed](OWN_BYTES) beyond that.
     pub(super) bytes: usize,
+    borrowed: Option<Held>,
+    /// Their size.
+    text_bytes: usize,
     /// Whether one was invalid. Then none is carried out.
     is_broken: bool,
     /// Whether it has exceeded the memory of the connection. It is broken then.
@@ -98,7 +113,7 @@ impl Session {
     }
 
     /// Adds a command to the open transaction.
-    pub(super) fn queue(&mut self, command: Queued) -> Step {
+    pub(super) fn queue(&mut self, mut command: Queued) -> Step {
         let Some(transaction) = &mut self.transaction else { unreachable!("only a MULTI queues commands") };
         // phpredis raises this error, but it takes one of `EXEC` for a list, and waits for its items.
         if transaction.follows_refused_watch {
@@ -117,6 +132,18 @@ impl Session {
             Effect::Report => transaction.reports += 1,
             Effect::LongReport => transaction.reports += LONG_REPORT,
             Effect::None | Effect::Selects(_) | Effect::ReadsTime => {}
+        }
+        transaction.text_bytes += command.text.len();
+        if transaction.bytes + command.bytes > OWN_BYTES
+            && transaction.text_bytes <= MAX_PROGRAM_BYTES
+            && let Some(access) = &self.access
+        {
+            let borrowed =
+                transaction.borrowed.get_or_insert_with(|| self.client.store.requests.memory_of(access));
+            // Otherwise the connection pays, up to its own limit.
+            if borrowed.grow(command.borrowed_bytes()).is_ok() {
+                command.bytes = 0;
+            }
         }
         transaction.bytes += command.bytes;
         transaction.commands.push(command);
@@ -143,6 +170,7 @@ impl Session {
             };
             tasks.push((task, command.bytes));
         }
+        self.borrowed.extend(transaction.borrowed);
         Ok(Step::All(tasks, transaction.watched))
     }
 
@@ -212,6 +240,10 @@ impl Session {
 }
 
 impl Queued {
+    fn borrowed_bytes(&self) -> usize {
+        BORROWING_COMMAND_BYTES + BORROWING_ARGUMENT_BYTES * self.arguments.len() + 2 * self.text.len()
+    }
+
     fn effect(&self) -> Effect {
         match self.spec.in_multi {
             InMulti::Queued(effect) => effect(&self.arguments),
@@ -234,7 +266,10 @@ impl Queued {
             Runs::OnKeys(parse) => Some(parse(&mut arguments(database?)).map(Item::Command)),
             Runs::Script(eval) => {
                 let (_source, rest) = self.arguments.split_first()?;
-                Some(Script::command(Bytes::new(), database?, rest, eval.read_only, false).map(Item::Command))
+                Some(
+                    Script::command(Source::default(), database?, rest, eval.read_only, false)
+                        .map(Item::Command),
+                )
             }
             Runs::Query(parse) => {
                 Some(parse(&mut arguments(database.unwrap_or_default())).map(|it| it.item()))

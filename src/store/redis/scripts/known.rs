@@ -4,6 +4,7 @@ use crate::core::ring::node::Moment;
 use bytes::Bytes;
 use std::collections::HashMap;
 use std::time::Duration;
+use thrifty_redis::source::Source;
 
 /// The most scripts.
 pub(super) const MAX_COUNT: usize = 1000;
@@ -23,7 +24,7 @@ pub(super) struct Known {
 
 #[derive(Clone)]
 pub(crate) struct Remembered {
-    pub(crate) source: Bytes,
+    pub(crate) source: Source,
     /// Whether all its runs have declared their keys; `None` before the first one.
     pub(crate) declares: Option<bool>,
     /// When it was added or sent again.
@@ -61,7 +62,7 @@ impl Known {
         }
         self.evict_for(source.len());
         let script = Remembered {
-            source: Bytes::copy_from_slice(source),
+            source: Bytes::copy_from_slice(source).into(),
             declares: None,
             added_at: now,
             age_when_added: age,

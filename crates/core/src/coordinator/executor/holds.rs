@@ -138,6 +138,11 @@ impl Holds {
         !self.keys.is_empty() && self.keys.contains_key(&token)
     }
 
+    /// Whether one attempt has held this key for so long.
+    pub(super) fn is_older_than(&self, token: Token, age: Duration, now: Moment) -> bool {
+        self.keys.get(&token).is_some_and(|hold| now >= hold.locked_at.at + age)
+    }
+
     fn renew(&mut self, attempt: AttemptId, at: Moment) -> &mut Lease {
         let lease = self.leases.entry(attempt).or_default();
         lease.renewed_at = lease.renewed_at.max(at);

@@ -171,11 +171,17 @@ impl Executor {
         now: Moment,
     ) -> bool {
         let Pending { request, since, deadline, .. } = pending;
-        // A write needs a quarter of its time to lock the key.
+        // A write needs a quarter of its time to lock the key. The sender of a read has to hear in time that it has only
+        // waited for a long transaction, so that it can begin again.
         let gives_up_latch = || {
-            now >= *deadline - deadline.saturating_sub(*since) / 4
-                && !(request.reads() || pending.is_repeat())
-                && self.waits_for_transactions(request, cx)
+            if now < *deadline - deadline.saturating_sub(*since) / 4 {
+                return false;
+            }
+            if request.reads() {
+                return pending.is_routed
+                    && self.holds.is_older_than(request.token, deadline.saturating_sub(*since) / 2, now);
+            }
+            !pending.is_repeat() && self.waits_for_transactions(request, cx)
         };
         match place {
             _ if now >= *deadline => true,

@@ -125,6 +125,11 @@ impl Draft {
         self.members.len() > 1
     }
 
+    /// Whether none of its members may write. Its keys need not be locked then.
+    pub fn only_reads(&self) -> bool {
+        self.members.iter().all(|member| member.transaction.written().next().is_none())
+    }
+
     /// The next program. It is followed by [`Draft::ran`] or [`Draft::skip`].
     pub fn program(&mut self) -> Option<Program> {
         let transaction =

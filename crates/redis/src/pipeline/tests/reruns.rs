@@ -21,6 +21,26 @@ fn replies_after_a_late_miss(watched: &'static str, all: Vec<Sent>) -> Vec<Reply
 }
 
 #[test]
+fn a_program_that_is_too_slow_for_its_coordinator_runs_again_as_a_transaction() {
+    let mut connection = Connection::new();
+    connection.read([Sent::Command("APPEND a x".into())]);
+    connection.begin(false);
+    let Some(Work::Request(number, first)) = connection.pipeline.node.work.pop() else {
+        panic!("no request")
+    };
+    assert!(matches!(first.operation, Operation::Run(_)));
+    connection.pipeline.ran(number, crate::program::too_slow().0);
+    connection.begin(false);
+    let work = &connection.pipeline.node.work[..];
+    assert!(matches!(work, [Work::Request(_, Request { operation: Operation::Transact(_), .. })]));
+    while connection.pipeline.is_running() {
+        connection.work(0);
+        connection.begin(false);
+    }
+    assert_eq!(connection.replies, [Reply::Integer(1)]);
+}
+
+#[test]
 fn a_script_runs_again_unless_that_would_change_what_a_later_request_has_done() {
     let script = || Sent::Script { source: "SET a 1".into(), keys: vec!["b"], declares: true };
     let command = |text: &str| Sent::Command(text.into());

@@ -16,8 +16,7 @@ mod structs;
 use super::failure::caught;
 use mlua::{Function, Lua};
 
-/// The most arguments of a command, and the most results of a function. Rust can refer to fewer than 8,000 values of
-/// Lua at a time.
+/// The most results of a function. Rust can refer to fewer than 8,000 values of Lua at a time.
 const MAX_VALUES: usize = 7000;
 
 /// Returns the function at the end of `globals.lua`.

@@ -1,13 +1,15 @@
 //! The library `redis`. Its errors have the words of Redis.
 
 use super::super::failure::Failure;
+use super::super::limits::Budget;
 use super::super::{Run, sha1_hex, values};
-use super::{MAX_VALUES, log};
-use crate::wire::MAX_MESSAGE_BYTES;
+use super::log;
+use bytes::Bytes;
 use mlua::{Lua, MultiValue, Table, Value};
 use thrifty_redis::commands::LIKE_REDIS;
 use thrifty_redis::error::{Code, Error};
 use thrifty_redis::reply::Reply;
+use thrifty_redis::structures::MAX_REPLY_BYTES;
 
 /// The arguments of `set_repl`. They have no effect: all changes go to all owners.
 const REPLICATION: [(&str, i64); 5] =
@@ -32,25 +34,46 @@ pub(super) fn library(lua: &Lua) -> mlua::Result<Table> {
 }
 
 fn call(lua: &Lua, arguments: MultiValue) -> mlua::Result<Value> {
-    values::value(lua, command(lua, arguments).map_err(|why| Failure::of_command(&why))?)
+    values::value(lua, command(lua, arguments)?.map_err(|why| Failure::of_command(&why))?)
 }
 
 fn protected_call(lua: &Lua, arguments: MultiValue) -> mlua::Result<Value> {
-    values::value(lua, command(lua, arguments).unwrap_or_else(Reply::Error))
+    values::value(lua, command(lua, arguments)?.unwrap_or_else(Reply::Error))
 }
 
-/// Carries out a command of a script.
-fn command(lua: &Lua, arguments: MultiValue) -> Result<Reply, Error> {
-    let bytes = arguments.iter().filter_map(Value::as_string).map(|text| text.as_bytes().len());
-    if arguments.len() > MAX_VALUES || bytes.sum::<usize>() > MAX_MESSAGE_BYTES {
-        return Err(Error::fixed(Code::Err, "the arguments of redis.call are too many or too large"));
-    }
-    let arguments: Option<Vec<_>> = arguments.iter().map(values::argument).collect();
-    let arguments = arguments
-        .ok_or(Error::fixed(Code::Err, "Lua redis lib command arguments must be strings or integers"))?;
-    let mut run = lua.app_data_mut::<Run>().ok_or(Error::fixed(Code::Err, "no script is running"))?;
+/// Carries out a command of a script. If that lacks pages, the script waits for them, and goes on from there.
+fn command(lua: &Lua, arguments: MultiValue) -> mlua::Result<Result<Reply, Error>> {
+    let arguments = match texts(&arguments) {
+        Ok(arguments) => arguments,
+        Err(why) => return Ok(Err(why)),
+    };
+    let budget = Budget::of(lua)?;
+    let mut run = lua.app_data_mut::<Run>().ok_or_else(|| mlua::Error::runtime("no script is running"))?;
     let Run { contents, script, .. } = &mut *run;
-    script.call(contents, &arguments).map(Reply::in_version_two)
+    let mut reply = script.call(contents, &arguments);
+    while contents.misses() > 0 {
+        budget.fetch(contents)?;
+        budget.check_time()?;
+        reply = script.call(contents, &arguments);
+    }
+    if let Some(pages) = contents.pages() {
+        pages.release();
+    }
+    budget.charge(contents)?;
+    Ok(reply.map(Reply::in_version_two))
+}
+
+/// The arguments of a command. A script may pass on all of a reply.
+fn texts(arguments: &MultiValue) -> Result<Vec<Bytes>, Error> {
+    let bytes = arguments.iter().filter_map(Value::as_string).map(|text| text.as_bytes().len());
+    if bytes.sum::<usize>() > MAX_REPLY_BYTES {
+        return Err(Error::fixed(
+            Code::Err,
+            "the arguments of redis.call have at most 24 MiB: pass fewer at once",
+        ));
+    }
+    let texts: Option<Vec<_>> = arguments.iter().map(values::argument).collect();
+    texts.ok_or(Error::fixed(Code::Err, "Lua redis lib command arguments must be strings or integers"))
 }
 
 fn status_reply(lua: &Lua, text: Value) -> mlua::Result<Table> {

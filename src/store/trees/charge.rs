@@ -1,0 +1,182 @@
+//! The memory of one read or one program, which is charged to its client before it is used.
+//!
+//! Work that lacks memory waits in the queue of the [accounts](crate::core::accounts). It first gives back what it can,
+//! and then asks for all that it needs at once. So a thousand readers don't each get a part and wait for each other.
+
+use crate::core::accounts::{Account, Purpose};
+use crate::store::error::StoreError;
+use crate::wire::budget::{Budget, Held};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::time::Duration;
+use thrifty_redis::structures::MAX_REPLY_BYTES;
+
+/// How long work waits for memory. Other connections free that of their replies within this time.
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The same while it keeps some. Other work may be waiting for that.
+const KEEPING_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A read of at most this size may exceed the limit of its account, because the later commands of its client may have
+/// used that up.
+const SMALL_READ_BYTES: usize = 256 << 10;
+
+/// The same for a change. It has room for the page of the largest element, and few changes run at once.
+const SMALL_CHANGE_BYTES: usize = 3 << 20;
+
+/// The memory of scripts and values is reserved in steps of this size, so that few commands ask the accounts.
+const STEP_BYTES: usize = 128 << 10;
+
+/// Whose memory it is.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Payer {
+    /// The node's own.
+    Node,
+    /// That of the client with this id, for a read.
+    Reader(u64),
+    /// The same for a change, whose keys are locked meanwhile.
+    Writer(u64),
+}
+
+/// See the module's documentation.
+pub(crate) struct Charge {
+    node: Arc<Budget>,
+    held: Held,
+    /// The size up to which it counts as small.
+    small: usize,
+    /// The part that is not for pages.
+    beside: AtomicUsize,
+    /// The most that it has waited for. Asking for less would only lead to the same wait again.
+    peak: AtomicUsize,
+}
+
+impl Charge {
+    pub(super) fn new(node: &Arc<Budget>, payer: Payer) -> Self {
+        let of_client = |client| node.charged_to(Account { client, purpose: Purpose::Requests });
+        let (held, small) = match payer {
+            Payer::Node => (node.nothing(), 0),
+            Payer::Reader(client) => (of_client(client), SMALL_READ_BYTES),
+            Payer::Writer(client) => (of_client(client), SMALL_CHANGE_BYTES),
+        };
+        Charge { node: node.clone(), held, small, beside: AtomicUsize::new(0), peak: AtomicUsize::new(0) }
+    }
+
+    /// Gets the memory for so many bytes of pages, if that is free now. Returns whether it has it.
+    pub(crate) fn reserve(&self, page_bytes: usize) -> bool {
+        self.hold(self.total(page_bytes))
+    }
+
+    /// Waits for the memory of so many bytes of pages. Meanwhile it has only that of those which are `kept`.
+    pub(crate) async fn wait(&self, kept: usize, page_bytes: usize) -> Result<(), StoreError> {
+        self.wait_for_total(self.total(kept), self.total(page_bytes)).await
+    }
+
+    /// Notes that so many bytes are needed beside the pages. Returns whether it has them all.
+    pub(crate) fn reserve_beside(&self, page_bytes: usize, beside: usize) -> bool {
+        self.beside.store(beside.next_multiple_of(STEP_BYTES), Relaxed);
+        self.reserve(page_bytes)
+    }
+
+    /// Waits for what [`Charge::reserve_beside`] has not got. Meanwhile it has at most `kept` bytes.
+    pub(crate) async fn wait_beside(&self, kept: usize, page_bytes: usize) -> Result<(), StoreError> {
+        self.wait_for_total(kept.min(self.held.bytes()), self.total(page_bytes)).await
+    }
+
+    /// Gives all of it back.
+    pub(crate) fn release(&self) {
+        self.beside.store(0, Relaxed);
+        self.peak.store(0, Relaxed);
+        self.held.resize(0);
+    }
+
+    /// Pages have a copy for a while: the message that carries them, or the reply that is made of them.
+    fn total(&self, page_bytes: usize) -> usize {
+        page_bytes + page_bytes.min(MAX_REPLY_BYTES) + self.beside.load(Relaxed)
+    }
+
+    /// Work that holds so much has nearly all that a client can borrow, so no other work has as much. It may take more:
+    /// the limits of one command or script are the same on all nodes, and a small node could never meet them otherwise.
+    fn max_loan(&self) -> usize {
+        self.node.max_loan(Purpose::Requests) / 4 * 3
+    }
+
+    fn hold(&self, total: usize) -> bool {
+        let lacking = total.saturating_sub(self.held.bytes());
+        if self.held.grow(lacking).is_ok() {
+            return true;
+        }
+        let may_exceed_account = total <= self.small || self.held.bytes() >= self.max_loan();
+        // The last quarter is for the guarantees of other clients.
+        let has_room = self.node.held() + lacking <= self.node.most() / 4 * 3;
+        if may_exceed_account && has_room {
+            self.held.grow_beyond(lacking);
+        }
+        may_exceed_account && has_room
+    }
+
+    async fn wait_for_total(&self, kept: usize, total: usize) -> Result<(), StoreError> {
+        let total = self.peak.fetch_max(total, Relaxed).max(total);
+        self.held.resize(kept);
+        let borrowed = total.min(self.max_loan()).saturating_sub(kept);
+        let timeout = if kept == 0 { TIMEOUT } else { KEEPING_TIMEOUT };
+        let has_borrowed = borrowed == 0 || self.held.grow_within(borrowed, timeout).await.is_ok();
+        if has_borrowed && self.hold(total) {
+            return Ok(());
+        }
+        Err(StoreError::exhausted(format!(
+            "this command needs {} MiB of memory, and other requests use what its client may have; nothing was done: \
+             try again, with fewer large commands at once",
+            total.div_ceil(1 << 20)
+        )))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures_util::FutureExt;
+    use std::pin::pin;
+
+    const MIB: usize = 1 << 20;
+
+    /// That of a node with 1 GiB.
+    fn node() -> Arc<Budget> {
+        Budget::new(640 * MIB)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn large_reads_of_one_client_take_turns_and_leave_memory_to_others() {
+        let node = node();
+        let [first, second, third] = [1; 3].map(|client| Charge::new(&node, Payer::Reader(client)));
+        assert!(first.reserve(20 * MIB) && second.reserve(20 * MIB));
+        assert!(third.reserve(1 << 10) && !third.reserve(20 * MIB));
+        let mut waiting = pin!(third.wait(0, 20 * MIB));
+        assert!((&mut waiting).now_or_never().is_none());
+        assert_eq!(node.held(), 80 * MIB, "it keeps nothing while it waits");
+        assert!(Charge::new(&node, Payer::Writer(2)).reserve(MIB));
+        drop(first);
+        waiting.await.unwrap();
+        assert!(third.reserve(20 * MIB));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn small_work_goes_on_while_its_client_has_no_memory_left() {
+        let node = node();
+        let connections = node.charged_to(Account { client: 1, purpose: Purpose::Requests });
+        connections.grow_beyond(110 * MIB);
+        assert!(Charge::new(&node, Payer::Writer(1)).reserve(MIB));
+        let read = Charge::new(&node, Payer::Reader(1));
+        assert!(read.reserve(64 << 10) && !read.reserve(MIB));
+        std::assert_matches!(read.wait(0, MIB).await, Err(StoreError::Exhausted(_)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_largest_commands_run_on_a_small_node_one_at_a_time() {
+        let node = node();
+        let [first, second] = [1, 2].map(|client| Charge::new(&node, Payer::Reader(client)));
+        first.wait(0, 128 * MIB).await.unwrap();
+        assert!(second.wait(0, 128 * MIB).await.is_err());
+        first.release();
+        second.wait(0, 128 * MIB).await.unwrap();
+    }
+}
