@@ -20,6 +20,13 @@ finish() {
 trap finish EXIT
 trap 'exit 130' INT TERM
 
+# spawn COMMAND...: starts a job in a process group of its own, so that its children end with it.
+spawn() {
+    set -m
+    "$@" </dev/null &
+    set +m
+}
+
 # A job that has a process group of its own ends with all its children.
 kill_jobs() {
     local pid

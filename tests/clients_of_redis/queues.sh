@@ -24,13 +24,6 @@ npm_install bullmq@6 ioredis@6
 # Node looks for modules beside the script.
 cp "$here/queues/with_bullmq.mjs" "$work/"
 
-# spawn COMMAND...: starts a job in a process group of its own, so that its children end with it.
-spawn() {
-    set -m
-    "$@" </dev/null &
-    set +m
-}
-
 # step NAME: runs this step of all libraries at once.
 step() {
     local library pid programs=()
