@@ -6,26 +6,28 @@ use super::error::StoreError;
 use super::links::Links;
 use super::owner::Owner;
 use super::ring::Ring;
-use crate::core::backup::{self, Driver, LastBackup, Refused, Selection, Snapshots};
-use crate::core::replica::snapshots::{Priority, SnapshotAnswer, SnapshotAsk};
+use crate::core::backup::{self, Driver, LastBackup, Permit, Refused, Selection, Snapshots};
+use crate::core::replica::snapshots::{Priority, SnapshotAnswer, SnapshotAsk, SnapshotId};
 use crate::core::ring::node::{Moment, NodeId, RingId};
 use crate::core::ring::protocol::COLLECTIONS;
 use crate::core::ring::users::Level;
+use crate::core::tree::TreeId;
 use crate::location::access::Access;
 use crate::wire::budget::Held;
 use crate::wire::channel::{Channel, within};
 use crate::wire::store as pb;
 use crate::wire::store::store_service_client::StoreServiceClient;
 use crate::wire::{MAX_MESSAGE_BYTES, convert};
-use bytes::Buf;
+use bytes::{Buf, Bytes};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use prost::Message;
+use quick_cache::sync::Cache;
 use std::sync::Arc;
 use std::time::Duration;
 use tonic::{Response, Status};
 
-/// How long a member may take to answer while snapshots are taken.
+/// How long a member may take to answer while snapshots are taken, or the key of a tree is looked for.
 const TAKE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The name in the vault of the last backup: the id of its ring, and its two times. Versions up to 0.4.0 know only the
@@ -35,12 +37,26 @@ const SAVED: &str = "backed-up";
 const OLD_TOOL: &str =
     "this storectl is older than the ring, and can't read its large hashes and sets: upgrade it";
 
+/// For so many trees, a node remembers which key has their root in a snapshot. Each export reads one tree at a time.
+const KNOWN_TREES: usize = 256;
+
+const FOREIGN_PAGE: &str = "no key that this user reads is known to have the collection of this page; nothing was \
+                            done. After a loss of data, try again later, or as a user who may read all keys";
+
 /// See the module's documentation.
 pub(crate) struct Backups {
     ring: Arc<Ring>,
     owner: Arc<Owner>,
     links: Arc<Links>,
     last: Arc<Last>,
+    /// The key that has the root of a tree. That never changes in a snapshot.
+    keys_of_trees: Cache<(SnapshotId, TreeId), Bytes>,
+}
+
+/// Asks the members about the snapshots of one moment.
+struct Asker<'a> {
+    backups: &'a Backups,
+    id: SnapshotId,
 }
 
 /// The last complete backup.
@@ -73,7 +89,7 @@ impl Last {
 impl Backups {
     pub(super) fn new(ring: Arc<Ring>, owner: Arc<Owner>, links: Arc<Links>) -> Self {
         let last = Arc::new(Last::load(&owner));
-        Backups { ring, owner, links, last }
+        Backups { ring, owner, links, last, keys_of_trees: Cache::new(KNOWN_TREES) }
     }
 
     /// Makes one attempt to take the snapshots of one moment.
@@ -89,7 +105,12 @@ impl Backups {
         if layout.speaks(COLLECTIONS) && !request.knows_trees {
             return Err(StoreError::Unsupported(OLD_TOOL.into()));
         }
-        match backup::take(self, &layout, priority).await {
+        let random = self.ring.location().sources().random();
+        let id = match priority {
+            Priority::Admin => SnapshotId::for_admin(random),
+            Priority::User => SnapshotId::for_user(access.user(), random),
+        };
+        match backup::take(&Asker { backups: self, id }, &layout, priority).await {
             Ok(ids) => Ok(Snapshots { layout, time_ms, ids }),
             Err(Refused::ForNow(why)) => Err(StoreError::Unavailable(why)),
             Err(Refused::ForGood(why)) => Err(StoreError::Unsupported(why)),
@@ -110,10 +131,16 @@ impl Backups {
         let node = convert::node_id(&request.to).map_err(StoreError::from)?;
         let mut ask = convert::snapshot_ask(&request).map_err(StoreError::from)?;
         let selection = permitted(request.keys, access)?;
-        if !selection.permits(&ask) {
-            return Err(Status::permission_denied(
-                "only administrators may ask this of a snapshot; nothing was done",
-            ));
+        let id = SnapshotId(request.snapshot);
+        let permit = if id.is_of_user(access.user()) { selection.permits(&ask) } else { Permit::No };
+        match permit {
+            Permit::Yes => {}
+            Permit::IfSelected(tree) => self.check_tree(id, &selection, tree).await?,
+            Permit::No => {
+                return Err(Status::permission_denied(
+                    "only administrators may ask this, or use the snapshots of others; nothing was done",
+                ));
+            }
         }
         loop {
             let response = self.answer(convert::snapshot_ask_to(node, ask.clone()), timeout).await?;
@@ -128,6 +155,28 @@ impl Backups {
         }
     }
 
+    /// Fails unless a selected key has the root of this tree in the snapshots with this id.
+    async fn check_tree(
+        &self,
+        id: SnapshotId,
+        selection: &Selection,
+        tree: TreeId,
+    ) -> Result<(), StoreError> {
+        let layout = self.ring.layout()?;
+        let search = async {
+            match backup::key_of_tree(&Asker { backups: self, id }, &layout, id, selection, tree).await {
+                // The original would keep a whole message in memory.
+                Ok(Some(key)) => Ok(Bytes::copy_from_slice(&key)),
+                Ok(None) => Err(StoreError::Denied(FOREIGN_PAGE.into())),
+                Err(why) => {
+                    Err(StoreError::Unavailable(format!("can't find the key of a collection: {why}")))
+                }
+            }
+        };
+        let key = self.keys_of_trees.get_or_insert_async(&(id, tree), search).await?;
+        if selection.has(&key) { Ok(()) } else { Err(StoreError::Denied(FOREIGN_PAGE.into())) }
+    }
+
     /// Answers a request, or passes it on to the member that it is for.
     async fn answer(
         &self,
@@ -137,7 +186,8 @@ impl Backups {
         let node = convert::node_id(&request.to).map_err(StoreError::from)?;
         if node == self.ring.me {
             let ask = convert::snapshot_ask(&request).map_err(StoreError::from)?;
-            return Ok(convert::snapshot_answer_to(self.owner.answer_backup(ask).await?));
+            let answer = self.owner.answer_backup(ask, SnapshotId(request.snapshot)).await?;
+            return Ok(convert::snapshot_answer_to(answer));
         }
         if request.passed_on {
             return Err(StoreError::unavailable("its address now belongs to another node").into());
@@ -204,17 +254,18 @@ fn permitted(keys: Option<pb::SnapshotKeys>, access: &Access) -> Result<Selectio
     Ok(selection)
 }
 
-impl Driver for Backups {
+impl Driver for Asker<'_> {
     fn now(&self) -> Moment {
-        self.ring.now()
+        self.backups.ring.now()
     }
 
     async fn sleep_until(&self, moment: Moment) {
-        tokio::time::sleep_until(self.ring.at(moment)).await;
+        tokio::time::sleep_until(self.backups.ring.at(moment)).await;
     }
 
     async fn ask(&self, node: NodeId, ask: SnapshotAsk) -> Result<SnapshotAnswer, Refused> {
-        let response = self.answer(convert::snapshot_ask_to(node, ask), TAKE_TIMEOUT);
+        let request = pb::AskSnapshotRequest { snapshot: self.id.0, ..convert::snapshot_ask_to(node, ask) };
+        let response = self.backups.answer(request, TAKE_TIMEOUT);
         // This node's own disk may hang.
         let response = within(TAKE_TIMEOUT, response).await.map_err(|status| convert::refused(&status))?;
         convert::snapshot_answer(response).map_err(|error| Refused::ForNow(error.to_string()))

@@ -9,17 +9,23 @@ use crate::store::error::StoreError;
 use std::sync::Arc;
 
 impl Owner {
+    /// A new snapshot gets the id `fresh`.
     pub(in crate::store) async fn answer_backup(
         self: &Arc<Self>,
         ask: SnapshotAsk,
+        fresh: SnapshotId,
     ) -> Result<SnapshotAnswer, StoreError> {
         match ask {
             SnapshotAsk::Digests(..) | SnapshotAsk::Page(..) => {
                 let _being_read = self.pages.try_acquire().map_err(busy)?;
-                let read = self.read_pages(move |owner| owner.answer_backup_here(&ask, StoreError::Missing));
+                let read =
+                    self.read_pages(move |owner| owner.answer_backup_here(&ask, fresh, StoreError::Missing));
                 self.giving_way(read).await
             }
-            _ => self.blocking(move |owner| owner.answer_backup_here(&ask, StoreError::Unavailable)).await,
+            _ => {
+                self.blocking(move |owner| owner.answer_backup_here(&ask, fresh, StoreError::Unavailable))
+                    .await
+            }
         }
     }
 
@@ -27,9 +33,10 @@ impl Owner {
     fn answer_backup_here(
         &self,
         ask: &SnapshotAsk,
+        fresh: SnapshotId,
         no_snapshot: fn(String) -> StoreError,
     ) -> Result<SnapshotAnswer, StoreError> {
-        let (committer, fresh) = (self.committer()?, SnapshotId(self.ring.location().sources().random()));
+        let committer = self.committer()?;
         let answer =
             committer.replica().answer_backup(ask, fresh, self.ring.location().round_trip(), committer.now());
         answer.map_err(|refusal| match refusal {

@@ -341,7 +341,7 @@ impl Driver for Upkeep {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::replica::snapshots::{BARRIER, Priority, SnapshotAnswer, SnapshotAsk};
+    use crate::core::replica::snapshots::{BARRIER, Priority, SnapshotAnswer, SnapshotAsk, SnapshotId};
     use crate::core::testing::ring_of;
     use crate::store::tests::member_of;
     use tonic::transport::Server;
@@ -351,7 +351,7 @@ mod tests {
     async fn copied_pages_wait_for_a_barrier_that_is_lifted_late() {
         let layout = ring_of(1, 1, 4);
         let store = member_of(layout.clone()).await;
-        let ask = |ask| store.owner.answer_backup(ask);
+        let ask = |ask| store.owner.answer_backup(ask, SnapshotId(1));
         let Ok(SnapshotAnswer::Raised(id)) =
             ask(SnapshotAsk::Raise(layout.ring, layout.epoch, Priority::Admin)).await
         else {

@@ -6,12 +6,14 @@ use crate::tls;
 use bytes::Bytes;
 use std::fs;
 use std::io::{BufRead, BufReader, Read};
-use thrifty::client::ClientConfig;
+use thrifty::client::{Client, ClientConfig};
 use thrifty::core::backup::Selection;
+use thrifty::core::record::structure::{Entry, Kind, Structure};
 use thrifty::core::replica::snapshots::{Priority, SnapshotAnswer, SnapshotAsk};
 use thrifty::core::request::question::{Direction, Stretch};
+use thrifty::core::tree::{TreeId, page_prefix};
 use thrifty::wire::convert;
-use thrifty::wire::store::{AskSnapshotRequest, TakeSnapshotsRequest};
+use thrifty::wire::store::{AskSnapshotRequest, ReadMembersRequest, TakeSnapshotsRequest};
 use thrifty::wire::tls::Tls;
 use tonic::Code;
 
@@ -195,5 +197,85 @@ fn user_gets_nothing_else_from_a_snapshot() {
             let Ok(SnapshotAnswer::Page(page)) = ask(page, Some(own.clone())) else { panic!("no page") };
             assert!(page.records.iter().all(|(key, _)| key == "jobs/1" || key == "secret"), "{page:?}");
         }
+    }
+}
+
+/// The lines that import a hash of 1.2 MB.
+fn lines_of_large_hash(key: &str) -> String {
+    let value = vec![b'x'; 600_000];
+    let line = |name: &str, mark: &str| {
+        let entries = vec![Entry { value: &value, ..Entry::named(name.as_bytes()) }];
+        let value = thrifty::wire::text::bytes::base64(&Structure { kind: Kind::Hash, entries }.encode());
+        let content_type = format!("{};members={mark}", Kind::Hash.content_type());
+        serde_json::json!({ "key": key, "value_base64": value, "content_type": content_type })
+    };
+    format!("{}\n{}\n", line("a", "0..1"), line("b", "1..2;last"))
+}
+
+#[test]
+#[ignore = "gate"]
+fn user_gains_nothing_by_the_key_of_a_page_or_the_id_of_a_snapshot() {
+    let rig = Rig::new();
+    let nodes = ring_with_users(&rig);
+    let peer = nodes[0].address();
+    let lines = lines_of_large_hash("jobs/large") + &lines_of_large_hash("salaries");
+    rig.tool_fed("storectl", &["--peer", &peer, "--tls", "certs/admin", "import"], lines.as_bytes()).ok();
+    let clients = ["certs/admin", "jobs", "first"].map(|who| {
+        let config = ClientConfig { tls: Some(Tls::open(rig.data(who)).unwrap()), ..ClientConfig::default() };
+        rig.client_with(std::slice::from_ref(&peer), config)
+    });
+    let [admin, jobs, first] = &clients;
+    let keys = Some(convert::selection_to(&Selection { prefix: "jobs/".into(), is_one_database: true }));
+    let store = |client: &Client| rig.wait(async { client.store_at(&peer.parse().unwrap()) });
+    let take = |client| {
+        let request = TakeSnapshotsRequest { keys: keys.clone(), knows_trees: true };
+        let taken = until("the nodes take snapshots", || {
+            rig.wait(store(client).take_snapshots(request.clone())).ok()
+        });
+        convert::snapshots(taken.into_inner()).unwrap()
+    };
+    let ask = |client, node, ask| {
+        let request = AskSnapshotRequest { keys: keys.clone(), ..convert::snapshot_ask_to(node, ask) };
+        let response = rig.wait(store(client).ask_snapshot(request)).map_err(|status| status.code())?;
+        Ok::<_, Code>(convert::snapshot_answer(response.into_inner()).unwrap())
+    };
+    let head = ReadMembersRequest { key: "jobs/large".into(), head_only: true, ..Default::default() };
+    let own_tree = rig.wait(store(jobs).read_members(head)).unwrap().into_inner().tree;
+
+    // An administrator lists all pages, and tells the user their keys.
+    let snapshots = take(jobs);
+    let mut served = 0;
+    let mut refused = 0;
+    for (&node, &id) in &snapshots.ids {
+        for slot in snapshots.layout.slots(node) {
+            let page = |prefix| {
+                let stretch = Stretch {
+                    segment: slot.segment,
+                    prefix,
+                    after: Bytes::new(),
+                    direction: Direction::Forward,
+                    keys_only: false,
+                    max_bytes: 1 << 20,
+                };
+                SnapshotAsk::Page(id, stretch)
+            };
+            let Ok(SnapshotAnswer::Page(all)) = ask(admin, node, page(page_prefix().into())) else {
+                panic!("no page")
+            };
+            for (key, _) in all.records {
+                let is_own = convert::id_bytes(TreeId::of_key(&key).unwrap().0) == own_tree;
+                let answer = ask(jobs, node, page(key)).map(drop);
+                assert_eq!(answer, if is_own { Ok(()) } else { Err(Code::PermissionDenied) });
+                served += usize::from(is_own);
+                refused += usize::from(!is_own);
+            }
+        }
+    }
+    assert!(served > 0 && refused > 0);
+
+    for other in [admin, first] {
+        let (node, id) = take(other).ids.pop_first().unwrap();
+        assert_eq!(ask(jobs, node, SnapshotAsk::Drop(id)), Err(Code::PermissionDenied));
+        assert_eq!(ask(other, node, SnapshotAsk::Drop(id)), Ok(SnapshotAnswer::Done));
     }
 }

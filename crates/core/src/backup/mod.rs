@@ -33,6 +33,7 @@
 
 pub mod export;
 mod last;
+mod permissions;
 pub mod pieces;
 mod reading;
 pub mod restore;
@@ -43,7 +44,8 @@ mod tests;
 mod trees;
 
 pub use last::LastBackup;
-pub use selection::Selection;
+pub use permissions::key_of_tree;
+pub use selection::{Permit, Selection};
 pub use taking::take;
 
 use crate::mutants::{Mutant, planted};

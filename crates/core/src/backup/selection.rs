@@ -9,7 +9,7 @@ use crate::record::is_reserved;
 use crate::replica::digest::Digest;
 use crate::replica::snapshots::{SnapshotAnswer, SnapshotAsk};
 use crate::ring::node::NodeId;
-use crate::tree::{PageId, page_prefix};
+use crate::tree::{PageId, TreeId, page_prefix};
 use bytes::Bytes;
 
 /// The keys that a backup or an export reads. thrifty's own are never among them.
@@ -19,6 +19,17 @@ pub struct Selection {
     pub prefix: Bytes,
     /// Whether a prefix of database 0 excludes the keys of the other databases, as in a scan.
     pub is_one_database: bool,
+}
+
+/// Whether a user may ask something of its snapshots.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Permit {
+    /// It may not.
+    No,
+    /// It may.
+    Yes,
+    /// It may if a selected key [has the root](super::key_of_tree) of this tree.
+    IfSelected(TreeId),
 }
 
 impl Selection {
@@ -41,16 +52,21 @@ impl Selection {
         if self.is_one_database { &self.prefix } else { OTHER_DATABASES.as_bytes() }
     }
 
-    /// Whether a user who has that right may ask this. It knows only the ids of its own snapshots.
-    pub fn permits(&self, ask: &SnapshotAsk) -> bool {
-        match ask {
+    /// Whether a user who has that right may ask this of its own snapshots.
+    pub fn permits(&self, ask: &SnapshotAsk) -> Permit {
+        if let SnapshotAsk::Page(_, stretch) = ask
+            && let Some(page) = one_page(&stretch.prefix)
+        {
+            return if *self == Selection::all() { Permit::Yes } else { Permit::IfSelected(page.tree) };
+        }
+        let is_permitted = match ask {
             SnapshotAsk::Ping | SnapshotAsk::Raise(..) | SnapshotAsk::Lift(_) => false,
             SnapshotAsk::Digests(_, prefix) => *prefix == self.prefix && !is_internal(prefix),
             SnapshotAsk::Page(_, stretch) if is_one_decision(&stretch.prefix) => true,
-            SnapshotAsk::Page(_, stretch) if is_one_page(&stretch.prefix) => true,
             SnapshotAsk::Page(_, stretch) => stretch.prefix == self.prefix && !is_internal(&stretch.prefix),
             SnapshotAsk::Drop(_) => true,
-        }
+        };
+        if is_permitted { Permit::Yes } else { Permit::No }
     }
 
     /// Removes from a node's answer what that user must not see. If nothing is left of a page that is not the last one,
@@ -78,7 +94,7 @@ impl Selection {
                 }
                 None
             }
-            (SnapshotAsk::Page(_, stretch), _) if is_one_page(&stretch.prefix) => None,
+            (SnapshotAsk::Page(_, stretch), _) if one_page(&stretch.prefix).is_some() => None,
             (SnapshotAsk::Page(id, stretch), SnapshotAnswer::Page(page)) => {
                 let mut next = stretch.clone();
                 next.after = skipping_pages(&page.records.last()?.0);
@@ -95,9 +111,9 @@ fn is_one_decision(prefix: &[u8]) -> bool {
     is_decision(prefix) && prefix.len() == AttemptId(0).decision().len()
 }
 
-/// Whether a prefix is the whole key of a page of a tree. That is random, so a user learns it only from a root.
-fn is_one_page(prefix: &[u8]) -> bool {
-    PageId::of_key(prefix).is_some_and(|id| id.key() == prefix)
+/// The page of a tree whose whole key is this prefix.
+fn one_page(prefix: &[u8]) -> Option<PageId> {
+    PageId::of_key(prefix).filter(|id| id.key() == prefix)
 }
 
 /// The key after which a segment goes on, if it was read up to this one. Pages of trees are read only by their keys.
@@ -117,7 +133,6 @@ mod tests {
     use crate::request::question::{Direction, ScanPage, Stretch};
     use crate::ring::node::RingId;
     use crate::ring::token::Segment;
-    use crate::tree::TreeId;
 
     const ID: SnapshotId = SnapshotId(1);
 
@@ -147,20 +162,22 @@ mod tests {
     fn user_may_ask_only_for_its_keys_and_for_single_decisions() {
         let jobs = of("jobs/");
         let decision = AttemptId(7).decision();
-        assert!(jobs.permits(&ask_page("jobs/", "")));
-        assert!(jobs.permits(&ask_page(decision.clone(), "")));
-        assert!(!jobs.permits(&ask_page("", "")));
-        assert!(!jobs.permits(&ask_page(decision.slice(..decision.len() - 1), "")));
-        assert!(!jobs.permits(&SnapshotAsk::Digests(ID, "secret".into())));
-        assert!(!jobs.permits(&SnapshotAsk::Raise(RingId(1), 1, Priority::User)));
-        assert!(!of(RESERVED_KEY).permits(&SnapshotAsk::Digests(ID, RESERVED_KEY.into())));
+        assert_eq!(jobs.permits(&ask_page("jobs/", "")), Permit::Yes);
+        assert_eq!(jobs.permits(&ask_page(decision.clone(), "")), Permit::Yes);
+        assert_eq!(jobs.permits(&ask_page("", "")), Permit::No);
+        assert_eq!(jobs.permits(&ask_page(decision.slice(..decision.len() - 1), "")), Permit::No);
+        assert_eq!(jobs.permits(&SnapshotAsk::Digests(ID, "secret".into())), Permit::No);
+        assert_eq!(jobs.permits(&SnapshotAsk::Raise(RingId(1), 1, Priority::User)), Permit::No);
+        assert_eq!(of(RESERVED_KEY).permits(&SnapshotAsk::Digests(ID, RESERVED_KEY.into())), Permit::No);
     }
 
     #[test]
-    fn user_reads_a_page_of_a_tree_only_by_its_whole_key() {
+    fn user_reads_a_page_only_by_its_whole_key_and_if_it_may_read_its_tree() {
         let key = PageId { tree: TreeId(7), serial: 1 }.key();
-        assert!(of("jobs/").permits(&ask_page(key.clone(), "")));
-        assert!(!of("jobs/").permits(&ask_page(key.slice(..key.len() - 1), "")));
+        assert_eq!(of("jobs/").permits(&ask_page(key.clone(), "")), Permit::IfSelected(TreeId(7)));
+        assert_eq!(of("").permits(&ask_page(key.clone(), "")), Permit::IfSelected(TreeId(7)));
+        assert_eq!(Selection::all().permits(&ask_page(key.clone(), "")), Permit::Yes);
+        assert_eq!(of("jobs/").permits(&ask_page(key.slice(..key.len() - 1), "")), Permit::No);
         let mut answer = page(&[&key], "members");
         assert_eq!(of("jobs/").redact(NodeId(1), &ask_page(key.clone(), ""), &mut answer), None);
         assert_eq!(answer, page(&[&key], "members"));

@@ -441,3 +441,44 @@ fn export_of_a_prefix_reads_pages_and_decisions_in_segments_without_that_prefix(
     rig.store_everywhere(&attempt.decision(), &value("committed"));
     assert_eq!(export(&rig), "new");
 }
+
+/// The key with this prefix that has the root of a tree now.
+fn key_with_prefix(rig: &Rig, prefix: &'static str, tree: tree::TreeId) -> Option<Bytes> {
+    rig.take().now_or_never().unwrap().unwrap();
+    let selection = Selection { prefix: prefix.into(), is_one_database: true };
+    let key = key_of_tree(rig, &rig.layout, SnapshotId(1), &selection, tree).now_or_never().unwrap().unwrap();
+    drop_all(rig, &rig.layout.ids().map(|node| (node, SnapshotId(1))).collect()).now_or_never().unwrap();
+    key
+}
+
+#[test]
+fn tree_belongs_only_to_the_key_that_has_its_root() {
+    let rig = Rig::new();
+    let tree = PageId::of_key(&rig.store_tree(50)[0]).unwrap().tree;
+    assert_eq!(key_with_prefix(&rig, "k", tree), Some("k".into()));
+    assert_eq!(key_with_prefix(&rig, "ann/", tree), None);
+    assert_eq!(key_with_prefix(&rig, "k", tree::TreeId(tree.0 + 1)), None);
+
+    // The anchor still names a key from which the tree was renamed. That key has another tree by now.
+    let anchor = tree::Anchor { ring: rig.layout.ring, keys: vec!["ann/old".into(), "k".into()] };
+    rig.store_everywhere(&tree.anchor(), &Record::value(Version { hlc: 99, node: 1 }, anchor.encode()));
+    let other = Collection::new(Kind::Hash, &mut Pages::new(None, Sizes::USUAL, 2));
+    let content_type = Kind::Hash.tree_type().into();
+    let other_root = Record { value: Some(other.value().clone()), content_type, ..value("") };
+    rig.store_everywhere(&"ann/old".into(), &other_root);
+    assert_eq!(key_with_prefix(&rig, "ann/", tree), None);
+    assert_eq!(key_with_prefix(&rig, "k", tree), Some("k".into()));
+}
+
+#[test]
+fn root_of_a_tree_is_found_in_an_intent_that_only_one_owner_has() {
+    let rig = Rig::new();
+    let hash = Collection::new(Kind::Hash, &mut Pages::new(None, Sizes::USUAL, 1));
+    let anchor = tree::Anchor { ring: rig.layout.ring, keys: vec!["k".into()] };
+    rig.store_everywhere(&hash.id().anchor(), &Record { value: Some(anchor.encode()), ..value("") });
+    let content_type = Kind::Hash.tree_type().into();
+    let root = Record { value: Some(hash.value().clone()), content_type, ..value("") };
+    let intent = Intent { attempt: AttemptId(7), old: value("old"), new: root };
+    rig.store(&rig.owners("k")[2..], "k", &intent.to_record());
+    assert_eq!(key_with_prefix(&rig, "k", hash.id()), Some("k".into()));
+}

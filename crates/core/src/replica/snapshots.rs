@@ -61,8 +61,9 @@ pub enum Priority {
     Admin,
 }
 
-/// Names a snapshot among all that its node ever takes. It is random, and chosen by that node.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+/// Names a snapshot among all that its node ever takes. It is random, and all snapshots of one moment have
+/// the same.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct SnapshotId(pub u64);
 
 /// What a backup asks of a replica.
@@ -240,7 +241,7 @@ impl Shelf {
 }
 
 impl<E: Engine> Replica<E> {
-    /// Answers a backup. `fresh` is a random id for a new snapshot, and `round_trip` is the
+    /// Answers a backup. `fresh` is the id for a new snapshot, and `round_trip` is the
     /// [ring's](crate::ring::census::Topology::round_trip). May wait for the disk.
     pub fn answer_backup(
         &self,
