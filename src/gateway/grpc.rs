@@ -15,6 +15,7 @@ use crate::store::messages::{IntoRequest, Streamed, held, memory_of_items, strea
 use crate::store::owner::{Owner, segments};
 use crate::store::requests::scan::{ScanPart, ScanRequest};
 use crate::store::upkeep::{repair, scrub};
+use crate::store::watches;
 use crate::wire::MAX_MESSAGE_BYTES;
 use crate::wire::convert;
 use crate::wire::pipe::TAKES_WINDOWS;
@@ -252,8 +253,15 @@ impl StoreService for Service {
 
     async fn watch(&self, request: Request<pb::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
         let (held, access) = (held(&request), Access::of(request.extensions())?);
+        let knows_large = request.get_ref().knows_large;
         let messages = self.store.watches.start(request.into_inner().try_into()?, held.as_deref(), access)?;
-        Ok(streamed(messages.map(|message| message.map(pb::WatchResponse::from))))
+        let respond = move |message: watches::Message| {
+            if !knows_large {
+                message.check_values()?;
+            }
+            Ok(pb::WatchResponse::from(message))
+        };
+        Ok(streamed(messages.map(move |message| message.and_then(respond))))
     }
 
     async fn traffic(

@@ -8,13 +8,15 @@ use bytes::Bytes;
 use redis::Commands;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
+use std::io::{BufRead, BufReader, Write};
 use thrifty::client::{
     Client, ClientConfig, ClientError, Done, Event, Item, KeyCondition, OperationResult, Order, PutOptions,
     ScanOptions, Scanned, TransactError, Transaction, Watch,
 };
 use thrifty::core::record::structure::{Entry, Kind, Structure};
 use thrifty::core::request::quorum::Consistency;
-use thrifty::wire::store::{GetRequest, ScanRequest};
+use thrifty::wire::store::watch_request::Scope;
+use thrifty::wire::store::{GetRequest, WatchRequest};
 use tonic::Code;
 
 /// So many fields of [`FIELD_BYTES`] are more than a value may have.
@@ -164,38 +166,13 @@ fn a_large_collection_is_listed_without_its_members_and_a_get_says_how_to_read_i
     gates::ready(&gate);
     assert_eq!(get(&gate, "/large").status, 500);
 
-    for is_ordered in [false, true] {
-        let [listed] = &scanned(&rig, &client, false, is_ordered)[..] else { panic!("pages are listed") };
-        assert!(listed.is_large_collection() && listed.value.is_empty() && listed.expires_at_ms.is_some());
-    }
     let item = parsed(get(&at, "/v1/kv?values=true").text())["items"][0].take();
-    assert_eq!([&item["value"], &item["content_type"]], ["", marker]);
+    assert!(item.get("value").is_none() && item["content_type"] == marker, "{item}");
     assert!(advises(item["note"].as_str().unwrap()));
-    let mut watch = rig.wait(async { client.watch("large") });
-    assert_eq!(next_put(&rig, &mut watch), (marker.into(), Bytes::new()));
     assert!(storectl(&["ls", "-l"]).ok().ends_with("  large  large\n"));
     let listed = storectl(&["ls", "-l", "--json"]).json();
     assert!(listed.get("bytes").is_none() && advises(listed["note"].as_str().unwrap()), "{listed}");
-    let listed = storectl(&["get", "--prefix", "la"]);
-    assert!(listed.stdout == b"large\t\n" && advises(&listed.stderr), "{listed:?}");
-    assert!(advises(&storectl(&["watch", "large", "--count=1"]).stderr));
     storectl(&["locks"]).ok();
-
-    // Like this, the backups and exports of 0.7.0 scan.
-    for order in [None, Some(Default::default())] {
-        let scan = ScanRequest { include_lost: true, order, ..ScanRequest::default() };
-        let refused = rig.wait(async {
-            let mut messages = store().scan(scan).await?.into_inner();
-            while let Some(message) = messages.message().await? {
-                assert!(message.items.is_empty());
-            }
-            Ok::<_, tonic::Status>(())
-        });
-        let refused = refused.unwrap_err();
-        assert!(
-            refused.code() == Code::FailedPrecondition && refused.message().contains("without its members")
-        );
-    }
 
     let (mut fields, mut cursor) = (BTreeSet::new(), Some("0".to_owned()));
     while let Some(from) = cursor {
@@ -217,6 +194,99 @@ fn a_large_collection_is_listed_without_its_members_and_a_get_says_how_to_read_i
     assert_eq!(ask(&at, "DELETE /v1/kv/large", &[&unchanged], b"").unwrap().status, 412);
     rig.wait(client.put("large", "small")).unwrap();
     assert_eq!(redis.say("GET large"), "small");
+}
+
+/// One node, with a hash above 1 MiB between two strings.
+fn ring_with_large_hash(rig: &Rig) -> Vec<Node<'_>> {
+    let nodes = rig.ring_of(1);
+    await_trees(&nodes[0]);
+    let mut redis = connect(&nodes[0]);
+    fill(&mut redis, "large", LARGE_FIELDS);
+    redis.say("MSET a apple z zebra");
+    nodes
+}
+
+#[test]
+fn no_scan_shows_a_large_collection_as_an_empty_value() {
+    let rig = Rig::new();
+    let nodes = ring_with_large_hash(&rig);
+    let client = rig.client(&addresses(&nodes));
+    for is_ordered in [false, true] {
+        let scan = || {
+            let scan = client.scan(ScanOptions::default());
+            if is_ordered { scan.ordered(Order::ascending()) } else { scan }
+        };
+        let mut plain = scan();
+        let refused = std::iter::from_fn(|| rig.wait(plain.next())).find_map(Result::err);
+        std::assert_matches!(refused, Some(ClientError::Refused(why)) if why.contains("HSCAN"));
+
+        let mut including = scan().include_large();
+        let all = Vec::from_iter(std::iter::from_fn(|| rig.wait(including.next()).map(Result::unwrap)));
+        assert!(
+            all.len() == 3 && all.iter().all(|found| found.is_large_collection() == (found.key == "large"))
+        );
+        assert_eq!(scanned(&rig, &client, true, is_ordered).len(), 3);
+    }
+
+    let at = nodes[0].address();
+    let listed = rig.tool("storeget", &["--peer", &at, "--prefix", ""]);
+    assert!(listed.code == Some(4) && listed.stderr.contains("HSCAN"), "{listed:?}");
+    assert_eq!(listed.stdout, b"a\tapple\nz\tzebra\n");
+    let listed = rig.tool("storeget", &["--peer", &at, "--prefix", "large", "--json"]);
+    let object = parsed(str::from_utf8(&listed.stdout).unwrap());
+    assert!(
+        listed.code == Some(4) && object["key"] == "large" && object.get("value").is_none(),
+        "{listed:?}"
+    );
+}
+
+#[test]
+fn watch_reports_a_large_collection_as_no_put_and_goes_on() {
+    let rig = Rig::new();
+    let nodes = ring_with_large_hash(&rig);
+    let at = nodes[0].address();
+    let client = rig.client(&addresses(&nodes));
+
+    let followed = rig.wait(client.follow("")).unwrap();
+    assert_eq!(Vec::from_iter(followed.snapshot().into_keys()), ["a", "z"]);
+    assert_eq!(followed.large_collections(), ["large"]);
+    assert_eq!(followed.get("large"), None);
+
+    let mut stream = crate::rig::http::connect(&at).unwrap();
+    stream.write_all(b"GET /v1/kv/large?watch HTTP/1.1\r\nHost: localhost\r\n\r\n").unwrap();
+    let lines = BufReader::new(stream).lines().map(Result::unwrap);
+    let lines = Vec::from_iter(lines.take_while(|line| line != "event: synced"));
+    let event = lines.iter().position(|line| line == "event: large").unwrap();
+    assert!(parsed(lines[event + 1].strip_prefix("data: ").unwrap()).get("value").is_none(), "{lines:?}");
+
+    let watch = |arguments: &[&str]| {
+        let ran =
+            rig.tool("storectl", &[&["--peer", &at, "watch", "--prefix=", "--count=3"], arguments].concat());
+        let mut lines = Vec::from_iter(str::from_utf8(&ran.stdout).unwrap().lines().map(String::from));
+        lines.sort();
+        (ran.code, lines.join(", "))
+    };
+    assert_eq!(watch(&[]), (Some(4), "large\tlarge, put\ta\tapple, put\tz\tzebra".into()));
+    assert_eq!(watch(&["--", "printenv", "THRIFTY_WATCH_KEY"]), (Some(4), "a, z".into()));
+    assert_eq!(watch(&["--keys-only"]), (Some(0), "put\ta, put\tlarge, put\tz".into()));
+    assert_eq!(watch(&["--json"]).1.matches("\"value\":").count(), 2);
+
+    // This client doesn't say that it knows such collections.
+    let request = WatchRequest { scope: Some(Scope::Key("large".into())), ..WatchRequest::default() };
+    let refused = rig.wait(async {
+        let mut messages = client.store_at(&at.parse().unwrap()).watch(request).await?.into_inner();
+        while let Some(message) = messages.message().await? {
+            assert!(message.changes.is_empty() && !message.synced);
+        }
+        Ok::<_, tonic::Status>(())
+    });
+    let refused = refused.unwrap_err();
+    assert!(refused.code() == Code::InvalidArgument && refused.message().contains("HSCAN"), "{refused}");
+
+    let mut watch = rig.wait(async { client.watch("large") });
+    while !matches!(rig.wait(watch.next()).unwrap(), Event::Large { .. }) {}
+    rig.wait(client.put("large", "small")).unwrap();
+    assert_eq!(next_put(&rig, &mut watch).1, "small");
 }
 
 #[test]

@@ -114,7 +114,7 @@ fn small_lists_and_streams_are_json_and_large_ones_come_in_parts() {
 
     rig.tool("storeget", &["--peer", &at, "jobs"]).fails(4, &["the list \"jobs\"", "LRANGE"]);
     rig.tool("storeget", &["--peer", &at, "events"]).fails(4, &["the stream \"events\"", "XRANGE"]);
-    let mut scan = client.scan(ScanOptions::default());
+    let mut scan = client.scan(ScanOptions::default()).include_large();
     let listed = std::iter::from_fn(|| rig.wait(scan.next()).map(Result::unwrap));
     assert_eq!(listed.filter(|found| found.is_large_collection()).count(), 2);
 

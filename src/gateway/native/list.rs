@@ -88,7 +88,7 @@ pub(super) fn listed<'a>(key: &'a Bytes, record: &'a Record, values: bool) -> Li
     let folder = record.content_type == FOLDER_CONTENT_TYPE;
     let values = values && !folder;
     let (value, value_base64) = match &record.value {
-        Some(value) if values => text::told_value(value, &record.content_type),
+        Some(value) if values && note.is_none() => text::told_value(value, &record.content_type),
         _ => (None, None),
     };
     let is_forgotten = record.value.is_none() && record.version == Version::ABSENT;

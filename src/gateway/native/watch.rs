@@ -6,13 +6,14 @@
 //! id: AcS3…
 //! ```
 //!
-//! The events are `reset`, `put`, `delete`, `synced` and `end`. The marker is the id of the last event of each message,
-//! so a browser continues from it by itself.
+//! The events are `reset`, `put`, `large`, `delete`, `synced` and `end`. The marker is the id of the last event of each
+//! message, so a browser continues from it by itself.
 
 use super::super::failed::Failed;
 use super::list::listed;
 use super::query::{Query, has, key};
 use super::{Holds, held, text};
+use crate::core::record::structure::Kind;
 use crate::core::watch::Event;
 use crate::core::watch::hint::Scope;
 use crate::gateway::offload;
@@ -121,7 +122,8 @@ fn events(message: &Message, values: bool) -> io::Result<Vec<u8>> {
             Event::Reset => ("reset", "{}".into()),
             Event::Synced => ("synced", "{}".into()),
             Event::Changed(key, record) if record.value.is_some() => {
-                ("put", serde_json::to_string(&listed(key, record, values))?)
+                let name = if Kind::of_tree(&record.content_type).is_some() { "large" } else { "put" };
+                (name, serde_json::to_string(&listed(key, record, values))?)
             }
             Event::Changed(key, record) => ("delete", serde_json::to_string(&listed(key, record, false))?),
         };

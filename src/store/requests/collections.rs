@@ -5,7 +5,7 @@
 //! expiry of its root. That happens on a task of its own, because it reads pages.
 //!
 //! A transaction that would get a larger tree fails before it commits. After its commit, nothing may fail it. So if its
-//! pages can't be read then, its get has an empty value and the content type of the root.
+//! pages can't be read then, its get keeps the content type of the root. Front ends report that as a result without a value.
 
 use super::{Call, Requests, stopped};
 use crate::core::accounts::{Account, Purpose};
@@ -244,6 +244,7 @@ mod tests {
     use crate::store::calls::{self, DEFAULT_TIMEOUT};
     use crate::store::requests::scan::{ScanPart, ScanRequest};
     use crate::store::tests::member_of;
+    use crate::wire::store::{TransactResponse, transact_result};
     use futures_util::TryStreamExt;
 
     fn put(value: Bytes, content_type: &str) -> Change {
@@ -287,7 +288,7 @@ mod tests {
         assert_eq!(Vec::from_iter(records.map(|(_, record)| record.is_lost())), [true]);
 
         items.push(("other".into(), Item::Change(put("done".into(), ""))));
-        let got = carry_out(calls::transaction(items).unwrap()).await.unwrap().replies.remove(0).unwrap();
-        assert_eq!((&got.content_type[..], got.value.len()), (Kind::Set.tree_type(), 0));
+        let done = TransactResponse::from(carry_out(calls::transaction(items).unwrap()).await.unwrap());
+        std::assert_matches!(done.results[0].result, Some(transact_result::Result::Unread(_)));
     }
 }

@@ -105,7 +105,7 @@ pub(crate) struct ScanRequest {
     /// Whether to return [lost](Record::lost) values, too. Otherwise the scan fails at the first one.
     pub(crate) include_lost: bool,
     /// Whether the client knows that a collection which is too large for one value comes without its members. Otherwise a
-    /// scan with values and `include_lost` fails at the first one: the backups and exports of 0.7.0 scan like that.
+    /// scan with values fails at the first one.
     pub(crate) knows_large: bool,
     /// Whether a scan without a prefix returns the keys of the databases 1 to 15, too.
     pub(crate) all_databases: bool,
@@ -195,12 +195,11 @@ impl Wanted {
         if record.is_lost() && !self.include_lost {
             return Err(StoreError::ValueLost(status::lost_value(key, self.local)));
         }
-        if self.include_lost && !self.knows_large && Kind::of_tree(&record.content_type).is_some() {
+        if !self.knows_large
+            && let Some(why) = status::left_out(key, &record.content_type)
+        {
             return Err(StoreError::Impossible(format!(
-                "the key {} has a collection of more than {} MiB, and this program would copy it without its members: \
-                 use a storectl or a client of the same version as the nodes",
-                status::quoted(key),
-                MAX_VALUE_BYTES >> 20
+                "{why}. To get past it, scan without values, or with a client that expects such collections"
             )));
         }
         Ok(())

@@ -11,7 +11,9 @@ use bytes::Bytes;
 impl TryFrom<pb::WatchRequest> for WatchRequest {
     type Error = Malformed;
 
-    fn try_from(pb::WatchRequest { scope, marker, keys_only }: pb::WatchRequest) -> Result<Self, Malformed> {
+    fn try_from(
+        pb::WatchRequest { scope, marker, keys_only, .. }: pb::WatchRequest,
+    ) -> Result<Self, Malformed> {
         let scope = match scope.ok_or(Malformed::Missing("the key or prefix to watch"))? {
             watch_request::Scope::Key(key) => Scope::Key(key),
             watch_request::Scope::Prefix(prefix) => Scope::Prefix(prefix),

@@ -29,6 +29,7 @@ use crate::location::access::Access;
 use crate::location::tasks;
 use crate::store::error::StoreError;
 use crate::wire::budget::{Budget, Held};
+use crate::wire::status;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
@@ -81,6 +82,23 @@ pub(crate) struct Message {
     pub(crate) events: Vec<Event>,
     pub(crate) marker: String,
     pub(crate) epoch: Epoch,
+}
+
+impl Message {
+    /// Fails if it has a collection without its members, which a client could take for an empty value.
+    pub(crate) fn check_values(&self) -> Result<(), StoreError> {
+        for event in &self.events {
+            if let Event::Changed(key, record) = event
+                && let Some(why) = status::left_out(key, &record.content_type)
+            {
+                // After any other kind of error, the Rust client would call again and again.
+                return Err(StoreError::Invalid(format!(
+                    "{why}. To get past it, watch without values, or with a client that expects such collections"
+                )));
+            }
+        }
+        Ok(())
+    }
 }
 
 /// The messages of a watch. The last item is always an error. Dropping this ends the watch.

@@ -179,6 +179,19 @@ fn a_large_collection_is_shown_in_parts_and_cannot_be_edited() {
 }
 
 #[test]
+fn a_content_type_that_only_looks_like_that_of_a_collection_is_a_plain_value() {
+    let rig = Rig::for_browser();
+    let nodes = rig.ring_of(1);
+    let at = nodes[0].address();
+    let Some(mut browser) = rig.browser(&format!("http://{at}/keys#key=odd")) else { return };
+    for content_type in ["x-thrifty-0/large-hash", "x-thrifty-0/list"] {
+        let header = format!("content-type: {content_type}");
+        ask(&at, "PUT /v1/kv/odd", &[&header], content_type.as_bytes()).unwrap();
+        browser.until("value.textContent", json!(content_type));
+    }
+}
+
+#[test]
 fn a_large_list_or_stream_is_shown_in_its_order() {
     let rig = Rig::for_browser();
     let nodes = rig.ring_of(1);

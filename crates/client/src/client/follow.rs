@@ -9,11 +9,14 @@ use tokio::sync::watch;
 #[derive(Clone, Debug)]
 pub struct Followed(watch::Receiver<State>);
 
+/// The value of each key; `None` for a collection above 1 MiB.
+type Values = BTreeMap<Bytes, Option<Bytes>>;
+
 #[derive(Debug, Default)]
 struct State {
-    values: BTreeMap<Bytes, Bytes>,
+    values: Values,
     /// A listing in progress. It replaces the values when it is complete.
-    listing: Option<BTreeMap<Bytes, Bytes>>,
+    listing: Option<Values>,
     interruption: Option<String>,
 }
 
@@ -54,14 +57,21 @@ async fn keep_current(mut watch: Watch, state: watch::Sender<State>) {
 }
 
 impl Followed {
-    /// The value of a key, which includes the prefix.
+    /// The value of a key, which includes the prefix. A [collection above 1 MiB](Followed::large_collections) has none.
     pub fn get(&self, key: impl AsRef<[u8]>) -> Option<Bytes> {
-        self.0.borrow().values.get(key.as_ref()).cloned()
+        self.0.borrow().values.get(key.as_ref())?.clone()
     }
 
     /// A copy of all keys and values.
     pub fn snapshot(&self) -> BTreeMap<Bytes, Bytes> {
-        self.0.borrow().values.clone()
+        let state = self.0.borrow();
+        state.values.iter().filter_map(|(key, value)| Some((key.clone(), value.clone()?))).collect()
+    }
+
+    /// The keys that have a collection above 1 MiB, and therefore no value here.
+    pub fn large_collections(&self) -> Vec<Bytes> {
+        let state = self.0.borrow();
+        state.values.iter().filter(|(_, value)| value.is_none()).map(|(key, _)| key.clone()).collect()
     }
 
     /// Why the values may be out of date, if they may.
@@ -85,8 +95,10 @@ impl State {
         let values = self.listing.as_mut().unwrap_or(&mut self.values);
         match event {
             Event::Put(key, found) => {
-                values.insert(key, found.value.clone()) != Some(found.value) && is_visible
+                let value = Some(found.value);
+                values.insert(key, value.clone()) != Some(value) && is_visible
             }
+            Event::Large { key, .. } => values.insert(key, None) != Some(None) && is_visible,
             Event::Delete { key, .. } => values.remove(&key).is_some() && is_visible,
             Event::Reset => {
                 self.listing = Some(BTreeMap::new());

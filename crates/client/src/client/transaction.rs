@@ -40,6 +40,9 @@ pub struct KeyCondition {
 pub enum OperationResult {
     /// A get; `None` if the key has no value.
     Got(Option<Found>),
+    /// A get that has found a collection, whose members could not be read after the commit. The transaction has taken
+    /// effect. That never happens in one that only reads.
+    Unread,
     /// A put, a delete or a touch.
     Written(Written),
     /// An increment, with the sum.
@@ -255,11 +258,12 @@ fn operation(key: Bytes, Change { condition, edit }: Change) -> Operation {
 }
 
 fn result(result: pb::TransactResult) -> Option<OperationResult> {
-    use transact_result::Result::{Delete, Get, Increment, NotFound, Put, Touch};
+    use transact_result::Result::{Delete, Get, Increment, NotFound, Put, Touch, Unread};
     let written = |version| written(version, pb::Consistency::Quorum.into());
     Some(match result.result? {
         Get(get) => OperationResult::Got(Some(found(get))),
         NotFound(_) => OperationResult::Got(None),
+        Unread(_) => OperationResult::Unread,
         Put(put) => OperationResult::Written(written(put.version)),
         Delete(delete) => OperationResult::Written(written(delete.version)),
         Touch(touch) => OperationResult::Written(written(touch.version)),

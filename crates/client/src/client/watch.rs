@@ -12,6 +12,7 @@ use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use thrifty_core::record::Version;
+use thrifty_core::record::structure::Kind;
 use thrifty_core::request::quorum::Consistency;
 use thrifty_wire::convert;
 use thrifty_wire::store::{KeyChange, WatchRequest, WatchResponse, watch_request};
@@ -30,6 +31,18 @@ pub struct WatchOptions {
 pub enum Event {
     /// A key has this value.
     Put(Bytes, Found),
+    /// A key has a collection above 1 MiB, such as a hash or a list. That is no value, so forget the key's last one. A
+    /// client of Redis can read it. With [`WatchOptions::keys_only`], this is a [`Event::Put`].
+    Large {
+        /// The key.
+        key: Bytes,
+        /// The version of the collection.
+        version: Version,
+        /// It ends with the kind of the collection.
+        content_type: String,
+        /// When it expires, in milliseconds since 1970; `None` = never.
+        expires_at_ms: Option<u64>,
+    },
     /// A key has no value any more.
     Delete {
         /// The key.
@@ -92,7 +105,8 @@ impl Client {
             Scope::Prefix(prefix) => watch_request::Scope::Prefix(prefix),
         });
         let WatchOptions { keys_only, marker } = options;
-        let call = Box::new(Call::new(self, WatchRequest { scope, marker: marker.clone(), keys_only }));
+        let request = WatchRequest { scope, marker: marker.clone(), keys_only, knows_large: true };
+        let call = Box::new(Call::new(self, request));
         Watch { receiving: receive(call).boxed(), events: VecDeque::new(), markers: (String::new(), marker) }
     }
 }
@@ -147,11 +161,11 @@ fn event(KeyChange { key, value, version, content_type, expires_at_ms, deleted }
     // Callers keep these for long, and the originals would keep their whole message in memory.
     let (key, value) = (Bytes::copy_from_slice(&key), Bytes::copy_from_slice(&value));
     let (is_known, version) = (version.is_some(), convert::version(version));
-    match deleted {
-        true => Event::Delete { key, version: is_known.then_some(version), expired_at_ms: expires_at_ms },
-        false => Event::Put(
-            key,
-            Found { value, version, content_type, expires_at_ms, consistency: Consistency::Quorum },
-        ),
+    if deleted {
+        return Event::Delete { key, version: is_known.then_some(version), expired_at_ms: expires_at_ms };
     }
+    if Kind::of_tree(&content_type).is_some() {
+        return Event::Large { key, version, content_type, expires_at_ms };
+    }
+    Event::Put(key, Found { value, version, content_type, expires_at_ms, consistency: Consistency::Quorum })
 }

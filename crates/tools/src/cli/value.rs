@@ -8,6 +8,7 @@ use clap::Args;
 use serde_json::{Value, json};
 use std::io::{IsTerminal, Read};
 use thrifty_client::client::{Client, Found, Order, PutOptions, ScanOptions, Scanned};
+use thrifty_core::record::structure::Kind;
 use thrifty_core::record::ttl::Ttl;
 use thrifty_core::record::{MAX_VALUE_BYTES, Version};
 use thrifty_core::request::change::Condition;
@@ -75,12 +76,19 @@ impl Get {
 
     async fn print_all(&self, tool: &str, client: &Client, options: ScanOptions) -> Result<(), Failure> {
         let missing = format!("no key begins with \"{}\"", text::escape(&options.prefix));
-        let (mut scan, mut lines, mut has_any) =
-            (client.scan(options).ordered(Order::ascending()), Lines::default(), false);
+        let mut scan = client.scan(options).ordered(Order::ascending()).include_large();
+        let mut lines = Lines::default();
+        let mut has_any = false;
+        let mut left_out = 0;
         while let Some(Scanned { key, value, version, content_type, expires_at_ms }) =
             scan.next().await.transpose().map_err(|error| self.care.listing_failure(error))?
         {
             let note = status::left_out(&key, &content_type);
+            has_any = true;
+            if let Some(note) = &note {
+                notice(tool, note);
+                left_out += 1;
+            }
             let line = if self.json {
                 let mut object = json!({ "version": version.to_string() });
                 if let Some(note) = note {
@@ -88,13 +96,11 @@ impl Get {
                 }
                 text::bytes::insert(&mut object, "key", &key);
                 with_value(object, &value, &content_type, expires_at_ms).to_string()
+            } else if note.is_some() {
+                continue;
             } else {
-                if let Some(note) = note {
-                    notice(tool, &note);
-                }
                 format!("{}\t{}", text::escape(&key), text::escape(&readable(&value, &content_type)))
             };
-            has_any = true;
             if !lines.line(line)? {
                 break;
             }
@@ -103,8 +109,21 @@ impl Get {
         if !self.local {
             self.care.must_be_complete(scan.achieved())?;
         }
+        check_complete(left_out)?;
         if has_any { Ok(()) } else { Err(Failure::new(Exit::NotFound, missing)) }
     }
+}
+
+/// Fails if a tool has left out values, because they are collections above 1 MiB. It has named each of them.
+pub(crate) fn check_complete(left_out: u64) -> Result<(), Failure> {
+    if left_out == 0 {
+        return Ok(());
+    }
+    let values = text::counted(left_out, "value");
+    Err(Failure::new(
+        Exit::Conflict,
+        format!("left out {values}, because a collection above 1 MiB is too large for one"),
+    ))
 }
 
 /// A value with its version and what else is known of it.
@@ -114,7 +133,9 @@ pub(crate) fn as_json(found: &Found) -> Value {
 }
 
 fn with_value(mut object: Value, value: &Bytes, content_type: &str, expires_at_ms: Option<u64>) -> Value {
-    text::bytes::insert(&mut object, "value", &readable(value, content_type));
+    if Kind::of_tree(content_type).is_none() {
+        text::bytes::insert(&mut object, "value", &readable(value, content_type));
+    }
     if let Some(at) = expires_at_ms {
         object["expires_at_ms"] = at.into();
     }

@@ -7,6 +7,7 @@ use crate::store::{
     TransactResult, Version,
 };
 use thrifty_core::coordinator::{Reply, RequestKind};
+use thrifty_core::record::structure::Kind;
 use thrifty_core::request::quorum::Consistency;
 
 impl From<Reply> for PutResponse {
@@ -103,6 +104,7 @@ impl From<Reply> for TransactResponse {
             RequestKind::Delete => Outcome::Delete(reply.into()),
             RequestKind::Increment => Outcome::Increment(reply.into()),
             RequestKind::Touch => Outcome::Touch(reply.into()),
+            RequestKind::Get if Kind::of_tree(&reply.content_type).is_some() => Outcome::Unread(Nothing {}),
             RequestKind::Get | RequestKind::Transaction | RequestKind::Step => Outcome::Get(reply.into()),
         };
         let result = |reply: Option<Reply>| TransactResult {

@@ -403,7 +403,7 @@ pub struct TransactResponse {
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TransactResult {
     /// The result.
-    #[prost(oneof = "transact_result::Result", tags = "1, 2, 3, 4, 5, 6")]
+    #[prost(oneof = "transact_result::Result", tags = "1, 2, 3, 4, 5, 6, 7")]
     pub result: ::core::option::Option<transact_result::Result>,
 }
 /// Nested message and enum types in `TransactResult`.
@@ -429,6 +429,9 @@ pub mod transact_result {
         /// The key of a get has no value.
         #[prost(message, tag = "6")]
         NotFound(super::Nothing),
+        /// The transaction has taken effect, but the members of the collection that a get has found could not be read.
+        #[prost(message, tag = "7")]
+        Unread(super::Nothing),
     }
 }
 /// See StoreService.Pipeline.
@@ -601,8 +604,9 @@ pub struct ScanRequest {
     /// folder, so any key works as one.
     #[prost(message, optional, tag = "9")]
     pub order: ::core::option::Option<ScanOrder>,
-    /// Says that the caller knows collections of more than 1 MiB, which come without their values. Otherwise a scan with
-    /// values fails at such a key.
+    /// Says that the caller knows collections of more than 1 MiB. They come without their values, and their content type
+    /// begins with `x-thrifty-e6015909b65650bfe1dc58a7/large-`. Otherwise a scan with values ends with FAILED_PRECONDITION
+    /// at such a key.
     #[prost(bool, tag = "10")]
     pub knows_large: bool,
 }
@@ -677,6 +681,9 @@ pub struct WatchRequest {
     /// Leaves out the values.
     #[prost(bool, tag = "4")]
     pub keys_only: bool,
+    /// As in `ScanRequest`. Without it, a watch with values ends with INVALID_ARGUMENT at a collection of more than 1 MiB.
+    #[prost(bool, tag = "5")]
+    pub knows_large: bool,
     /// The keys to watch.
     #[prost(oneof = "watch_request::Scope", tags = "1, 2")]
     pub scope: ::core::option::Option<watch_request::Scope>,
@@ -1021,7 +1028,7 @@ pub struct AskSnapshotRequest {
     /// Set by a node that passes the request on, so that no other does.
     #[prost(bool, tag = "2")]
     pub passed_on: bool,
-    /// The snapshot's id, unless the request is `ping` or `raise`.
+    /// The snapshot's id, unless the request is `ping`. With a barrier, the new snapshot gets this id.
     #[prost(fixed64, tag = "3")]
     pub snapshot: u64,
     /// The keys that the caller reads. A segment without any record with their prefix may have the digest of an empty
@@ -2864,7 +2871,8 @@ pub mod store_service_client {
             self.inner.unary(req, path, codec).await
         }
         /// For `storectl backup` and `export`: asks one member about its snapshot. Any node passes the request on. NOT_FOUND if
-        /// the member doesn't have the snapshot any more. Only administrators may ask for `ping`, a barrier or `lift`.
+        /// the member doesn't have the snapshot any more. Only administrators may ask for `ping`, a barrier or `lift`, or about
+        /// the snapshots of others. A user gets a page of a tree only if it may read the key that has the root.
         pub async fn ask_snapshot(
             &mut self,
             request: impl tonic::IntoRequest<super::AskSnapshotRequest>,
@@ -3148,7 +3156,8 @@ pub mod store_service_server {
             tonic::Status,
         >;
         /// For `storectl backup` and `export`: asks one member about its snapshot. Any node passes the request on. NOT_FOUND if
-        /// the member doesn't have the snapshot any more. Only administrators may ask for `ping`, a barrier or `lift`.
+        /// the member doesn't have the snapshot any more. Only administrators may ask for `ping`, a barrier or `lift`, or about
+        /// the snapshots of others. A user gets a page of a tree only if it may read the key that has the root.
         async fn ask_snapshot(
             &self,
             request: tonic::Request<super::AskSnapshotRequest>,

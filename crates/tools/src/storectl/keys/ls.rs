@@ -99,7 +99,8 @@ impl Ls {
             none.set(false);
             self.line(key)
         };
-        let achieved = list(client.scan(options).ordered(order), &self.care, limit, line).await?;
+        let scan = client.scan(options).ordered(order).include_large();
+        let achieved = list(scan, &self.care, limit, line).await?;
         if none.get()
             && let Some(prefix) = self.prefix.strip_suffix('*')
         {

@@ -4,8 +4,7 @@ mod script;
 pub(super) mod words;
 
 use crate::cli::options::must_store;
-use crate::cli::{Exit, Failure, Lines, notice};
-use crate::storectl::TOOL;
+use crate::cli::{Exit, Failure, Lines};
 use crate::storectl::shared::target::Target;
 use clap::Args;
 use script::Script;
@@ -14,7 +13,6 @@ use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 use thrifty_client::client::{ClientError, OperationResult, TransactError};
-use thrifty_core::record::structure::Kind;
 use thrifty_report::json::structures::readable;
 use thrifty_wire::text;
 use thrifty_wire::{MAX_MESSAGE_BYTES, status};
@@ -71,20 +69,23 @@ impl Transact {
             error => ClientError::from(error).into(),
         })?;
         let mut out = Lines::default();
+        let mut unread = Vec::new();
         for (key, result) in keys.iter().zip(results) {
-            if let OperationResult::Got(Some(found)) = &result
-                && Kind::of_tree(&found.content_type).is_some()
-            {
-                let key = status::quoted(key);
-                notice(
-                    TOOL,
-                    &format!("the transaction was done, but the members of {key} could not be read"),
-                );
+            if matches!(result, OperationResult::Unread) {
+                unread.push(status::quoted(key));
             }
             let line = if self.json { Some(as_json(key, result).to_string()) } else { as_text(key, result) };
             line.map(|line| out.line(line)).transpose()?;
         }
-        out.flush().map(drop)
+        out.flush()?;
+        if unread.is_empty() {
+            return Ok(());
+        }
+        let keys = unread.join(", ");
+        let why = format!(
+            "the transaction was done, but the members of {keys} could not be read: don't run it again"
+        );
+        Err(Failure::new(Exit::Conflict, why))
     }
 }
 
@@ -119,6 +120,7 @@ fn as_json(key: &[u8], result: OperationResult) -> Value {
     let mut object = match result {
         OperationResult::Got(Some(found)) => crate::cli::value::as_json(&found),
         OperationResult::Got(None) => json!({ "value": null }),
+        OperationResult::Unread => json!({ "error": "the members of this collection could not be read" }),
         OperationResult::Incremented(sum, written) => {
             json!({ "value": sum.to_string(), "version": written.version.to_string() })
         }

@@ -5,6 +5,7 @@ mod changes;
 use super::ls;
 use crate::cli::key::typed;
 use crate::cli::options::must_store;
+use crate::cli::value::check_complete;
 use crate::cli::{Exit, Failure, Lines, notice};
 use crate::storectl::TOOL;
 use crate::storectl::shared::target::Target;
@@ -16,7 +17,6 @@ use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 use std::process::Stdio;
 use thrifty_client::client::{Found, Scanned, Scope, WatchOptions};
-use thrifty_core::record::structure::Kind;
 use thrifty_wire::{status, text};
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
@@ -76,13 +76,18 @@ impl WatchKeys {
         let options = WatchOptions { keys_only: self.keys_only, ..WatchOptions::default() };
         let watch = must_store(target.client().await?)?.watch_with(scope, options);
         let (mut changes, mut lines) = (Changes::new(watch, self.changes_only), Lines::default());
+        let mut left_out = 0;
         for _ in 0..count {
             let (key, change) = changes.next().await?;
-            if let Change::Put(found) = &change
-                && let Some(note) = status::left_out(&key, &found.content_type)
-                && !json
+            if let Change::Large(listed) = &change
+                && let Some(note) = status::left_out(&key, &listed.content_type)
             {
                 notice(TOOL, &note);
+                left_out += 1;
+                // A command would take its empty stdin for the value.
+                if !self.command.is_empty() {
+                    continue;
+                }
             }
             if let [program, arguments @ ..] = &self.command[..] {
                 changes.during(self.run_command(program, arguments, &key, change)).await?;
@@ -93,7 +98,7 @@ impl WatchKeys {
                 break;
             }
         }
-        Ok(())
+        check_complete(left_out)
     }
 
     /// Tabs separate the fields, because those in keys and values are escaped.
@@ -108,12 +113,16 @@ impl WatchKeys {
     fn object(&self, key: Bytes, change: Change) -> String {
         let (name, mut object) = (change.name(), json!({}));
         text::bytes::insert(&mut object, "key", &key);
-        if let Change::Put(Found { value, version, content_type, expires_at_ms, .. }) = change {
-            let found = Scanned { key, value, version, content_type, expires_at_ms };
-            object = ls::object(&found);
-            if !self.keys_only {
-                text::bytes::insert(&mut object, "value", &found.value);
+        match change {
+            Change::Put(Found { value, version, content_type, expires_at_ms, .. }) => {
+                let found = Scanned { key, value, version, content_type, expires_at_ms };
+                object = ls::object(&found);
+                if !self.keys_only {
+                    text::bytes::insert(&mut object, "value", &found.value);
+                }
             }
+            Change::Large(listed) => object = ls::object(&listed),
+            Change::Delete | Change::Expire => {}
         }
         object["event"] = name.into();
         object.to_string()
@@ -129,8 +138,7 @@ impl WatchKeys {
     ) -> Result<(), Failure> {
         let found = if let Change::Put(found) = &change { Some(found) } else { None };
         let version = found.map(|found| found.version.to_string());
-        let value = found.filter(|found| !self.keys_only && Kind::of_tree(&found.content_type).is_none());
-        let value = value.map(|found| &found.value[..]);
+        let value = found.filter(|_| !self.keys_only).map(|found| &found.value[..]);
         let mut command = Command::new(program);
         command.args(arguments).env("THRIFTY_WATCH_EVENT", change.name()).stdin(Stdio::piped());
         for (name, bytes) in [

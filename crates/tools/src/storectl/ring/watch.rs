@@ -44,6 +44,9 @@ fails, the watch waits for it. Commands run one at a time. They find THRIFTY_WAT
 THRIFTY_WATCH_KEY in their environment, and after a put THRIFTY_WATCH_VERSION and THRIFTY_WATCH_VALUE.
 A variable is left out if it would have a zero byte or more than 64 KiB; stdin has no such limit.
 
+A collection above 1 MiB has no value. Its line has `large` and the key, and no command runs for it. The
+watch goes on. With --keys-only, it is a put like any other.
+
 For the ring, each line has the time, the epoch and phase, the number of members, and what has changed.
 A ring changes in three steps: from stable to dual (new owners copy their keys), to read_new (reads use
 the new owners), and back to stable. If layouts follow each other faster than their lines are read, only
@@ -52,7 +55,7 @@ the last one is shown. There is also a line when a member stops answering (suspe
 nodes that are joining, leaving, joined, left, suspect, down and up.
 
 Exit codes: 0 ended by --count or by the user, 2 wrong usage, 3 no node has answered for --timeout,
-4 no permission for these keys."#;
+4 no permission for these keys, or one of the --count changes was `large`."#;
 
 /// The options of `storectl watch`.
 #[derive(Args, Clone, Debug)]

@@ -6,7 +6,7 @@ use crate::storectl::TOOL;
 use bytes::Bytes;
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::pin::pin;
-use thrifty_client::client::{Event, Found, Watch};
+use thrifty_client::client::{Event, Found, Scanned, Watch};
 use thrifty_core::record::Version;
 use thrifty_report::json::structures::readable;
 
@@ -16,6 +16,8 @@ const WAITING_BYTES: usize = 256 << 20;
 /// What has happened to a key.
 pub(super) enum Change {
     Put(Found),
+    /// It has a collection above 1 MiB, which comes without its members.
+    Large(Scanned),
     Delete,
     Expire,
 }
@@ -28,6 +30,7 @@ impl Change {
     pub(super) fn name(&self) -> &'static str {
         match self {
             Change::Put(_) => "put",
+            Change::Large(_) => "large",
             Change::Delete => "delete",
             Change::Expire => "expire",
         }
@@ -101,6 +104,11 @@ impl Changes {
                 found.value = readable(&found.value, &found.content_type);
                 self.add(key, Change::Put(found));
             }
+            Event::Large { key, version, content_type, expires_at_ms } => {
+                let listed =
+                    Scanned { key: key.clone(), value: Bytes::new(), version, content_type, expires_at_ms };
+                self.add(key, Change::Large(listed));
+            }
             Event::Delete { key, expired_at_ms: None, .. } => self.add(key, Change::Delete),
             Event::Delete { key, .. } => self.add(key, Change::Expire),
             Event::Reset => self.unlisted = self.versions.keys().cloned().collect(),
@@ -124,9 +132,9 @@ impl Changes {
         self.has_begun = true;
         self.unlisted.remove(&key);
         let is_new = match &change {
-            Change::Put(found) => {
-                let before = self.versions.insert(key.clone(), found.version);
-                before.map_or(!self.skips, |before| before != found.version)
+            Change::Put(Found { version, .. }) | Change::Large(Scanned { version, .. }) => {
+                let before = self.versions.insert(key.clone(), *version);
+                before.map_or(!self.skips, |before| before != *version)
             }
             Change::Delete | Change::Expire => self.versions.remove(&key).is_some(),
         };

@@ -4,8 +4,10 @@ import { counted } from "../dom.js";
 import { storedName } from "./address.js";
 import { encode, fromBase64, hasControls, utf8 } from "./bytes.js";
 
-const STRUCTURE_TYPE = /^x-thrifty-[0-9a-f]+\/(?:large-)?(hash|set|zset|list|stream)$/;
-const LARGE_TYPE = /^x-thrifty-[0-9a-f]+\/large-/;
+// See crates/core/src/record.rs. Clients may store any other content type, however similar.
+const RESERVED_TYPE = "x-thrifty-e6015909b65650bfe1dc58a7/";
+const STRUCTURE_TYPE = new RegExp(`^${RESERVED_TYPE}(?:large-)?(hash|set|zset|list|stream)$`);
+const LARGE_TYPE = new RegExp(`^${RESERVED_TYPE}large-`);
 // What the parts of a structure are called, in the singular and the plural.
 const ENTRY_NAMES = { hash: ["field"], list: ["element"], stream: ["entry", "entries"] };
 // A short value of such a type is often valid UTF-8 by chance.

@@ -75,6 +75,7 @@ export class OpenKey {
         this.#set({ isCurrent: false });
       },
       put: found,
+      large: found,
       delete: () => found(null),
       synced: () => this.#set({ item: isOutdated ? null : this.item, isCurrent: true, warning: "" }),
     };
