@@ -3,7 +3,7 @@
 const { once } = require("node:events");
 const { createInterface } = require("node:readline");
 const { setTimeout: sleep } = require("node:timers/promises");
-const { Client, CleanupError, InvalidError } = require("thrifty-kv");
+const { Client, CleanupError, InvalidError, RefusedError } = require("thrifty-kv");
 
 const SHARDS = 256;
 
@@ -72,6 +72,20 @@ const situations = {
     }
     const group = await client.election("g", { name: "a", handoverMs: 3_600_000, run });
     await group.ended;
+  },
+
+  async read() {
+    try {
+      for await (const { key, value } of client.scan()) console.log("scanned", key, value.toString());
+    } catch (error) {
+      if (!(error instanceof RefusedError)) throw error;
+      console.log("refused");
+    }
+    for await (const event of client.watchPrefix("")) {
+      if (event.type === "put") console.log("put", event.key, event.text);
+      if (event.type === "large") console.log("large", event.key);
+      if (event.type === "synced") return console.log("synced");
+    }
   },
 
   async close() {

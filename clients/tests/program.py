@@ -8,7 +8,7 @@ from contextlib import suppress
 
 from freezegun import freeze_time
 
-from thrifty import AsyncClient, CleanupError, InvalidError, LockLostError
+from thrifty import AsyncClient, CleanupError, InvalidError, LockLostError, RefusedError
 
 SHARDS = 256
 
@@ -79,6 +79,22 @@ async def resign(client):
 
     async with client.election("g", name="a", handover=3600, run=run) as group:
         await group.wait()
+
+
+async def read(client):
+    try:
+        async for found in client.scan():
+            print("scanned", found.key.decode(), found.text)
+    except RefusedError:
+        print("refused")
+    async for event in client.watch(prefix=""):
+        if event.type == "put":
+            print("put", event.key.decode(), event.found.text)
+        elif event.type == "large":
+            print("large", event.key.decode())
+        elif event.type == "synced":
+            print("synced")
+            return
 
 
 async def close(client):

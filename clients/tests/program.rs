@@ -5,8 +5,10 @@
 use anyhow::{Result, bail};
 use std::sync::Arc;
 use std::time::Duration;
-use thrifty::client::{ClientConfig, Group, GroupOptions, LockOptions, Shard, Transaction};
-use thrifty::{Client, TransactError};
+use thrifty::client::{
+    ClientConfig, Event, Group, GroupOptions, LockOptions, ScanOptions, Shard, Transaction,
+};
+use thrifty::{Client, ClientError, TransactError};
 use tokio::sync::{Mutex, Semaphore};
 use tokio::task::{JoinSet, spawn_blocking};
 
@@ -23,6 +25,7 @@ async fn main() -> Result<()> {
         "save" => save(&client).await,
         "fail" => fail(&client).await,
         "resign" => resign(&client).await,
+        "read" => read(&client).await,
         other => bail!("there is no situation {other}"),
     }
 }
@@ -96,5 +99,28 @@ async fn resign(client: &Arc<Client>) -> Result<()> {
     *group = Some(client.election("g", options).await?);
     drop(group);
     spawn_blocking(|| std::io::stdin().lines().next()).await?;
+    Ok(())
+}
+
+async fn read(client: &Client) -> Result<()> {
+    let mut scan = client.scan(ScanOptions::default());
+    while let Some(found) = scan.next().await {
+        if let Err(ClientError::Refused(_)) = found {
+            println!("refused");
+            break;
+        }
+        let found = found?;
+        println!("scanned {} {}", found.key.escape_ascii(), found.value.escape_ascii());
+    }
+    let mut watch = client.watch_prefix("");
+    loop {
+        match watch.next().await? {
+            Event::Put(key, found) => println!("put {} {}", key.escape_ascii(), found.value.escape_ascii()),
+            Event::Large { key, .. } => println!("large {}", key.escape_ascii()),
+            Event::Synced => break,
+            _ => {}
+        }
+    }
+    println!("synced");
     Ok(())
 }

@@ -64,6 +64,17 @@ def test_leader_that_resigns_in_its_own_run_saves_its_state_and_hands_over(start
     finish(program)
 
 
+def test_collection_above_one_mebibyte_is_never_an_empty_value_and_ends_no_watch(start, ring):
+    node = ring.start()
+    ring.client().put("small", "apple")
+    with socket.create_connection(node.address.split(":"), TIMEOUT) as redis, redis.makefile("rb") as replies:
+        for field in range(40):
+            redis.sendall(f"HSET hosts {field} {'x' * 30_000}\r\n".encode())
+            assert replies.readline() == b":1\r\n"
+    lines = set(finish(start("read", node.address)).splitlines())
+    assert lines - {"scanned small apple"} == {"refused", "large hosts", "put small apple", "synced"}
+
+
 @pytest.mark.parametrize("hanging", [0, 1])
 def test_client_gets_past_an_address_of_a_name_that_hangs(start, ring, tmp_path, hanging):
     if subprocess.run(["unshare", "--mount", "true"]).returncode:

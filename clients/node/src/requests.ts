@@ -99,14 +99,15 @@ export function scan(options: api.ScanOptions = {}): pb.ScanRequest & { limit?: 
     // A prefix that is undefined by mistake must not select all keys.
     prefix: check.prefix("prefix" in options ? options.prefix : ""),
     keysOnly: check.boolean("keysOnly", keysOnly),
+    knowsLarge: true,
     limit: limit === undefined ? undefined : check.integer("limit", limit, 1, Number.MAX_SAFE_INTEGER),
     options: consistency(options),
   };
 }
 
-export function watch(options: api.WatchOptions): { keysOnly: boolean; marker: string } {
+export function watch(options: api.WatchOptions): { keysOnly: boolean; marker: string; knowsLarge: true } {
   const { keysOnly = false, marker = "" } = check.options(options, ["keysOnly", "marker", "signal"]);
-  return { keysOnly: check.boolean("keysOnly", keysOnly), marker: check.string("marker", marker) };
+  return { keysOnly: check.boolean("keysOnly", keysOnly), marker: check.string("marker", marker), knowsLarge: true };
 }
 
 function ttl(ttlMs: unknown): number | undefined {

@@ -1,8 +1,8 @@
 // Converts responses of the protocol to the results of the client's methods.
 
 import { isUtf8 } from "node:buffer";
-import { InvalidError } from "./errors";
-import type { Deleted, Found, Scanned, Value as ApiValue, Written } from "./types";
+import { InvalidError, RefusedError } from "./errors";
+import type { Deleted, Found, Large, Scanned, Value as ApiValue, Written } from "./types";
 import * as pb from "./wire/protocol";
 
 /** How the content type of a collection begins that is too large for one value. */
@@ -30,7 +30,17 @@ export function found(item: Item): Found {
 }
 
 export function scanned(item: pb.ScanItem): Scanned {
-  return item.folder ? new Folder(item.key, item) : new Entry(item);
+  if (item.folder) return new Folder(item.key, item);
+  return isLarge(item) ? new LargeCollection(item) : new Entry(item);
+}
+
+/** Whether a scan or a watch has left out the members of a collection. */
+export function isLarge({ contentType }: Pick<Item, "contentType">): boolean {
+  return contentType.startsWith(LARGE);
+}
+
+export function large({ key, version }: Item): Large {
+  return { key: key.toString(), keyBytes: Buffer.from(key), version: pb.formatVersion(version!) };
 }
 
 export function deleted({ key, version, expiresAtMs }: Item): Deleted {
@@ -77,7 +87,21 @@ class Entry extends Value implements Scanned {
   }
 
   get isLargeCollection(): boolean {
-    return this.contentType.startsWith(LARGE);
+    return isLarge(this);
+  }
+}
+
+class LargeCollection extends Entry {
+  constructor(item: Item) {
+    super(item);
+    const get = () => {
+      throw new RefusedError(
+        `the key "${this.key}" has a collection of more than 1 MiB, which is too large for one value: ` +
+          "check isLargeCollection, and read it with a client of Redis",
+      );
+    };
+    // It stays enumerable, so that a copy fails instead of lacking its value.
+    Object.defineProperty(this, "value", { get });
   }
 }
 

@@ -2,7 +2,7 @@
 
 import { randomBytes } from "node:crypto";
 import { UnavailableError } from "./errors";
-import { deleted, found, scanned } from "./results";
+import { deleted, found, isLarge, large, scanned } from "./results";
 import { Attempts } from "./ring/attempts";
 import type { Ring } from "./ring/ring";
 import { sleep } from "./timers";
@@ -90,6 +90,7 @@ function events(message: pb.WatchResponse, marker: string): WatchEvent[] {
   const all: WatchEvent[] = message.reset ? [{ type: "reset", marker }] : [];
   for (const change of message.changes) {
     if (change.deleted) all.push({ type: "delete", marker, ...deleted(change) });
+    else if (isLarge(change)) all.push({ type: "large", marker, ...large(change) });
     else all.push(Object.assign(found(change), { type: "put" as const, marker }));
   }
   if (message.synced) all.push({ type: "synced", marker });

@@ -139,9 +139,12 @@ export declare class Value {
 /** A key with its value, as the ring has stored it. */
 export declare class Found extends Value {
   readonly version: Version;
-  /** Whether this is a hash, set, list or stream that is too large for one value. Its `value` is empty. */
+  /** Whether this is a hash, set, list or stream that is too large for one value. Reading `value` then throws. */
   get isLargeCollection(): boolean;
 }
+
+/** A key that has a hash, set, list or stream which is too large for one value. */
+export type Large = Pick<Found, "key" | "keyBytes" | "version">;
 
 /** A key that has no value any more. */
 export interface Deleted extends Pick<Found, "key" | "keyBytes"> {
@@ -167,12 +170,14 @@ export type BatchResult<Item = BatchItem> = PromiseSettledResult<
  *
  * - `reset`: The current values follow. At the next `synced`, drop the keys that were not among them.
  * - `put`, `delete`: A key has this value, or none any more.
+ * - `large`: A key has a collection above 1 MiB, which is no value. Forget its last one.
  * - `synced`: The watch has caught up, after its start or a new connection.
  * - `interrupted`: No node can serve the watch now. It keeps trying, and `synced` follows.
  */
 export type WatchEvent = { readonly marker: string } & (
   | { readonly type: "reset" }
   | ({ readonly type: "put" } & Found)
+  | ({ readonly type: "large" } & Large)
   | ({ readonly type: "delete" } & Deleted)
   | { readonly type: "synced" }
   | { readonly type: "interrupted"; readonly reason: string }

@@ -24,6 +24,9 @@ def follow(addresses: list[str], prefix: bytes) -> Iterator[dict[bytes, bytes]]:
                 values[event.key] = event.found.value
             elif event.type == "delete":
                 values.pop(event.key, None)
+            elif event.type == "large":
+                print(event.key, "has a collection that is too large for one value", file=sys.stderr)
+                values.pop(event.key, None)
             elif event.type == "synced":
                 complete = True
             else:

@@ -1,6 +1,11 @@
 """Why a request failed. Only after an `OutcomeUnknownError` may it have changed anything."""
 
-from ._results import Owner, Version
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from ._results import Owner, Version
 
 
 class ThriftyError(Exception):

@@ -231,6 +231,7 @@ def scan_request(
         order=None if order is None else _order(order),
         page_token=b"" if order is None else _bytes("after", order.after, 0, MAX_KEY_BYTES),
         keys_only=keys_only,
+        knows_large=True,
         limit=0 if limit is None else _integer("limit", limit, least=1),
         options=_options(consistency),
     )
@@ -240,9 +241,10 @@ def watch_request(key: Data | None, prefix: Data | None, keys_only: bool, marker
     _check_type("keys_only", keys_only, bool)
     _check_type("marker", marker, str)
     if key is not None and prefix is None:
-        return pb.WatchRequest(key=key_of(key), keys_only=keys_only, marker=marker)
+        return pb.WatchRequest(key=key_of(key), keys_only=keys_only, marker=marker, knows_large=True)
     if prefix is not None and key is None:
-        return pb.WatchRequest(prefix=_bytes("a prefix", prefix, 0, MAX_KEY_BYTES), keys_only=keys_only, marker=marker)
+        checked = _bytes("a prefix", prefix, 0, MAX_KEY_BYTES)
+        return pb.WatchRequest(prefix=checked, keys_only=keys_only, marker=marker, knows_large=True)
     raise InvalidError('a watch needs either a key or a prefix: call watch("a") or watch(prefix="a/")')
 
 

@@ -3,8 +3,9 @@
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import datetime, timezone
-from typing import Literal
+from typing import Literal, NoReturn
 
+from ._errors import RefusedError
 from .store.v1 import store_pb2 as pb
 
 # The content type of a folder. No stored value can have it.
@@ -54,8 +55,23 @@ class Found:
 
     @property
     def is_large_collection(self) -> bool:
-        """Whether this is a hash, set, list or stream that is too large for one value. Its `value` is empty."""
+        """Whether this is a hash, set, list or stream that is too large for one value. Reading `value` then raises."""
         return self.content_type.startswith(LARGE)
+
+
+@dataclass(frozen=True, slots=True)
+class LargeCollection(Found):
+    """A key of a scan whose collection is too large for one value. Its `value` is never set."""
+
+    value: bytes = field(init=False, repr=False, compare=False)
+
+    def __getattr__(self, name: str) -> NoReturn:
+        if name != "value":
+            raise AttributeError(name)
+        raise RefusedError(
+            f"the key {self.key!r} has a collection of more than 1 MiB, which is too large for one value: "
+            "check is_large_collection, and read it with a client of Redis"
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,6 +140,16 @@ class PutEvent:
 
 
 @dataclass(frozen=True, slots=True)
+class LargeEvent:
+    """`key` has a hash, set, list or stream that is too large for one value. Its last value no longer counts."""
+
+    marker: str = field(repr=False)
+    key: bytes
+    version: Version
+    type: Literal["large"] = "large"
+
+
+@dataclass(frozen=True, slots=True)
 class DeleteEvent:
     """`key` has no value any more. `expired` is set if the ring still knows that the value has expired."""
 
@@ -151,7 +177,7 @@ class InterruptedEvent:
 
 
 # What a watch reports. With `marker`, another watch continues after this event.
-Event = ResetEvent | PutEvent | DeleteEvent | SyncedEvent | InterruptedEvent
+Event = ResetEvent | PutEvent | LargeEvent | DeleteEvent | SyncedEvent | InterruptedEvent
 
 
 def version_of(message: pb.Version) -> Version:
@@ -162,4 +188,6 @@ def found_of(key: bytes, message: pb.GetResponse | pb.ScanItem | pb.KeyChange) -
     expires = message.HasField("expires_at_ms")
     expires_at = datetime.fromtimestamp(message.expires_at_ms / 1000, timezone.utc) if expires else None
     content_type = FOLDER if isinstance(message, pb.ScanItem) and message.folder else message.content_type
+    if content_type.startswith(LARGE):
+        return LargeCollection(key, version_of(message.version), content_type, expires_at)
     return Found(key, message.value, version_of(message.version), content_type, expires_at)
