@@ -229,9 +229,10 @@ fn no_scan_shows_a_large_collection_as_an_empty_value() {
     }
 
     let at = nodes[0].address();
-    let listed = rig.tool("storeget", &["--peer", &at, "--prefix", ""]);
+    connect(&nodes[0]).say("MSET lake water last end");
+    let listed = rig.tool("storeget", &["--peer", &at, "--prefix", "la"]);
     assert!(listed.code == Some(4) && listed.stderr.contains("HSCAN"), "{listed:?}");
-    assert_eq!(listed.stdout, b"a\tapple\nz\tzebra\n");
+    assert_eq!(listed.stdout, b"lake\twater\nlast\tend\n");
     let listed = rig.tool("storeget", &["--peer", &at, "--prefix", "large", "--json"]);
     let object = parsed(str::from_utf8(&listed.stdout).unwrap());
     assert!(

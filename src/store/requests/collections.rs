@@ -5,7 +5,8 @@
 //! expiry of its root. That happens on a task of its own, because it reads pages.
 //!
 //! A transaction that would get a larger tree fails before it commits. After its commit, nothing may fail it. So if its
-//! pages can't be read then, its get keeps the content type of the root. Front ends report that as a result without a value.
+//! pages can't be read then, its get keeps the content type of the root. Front ends report that as a result
+//! without a value.
 
 use super::{Call, Requests, stopped};
 use crate::core::accounts::{Account, Purpose};

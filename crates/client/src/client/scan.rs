@@ -65,7 +65,8 @@ impl Scanned {
     }
 
     /// Whether this is a collection, such as a hash or a list, that is too large for one value. Only a scan that
-    /// [includes](Scan::include_large) such keys has any, and it leaves out their members. A client of Redis can read them.
+    /// [includes](Scan::include_large) such keys has any, and it leaves out their members. A client of Redis can read
+    /// them.
     pub fn is_large_collection(&self) -> bool {
         Kind::of_tree(&self.content_type).is_some()
     }
@@ -164,8 +165,8 @@ impl Scan<'_> {
         Scan { all_databases: true, ..self }
     }
 
-    /// Also returns the keys of [collections above 1 MiB](Scanned::is_large_collection), without their values. Otherwise
-    /// a scan with values fails at the first of them.
+    /// Also returns the keys of [collections above 1 MiB](Scanned::is_large_collection), without their values.
+    /// Otherwise a scan with values fails at the first of them.
     #[must_use]
     pub fn include_large(self) -> Self {
         Scan { include_large: true, ..self }
