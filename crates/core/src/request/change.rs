@@ -133,7 +133,7 @@ pub fn renewed(record: Option<&Record>, version: Version) -> Record {
 
 /// The number that a value is written as.
 pub fn number(record: &Record) -> Option<i64> {
-    std::str::from_utf8(record.value.as_ref()?).ok()?.trim_ascii().parse().ok()
+    std::str::from_utf8(record.value.as_ref()?).ok()?.parse().ok()
 }
 
 /// The value of a counter after this number was added.
@@ -190,8 +190,7 @@ mod tests {
         };
         assert_eq!(added(None, -3), Ok("-3".into()));
         assert_eq!(added(Some("41"), 1), Ok("42".into()));
-        assert_eq!(added(Some("41\n"), 1), Ok("42".into()));
-        for bad in ["", "x", "4.5", "99999999999999999999"] {
+        for bad in ["", "x", " 41", "41 ", "41\n", "4.5", "99999999999999999999"] {
             assert_eq!(added(Some(bad), 1), Err(Unmet::NotANumber), "{bad}");
         }
         assert_eq!(added(Some("9223372036854775807"), 1), Err(Unmet::Overflow));
