@@ -8,11 +8,14 @@
 //! A member of a sorted set has a second entry without a value, after all of those. Its key is the byte 255, the score in
 //! 8 bytes that sort like it, and the name.
 
+use super::flush::Flushed;
 use super::ids::TreeId;
-use super::items::{Effect, Item};
+use super::items::{Effect, Item, Items};
 use super::pages::{Absent, Pages};
+use super::removal::Removal;
 use super::root::{Head, Root};
-use crate::record::structure::{FORMAT, Kind, Member, Structure};
+use super::search::shared;
+use crate::record::structure::{Entry, FORMAT, Kind, Member, Structure};
 use crate::record::{MAX_VALUE_BYTES, Record};
 use crate::ring::token::Token;
 use bytes::{Bytes, BytesMut};
@@ -31,8 +34,9 @@ const SCAN_BYTES: usize = MAX_VALUE_BYTES;
 const READ_AHEAD_BYTES: usize = 4 << 20;
 const READ_AHEAD_SHARE: usize = 16;
 
-/// The names and values that are read share allocations of this size.
+/// The names and values that are read share allocations of this size, from so many members on.
 const TEXTS_BYTES: usize = 1 << 10;
+const MANY_MEMBERS: usize = 16;
 
 const CURSOR_BITS: u32 = 53;
 const CURSOR_BYTES: usize = 7;
@@ -52,6 +56,78 @@ pub struct Replacement {
 pub struct Collection {
     kind: Kind,
     pub(super) root: Root,
+}
+
+/// A collection after changes that can't fail any more. Until they are committed, the old one is whole.
+pub struct Prepared {
+    collection: Collection,
+    flushed: Flushed,
+}
+
+impl Prepared {
+    /// The collection. Its pages can't be read yet.
+    pub fn collection(&self) -> &Collection {
+        &self.collection
+    }
+
+    /// Gives `pages` the new pages, and takes away those that only the old collection needs.
+    pub fn commit(self, pages: &mut Pages) -> Collection {
+        pages.flushed(self.flushed.made, &self.flushed.replaced);
+        self.collection
+    }
+}
+
+/// Makes members of entries. Many small ones share each allocation.
+struct Texts {
+    free: BytesMut,
+    block_bytes: usize,
+}
+
+impl Texts {
+    /// For about so many members.
+    fn new(count: usize) -> Self {
+        Texts { free: BytesMut::new(), block_bytes: if count < MANY_MEMBERS { 0 } else { TEXTS_BYTES } }
+    }
+
+    /// The entry is a part of these items.
+    fn member(&mut self, entry: Entry<'_>, items: &Bytes) -> Member {
+        Member {
+            name: self.text(entry.name, items),
+            value: self.text(entry.value, items),
+            score: entry.score,
+        }
+    }
+
+    fn text(&mut self, text: &[u8], items: &Bytes) -> Bytes {
+        if let Some(shared) = shared(items, text) {
+            return shared;
+        }
+        if text.is_empty() || text.len() >= self.block_bytes {
+            return Bytes::copy_from_slice(text);
+        }
+        if self.free.capacity() < text.len() {
+            self.free = BytesMut::with_capacity(self.block_bytes);
+        }
+        self.free.extend_from_slice(text);
+        self.free.split().freeze()
+    }
+}
+
+/// The member that has an entry with this key and value.
+pub(super) fn entry_of<'a>(kind: Kind, key: &'a [u8], value: &'a [u8]) -> Entry<'a> {
+    if kind.is_sequence() {
+        return Entry { value, ..Entry::named(key) };
+    }
+    if let Some((score, name)) = key.strip_prefix(&[BY_SCORE]).and_then(<[u8]>::split_first_chunk) {
+        let sortable = u64::from_be_bytes(*score);
+        let bits = if sortable >> 63 == 1 { sortable & !(1 << 63) } else { !sortable };
+        return Entry { score: f64::from_bits(bits), ..Entry::named(name) };
+    }
+    let named = Entry::named(key.get(CURSOR_BYTES..).unwrap_or_default());
+    match (kind, value.first_chunk()) {
+        (Kind::SortedSet, Some(score)) => Entry { score: f64::from_be_bytes(*score), ..named },
+        _ => Entry { value, ..named },
+    }
 }
 
 fn cursor_key(cursor: u64) -> [u8; CURSOR_BYTES] {
@@ -82,7 +158,7 @@ impl Collection {
     pub fn new(kind: Kind, pages: &mut Pages) -> Self {
         let (id, flat_bytes) = (TreeId(pages.new_ids(1)), size_of_val(&FORMAT) as u64);
         let head = Head { id, entries: 0, flat_bytes, written_bytes: 0, top: None };
-        Collection { kind, root: Root::new::<Bytes>(&head, &[]) }
+        Collection { kind, root: Root::new(head, &Items::default(), &[]) }
     }
 
     /// The collection whose root is this value; `None` for any other value.
@@ -157,16 +233,38 @@ impl Collection {
         ranks: Range<usize>,
         most_bytes: usize,
     ) -> Result<Option<Vec<Member>>, Absent> {
-        let first = if self.kind == Kind::SortedSet { self.len() } else { 0 };
-        let ranks = (first + ranks.start) as u64..(first + ranks.end) as u64;
-        let (mut members, mut bytes, mut texts) = (Vec::new(), 0, BytesMut::new());
-        self.root.visit(pages, ranks, most_bytes, &mut |key, value| {
-            let member = self.entry(key, value, &mut texts);
-            bytes += member.name.len() + member.value.len();
-            members.push(member);
-            if bytes > most_bytes { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        let mut texts = Texts::new(ranks.len());
+        let mut members = Vec::new();
+        let mut bytes = 0;
+        self.root.visit(pages, self.entry_ranks(&ranks), most_bytes, &mut |item, items| {
+            let entry = entry_of(self.kind, item.key, item.value);
+            bytes += entry.name.len() + entry.value.len();
+            if bytes > most_bytes {
+                return ControlFlow::Break(());
+            }
+            members.push(texts.member(entry, items));
+            ControlFlow::Continue(())
         })?;
         Ok((bytes <= most_bytes).then_some(members))
+    }
+
+    /// Gives `each` the members with these ranks until it breaks, and copies none. If pages are absent, about `ahead`
+    /// bytes of them become [missing](Pages::take_missing).
+    pub fn visit(
+        &self,
+        pages: &mut Pages,
+        ranks: Range<usize>,
+        ahead: usize,
+        mut each: impl FnMut(Entry<'_>) -> ControlFlow<()>,
+    ) -> Result<(), Absent> {
+        let ranks = self.entry_ranks(&ranks);
+        self.root.visit(pages, ranks, ahead, &mut |item, _| each(entry_of(self.kind, item.key, item.value)))
+    }
+
+    /// The ranks of the entries that are in the order of the members with these ranks.
+    fn entry_ranks(&self, ranks: &Range<usize>) -> Range<u64> {
+        let first = if self.kind == Kind::SortedSet { self.len() } else { 0 };
+        (first + ranks.start) as u64..(first + ranks.end) as u64
     }
 
     /// About `count` members from a cursor on, but little more than 1 MiB, and the next cursor. A scan begins and ends with
@@ -177,8 +275,8 @@ impl Collection {
         let first = if is_sequence { cursor } else { self.root.rank(pages, &cursor_key(cursor))? };
         let ahead = count.saturating_mul(2 * self.bytes() / self.len().max(1) + 16).min(SCAN_BYTES);
         let (mut members, mut bytes, mut last, mut next) = (Vec::new(), 0, None, 0);
-        let mut texts = BytesMut::new();
-        self.root.visit(pages, first..self.len() as u64, ahead, &mut |key, value| {
+        let mut texts = Texts::new(count);
+        self.root.visit(pages, first..self.len() as u64, ahead, &mut |Item { key, value, .. }, items| {
             let cursor = if is_sequence { first + members.len() as u64 } else { cursor_of(key) };
             // Members with one cursor stay together.
             if last.replace(cursor).is_some_and(|last| last != cursor)
@@ -188,7 +286,7 @@ impl Collection {
                 return ControlFlow::Break(());
             }
             bytes += key.len() + value.len();
-            members.push(self.entry(key, value, &mut texts));
+            members.push(texts.member(entry_of(self.kind, key, value), items));
             ControlFlow::Continue(())
         })?;
         Ok((members, next))
@@ -214,7 +312,57 @@ impl Collection {
 
     /// Makes changes, each of which concerns another name.
     pub fn edit(&mut self, pages: &mut Pages, replacements: &[Replacement]) -> Result<(), Absent> {
-        let (mut changes, mut bytes) = (Vec::new(), self.bytes());
+        *self = self.prepare(pages, replacements, &[])?.commit(pages);
+        Ok(())
+    }
+
+    /// Prepares such changes, and then the removal of the members with these ranks, whose subtrees it drops.
+    /// A sorted set takes one range without other changes, and a hash or a set none.
+    pub fn prepare(
+        &self,
+        pages: &mut Pages,
+        replacements: &[Replacement],
+        removed: &[Range<usize>],
+    ) -> Result<Prepared, Absent> {
+        let removal = match removed {
+            [] => None,
+            _ if self.kind.is_sequence() => {
+                Some(Removal::Sequence(removed.iter().map(|ranks| self.entry_ranks(ranks)).collect()))
+            }
+            [ranks] if self.kind == Kind::SortedSet && replacements.is_empty() => {
+                self.removal_by_scores(pages, ranks)?
+            }
+            _ => unreachable!("a {} has no such removal", self.kind.name()),
+        };
+        let (changes, bytes) = self.items_for(replacements);
+        let (root, flushed) = self.root.changed(pages, changes, bytes as u64, removal.as_ref())?;
+        Ok(Prepared { collection: Collection { kind: self.kind, root }, flushed })
+    }
+
+    /// `None` if the range is empty.
+    fn removal_by_scores(&self, pages: &mut Pages, ranks: &Range<usize>) -> Result<Option<Removal>, Absent> {
+        if ranks.is_empty() {
+            return Ok(None);
+        }
+        // The pages for the names and for both ends are fetched together.
+        let names = self.len() as u64;
+        let read = self.root.visit(pages, 0..names, usize::MAX, &mut |_, _| ControlFlow::Continue(()));
+        let [first, last] =
+            [ranks.start, ranks.end - 1].map(|at| self.members(pages, at..at + 1, usize::MAX));
+        read?;
+        let ends = first?.into_iter().flatten().zip(last?.into_iter().flatten()).next();
+        Ok(ends.map(|(first, last)| Removal::SortedSet {
+            names,
+            ranks: self.entry_ranks(ranks),
+            first,
+            last,
+        }))
+    }
+
+    /// The items that make these changes, and its size after them.
+    fn items_for(&self, replacements: &[Replacement]) -> (Vec<Item<Bytes>>, usize) {
+        let mut changes = Vec::new();
+        let mut bytes = self.bytes();
         let size = |member: &Option<Member>| member.as_ref().map_or(0, |it| it.entry().bytes(self.kind));
         for Replacement { old, new } in replacements.iter().filter(|it| it.old != it.new) {
             bytes = (bytes + size(new)).saturating_sub(size(old));
@@ -232,8 +380,7 @@ impl Collection {
             }
         }
         changes.sort_unstable_by(|one: &Item<Bytes>, other| one.key.cmp(&other.key));
-        self.root = self.root.changed(pages, &changes, bytes as u64)?;
-        Ok(())
+        (changes, bytes)
     }
 
     /// The value of a member's first entry.
@@ -252,26 +399,5 @@ impl Collection {
             }
             _ => Member { value, ..Member::named(name) },
         }
-    }
-
-    /// The member that has this entry. Many members share each allocation of `texts`.
-    fn entry(&self, key: &[u8], value: &[u8], texts: &mut BytesMut) -> Member {
-        let mut copy = |text: &[u8]| {
-            if texts.capacity() < text.len() {
-                *texts = BytesMut::with_capacity(text.len().max(TEXTS_BYTES));
-            }
-            texts.extend_from_slice(text);
-            texts.split().freeze()
-        };
-        if self.kind.is_sequence() {
-            return self.member(copy(key), copy(value));
-        }
-        if let Some((score, name)) = key.strip_prefix(&[BY_SCORE]).and_then(<[u8]>::split_first_chunk) {
-            let sortable = u64::from_be_bytes(*score);
-            let bits = if sortable >> 63 == 1 { sortable & !(1 << 63) } else { !sortable };
-            return Member { score: f64::from_bits(bits), ..Member::named(copy(name)) };
-        }
-        let name = key.get(CURSOR_BYTES..).unwrap_or_default();
-        self.member(copy(name), copy(value))
     }
 }

@@ -4,9 +4,10 @@
 //! large are split, and small ones are joined with a neighbour.
 
 use super::ids::{PageId, PageRef, TreeId};
-use super::items::{self, Item};
+use super::items::{self, Item, Items};
 use super::page::{Child, Page, divide};
 use super::pages::{Absent, Pages};
+use super::removal::{Fate, Removal};
 use super::root::{Head, Root};
 use crate::record::MAX_VALUE_BYTES;
 use bytes::Bytes;
@@ -14,31 +15,52 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+/// The pages that a change of a root has made, and those that it has replaced. It hasn't touched the [`Pages`] yet.
+#[derive(Default)]
+pub(super) struct Flushed {
+    pub(super) made: BTreeMap<PageId, (PageRef, Arc<Page>)>,
+    pub(super) replaced: Vec<PageId>,
+}
+
 impl Root {
-    /// The root after these changes, which ascend by their keys.
+    /// The root after these changes, which ascend by their keys and leave it with `flat_bytes`, and then this removal.
     pub(super) fn changed(
         &self,
         pages: &mut Pages,
-        changes: &[Item<Bytes>],
+        changes: Vec<Item<Bytes>>,
         flat_bytes: u64,
-    ) -> Result<Root, Absent> {
-        let entries = self.head.entries.saturating_add_signed(items::delta(changes));
-        let mut head = Head { entries, flat_bytes, ..self.head.clone() };
-        if self.encoded.len() + items::bytes(changes) <= pages.sizes().root + Self::HEAD_BYTES {
-            let changes =
-                changes.iter().map(|it| Item { effect: it.effect, key: &*it.key, value: &*it.value });
-            return Ok(Root::new(&head, &items::merge(changes, self.buffer.iter())));
+        removal: Option<&Removal>,
+    ) -> Result<(Root, Flushed), Absent> {
+        let fits = self.encoded.len() + items::bytes(&changes) <= pages.sizes().root + Root::HEAD_BYTES;
+        if fits && removal.is_none() {
+            let entries = self.head.entries.saturating_add_signed(items::delta(&changes));
+            let head = Head { entries, flat_bytes, ..self.head.clone() };
+            return Ok((Root::new(head, &self.buffer, &changes), Flushed::default()));
         }
-        let mut flush = Flush { pages, tree: head.id, made: BTreeMap::new(), replaced: Vec::new() };
-        head.top = flush.all(head.top, items::merge(changes.iter().cloned(), self.buffer.owned()))?;
-        let Flush { made, replaced, .. } = flush;
-        head.written_bytes += made.values().map(|(at, _)| u64::from(at.bytes)).sum::<u64>();
-        pages.flushed(made, &replaced);
-        Ok(Root::new::<Bytes>(&head, &[]))
+        let mut flush =
+            Flush { pages, tree: self.head.id, done: Flushed::default(), opened_bytes: 0, removed_bytes: 0 };
+        let top = match &self.head.top {
+            Some(top) => flush.open(top.page)?,
+            None => Node::default(),
+        };
+        let changes = items::merge(changes, self.buffer.owned());
+        let top = match removal {
+            Some(removal) => flush.prune(top, changes, 0, removal)?,
+            None => flush.push(top, changes)?,
+        };
+        let top = flush.close_top(top)?;
+        let Flush { done, opened_bytes, removed_bytes, .. } = flush;
+        let made_bytes: u64 = done.made.values().map(|(at, _)| u64::from(at.bytes)).sum();
+        let head = Head {
+            id: self.head.id,
+            entries: top.as_ref().map_or(0, |top| top.count),
+            flat_bytes: flat_bytes.saturating_sub(removed_bytes),
+            // A removal makes few pages, but the next sweep has to come as soon as if it had replaced them.
+            written_bytes: self.head.written_bytes + made_bytes.max(opened_bytes + removed_bytes),
+            top,
+        };
+        Ok((Root::new(head, &Items::default(), &[]), done))
     }
-
-    /// The size of a root without its buffer.
-    const HEAD_BYTES: usize = 72;
 }
 
 /// A page while it is changed. It may have any size.
@@ -75,15 +97,16 @@ enum Slot {
 struct Flush<'a> {
     pages: &'a mut Pages,
     tree: TreeId,
-    made: BTreeMap<PageId, (PageRef, Arc<Page>)>,
-    replaced: Vec<PageId>,
+    done: Flushed,
+    /// The size of the earlier pages that it has opened.
+    opened_bytes: u64,
+    /// The bytes by which a [`Removal`] has made the collection smaller.
+    removed_bytes: u64,
 }
 
 impl Flush<'_> {
-    /// The top page after these changes.
-    fn all(&mut self, top: Option<Child>, changes: Vec<Item<Bytes>>) -> Result<Option<Child>, Absent> {
-        let top = top.map(|top| self.open(top.page)).transpose()?.unwrap_or_default();
-        let mut top = self.push(top, changes)?;
+    /// Makes the top page of a node, with as many levels as it needs.
+    fn close_top(&mut self, mut top: Node) -> Result<Option<Child>, Absent> {
         while let [only] = &top.children[..] {
             let below = self.open(only.page)?;
             top = self.push(below, top.items)?;
@@ -102,11 +125,14 @@ impl Flush<'_> {
     }
 
     fn open(&mut self, at: PageRef) -> Result<Node, Absent> {
-        let page = match self.made.remove(&at.id) {
+        let page = match self.done.made.remove(&at.id) {
             Some((_, page)) => page,
-            None => self.pages.get(at)?,
+            None => {
+                self.opened_bytes += u64::from(at.bytes);
+                self.pages.get(at)?
+            }
         };
-        self.replaced.push(at.id);
+        self.done.replaced.push(at.id);
         Ok(Node { level: at.level, children: page.children.clone(), items: page.items.owned().collect() })
     }
 
@@ -135,6 +161,62 @@ impl Flush<'_> {
             }
         }
         result?;
+        Ok(Node { level: node.level, children: self.close(slots)?, items: kept })
+    }
+
+    /// The same, but it also removes entries. The node's first entry has this rank.
+    fn prune(
+        &mut self,
+        mut node: Node,
+        changes: Vec<Item<Bytes>>,
+        mut rank: u64,
+        removal: &Removal,
+    ) -> Result<Node, Absent> {
+        node.items = items::merge(changes, node.items);
+        if node.level == 0 {
+            node.items.retain(|item| {
+                let removed = removal.removes(rank, item);
+                rank += 1;
+                self.removed_bytes += removed.unwrap_or(0);
+                removed.is_none()
+            });
+            return Ok(node);
+        }
+        let mut slots = Vec::new();
+        let mut kept = Vec::new();
+        let mut result = Ok(());
+        for (child, part) in divide(&node.children, &node.items) {
+            let first = rank;
+            rank += child.count.saturating_add_signed(items::delta(part));
+            match removal.fate(child, part, first..rank) {
+                Fate::Stays => {
+                    kept.extend_from_slice(part);
+                    slots.push(Slot::Stored(child.clone()));
+                }
+                Fate::Goes(bytes) => {
+                    self.removed_bytes += bytes;
+                    self.done.replaced.push(child.page.id);
+                }
+                Fate::Opened => {
+                    match self
+                        .open(child.page)
+                        .and_then(|below| self.prune(below, part.to_vec(), first, removal))
+                    {
+                        Ok(below) if below.count() == 0 => {}
+                        Ok(below) => slots.push(Slot::Open(child.pivot.clone(), below)),
+                        Err(absent) => result = Err(absent),
+                    }
+                }
+            }
+        }
+        result?;
+        let children = self.close(slots)?;
+        // What it has kept of the buffers above may exceed its own.
+        self.push(Node { level: node.level, children, items: Vec::new() }, kept)
+    }
+
+    /// Makes pages of the children that are open.
+    fn close(&mut self, slots: Vec<Slot>) -> Result<Vec<Child>, Absent> {
         let mut children = Vec::new();
         for slot in self.join_small(slots)? {
             match slot {
@@ -142,7 +224,7 @@ impl Flush<'_> {
                 Slot::Open(pivot, below) => self.split(pivot, below, &mut children),
             }
         }
-        Ok(Node { level: node.level, children, items: kept })
+        Ok(children)
     }
 
     /// Which children get their parts of a buffer. One that would lose half of its entries does, so that their space
@@ -173,6 +255,7 @@ impl Flush<'_> {
             Slot::Open(..) => false,
         };
         let mut joined: Vec<Slot> = Vec::with_capacity(slots.len());
+        let mut result = Ok(());
         for right in slots {
             let should_join = |left: &mut Slot| {
                 (is_small(left) || is_small(&right)) && !is_large(left) && !is_large(&right)
@@ -181,12 +264,16 @@ impl Flush<'_> {
                 joined.push(right);
                 continue;
             };
-            let (left, right) = (self.opened(left), self.opened(right));
-            let ((pivot, mut node), (between, right)) = (left?, right?);
-            node.join(between, right);
-            joined.push(Slot::Open(pivot, node));
+            match (self.opened(left), self.opened(right)) {
+                (Ok((pivot, mut node)), Ok((between, right))) => {
+                    node.join(between, right);
+                    joined.push(Slot::Open(pivot, node));
+                }
+                // It goes on, to find the other neighbours that are absent.
+                _ => result = Err(Absent),
+            }
         }
-        Ok(joined)
+        result.map(|()| joined)
     }
 
     fn opened(&mut self, slot: Slot) -> Result<(Bytes, Node), Absent> {
@@ -230,7 +317,7 @@ impl Flush<'_> {
             PageId { tree: self.tree, serial: self.pages.new_ids(encoded.len().div_ceil(MAX_VALUE_BYTES)) };
         let at = PageRef { id, bytes: encoded.len() as u32, level };
         let page = Page::decode(at, encoded).unwrap_or_else(|| unreachable!("it has the format"));
-        self.made.insert(id, (at, Arc::new(page)));
+        self.done.made.insert(id, (at, Arc::new(page)));
         let below: u64 = children.iter().map(|child| child.count).sum();
         Child { pivot, page: at, count: below.saturating_add_signed(items::delta(items)) }
     }

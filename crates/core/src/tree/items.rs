@@ -7,6 +7,10 @@ use crate::record::structure::{put_text, take_text, text_bytes};
 use bytes::Bytes;
 use std::cmp::Ordering;
 
+/// An index begins with space for items of this size. A page beyond the second size has few items, which are large.
+const USUAL_ITEM_BYTES: usize = 24;
+const MAX_GUESSED_BYTES: usize = 16 << 10;
+
 /// What an item does to the entry below it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Effect {
@@ -24,6 +28,16 @@ impl Effect {
     /// What it adds to the number of entries.
     fn delta(self) -> i64 {
         1 - self as i64
+    }
+
+    /// The effect that does the same as this one followed by a newer one; `None` if they cancel each other.
+    fn then(self, newer: Effect) -> Option<Effect> {
+        match (self, newer) {
+            (Effect::Add, Effect::Remove) => None,
+            (Effect::Add, _) => Some(Effect::Add),
+            (_, Effect::Remove) => Some(Effect::Remove),
+            _ => Some(Effect::Replace),
+        }
     }
 }
 
@@ -79,12 +93,7 @@ pub(super) fn merge<B: AsRef<[u8]>>(
             Ordering::Less => merged.extend(newer.next()),
             Ordering::Greater => merged.extend(older.next()),
             Ordering::Equal => {
-                let effect = match (old.effect, new.effect) {
-                    (Effect::Add, Effect::Remove) => None,
-                    (Effect::Add, _) => Some(Effect::Add),
-                    (_, Effect::Remove) => Some(Effect::Remove),
-                    _ => Some(Effect::Replace),
-                };
+                let effect = old.effect.then(new.effect);
                 older.next();
                 merged.extend(newer.next().zip(effect).map(|(new, effect)| Item { effect, ..new }));
             }
@@ -100,52 +109,161 @@ pub(super) struct Items {
     encoded: Bytes,
     /// Where each begins.
     starts: Vec<u32>,
+    /// What each adds to the number of entries.
+    deltas: Vec<i8>,
 }
 
 impl Items {
     /// `None` if they don't have the format.
     pub(super) fn decode(encoded: Bytes) -> Option<Self> {
-        let (mut rest, mut starts) = (&encoded[..], Vec::with_capacity(encoded.len() / 24));
+        let mut rest = &encoded[..];
+        let mut starts = Vec::with_capacity(encoded.len().min(MAX_GUESSED_BYTES) / USUAL_ITEM_BYTES);
+        let mut deltas = Vec::with_capacity(starts.capacity());
         while !rest.is_empty() {
             starts.push((encoded.len() - rest.len()) as u32);
-            Item::decode(&mut rest)?;
+            deltas.push(Item::decode(&mut rest)?.effect.delta() as i8);
         }
-        Some(Items { encoded, starts })
+        Some(Items { encoded, starts, deltas })
     }
 
     /// The memory of its index.
     pub(super) fn index_bytes(&self) -> usize {
-        self.starts.capacity() * size_of::<u32>()
+        self.starts.capacity() * size_of::<u32>() + self.deltas.capacity()
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = Item<&[u8]>> {
-        self.starts.iter().map(|start| self.at(*start))
+    /// All of them.
+    pub(super) fn layer(&self) -> Layer<'_> {
+        Layer { encoded: &self.encoded, starts: &self.starts, deltas: &self.deltas, end: self.encoded.len() }
     }
 
     /// The same items, which share its memory.
     pub(super) fn owned(&self) -> impl Iterator<Item = Item<Bytes>> {
-        let owned = |text| self.encoded.slice_ref(text);
-        self.iter().map(move |Item { effect, key, value }| Item {
-            effect,
-            key: owned(key),
-            value: owned(value),
+        self.starts.iter().map(|start| {
+            let Item { effect, key, value } = item_at(&self.encoded, *start);
+            Item { effect, key: self.encoded.slice_ref(key), value: self.encoded.slice_ref(value) }
         })
     }
 
-    pub(super) fn find(&self, key: &[u8]) -> Option<Item<&[u8]>> {
-        let at = self.starts.binary_search_by(|start| self.at(*start).key.cmp(key)).ok()?;
-        Some(self.at(self.starts[at]))
+    /// Appends what [`merge`] makes of these changes and itself to a text. Returns that text, and the items in it.
+    ///
+    /// It copies the items between two changes as one block, and decodes none of them.
+    pub(super) fn merged_into(&self, changes: &[Item<Bytes>], mut text: Vec<u8>) -> (Bytes, Items) {
+        text.reserve_exact(self.encoded.len() + bytes(changes));
+        let most = self.starts.len() + changes.len();
+        let mut writer = Writer {
+            first: text.len(),
+            text,
+            starts: Vec::with_capacity(most),
+            deltas: Vec::with_capacity(most),
+        };
+        let mut rest = self.layer();
+        for change in changes {
+            writer.copy(rest.take_before(&change.key));
+            let effect = match rest.take_first(&change.key) {
+                Some(old) => old.effect.then(change.effect),
+                None => Some(change.effect),
+            };
+            if let Some(effect) = effect {
+                writer.push(Item { effect, key: &change.key, value: &change.value });
+            }
+        }
+        writer.copy(rest);
+        let Writer { text, first, starts, deltas } = writer;
+        let text = Bytes::from(text);
+        let encoded = text.slice(first..);
+        (text, Items { encoded, starts, deltas })
+    }
+}
+
+/// [`Items`] while they are appended to a text.
+struct Writer {
+    text: Vec<u8>,
+    /// Where the first item begins.
+    first: usize,
+    starts: Vec<u32>,
+    deltas: Vec<i8>,
+}
+
+impl Writer {
+    fn next_start(&self) -> u32 {
+        (self.text.len() - self.first) as u32
     }
 
-    /// What the items before this key add to the number of entries.
-    pub(super) fn delta_before(&self, key: &[u8]) -> i64 {
-        let before = &self.starts[..self.starts.partition_point(|start| self.at(*start).key < key)];
-        before.iter().filter_map(|start| Effect::of(self.encoded[*start as usize])).map(Effect::delta).sum()
+    fn push(&mut self, item: Item<&[u8]>) {
+        self.starts.push(self.next_start());
+        self.deltas.push(item.effect.delta() as i8);
+        item.encode(&mut self.text);
     }
 
-    #[inline]
-    fn at(&self, start: u32) -> Item<&[u8]> {
-        Item::decode(&mut &self.encoded[start as usize..])
-            .unwrap_or_else(|| unreachable!("the index has only whole items"))
+    fn copy(&mut self, layer: Layer<'_>) {
+        let Some(&start) = layer.starts.first() else { return };
+        let shift = self.next_start().wrapping_sub(start);
+        self.starts.extend(layer.starts.iter().map(|start| start.wrapping_add(shift)));
+        self.deltas.extend_from_slice(layer.deltas);
+        self.text.extend_from_slice(&layer.encoded[start as usize..layer.end]);
     }
+}
+
+/// Consecutive [`Items`]. The entries in a range of keys are the sum of one layer for each level of their tree.
+#[derive(Clone, Copy)]
+pub(super) struct Layer<'a> {
+    /// All items of its page or root.
+    pub(super) encoded: &'a Bytes,
+    starts: &'a [u32],
+    deltas: &'a [i8],
+    /// Where its last item ends.
+    end: usize,
+}
+
+impl<'a> Layer<'a> {
+    pub(super) fn len(&self) -> usize {
+        self.starts.len()
+    }
+
+    pub(super) fn get(&self, at: usize) -> Option<Item<&'a [u8]>> {
+        self.starts.get(at).map(|start| item_at(self.encoded, *start))
+    }
+
+    /// What it adds to the number of entries.
+    pub(super) fn delta(&self) -> i64 {
+        self.deltas.iter().fold(0, |sum: i32, delta| sum.wrapping_add(i32::from(*delta))).into()
+    }
+
+    /// Its items before this key, and the others.
+    pub(super) fn split(&self, key: &[u8]) -> (Layer<'a>, Layer<'a>) {
+        let at = self.starts.partition_point(|start| item_at(self.encoded, *start).key < key);
+        let end = self.starts.get(at).map_or(self.end, |start| *start as usize);
+        let before = Layer { starts: &self.starts[..at], deltas: &self.deltas[..at], end, ..*self };
+        (before, Layer { starts: &self.starts[at..], deltas: &self.deltas[at..], ..*self })
+    }
+
+    /// Removes its items before this key, and returns them.
+    pub(super) fn take_before(&mut self, key: &[u8]) -> Layer<'a> {
+        let (before, rest) = self.split(key);
+        *self = rest;
+        before
+    }
+
+    /// Removes its first item if that has this key, and returns it.
+    pub(super) fn take_first(&mut self, key: &[u8]) -> Option<Item<&'a [u8]>> {
+        let first = self.get(0).filter(|first| first.key == key)?;
+        self.skip(1);
+        Some(first)
+    }
+
+    /// Removes so many items at its beginning.
+    pub(super) fn skip(&mut self, count: usize) {
+        self.starts = &self.starts[count..];
+        self.deltas = &self.deltas[count..];
+    }
+
+    pub(super) fn find(&self, key: &[u8]) -> Option<Item<&'a [u8]>> {
+        self.split(key).1.take_first(key)
+    }
+}
+
+#[inline]
+fn item_at(encoded: &[u8], start: u32) -> Item<&[u8]> {
+    Item::decode(&mut &encoded[start as usize..])
+        .unwrap_or_else(|| unreachable!("the index has only whole items"))
 }

@@ -1,4 +1,5 @@
-//! Trees: the form of hashes, sets and sorted sets that are too large for one [value](crate::record::structure).
+//! Trees: the form of hashes, sets, sorted sets, lists and streams that are too large for one
+//! [value](crate::record::structure).
 //!
 //! The *root* of a tree is the value of the user's key, and has its version and its expiry. Its *pages* are ordinary
 //! values under internal keys, spread over the ring. So owners, handoff, repair and snapshots know nothing of trees.
@@ -24,7 +25,7 @@
 //! | `ids` | the keys of pages and anchors |
 //! | `items`, `page`, `root` | the formats |
 //! | `pages` | the pages that one change uses and makes |
-//! | `search`, `flush` | reading and changing a tree of keys and values |
+//! | `search`, `flush`, `removal` | reading and changing a tree of keys and values |
 //! | `collection` | members as entries of such a tree |
 //! | `anchor`, `store`, `sweep` | rules 2 to 5, as `async` functions that call a driver |
 
@@ -35,13 +36,14 @@ mod ids;
 mod items;
 mod page;
 mod pages;
+mod removal;
 mod root;
 mod search;
 mod store;
 pub mod sweep;
 
 pub use anchor::Anchor;
-pub use collection::{Collection, MAX_BYTES, MAX_MEMBERS, Replacement};
+pub use collection::{Collection, MAX_BYTES, MAX_MEMBERS, Prepared, Replacement};
 pub use ids::{PageId, PageRef, TreeId, anchor_prefix, page_prefix};
 pub use page::Page;
 pub use pages::{Absent, Cache, MAX_WORK_BYTES, Pages};
@@ -52,6 +54,11 @@ pub use store::{Driver, Fault, Fetch, Placement, Unstored, fetch, read, store};
 pub struct Sizes {
     /// The most bytes of a collection that stays one value. A tree becomes one again at a quarter of this.
     pub flat: usize,
+    /// A collection of so few members stays one value beyond that. A tree for a single large job would only be garbage
+    /// a moment later.
+    pub few: usize,
+    /// The most bytes that such a collection has beside its largest member, because each change writes all of it.
+    pub beside_largest: usize,
     /// The most bytes in the buffer of a root. Each change writes these.
     pub root: usize,
     /// The most bytes in the buffer of an inner page.
@@ -64,11 +71,19 @@ pub struct Sizes {
 
 impl Sizes {
     /// Those of a node.
-    pub const USUAL: Sizes =
-        Sizes { flat: 16 << 10, root: 8 << 10, buffer: 16 << 10, leaf: 8 << 10, fanout: 16 };
+    pub const USUAL: Sizes = Sizes {
+        flat: 16 << 10,
+        few: 32,
+        beside_largest: 64 << 10,
+        root: 8 << 10,
+        buffer: 16 << 10,
+        leaf: 8 << 10,
+        fanout: 16,
+    };
 
     /// For tests: a few entries make a tree of several levels.
-    pub const TINY: Sizes = Sizes { flat: 12, root: 40, buffer: 40, leaf: 40, fanout: 4 };
+    pub const TINY: Sizes =
+        Sizes { flat: 12, few: 0, beside_largest: 0, root: 40, buffer: 40, leaf: 40, fanout: 4 };
 }
 
 #[cfg(test)]

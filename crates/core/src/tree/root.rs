@@ -1,11 +1,11 @@
 //! The root of a tree.
 //!
 //! **Format.** The byte 1, the tree's id (16 bytes), and three numbers of 8 bytes: its entries, its size as one value, and
-//! the size of all pages that it has ever had. Then the number of top pages, 0 or 1, that [child](super::page), and the
+//! the size of all pages that it has ever made or dropped. Then the number of top pages, 0 or 1, that [child](super::page), and the
 //! [items](super::items) of the buffer.
 
 use super::ids::TreeId;
-use super::items::{self, Item, Items};
+use super::items::{Item, Items};
 use super::page::Child;
 use crate::record::structure::FORMAT;
 use bytes::{Buf, BufMut, Bytes};
@@ -45,17 +45,23 @@ impl Head {
 }
 
 impl Root {
-    pub(super) fn new<B: AsRef<[u8]>>(head: &Head, buffer: &[Item<B>]) -> Root {
-        let mut out = Vec::with_capacity(80 + items::bytes(buffer));
+    /// The most bytes of a root without its buffer.
+    pub(super) const HEAD_BYTES: usize = 72;
+
+    /// One whose buffer has these items, after these changes.
+    pub(super) fn new(head: Head, items: &Items, changes: &[Item<Bytes>]) -> Root {
+        let mut out = Vec::with_capacity(Root::HEAD_BYTES);
         out.put_u8(FORMAT);
         out.put_u128(head.id.0);
-        [head.entries, head.flat_bytes, head.written_bytes]
-            .into_iter()
-            .for_each(|number| out.put_u64(number));
+        for number in [head.entries, head.flat_bytes, head.written_bytes] {
+            out.put_u64(number);
+        }
         out.put_u8(head.top.is_some().into());
-        head.top.iter().for_each(|top| top.encode(&mut out));
-        buffer.iter().for_each(|item| item.encode(&mut out));
-        Root::decode(&out.into()).unwrap_or_else(|| unreachable!("it has the format"))
+        if let Some(top) = &head.top {
+            top.encode(&mut out);
+        }
+        let (encoded, buffer) = items.merged_into(changes, out);
+        Root { head, buffer, encoded }
     }
 
     /// `None` if it doesn't have the format.

@@ -1,30 +1,45 @@
 //! Finds entries in a tree, by their keys or their ranks.
 
-use super::items::{self, Effect, Item};
-use super::page::{Child, child_for, divide};
+use super::items::{Effect, Item, Layer};
+use super::page::{Child, child_for};
 use super::pages::{Absent, Pages};
 use super::root::Root;
 use bytes::Bytes;
 use std::ops::{ControlFlow, Range};
 
-/// Takes the key and the value of an entry, and says whether to go on.
-type Visitor<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>;
+/// A smaller text is always copied out of its page.
+const MIN_SHARED_BYTES: usize = 4 << 10;
 
-fn value(item: Item<&[u8]>) -> Option<Bytes> {
-    (item.effect != Effect::Remove).then(|| Bytes::copy_from_slice(item.value))
+/// From so few items on, it is quicker to merge the layers of a leaf than to bisect them.
+const FEW_ITEMS: usize = 4;
+
+/// Takes an entry and the items that it is a part of, and says whether to go on.
+type Visitor<'a> = &'a mut dyn FnMut(Item<&[u8]>, &Bytes) -> ControlFlow<()>;
+
+/// A text as a part of the items that have it, if it is most of these. A small one would keep its whole page in memory,
+/// which nobody counts.
+pub(super) fn shared(items: &Bytes, text: &[u8]) -> Option<Bytes> {
+    (text.len() >= MIN_SHARED_BYTES && text.len() >= items.len() / 2).then(|| items.slice_ref(text))
+}
+
+/// What a layer says about the value of a key, if anything.
+fn value_in(layer: Layer<'_>, key: &[u8]) -> Option<Option<Bytes>> {
+    let item = layer.find(key)?;
+    let value = || shared(layer.encoded, item.value).unwrap_or_else(|| Bytes::copy_from_slice(item.value));
+    Some((item.effect != Effect::Remove).then(value))
 }
 
 impl Root {
     /// The value of the entry with this key.
     pub(super) fn get(&self, pages: &mut Pages, key: &[u8]) -> Result<Option<Bytes>, Absent> {
-        if let Some(item) = self.buffer.find(key) {
-            return Ok(value(item));
+        if let Some(value) = value_in(self.buffer.layer(), key) {
+            return Ok(value);
         }
         let mut next = self.head.top.as_ref().map(|top| top.page);
         while let Some(at) = next {
             let page = pages.get(at)?;
-            if let Some(item) = page.items.find(key) {
-                return Ok(value(item));
+            if let Some(value) = value_in(page.items.layer(), key) {
+                return Ok(value);
             }
             next = (at.level > 0).then(|| page.children[child_for(&page.children, key)].page);
         }
@@ -33,22 +48,22 @@ impl Root {
 
     /// The number of entries before this key.
     pub(super) fn rank(&self, pages: &mut Pages, key: &[u8]) -> Result<u64, Absent> {
-        let mut rank = self.buffer.delta_before(key);
+        let mut rank = delta_before(&[self.buffer.layer()], key);
         let mut next = self.head.top.as_ref().map(|top| top.page);
         while let Some(at) = next.take() {
             let page = pages.get(at)?;
-            rank += page.items.delta_before(key);
+            rank += delta_before(&[page.items.layer()], key);
             if at.level > 0 {
                 let own = child_for(&page.children, key);
-                rank += page.children[..own].iter().map(|child| child.count as i64).sum::<i64>();
+                rank += count(&page.children[..own]) as i64;
                 next = Some(page.children[own].page);
             }
         }
         Ok(rank as u64)
     }
 
-    /// Gives `each` the keys and values of the entries with these ranks, until it breaks. After the first page that is
-    /// absent, it looks for `ahead` more bytes of them.
+    /// Gives `each` the entries with these ranks, until it breaks. After the first page that is absent, it looks for
+    /// `ahead` more bytes of them.
     pub(super) fn visit(
         &self,
         pages: &mut Pages,
@@ -58,16 +73,34 @@ impl Root {
     ) -> Result<(), Absent> {
         let left = ranks.end.saturating_sub(ranks.start);
         let mut walk = Walk { pages, skip: ranks.start, left, ahead, result: Ok(()), each };
-        let buffer = Vec::from_iter(self.buffer.iter());
+        let layers = vec![self.buffer.layer()];
         match &self.head.top {
-            Some(top) => walk.subtree(top, &buffer),
-            None => walk.leaf(&buffer),
+            Some(top) => walk.subtree(top, layers),
+            None => walk.leaf(layers),
         }
         walk.result
     }
 }
 
-/// The state of [`Root::visit`].
+fn count(children: &[Child]) -> u64 {
+    children.iter().map(|child| child.count).sum()
+}
+
+/// What the items before this key add to the number of entries.
+fn delta_before(layers: &[Layer<'_>], key: &[u8]) -> i64 {
+    layers.iter().map(|layer| layer.split(key).0.delta()).sum()
+}
+
+/// Removes the items before this key, and returns them.
+fn take_before<'a>(layers: &mut [Layer<'a>], key: &[u8]) -> Vec<Layer<'a>> {
+    layers.iter_mut().map(|layer| layer.take_before(key)).collect()
+}
+
+fn delta(layers: &[Layer<'_>]) -> i64 {
+    layers.iter().map(Layer::delta).sum()
+}
+
+/// The state of [`Root::visit`]. It bisects its way to the first entry, so full buffers cost little more than empty ones.
 struct Walk<'a> {
     pages: &'a mut Pages,
     /// The entries that are still to be skipped, and to be visited after them.
@@ -79,9 +112,9 @@ struct Walk<'a> {
 }
 
 impl Walk<'_> {
-    /// `above` is what the buffers above have for it.
-    fn subtree(&mut self, child: &Child, above: &[Item<&[u8]>]) {
-        let count = child.count.saturating_add_signed(items::delta(above));
+    /// `above` is what the buffers above have for it, the newest first.
+    fn subtree(&mut self, child: &Child, above: Vec<Layer<'_>>) {
+        let count = child.count.saturating_add_signed(delta(&above));
         if self.left == 0 || self.skip >= count {
             self.skip = self.skip.saturating_sub(count);
             return;
@@ -93,19 +126,84 @@ impl Walk<'_> {
             self.skip = 0;
             return;
         };
-        let merged = items::merge(above.iter().copied(), page.items.iter());
+        let mut layers = above;
+        layers.push(page.items.layer());
+        layers.retain(|layer| layer.len() > 0);
         if child.page.level == 0 {
-            return self.leaf(&merged);
+            self.leaf(layers);
+        } else {
+            self.children(&page.children, layers);
         }
-        divide(&page.children, &merged).for_each(|(child, above)| self.subtree(child, above));
     }
 
-    fn leaf(&mut self, entries: &[Item<&[u8]>]) {
-        for entry in entries.iter().skip(std::mem::take(&mut self.skip) as usize) {
+    fn children(&mut self, children: &[Child], mut layers: Vec<Layer<'_>>) {
+        // The first entry is in one of these children. The layers have no items for earlier ones.
+        let mut candidates = 0..children.len();
+        while candidates.len() > 1 {
+            let middle = candidates.start.midpoint(candidates.end);
+            let pivot = &children[middle].pivot;
+            let before = count(&children[candidates.start..middle]);
+            let before = before.saturating_add_signed(delta_before(&layers, pivot));
+            if before <= self.skip {
+                self.skip -= before;
+                take_before(&mut layers, pivot);
+                candidates.start = middle;
+            } else {
+                candidates.end = middle;
+            }
+        }
+        for at in candidates.start..children.len() {
             if self.left == 0 {
                 return;
             }
-            self.left = if (self.each)(entry.key, entry.value).is_break() { 0 } else { self.left - 1 };
+            let own = match children.get(at + 1) {
+                Some(next) => take_before(&mut layers, &next.pivot),
+                None => std::mem::take(&mut layers),
+            };
+            self.subtree(&children[at], own);
+        }
+    }
+
+    fn leaf(&mut self, mut layers: Vec<Layer<'_>>) {
+        self.skip_most(&mut layers);
+        while self.left > 0 {
+            // Of the items with the lowest key, this is the newest.
+            let firsts = layers.iter().filter_map(|layer| Some((layer.get(0)?, layer.encoded)));
+            let Some((item, items)) = firsts.min_by_key(|(item, _)| item.key) else { return };
+            for layer in &mut layers {
+                layer.take_first(item.key);
+            }
+            if item.effect == Effect::Remove {
+                continue;
+            }
+            if self.skip > 0 {
+                self.skip -= 1;
+            } else if (self.each)(item, items).is_break() {
+                self.left = 0;
+            } else {
+                self.left -= 1;
+            }
+        }
+    }
+
+    /// Removes all but a few of the items before the first entry that is visited.
+    fn skip_most(&mut self, layers: &mut [Layer<'_>]) {
+        // The parts of the layers among which that entry is.
+        let mut candidates = layers.to_vec();
+        while let Some(longest) = candidates.iter().max_by_key(|layer| layer.len())
+            && longest.len() > FEW_ITEMS
+            && let Some(middle) = longest.get(longest.len() / 2)
+        {
+            let before = take_before(&mut candidates, middle.key);
+            match self.skip.checked_sub_signed(delta(&before)) {
+                Some(skip) => {
+                    self.skip = skip;
+                    for (layer, skipped) in layers.iter_mut().zip(before) {
+                        layer.skip(skipped.len());
+                    }
+                }
+                None => candidates = before,
+            }
         }
     }
 }

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use proptest::collection::{btree_map, vec};
 use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 
 /// A tree whose pages are stored after each change, and read anew for each command.
@@ -18,12 +19,21 @@ struct Rig {
     changes: u128,
     /// How often pages were fetched.
     round_trips: usize,
+    fetched_bytes: usize,
 }
 
 impl Rig {
     fn new(kind: Kind, sizes: Sizes) -> Self {
         let collection = Collection::new(kind, &mut Pages::new(None, sizes, 0));
-        Rig { collection, sizes, stored: BTreeMap::new(), naive: BTreeMap::new(), changes: 0, round_trips: 0 }
+        Rig {
+            collection,
+            sizes,
+            stored: BTreeMap::new(),
+            naive: BTreeMap::new(),
+            changes: 0,
+            round_trips: 0,
+            fetched_bytes: 0,
+        }
     }
 
     fn run<T>(&mut self, function: impl Fn(&mut Collection, &mut Pages) -> Result<T, Absent>) -> T {
@@ -39,6 +49,7 @@ impl Rig {
             self.round_trips += 1;
             for at in pages.take_missing() {
                 let encoded: Vec<u8> = at.parts().flat_map(|(id, _)| self.stored[&id].to_vec()).collect();
+                self.fetched_bytes += encoded.len();
                 pages.insert(at.id, Arc::new(Page::decode(at, encoded.into()).unwrap()));
             }
         }
@@ -54,6 +65,22 @@ impl Rig {
         self.run(|collection, pages| collection.edit(pages, &replacements));
         let kind = self.collection.kind();
         self.collection = Collection::of(kind.tree_type(), self.collection.value()).unwrap();
+    }
+
+    /// Removes the members of a list or a sorted set that have these ranks.
+    fn remove(&mut self, ranks: Range<usize>) {
+        let mut all = Structure {
+            kind: self.collection.kind(),
+            entries: self.naive.values().map(Member::entry).collect(),
+        };
+        all.sort();
+        let names = Vec::from_iter(all.entries[ranks.clone()].iter().map(|entry| entry.name.to_vec()));
+        for name in names {
+            self.naive.remove(&name[..]);
+        }
+        self.collection = self.run(|collection, pages| {
+            Ok(collection.prepare(pages, &[], std::slice::from_ref(&ranks))?.commit(pages))
+        });
     }
 
     fn check(&mut self, step: usize) {
@@ -133,6 +160,61 @@ proptest! {
             rig.check(3);
             prop_assert_eq!(rig.run(|it, pages| it.find(pages, &"f".into())), None);
         }
+    }
+
+    /// The larger sizes give layers that are long enough to be bisected.
+    #[test]
+    fn a_removed_range_leaves_the_other_members_and_their_exact_size(
+        kind in prop::sample::select(vec![Kind::SortedSet, Kind::List]),
+        sizes in prop::sample::select(vec![Sizes::TINY, Sizes { root: 300, buffer: 600, leaf: 300, ..Sizes::TINY }]),
+        steps in vec(
+            (
+                btree_map("[a-f]{1,3}", prop::option::weighted(0.8, -3..4), 0..30),
+                prop::option::weighted(0.25, any::<[prop::sample::Index; 2]>()),
+            ),
+            1..30,
+        ),
+    ) {
+        let mut rig = Rig::new(kind, sizes);
+        for (changes, ends) in steps {
+            rig.edit(changes.into_iter().map(|(name, number)| match number {
+                Some(number) => member(kind, name, number),
+                None => (name.into(), None),
+            }));
+            if let Some(ends) = ends {
+                let [one, other] = ends.map(|end| end.index(rig.naive.len() + 1));
+                rig.remove(one.min(other)..one.max(other));
+            }
+            rig.check(5);
+        }
+    }
+}
+
+#[test]
+fn a_trim_of_a_list_reads_few_pages_and_counts_the_others_as_garbage() {
+    let mut rig = Rig::new(Kind::List, Sizes::USUAL);
+    for part in 0..100_u32 {
+        rig.edit((part * 50..(part + 1) * 50).map(|at| member(Kind::List, at.to_be_bytes().to_vec(), 200)));
+    }
+    let before = rig.collection.clone();
+    rig.fetched_bytes = 0;
+    rig.remove(0..3_000);
+    let removed = before.bytes() - rig.collection.bytes();
+    assert!(rig.fetched_bytes < removed / 30, "{} of {removed}", rig.fetched_bytes);
+    assert!(rig.collection.root.head.written_bytes - before.root.head.written_bytes >= removed as u64);
+    rig.check(97);
+}
+
+#[test]
+fn a_large_value_is_a_part_of_its_page_and_a_small_one_a_copy() {
+    let mut rig = Rig::new(Kind::Hash, Sizes::USUAL);
+    rig.edit([member(Kind::Hash, "large", 10_000), member(Kind::Hash, "small", 1)]);
+    for (name, is_shared) in [("large", true), ("small", false)] {
+        let [one, other] = rig.run(|it, pages| {
+            let all = it.members(pages, 0..2, usize::MAX)?.unwrap();
+            Ok([all.into_iter().find(|member| member.name == name), it.find(pages, &name.into())?])
+        });
+        assert_eq!(std::ptr::eq(&one.unwrap().value[..], &other.unwrap().value[..]), is_shared, "{name}");
     }
 }
 
