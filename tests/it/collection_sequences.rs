@@ -220,7 +220,7 @@ fn no_client_stores_a_stream_whose_ids_could_repeat() {
         storectl(&rig, &node, "import file")
     };
     // The hidden key is one value, or a tree.
-    for bytes in [1, 100_000] {
+    for bytes in [1, (1 << 20) - 40] {
         for first in [header(2), entry(1, 1)] {
             import(first, bytes).fails(2, &["the stream lacks its last id, or has an entry after it"]);
         }

@@ -6,8 +6,8 @@ use super::pubsub::Message;
 use super::pubsub::channels::Channels;
 use super::reply::Reply;
 use super::structures::{
-    Combination, End, Form, Indexed, ListRead, ListWrite, MAX_REPLY_BYTES, Members, Output, REPLY_TOO_LARGE,
-    Range, Read, Shown, Step, StreamRead, Write, tree_work,
+    Combination, End, Form, Indexed, ListRead, ListWrite, MAX_REPLY_BYTES, Members, Output, Range, Read,
+    Shown, Step, StreamRead, Write, all, reply_too_large, tree_work,
 };
 use super::undeclared::Undeclared;
 use crate::error::{Code, Error, Unsupported};
@@ -41,11 +41,19 @@ const TOO_MANY_PAGES: Error = Error::fixed(
 /// The most bytes of a tree that `COPY` reads and writes while its keys are locked.
 const MAX_COPIED_BYTES: usize = 4 << 20;
 
-const TOO_LARGE_TO_COPY: Error = Error::fixed(
-    Code::Err,
-    "COPY takes a collection of at most 4 MiB; nothing was done: use RENAME, or copy it with HSCAN, SSCAN or ZSCAN",
-)
-.because(Unsupported::MuchWork);
+fn too_large_to_copy(kind: Kind) -> Error {
+    let command = match kind {
+        Kind::Hash => "HSCAN",
+        Kind::Set => "SSCAN",
+        Kind::SortedSet => "ZSCAN",
+        Kind::List => "LRANGE",
+        Kind::Stream => "XRANGE",
+    };
+    let message = format!(
+        "COPY takes a collection of at most 4 MiB; nothing was done: use RENAME, or copy it in parts with {command}"
+    );
+    Error::new(Code::Err, message).because(Unsupported::MuchWork)
+}
 
 /// The most bytes of the messages of one script.
 const MAX_MESSAGES_BYTES: usize = 2 << 20;
@@ -354,10 +362,12 @@ impl Contents {
     /// What has to be stored before its [edits](Contents::edit), if anything.
     pub fn unstored(&self) -> Option<Unstored> {
         let changed = self.keys.iter().filter(|(_, content)| content.has_changed);
+        // A root gets to another key only by a rename, which also changes its first one.
+        let first_keys = changed.clone().filter_map(|(key, content)| Some((content.first_tree?, key)));
+        let first_keys = BTreeMap::from_iter(first_keys);
         let roots = changed.filter_map(|(key, content)| {
             let tree = content.tree()?;
-            let from = if content.first_tree == Some(tree) { Some(key) } else { self.key_of(tree) };
-            Some(Placement { tree, from: from.cloned(), to: key.clone() })
+            Some(Placement { tree, from: first_keys.get(&tree).copied().cloned(), to: key.clone() })
         });
         let mut roots = roots.peekable();
         roots.peek()?;
@@ -469,27 +479,45 @@ impl Contents {
     }
 
     fn write(&mut self, key: &[u8], kind: Kind, write: &Write) -> Result<Reply, Error> {
+        let (reply, step) = self.plan(key, kind, write)?;
+        self.commit(key, step);
+        Ok(reply)
+    }
+
+    /// Makes two writes to different keys, or none.
+    fn write_both(&mut self, kind: Kind, writes: [(&Bytes, Write); 2]) -> Result<(), Error> {
+        let [one, other] = writes.each_ref().map(|(key, write)| self.plan(key, kind, write));
+        for ((key, _), (_, step)) in writes.iter().zip([one?, other?]) {
+            self.commit(key, step);
+        }
+        Ok(())
+    }
+
+    /// The reply to a write, and what it does to the key's structure, if anything. This changes no key and no page.
+    fn plan(
+        &mut self,
+        key: &[u8],
+        kind: Kind,
+        write: &Write,
+    ) -> Result<(Reply, Option<(Form, Step)>), Error> {
         let form = self.form(key, kind)?;
         let (reply, changes) = write.plan(
             &mut form.members(&mut self.workspace.pages)?,
             &mut self.workspace.random,
             self.time.now_ms,
         )?;
-        let Some(changes) = changes else { return Ok(reply) };
-        let expires_at_ms = self.there(key)?.and_then(|record| record.expires_at_ms);
-        let form = match (form.step(changes, &mut self.workspace)?, form) {
-            (Step::Splice(plan), Form::Flat(mut structure)) => {
-                // The workspace and the key drop their references, so that `make_mut` needs no copy.
-                self.workspace.indexes.forget(&structure);
-                self.set(key, None);
-                Arc::make_mut(&mut structure).apply(plan);
-                Form::Flat(structure)
-            }
-            (Step::Splice(_), Form::Tree(_)) => unreachable!("a tree has no splices"),
-            (Step::Replace(form), _) => form,
-        };
+        let Some(changes) = changes else { return Ok((reply, None)) };
+        let step = form.step(changes, &mut self.workspace)?;
+        Ok((reply, Some((form, step))))
+    }
+
+    fn commit(&mut self, key: &[u8], step: Option<(Form, Step)>) {
+        let Some((form, step)) = step else { return };
+        let expires_at_ms = self.keys.get(key).and_then(|content| content.record.as_ref()?.expires_at_ms);
+        // The key drops its reference, so that the step needs no copy.
+        self.replace(key, None, None);
+        let form = form.after(step, &mut self.workspace);
         self.store(key, form, expires_at_ms);
-        Ok(reply)
     }
 
     /// Gives a key a structure. One without members deletes it.
@@ -507,7 +535,8 @@ impl Contents {
                 self.replace(key, record(flat.kind().content_type(), Bytes::new()), Some(flat))
             }
             Form::Tree(tree) => {
-                self.replace(key, record(tree.kind().tree_type(), tree.value().clone()), None)
+                self.replace(key, record(tree.kind().tree_type(), tree.value().clone()), None);
+                self.workspace.indexes.keep_tree(tree);
             }
         }
         if self.unencoded_bytes > MAX_UNENCODED_BYTES {
@@ -595,9 +624,11 @@ impl Contents {
             Across::MoveElement { from, to, ends } => self.move_element(from, to, *ends),
             Across::ReadStreams { streams, count } => self.read_streams(streams, *count),
             Across::LastIds(keys) => {
+                let last_id = |key: &Bytes| self.read(key, Kind::Stream, Read::Stream(StreamRead::LastId));
+                let replies: Vec<Reply> = all(keys.iter().map(last_id))?;
                 let mut ids = Vec::new();
-                for key in keys {
-                    if let Reply::Text(id) = self.read(key, Kind::Stream, Read::Stream(StreamRead::LastId))? {
+                for reply in replies {
+                    if let Reply::Text(id) = reply {
                         ids.push(id);
                     }
                 }
@@ -629,10 +660,12 @@ impl Contents {
     }
 
     fn move_element(&mut self, from: &Bytes, to: &Bytes, ends: (End, End)) -> Result<Reply, Error> {
+        if from == to {
+            return self.write(from, Kind::List, &Write::List(ListWrite::Rotate(ends.0, ends.1)));
+        }
         let outermost = ListRead::Element(if ends.0 == End::Left { 0 } else { -1 });
         let reply = self.read(from, Kind::List, Read::List(outermost))?;
         if let Reply::Text(element) = &reply {
-            // The push comes first, so that a list of one element keeps its expiry.
             let push = ListWrite::Push { to: ends.1, elements: vec![element.clone()], creates: true };
             self.write_both(
                 Kind::List,
@@ -643,31 +676,27 @@ impl Contents {
     }
 
     fn read_streams(&mut self, streams: &[(Bytes, Id)], count: usize) -> Result<Reply, Error> {
-        let (mut found, mut bytes) = (Vec::new(), 0);
-        for (key, after) in streams {
+        let mut bytes = 0;
+        let read = |(key, after): &(Bytes, Id)| {
+            if bytes > MAX_REPLY_BYTES {
+                return Err(reply_too_large(Kind::Stream));
+            }
             let ids = after.0.checked_add(1).map_or(Id::MAX..=Id::default(), |first| Id(first)..=Id::MAX);
             let read = Read::Stream(StreamRead::Range { ids, is_reversed: false, count });
-            let entries = self.read(key, Kind::Stream, read)?;
-            bytes += entries.bytes();
-            if bytes > MAX_REPLY_BYTES {
-                return Err(REPLY_TOO_LARGE);
-            }
-            if entries != Reply::List(Vec::new()) {
-                found.push((name_of(key), entries));
-            }
+            let entries = self.read(key, Kind::Stream, read);
+            bytes = match &entries {
+                Ok(entries) => bytes + entries.bytes(),
+                Err(why) if why.is_limit() => usize::MAX,
+                Err(_) => bytes,
+            };
+            Ok((name_of(key), entries?))
+        };
+        let mut found: Vec<(Reply, Reply)> = all(streams.iter().map(read))?;
+        if bytes > MAX_REPLY_BYTES {
+            return Err(reply_too_large(Kind::Stream));
         }
+        found.retain(|(_, entries)| *entries != Reply::List(Vec::new()));
         Ok(if found.is_empty() { Reply::NullList } else { Reply::Named(found) })
-    }
-
-    /// Makes two writes, or none. Either may fail, so they work on a copy.
-    fn write_both(&mut self, kind: Kind, writes: [(&Bytes, Write); 2]) -> Result<(), Error> {
-        let mut part = self.part(&writes.each_ref().map(|(key, _)| Bytes::clone(key)));
-        let written = writes.iter().try_for_each(|(key, write)| part.write(key, kind, write).map(drop));
-        self.merge_missed(&mut part);
-        written?;
-        part.messages = std::mem::take(&mut self.messages);
-        self.merge(part);
-        Ok(())
     }
 
     /// The record that a copy or a rename gives its target; `None` if it does nothing.
@@ -685,7 +714,7 @@ impl Contents {
             Some(kind) => {
                 let form = self.form(from, kind)?;
                 if form.bytes() > MAX_COPIED_BYTES {
-                    return Err(TOO_LARGE_TO_COPY);
+                    return Err(too_large_to_copy(kind));
                 }
                 let members = form.members(&mut self.workspace.pages)?.all()?;
                 let copy = Form::of(kind, members, &mut self.workspace)?;

@@ -7,8 +7,9 @@
 use crate::action::{Action, Expiry, IfExpiry};
 use crate::commands::{Part, Spec};
 use crate::contents::Across;
-use crate::number::score_text;
+use crate::number::{float, score_text};
 use crate::reply::encode_command;
+use crate::structures::{Scoring, Write};
 use bytes::{Bytes, BytesMut};
 use std::time::Duration;
 use thrifty_core::record::RESERVED_KEY;
@@ -101,6 +102,16 @@ pub(super) fn part(words: &[Bytes], text: Bytes) -> Option<Part> {
             return None;
         };
         return Some(Part { key: key.clone(), action: Action::Write(kind, put), text });
+    }
+    // Stored data may have members that are too large for a client's `ZADD`.
+    if name == "ZADD" {
+        let scores = arguments.as_chunks().0.iter().map(|[score, name]| Some((name.clone(), float(score)?)));
+        let write = Write::Score(scores.collect::<Option<_>>()?, Scoring::default());
+        return Some(Part {
+            key: key.clone(),
+            action: Action::Write(Kind::SortedSet, Box::new(write)),
+            text,
+        });
     }
     // The command is parsed with a key that a client could name.
     let arguments = [&[Bytes::from_static(b"-")], arguments].concat();

@@ -173,15 +173,20 @@ fn a_command_for_too_much_is_refused_and_says_what_to_use() {
     let nodes = rig.ring_of(1);
     let (mut redis, value) = (connect(&nodes[0]), "x".repeat(1_000_000));
     (0..26).for_each(|field| redis.hset("files", field, &value).unwrap());
-    fill(&mut redis, "board", 0..102_000);
-    for (command, advice) in [
-        ("HGETALL files", "HSCAN"),
-        ("COPY files other", "RENAME"),
-        ("ZREMRANGEBYSCORE board 1 +inf", "in parts"),
-        ("ZPOPMIN board 101000", "in parts"),
-    ] {
+    for (command, advice) in [("HGETALL files", "HSCAN"), ("COPY files other", "RENAME")] {
         let refusal = redis.say(command);
         assert!(refusal.contains("at most") && refusal.contains(advice), "{command}: {refusal:.200}");
     }
-    assert_eq!(replies(&mut redis, "HLEN files; ZCARD board; HSTRLEN files 25"), "26; 102000; 1000000");
+    assert_eq!(replies(&mut redis, "HLEN files; HSTRLEN files 25"), "26; 1000000");
+}
+
+#[test]
+#[ignore = "gate"]
+fn a_cleanup_of_a_large_backlog_keeps_its_newest_members() {
+    let rig = Rig::new();
+    let nodes = rig.ring_of(1);
+    let mut redis = connect(&nodes[0]);
+    fill(&mut redis, "done", 0..102_000);
+    let commands = "ZREMRANGEBYRANK done 0 -101; ZCARD done; ZRANGE done 0 0";
+    assert_eq!(replies(&mut redis, commands), "101900; 100; [player:00101900]");
 }

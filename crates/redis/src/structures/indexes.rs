@@ -17,6 +17,8 @@ const KEPT: usize = 8;
 pub(crate) struct Indexes {
     /// The newest first.
     kept: Vec<Arc<Indexed>>,
+    /// The same for roots.
+    trees: Vec<Arc<Collection>>,
     /// The last value that was [searched](search) without an index.
     searched: Bytes,
 }
@@ -25,9 +27,28 @@ impl Indexes {
     /// The structure that a key has.
     pub(crate) fn of(&mut self, kind: Kind, there: Option<&Record>) -> Result<Form, Error> {
         match there.filter(|record| record.content_type == kind.tree_type()) {
-            Some(root) => Collection::of_record(root).map(Form::Tree).ok_or(LOST),
+            Some(root) => self.tree(kind, root).map(Form::Tree),
             None => self.flat(kind, there).map(Form::Flat),
         }
+    }
+
+    fn tree(&mut self, kind: Kind, root: &Record) -> Result<Arc<Collection>, Error> {
+        let value = root.value.as_ref().ok_or(LOST)?;
+        if let Some(known) =
+            self.trees.iter().find(|known| known.kind() == kind && is_same(known.value(), value))
+        {
+            return Ok(known.clone());
+        }
+        let tree = Arc::new(Collection::of_record(root).ok_or(LOST)?);
+        self.keep_tree(tree.clone());
+        Ok(tree)
+    }
+
+    /// Keeps a root instead of the earlier one of its tree.
+    pub(crate) fn keep_tree(&mut self, tree: Arc<Collection>) {
+        self.trees.retain(|known| known.id() != tree.id());
+        self.trees.truncate(KEPT - 1);
+        self.trees.insert(0, tree);
     }
 
     fn flat(&mut self, kind: Kind, there: Option<&Record>) -> Result<Arc<Indexed>, Error> {

@@ -1,27 +1,33 @@
 //! What commands do with a [list](thrifty_core::record::structure::list).
 
-use super::write::{Planned, keep_only, removals};
-use super::{Changes, MAX_REPLY_BYTES, Members, REPLY_TOO_LARGE, Shown};
+use super::members::MAX_REPLY_MEMBERS;
+use super::removal::{MAX_REMOVED, removals, remove_at, remove_read, too_many_removed};
+use super::write::Planned;
+use super::{Changes, Members, Shown, all, reply_too_large};
 use crate::error::{Code, Error, Unsupported};
 use crate::reply::Reply;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::ops::{ControlFlow, Range};
-use thrifty_core::record::structure::Member;
 use thrifty_core::record::structure::list::{FIRST, STEP, name_at, position};
+use thrifty_core::record::structure::{Kind, Member};
 use thrifty_core::tree::Replacement;
 
-/// A search reads so many elements first, and then twice as many each time, up to the second number.
-const CHUNKS: (usize, usize) = (32, 1 << 15);
+/// A search goes through a list in chunks. The first has about so many bytes, and each further one so many times as much
+/// as the last. So a search that lacks pages starts over only a few times, and a short one reads little.
+const FIRST_CHUNK_BYTES: usize = 4 << 10;
+const CHUNK_GROWTH: usize = 4;
 
-/// The most elements that one command compares, and the most bytes of them.
-const MAX_SEARCHED: usize = 1_000_000;
-const MAX_SEARCHED_BYTES: usize = 4 * MAX_REPLY_BYTES;
+/// The most elements of a chunk. The indexes of its matches are in memory together.
+const MAX_CHUNK: usize = 1 << 20;
+
+/// The most bytes of a list that one command searches. Their pages are below the limit of what it may fetch.
+const MAX_SEARCHED_BYTES: usize = 96 << 20;
 
 const SEARCH_TOO_LONG: Error = Error::fixed(
     Code::Err,
-    "one command searches at most 1000000 elements and 96 MiB of a list; nothing was done: begin at its other end, \
-     or keep such elements in a sorted set",
+    "one command searches at most 96 MiB of a list; nothing was done: begin at its other end, as with LREM and a \
+     negative count, or find the element with LRANGE",
 )
 .because(Unsupported::MuchWork);
 
@@ -74,6 +80,8 @@ pub enum ListWrite {
     /// Removes up to so many that equal this one.
     Remove(Bytes, End, usize),
     Trim(i64, i64),
+    /// Moves the element at the first end to the second.
+    Rotate(End, End),
 }
 
 fn index(at: i64, len: usize) -> Option<usize> {
@@ -88,46 +96,75 @@ fn between(first: i64, last: i64, len: usize) -> Range<usize> {
     from.min(end)..end
 }
 
-/// Up to so many elements at an end, beginning with the outermost, after those that are skipped.
-fn outermost(list: &mut Members<'_>, end: End, skipped: usize, count: usize) -> Result<Vec<Member>, Error> {
-    let (len, taken) = (list.len(), list.len().min(skipped.saturating_add(count)));
-    let mut found = list.slice(if end == End::Left { skipped..taken } else { len - taken..len - skipped })?;
+/// The indexes of up to so many elements at an end, after those that are skipped.
+fn at_end(len: usize, end: End, skipped: usize, count: usize) -> Range<usize> {
+    let taken = len.min(skipped.saturating_add(count));
+    if end == End::Left { skipped..taken } else { len - taken..len - skipped }
+}
+
+/// Up to so many elements at an end, beginning with the outermost.
+fn outermost(list: &mut Members<'_>, end: End, count: usize) -> Result<Vec<Member>, Error> {
+    let mut found = list.slice(at_end(list.len(), end, 0, count))?;
     if end == End::Right {
         found.reverse();
     }
     Ok(found)
 }
 
-/// Gives `each` the entries that have this element, with their indexes, until it breaks. It compares at most `most`.
+/// Gives `each` the indexes of the entries that have this element, until it breaks. It compares at most `most`.
 fn search(
     list: &mut Members<'_>,
     (element, from, most): (&Bytes, End, usize),
-    mut each: impl FnMut(usize, Member) -> ControlFlow<()>,
+    mut each: impl FnMut(usize) -> ControlFlow<()>,
 ) -> Result<(), Error> {
-    let (len, mut compared, mut bytes, mut count) = (list.len(), 0, 0, CHUNKS.0);
+    let len = list.len();
+    let usual_bytes = list.usual_bytes().max(1);
+    let mut compared = 0;
+    let mut bytes_left = MAX_SEARCHED_BYTES;
+    let mut count = FIRST_CHUNK_BYTES / usual_bytes;
     while compared < len.min(most) {
-        if compared >= MAX_SEARCHED || bytes >= MAX_SEARCHED_BYTES {
-            return Err(SEARCH_TOO_LONG);
-        }
-        let chunk = match outermost(list, from, compared, count.min(most - compared)) {
-            Err(why) if why == REPLY_TOO_LARGE && count > 1 => {
-                count = count.div_ceil(8);
-                continue;
+        count = count.min(most - compared).min(bytes_left / usual_bytes).clamp(1, MAX_CHUNK);
+        let chunk = at_end(len, from, compared, count);
+        let Some((mut matches, bytes)) = search_chunk(list, chunk.clone(), element, bytes_left)? else {
+            if count == 1 {
+                return Err(SEARCH_TOO_LONG);
             }
-            chunk => chunk?,
+            // Its elements are larger than usual, and a match may come before the limit.
+            count /= CHUNK_GROWTH * CHUNK_GROWTH;
+            continue;
         };
-        let (first, chunk_bytes) = (compared, chunk.iter().map(|it| it.value.len()).sum::<usize>());
-        (compared, bytes) = (compared + chunk.len().max(1), bytes + chunk_bytes);
-        for (at, found) in (first..).zip(chunk).filter(|(_, it)| it.value == element) {
-            if each(if from == End::Left { at } else { len - 1 - at }, found).is_break() {
-                return Ok(());
-            }
+        if from == End::Right {
+            matches.reverse();
         }
-        if chunk_bytes < MAX_REPLY_BYTES / 8 {
-            count = CHUNKS.1.min(2 * count);
+        if matches.into_iter().try_for_each(&mut each).is_break() {
+            break;
         }
+        compared += chunk.len();
+        bytes_left -= bytes;
+        count *= CHUNK_GROWTH;
     }
     Ok(())
+}
+
+/// Those of these indexes that have the element, and the size of all; `None` if that exceeds `most_bytes`.
+fn search_chunk(
+    list: &mut Members<'_>,
+    chunk: Range<usize>,
+    element: &[u8],
+    most_bytes: usize,
+) -> Result<Option<(Vec<usize>, usize)>, Error> {
+    let mut matches = Vec::new();
+    let mut bytes = 0;
+    let mut at = chunk.start;
+    list.visit(chunk, most_bytes, |entry| {
+        if entry.value == element {
+            matches.push(at);
+        }
+        at += 1;
+        bytes += entry.bytes(Kind::List);
+        stop_if(bytes > most_bytes)
+    })?;
+    Ok((bytes <= most_bytes).then_some((matches, bytes)))
 }
 
 fn stop_if(is_done: bool) -> ControlFlow<()> {
@@ -163,11 +200,14 @@ impl ListRead {
             ListRead::Range(first, last) => Shown::Value.all(list.slice(between(*first, *last, len))?),
             ListRead::Find { element, from, skips, count, most } => {
                 let (mut found, mut matches) = (Vec::new(), 0);
-                search(list, (element, *from, *most), |at, _| {
+                search(list, (element, *from, *most), |at| {
                     matches += 1;
                     found.extend((matches > *skips).then(|| Reply::count(at)));
-                    stop_if(found.len() == count.unwrap_or(1))
+                    stop_if(found.len() == count.unwrap_or(1) || found.len() > MAX_REPLY_MEMBERS)
                 })?;
+                if found.len() > MAX_REPLY_MEMBERS {
+                    return Err(reply_too_large(Kind::List));
+                }
                 if count.is_some() { Reply::List(found) } else { found.pop().unwrap_or_default() }
             }
         })
@@ -180,7 +220,7 @@ impl ListWrite {
         match self {
             ListWrite::Push { elements, .. } => Some(elements.len()),
             ListWrite::Pop(_, count) => Some(count.unwrap_or(1)),
-            ListWrite::Set(..) => Some(1),
+            ListWrite::Set(..) | ListWrite::Rotate(..) => Some(1),
             ListWrite::Insert { .. } | ListWrite::Remove(..) | ListWrite::Trim(..) => None,
         }
     }
@@ -192,21 +232,20 @@ impl ListWrite {
                 (Reply::count(0), None)
             }
             ListWrite::Push { to, elements, .. } => {
-                (Reply::count(len + elements.len()), Some(push(list, *to, elements)?))
+                (Reply::count(len + elements.len()), Some(Changes::Some(push(list, *to, elements)?)))
             }
             ListWrite::Pop(_, Some(_)) if len == 0 => (Reply::NullList, None),
             ListWrite::Pop(from, count) => {
-                list.check_removal(count.unwrap_or(1))?;
-                let popped = outermost(list, *from, 0, count.unwrap_or(1))?;
+                let popped = outermost(list, *from, count.unwrap_or(1))?;
                 let reply = match count {
                     Some(_) => Shown::Value.all(popped.iter().cloned()),
                     None => Shown::Value.one(popped.first().cloned()),
                 };
-                (reply, removals(popped))
+                (reply, remove_read(list, popped, at_end(len, *from, 0, count.unwrap_or(1)))?)
             }
             ListWrite::Insert { beside, at, element } => {
                 let mut found = None;
-                search(list, (beside, End::Left, usize::MAX), |at, _| {
+                search(list, (beside, End::Left, usize::MAX), |at| {
                     found = Some(at);
                     ControlFlow::Break(())
                 })?;
@@ -222,34 +261,48 @@ impl ListWrite {
             }
             ListWrite::Remove(element, from, most) => {
                 let mut found = Vec::new();
-                search(list, (element, *from, usize::MAX), |_, entry| {
-                    found.push(entry);
-                    stop_if(found.len() == *most)
+                search(list, (element, *from, usize::MAX), |at| {
+                    found.push(at);
+                    stop_if(found.len() == *most || found.len() > MAX_REMOVED)
                 })?;
-                list.check_removal(found.len())?;
-                (Reply::count(found.len()), removals(found))
+                if found.len() > MAX_REMOVED {
+                    return Err(too_many_removed(Kind::List));
+                }
+                let found: Vec<Vec<Member>> = all(found.into_iter().map(|at| list.slice(at..at + 1)))?;
+                (Reply::count(found.len()), removals(found.into_iter().flatten().collect()))
             }
-            ListWrite::Trim(first, last) => (Reply::OK, keep_only(list, 0, between(*first, *last, len))?),
+            ListWrite::Trim(first, last) => {
+                let kept = between(*first, *last, len);
+                (Reply::OK, remove_at(list, [0..kept.start, kept.end..len])?)
+            }
+            ListWrite::Rotate(from, to) => {
+                let Some(old) = outermost(list, *from, 1)?.pop() else { return Ok((Reply::Null, None)) };
+                let reply = Reply::Text(old.value.clone());
+                let mut replacements = push(list, *to, std::slice::from_ref(&old.value))?;
+                replacements.push(Replacement { old: Some(old), new: None });
+                (reply, Some(Changes::Some(replacements)))
+            }
         })
     }
 }
 
-fn push(list: &mut Members<'_>, to: End, elements: &[Bytes]) -> Result<Changes, Error> {
-    let outermost = outermost(list, to, 0, 1)?.pop().as_ref().map(position_of).transpose()?;
+fn push(list: &mut Members<'_>, to: End, elements: &[Bytes]) -> Result<Vec<Replacement>, Error> {
+    let outermost = outermost(list, to, 1)?.pop().as_ref().map(position_of).transpose()?;
     let mut last = outermost.map_or(FIRST, |position| position / STEP * STEP);
     let add = |element: &Bytes| {
         let next = if to == End::Left { last.checked_sub(STEP) } else { last.checked_add(STEP) };
         last = next.filter(|next| *next > 0).ok_or(NO_POSITIONS)?;
         Ok(Replacement { old: None, new: Some(entry(last, element.clone())) })
     };
-    elements.iter().map(add).collect::<Result<_, _>>().map(Changes::Some)
+    elements.iter().map(add).collect()
 }
 
 /// Gives an element this index. If its neighbours have no position between them, ever more of them move apart.
 fn insert(list: &mut Members<'_>, at: usize, element: &Bytes) -> Result<Changes, Error> {
     let len = list.len();
     if at == 0 || at == len {
-        return push(list, if at == 0 { End::Left } else { End::Right }, std::slice::from_ref(element));
+        let end = if at == 0 { End::Left } else { End::Right };
+        return push(list, end, std::slice::from_ref(element)).map(Changes::Some);
     }
     let mut reach = 1;
     loop {

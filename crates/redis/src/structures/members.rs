@@ -1,13 +1,13 @@
 //! The one interface through which commands read a structure, whether that is one value or a tree.
 
-use super::{Indexed, MAX_REPLY_BYTES, REPLY_TOO_LARGE};
+use super::{Indexed, MAX_REPLY_BYTES, reply_too_large};
 use crate::error::{Code, Error, Unsupported};
 use crate::reply::Reply;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
+use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
-use thrifty_core::record::structure::{Entry, Member, order};
+use thrifty_core::record::structure::{Entry, Kind, Member, order};
 use thrifty_core::tree::{Absent, Collection, Pages};
 
 /// The most members that one reply can hold.
@@ -25,16 +25,6 @@ const TOO_MANY_PICKED: Error = Error::fixed(
 )
 .because(Unsupported::MuchWork);
 
-/// The most members of a tree that one command removes without naming them. It has to end within its time.
-pub(super) const MAX_REMOVED: usize = 100_000;
-
-pub(super) const TOO_MANY_REMOVED: Error = Error::fixed(
-    Code::Err,
-    "one command removes at most 100000 members and 24 MiB, or keeps as many; nothing was done: remove them in \
-     parts, as with ZREMRANGEBYRANK, LTRIM or XTRIM",
-)
-.because(Unsupported::MuchWork);
-
 /// No client sees this: the command runs again when its pages are there.
 const PAGES_ABSENT: Error =
     Error::fixed(Code::TryAgain, "a page of the key is not in memory; nothing was done");
@@ -47,10 +37,9 @@ impl From<Absent> for Error {
 
 /// What a key has.
 #[derive(Clone)]
-#[expect(clippy::large_enum_variant, reason = "it lives for one command, and a box would cost an allocation")]
 pub(crate) enum Form {
     Flat(Arc<Indexed>),
-    Tree(Collection),
+    Tree(Arc<Collection>),
 }
 
 impl Form {
@@ -59,6 +48,13 @@ impl Form {
             Form::Flat(flat) => Members::Flat(flat),
             Form::Tree(tree) => Members::Tree(tree, pages.as_deref_mut().ok_or(Absent)?),
         })
+    }
+
+    pub(super) fn len(&self) -> usize {
+        match self {
+            Form::Flat(flat) => flat.len(),
+            Form::Tree(tree) => tree.len(),
+        }
     }
 
     /// Its size as one value.
@@ -90,7 +86,9 @@ fn member_at(flat: &Indexed, at: usize) -> Member {
 }
 
 /// Collects results. It goes on after a failure, so that all pages that are absent are fetched together.
-fn all<T, C: FromIterator<T>>(results: impl Iterator<Item = Result<T, Error>>) -> Result<C, Error> {
+pub(crate) fn all<T, C: FromIterator<T>>(
+    results: impl Iterator<Item = Result<T, Error>>,
+) -> Result<C, Error> {
     Vec::from_iter(results).into_iter().collect()
 }
 
@@ -102,6 +100,13 @@ impl Members<'_> {
         }
     }
 
+    pub(super) fn kind(&self) -> Kind {
+        match self {
+            Members::Flat(flat) => flat.kind(),
+            Members::Tree(tree, _) => tree.kind(),
+        }
+    }
+
     /// The size of a member, on average.
     pub(super) fn usual_bytes(&self) -> usize {
         let bytes = match self {
@@ -109,12 +114,6 @@ impl Members<'_> {
             Members::Tree(tree, _) => tree.bytes(),
         };
         bytes / self.len().max(1)
-    }
-
-    /// Fails if one command can't remove so many of them within its time.
-    pub(super) fn check_removal(&self, count: usize) -> Result<(), Error> {
-        let is_too_much = matches!(self, Members::Tree(..)) && count.min(self.len()) > MAX_REMOVED;
-        if is_too_much { Err(TOO_MANY_REMOVED) } else { Ok(()) }
     }
 
     pub(super) fn find(&mut self, name: &Bytes) -> Result<Option<Member>, Error> {
@@ -140,18 +139,57 @@ impl Members<'_> {
         all(BTreeSet::from_iter(names).into_iter().filter_map(find))
     }
 
-    /// The members at these positions. They have to fit into a reply.
-    pub(crate) fn slice(&mut self, positions: Range<usize>) -> Result<Vec<Member>, Error> {
-        match self {
-            Members::Flat(flat) => Ok(positions.map(|at| member_at(flat, at)).collect()),
-            Members::Tree(tree, _) if positions.len() == tree.len() && tree.bytes() > MAX_REPLY_BYTES => {
-                Err(REPLY_TOO_LARGE)
-            }
-            Members::Tree(..) if positions.len() > MAX_REPLY_MEMBERS => Err(REPLY_TOO_LARGE),
-            Members::Tree(tree, pages) => {
-                tree.members(pages, positions, MAX_REPLY_BYTES)?.ok_or(REPLY_TOO_LARGE)
-            }
+    /// The member for each of these names, which may repeat. Their values have to fit into a reply.
+    pub(super) fn find_each(&mut self, names: &[Bytes]) -> Result<Vec<Option<Member>>, Error> {
+        if let Members::Flat(_) = self {
+            let found = self.find_all(names)?;
+            return Ok(names.iter().map(|name| found.get(&name[..]).cloned()).collect());
         }
+        let mut found = Vec::with_capacity(names.len());
+        let mut bytes = 0;
+        for name in names {
+            let member = self.find(name);
+            if let Ok(Some(member)) = &member {
+                bytes += member.value.len();
+            }
+            if bytes > MAX_REPLY_BYTES {
+                return Err(reply_too_large(self.kind()));
+            }
+            found.push(member);
+        }
+        found.into_iter().collect()
+    }
+
+    /// The members at these positions; `None` as soon as it is clear that they don't fit into a reply.
+    pub(super) fn read(&mut self, positions: Range<usize>) -> Result<Option<Vec<Member>>, Error> {
+        match self {
+            Members::Flat(flat) => Ok(Some(positions.map(|at| member_at(flat, at)).collect())),
+            Members::Tree(tree, _) if positions.len() == tree.len() && tree.bytes() > MAX_REPLY_BYTES => {
+                Ok(None)
+            }
+            Members::Tree(..) if positions.len() > MAX_REPLY_MEMBERS => Ok(None),
+            Members::Tree(tree, pages) => Ok(tree.members(pages, positions, MAX_REPLY_BYTES)?),
+        }
+    }
+
+    /// The same, but they have to fit.
+    pub(crate) fn slice(&mut self, positions: Range<usize>) -> Result<Vec<Member>, Error> {
+        self.read(positions)?.ok_or_else(|| reply_too_large(self.kind()))
+    }
+
+    /// Gives `each` the members at these positions until it breaks, and copies none. If pages are absent, it asks for
+    /// about `ahead` bytes of them.
+    pub(super) fn visit(
+        &mut self,
+        mut positions: Range<usize>,
+        ahead: usize,
+        mut each: impl FnMut(Entry<'_>) -> ControlFlow<()>,
+    ) -> Result<(), Error> {
+        match self {
+            Members::Flat(flat) => _ = positions.try_for_each(|at| each(flat.entry(at))),
+            Members::Tree(tree, pages) => tree.visit(pages, positions, ahead, each)?,
+        }
+        Ok(())
     }
 
     pub(crate) fn all(&mut self) -> Result<Vec<Member>, Error> {
@@ -173,7 +211,10 @@ impl Members<'_> {
         }
         let mut bytes = 0;
         let one = |at: &usize| {
-            let found = if bytes > MAX_REPLY_BYTES { Err(REPLY_TOO_LARGE) } else { self.slice(*at..at + 1) }?;
+            if bytes > MAX_REPLY_BYTES {
+                return Err(reply_too_large(self.kind()));
+            }
+            let found = self.slice(*at..at + 1)?;
             bytes += found.iter().map(|it| it.name.len() + it.value.len()).sum::<usize>();
             Ok((*at, found))
         };

@@ -15,6 +15,7 @@ mod lists;
 mod members;
 mod range;
 mod read;
+mod removal;
 mod streams;
 mod write;
 
@@ -23,7 +24,7 @@ pub(super) use form::{Changes, Step};
 pub(super) use indexed::Indexed;
 pub(super) use indexes::Indexes;
 pub use lists::{End, ListRead, ListWrite};
-pub(super) use members::{Form, Members};
+pub(super) use members::{Form, Members, all};
 pub use range::{By, Range};
 pub use read::{Read, Shown};
 pub use streams::{Kept, NewId, StreamRead, StreamWrite, Trim};
@@ -44,11 +45,18 @@ pub(super) const MAX_REPLY_BYTES: usize = 24 << 20;
 const TREE_WORK: usize = 4 << 10;
 const MEMBER_WORK: usize = 512;
 
-pub(super) const REPLY_TOO_LARGE: Error = Error::fixed(
-    Code::Err,
-    "the reply to a command has at most 24 MiB: ask for fewer entries, or use HSCAN, SSCAN or ZSCAN",
-)
-.because(Unsupported::LargeCommand);
+/// Refuses a reply, and names a command that reads this kind in parts.
+pub(super) fn reply_too_large(kind: Kind) -> Error {
+    let advice = match kind {
+        Kind::Hash => "fields, or use HSCAN",
+        Kind::Set => "members, or use SSCAN",
+        Kind::SortedSet => "members, as with ZRANGE and LIMIT, or use ZSCAN",
+        Kind::List => "elements, as with LRANGE and a shorter range",
+        Kind::Stream => "entries, as with XRANGE and COUNT",
+    };
+    Error::new(Code::Err, format!("the reply to a command has at most 24 MiB: ask for fewer {advice}"))
+        .because(Unsupported::LargeCommand)
+}
 
 /// The reply to a command that changes nothing.
 pub(super) fn read(
@@ -71,10 +79,11 @@ pub(super) fn tree_work(members: Option<usize>, bytes: usize) -> usize {
     TREE_WORK.saturating_add(members.map_or(bytes, |count| count.saturating_mul(MEMBER_WORK)))
 }
 
-/// Up to so many different positions below `end`, in random order.
-fn sample(end: usize, count: usize, random: &mut Random) -> Result<Vec<usize>, Error> {
+/// The positions of up to so many different members, in random order.
+fn sample(members: &Members<'_>, count: usize, random: &mut Random) -> Result<Vec<usize>, Error> {
+    let end = members.len();
     if count.min(end) > members::MAX_REPLY_MEMBERS {
-        return Err(REPLY_TOO_LARGE);
+        return Err(reply_too_large(members.kind()));
     }
     // A Fisher-Yates shuffle that stores only the positions which it has moved.
     let mut moved = BTreeMap::new();
@@ -88,3 +97,5 @@ fn sample(end: usize, count: usize, random: &mut Random) -> Result<Vec<usize>, E
 
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod tree_tests;

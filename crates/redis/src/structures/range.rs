@@ -65,7 +65,7 @@ impl Range {
     }
 
     /// The ranks of its members. `None` for a range of names if the scores differ, so that the names are not in order.
-    fn ranks(&self, members: &mut Members<'_>) -> Result<Option<ops::Range<usize>>, Error> {
+    pub(super) fn ranks(&self, members: &mut Members<'_>) -> Result<Option<ops::Range<usize>>, Error> {
         let count = members.len();
         let (from, end) = match &self.by {
             By::Rank(first, last) => {

@@ -1,7 +1,7 @@
 //! Commands that read one structure.
 
 use super::members::MAX_REPLY_MEMBERS;
-use super::{ListRead, MAX_REPLY_BYTES, Members, REPLY_TOO_LARGE, Range, StreamRead, sample, tree_work};
+use super::{ListRead, MAX_REPLY_BYTES, Members, Range, StreamRead, reply_too_large, sample, tree_work};
 use crate::error::Error;
 use crate::number::{Random, score_text};
 use crate::pattern::Pattern;
@@ -126,7 +126,7 @@ impl Read {
 
     pub(crate) fn reply(&self, members: &mut Members<'_>, random: &mut Random) -> Result<Reply, Error> {
         let reply = self.reply_of_any_size(members, random)?;
-        if reply.bytes() > MAX_REPLY_BYTES { Err(REPLY_TOO_LARGE) } else { Ok(reply) }
+        if reply.bytes() > MAX_REPLY_BYTES { Err(reply_too_large(members.kind())) } else { Ok(reply) }
     }
 
     fn reply_of_any_size(&self, members: &mut Members<'_>, random: &mut Random) -> Result<Reply, Error> {
@@ -136,6 +136,9 @@ impl Read {
             Read::List(read) => read.reply(members)?,
             Read::Stream(read) => read.reply(members)?,
             Read::One(name, shown) => shown.one(members.find(name)?),
+            Read::Some(names, Shown::Value) => Reply::List(
+                members.find_each(names)?.into_iter().map(|found| Shown::Value.one(found)).collect(),
+            ),
             Read::Some(names, shown) => {
                 let found = members.find_all(names)?;
                 Reply::List(names.iter().map(|name| shown.one(found.get(&name[..]).cloned())).collect())
@@ -150,12 +153,12 @@ impl Read {
                 let matching = found.into_iter().filter(|it| pattern.matches(&it.name));
                 Reply::List(vec![Reply::text(next.to_string()), shown.all(matching).in_version_two()])
             }
-            Read::Random(None, shown) => shown.one(members.pick(&sample(len, 1, random)?)?.pop()),
+            Read::Random(None, shown) => shown.one(members.pick(&sample(members, 1, random)?)?.pop()),
             Read::Random(Some(count), shown) if *count >= 0 || len == 0 => {
-                shown.all(members.pick(&sample(len, wanted(*count), random)?)?)
+                shown.all(members.pick(&sample(members, wanted(*count), random)?)?)
             }
             Read::Random(Some(count), _) if wanted(*count) > MAX_REPLY_MEMBERS => {
-                return Err(REPLY_TOO_LARGE);
+                return Err(reply_too_large(members.kind()));
             }
             Read::Random(Some(count), shown) => {
                 shown.all(members.pick(&Vec::from_iter((0..wanted(*count)).map(|_| random.below(len))))?)

@@ -1,14 +1,14 @@
 //! What commands do with a [stream](thrifty_core::record::structure::stream). Its header has the position 0.
 
-use super::members::MAX_REMOVED;
-use super::write::{Planned, keep_only, removals};
-use super::{Changes, Members, REPLY_TOO_LARGE};
+use super::removal::{removals, remove_at};
+use super::write::Planned;
+use super::{Changes, MAX_REPLY_BYTES, Members, reply_too_large};
 use crate::error::{Code, Error};
 use crate::reply::Reply;
 use bytes::Bytes;
 use std::ops::RangeInclusive;
-use thrifty_core::record::structure::Member;
 use thrifty_core::record::structure::stream::{self, Id};
+use thrifty_core::record::structure::{Kind, Member};
 use thrifty_core::tree::Replacement;
 
 /// An approximate trim removes whole batches of entries, so most additions trim nothing. These are a batch's limits.
@@ -91,6 +91,20 @@ fn entry_reply(Member { name, value, .. }: Member) -> Reply {
     ])
 }
 
+/// Many short fields take far more memory in a reply than in their entry, so it counts them as it goes.
+fn entries_reply(entries: Vec<Member>) -> Result<Reply, Error> {
+    let mut replies = Vec::with_capacity(entries.len());
+    let mut bytes = 0;
+    for reply in entries.into_iter().map(entry_reply) {
+        bytes += reply.bytes();
+        if bytes > MAX_REPLY_BYTES {
+            return Err(reply_too_large(Kind::Stream));
+        }
+        replies.push(reply);
+    }
+    Ok(Reply::List(replies))
+}
+
 impl StreamRead {
     /// The most entries that it uses, if its arguments tell.
     pub(super) fn most(&self) -> Option<usize> {
@@ -116,7 +130,7 @@ impl StreamRead {
                 if *is_reversed {
                     entries.reverse();
                 }
-                Reply::List(entries.into_iter().map(entry_reply).collect())
+                entries_reply(entries)?
             }
         })
     }
@@ -144,16 +158,21 @@ impl StreamWrite {
                 let new = (removed <= entries)
                     .then(|| Member { value: fields.clone(), ..Member::named(id.name()) });
                 let header = stream::header(id);
+                let added = |header, new| {
+                    vec![Replacement { old, new: Some(header) }, Replacement { old: None, new }]
+                };
                 let changes = match trim_oldest(stream, removed.min(entries))? {
+                    None => Changes::Some(added(header, new)),
+                    Some(Changes::Some(mut all)) => {
+                        all.extend(added(header, new));
+                        Changes::Some(all)
+                    }
                     Some(Changes::Only(mut kept)) => {
                         kept.retain(|entry| !entry.name.is_empty());
                         Changes::Only([header].into_iter().chain(kept).chain(new).collect())
                     }
-                    other => {
-                        let mut all = if let Some(Changes::Some(all)) = other { all } else { Vec::new() };
-                        all.extend([Replacement { old, new: Some(header) }, Replacement { old: None, new }]);
-                        Changes::Some(all)
-                    }
+                    // The new entry comes last, so the others keep their positions.
+                    Some(Changes::Cut(_, positions)) => Changes::Cut(added(header, new), positions),
                 };
                 (Reply::text(id.to_string()), Some(changes))
             }
@@ -170,7 +189,8 @@ impl StreamWrite {
 }
 
 fn trim_oldest(stream: &mut Members<'_>, count: usize) -> Result<Option<Changes>, Error> {
-    if count == 0 { Ok(None) } else { keep_only(stream, 1, 1 + count..stream.len()) }
+    let oldest = 1..1 + count;
+    remove_at(stream, [oldest])
 }
 
 impl NewId {
@@ -202,14 +222,6 @@ impl Trim {
         let entries = stream.len().saturating_sub(1);
         let fitting = BATCH_BYTES / stream.usual_bytes().max(1);
         let batch = BATCH_ENTRIES.min(fitting).min(limit).min(entries).max(1);
-        let mut count = count.min(limit).min(entries).min(MAX_REMOVED) / batch * batch;
-        // It may remove fewer than it was asked to, so it never fails because they are too large.
-        while count > 0 {
-            match stream.slice(1..1 + count) {
-                Err(why) if why == REPLY_TOO_LARGE => count /= 4,
-                read => return read.map(|_| count),
-            }
-        }
-        Ok(0)
+        Ok(count.min(limit).min(entries) / batch * batch)
     }
 }

@@ -1,14 +1,14 @@
 //! Commands that change one structure.
 
-use super::members::TOO_MANY_REMOVED;
-use super::{By, Changes, ListWrite, Members, REPLY_TOO_LARGE, Range, Shown, StreamWrite, sample, tree_work};
+use super::removal::{MAX_REMOVED, removals, remove_at, remove_read, too_many_removed};
+use super::{By, Changes, ListWrite, Members, Range, Shown, StreamWrite, sample, tree_work};
 use crate::error::{Code, Error};
 use crate::number::{OVERFLOW, Random, decimal_sum, float, integer, score_text};
 use crate::reply::Reply;
 use bytes::Bytes;
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
-use thrifty_core::record::structure::Member;
+use thrifty_core::record::structure::{Kind, Member};
 use thrifty_core::tree::Replacement;
 
 /// See the module's documentation.
@@ -111,15 +111,21 @@ impl Write {
             Write::Stream(write) => return write.plan(old, now_ms),
             Write::Score(scores, scoring) => return scoring.plan(old, scores),
             Write::Remove(names) => counted(old.find_all(names)?.into_values().collect()),
-            Write::RemoveRange(range) => match range.count(old)? {
-                count if count == len && len > 0 => {
-                    return Ok((Reply::count(len), Some(Changes::Only(Vec::new()))));
-                }
-                count => old.check_removal(count).and_then(|()| range.select(old)).map(counted)?,
+            Write::RemoveRange(range) => match range.ranks(old)? {
+                Some(ranks) => return Ok((Reply::count(ranks.len()), remove_at(old, [ranks])?)),
+                None => match range.select(old)? {
+                    chosen if chosen.len() > MAX_REMOVED => return Err(too_many_removed(Kind::SortedSet)),
+                    chosen => counted(chosen),
+                },
             },
+            Write::PopRandom(Some(count)) if *count >= len && len > MAX_REMOVED => {
+                return Ok((Shown::Member.all(old.all()?), Some(Changes::Only(Vec::new()))));
+            }
+            Write::PopRandom(Some(count)) if *count > MAX_REMOVED && len > MAX_REMOVED => {
+                return Err(too_many_removed(Kind::Set));
+            }
             Write::PopRandom(count) => {
-                old.check_removal(count.unwrap_or(1))?;
-                let chosen = old.pick(&sample(len, count.unwrap_or(1), random)?)?;
+                let chosen = old.pick(&sample(old, count.unwrap_or(1), random)?)?;
                 let reply = match count {
                     None => Shown::Member.one(chosen.first().cloned()),
                     Some(_) => Shown::Member.all(chosen.iter().cloned()),
@@ -127,7 +133,6 @@ impl Write {
                 (reply, chosen)
             }
             Write::Pop { count, highest } => {
-                old.check_removal(count.unwrap_or(1))?;
                 let range =
                     Range { by: By::Rank(0, -1), is_reversed: *highest, limit: (0, count.unwrap_or(1)) };
                 let chosen = range.select(old)?;
@@ -137,7 +142,8 @@ impl Write {
                     }
                     (pairs, _) => pairs,
                 };
-                (reply, chosen)
+                let ranks = if *highest { len - chosen.len()..len } else { 0..chosen.len() };
+                return Ok((reply, remove_read(old, chosen, ranks)?));
             }
         };
         Ok((reply, removals(removed)))
@@ -146,28 +152,6 @@ impl Write {
 
 /// A reply, and the changes to make, if any.
 pub(super) type Planned = (Reply, Option<Changes>);
-
-pub(super) fn removals(removed: Vec<Member>) -> Option<Changes> {
-    let removed = Vec::from_iter(removed.into_iter().map(|old| Replacement { old: Some(old), new: None }));
-    (!removed.is_empty()).then_some(Changes::Some(removed))
-}
-
-/// The changes that keep only so many members at the beginning, and those at these later positions. It reads either
-/// these or the others, whichever are fewer.
-pub(super) fn keep_only(
-    members: &mut Members<'_>,
-    first: usize,
-    kept: std::ops::Range<usize>,
-) -> Result<Option<Changes>, Error> {
-    let (len, count) = (members.len(), first + kept.len());
-    members.check_removal(count.min(len - count))?;
-    let read = if count < len - count { [0..first, kept] } else { [first..kept.start, kept.end..len] };
-    let [before, after] = read.map(|positions| {
-        members.slice(positions).map_err(|why| if why == REPLY_TOO_LARGE { TOO_MANY_REMOVED } else { why })
-    });
-    let read = [before?, after?].concat();
-    Ok(if count < len - count { Some(Changes::Only(read)) } else { removals(read) })
-}
 
 /// Gives a field the value that `change` makes of its present one. A missing field has 0.
 fn change_field(

@@ -43,7 +43,7 @@ pub(in crate::commands) const COMMANDS: &[Spec] = &[
     }),
     Spec::writes("lrem", 4, Stage::Release, |args| args.write_list(Arguments::remove_elements)),
     Spec::writes("lset", 4, Stage::Store, |args| {
-        args.write_list(|args| Ok(ListWrite::Set(args.number()?, args.text()?)))
+        args.write_list(|args| Ok(ListWrite::Set(args.number()?, args.job()?)))
     }),
     Spec::writes("ltrim", 4, Stage::Release, |args| {
         args.write_list(|args| Ok(ListWrite::Trim(args.number()?, args.number()?)))
@@ -84,7 +84,10 @@ impl Arguments<'_> {
     }
 
     fn push(&mut self, to: End, creates: bool) -> Result<Command, Error> {
-        self.write_list(|args| Ok(ListWrite::Push { to, elements: args.texts(), creates }))
+        self.write_list(|args| {
+            let elements = (0..args.len()).map(|_| args.job()).collect::<Result<_, _>>()?;
+            Ok(ListWrite::Push { to, elements, creates })
+        })
     }
 
     fn pop_of(&mut self, keys: Vec<Bytes>, pop: ListWrite, shown: Popped) -> Result<Command, Error> {
@@ -121,7 +124,7 @@ impl Arguments<'_> {
         Ok(ListWrite::Insert {
             at: self.end_named(["BEFORE", "AFTER"])?,
             beside: self.text()?,
-            element: self.text()?,
+            element: self.job()?,
         })
     }
 

@@ -140,7 +140,7 @@ impl Arguments<'_> {
         let mut scores = Vec::new();
         while !self.is_empty() {
             let score = self.score()?;
-            scores.push((self.text()?, score));
+            scores.push((self.job()?, score));
         }
         Ok(Write::Score(scores, scoring))
     }

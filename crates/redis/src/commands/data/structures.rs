@@ -3,16 +3,28 @@
 use crate::action::Action;
 use crate::commands::{Arguments, Command, SYNTAX, Timeout};
 use crate::contents::Across;
-use crate::error::{Code, Error};
+use crate::error::{Code, Error, Unsupported};
 use crate::number::{float, integer};
 use crate::pattern::Pattern;
 use crate::structures::{Aggregate, Combination, Operation, Output, Read, Shown, Write};
 use bytes::Bytes;
 use std::time::Duration;
+use thrifty_core::record::MAX_VALUE_BYTES;
 use thrifty_core::record::structure::Kind;
 
 /// The longest pattern for the entries of a structure. Matching takes up to so many steps for each of its bytes.
 const MAX_PATTERN_BYTES: usize = 256;
+
+/// The most bytes of a new element of a list, or member of a sorted set. Queues move jobs between these two, so both have
+/// one limit. Workers note a job in a hash after its pop, so it leaves space for a field's name and a wrapper.
+const MAX_JOB_BYTES: usize = MAX_VALUE_BYTES - (4 << 10);
+
+const LARGE_JOB: Error = Error::fixed(
+    Code::Err,
+    "a value has at most 1044480 bytes in a list or a sorted set; nothing was done: SET it as a key of its own, and \
+     add that key's name",
+)
+.because(Unsupported::LargeValue);
 
 /// What a command does with the result of a combination.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -41,6 +53,12 @@ pub(super) fn timeout_last(arguments: &[Bytes]) -> Option<Timeout> {
 }
 
 impl Arguments<'_> {
+    /// An element that is added to a list, or a member that is added to a sorted set.
+    pub(super) fn job(&mut self) -> Result<Bytes, Error> {
+        let job = self.text()?;
+        if job.len() > MAX_JOB_BYTES { Err(LARGE_JOB) } else { Ok(job) }
+    }
+
     pub(super) fn timeout(&mut self) -> Result<Timeout, Error> {
         seconds(&self.text()?)
     }
