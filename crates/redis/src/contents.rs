@@ -377,39 +377,11 @@ impl Contents {
         self.keys.contains_key(key)
     }
 
-    /// A copy of the keys that a script may use, because it may fail.
-    pub fn part(&self, declared: &[Bytes]) -> Self {
-        let keys = declared.iter().cloned().chain(self.undeclared.iter().map(|(key, _)| key));
-        let keys = keys.filter_map(|key| self.keys.get(&key).map(|content| (key, content.clone()))).collect();
-        let (undeclared, channels, mut workspace) =
-            (self.undeclared.clone(), self.channels.clone(), self.workspace.clone());
-        workspace.pages.iter_mut().for_each(|pages| drop(pages.take_missing()));
-        let (missed, messages, lacked) = Default::default();
-        Contents { keys, undeclared, missed, workspace, channels, messages, lacked, savepoint: None, ..*self }
-    }
-
-    /// Takes over what a [part](Contents::part) has missed. That also counts if its script has failed.
-    pub fn merge_missed(&mut self, part: &mut Contents) {
-        if let (Some(pages), Some(of_part)) = (self.pages(), part.pages()) {
-            pages.merge_missing(of_part);
-        }
-        // Without its pages, a script may have named keys that it doesn't need.
-        let missed = std::mem::take(&mut part.missed);
-        if self.misses() == 0 {
-            self.missed.merge(missed);
-        }
-    }
-
-    /// Takes back a [part](Contents::part). If that has lacked pages, its script will run again.
-    pub fn merge(&mut self, mut part: Contents) {
-        self.merge_missed(&mut part);
-        if self.misses() > 0 {
-            return;
-        }
-        self.keys.extend(part.keys);
-        (self.messages, self.lacked) = (part.messages, part.lacked.or(self.lacked.take()));
-        (self.workspace, self.growth, self.unencoded_bytes) =
-            (part.workspace, part.growth, part.unencoded_bytes);
+    /// The memory that an action needs while it runs, beside its pages and its reply.
+    pub fn scratch_bytes(&self, action: &Action) -> usize {
+        let Action::Across(across) = action else { return 0 };
+        let Across::Combine(combination) = &**across else { return 0 };
+        combination.scratch_bytes(|key| self.collection(key).map_or(0, |tree| tree.len()))
     }
 
     /// The [work](Action::work) of an action.

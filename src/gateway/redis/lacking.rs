@@ -44,7 +44,7 @@ pub(super) fn of_error(error: &Error) -> Option<String> {
         Unsupported::LargeMessage => "messages over 1 MiB",
         Unsupported::LargeMessagesOfScript => "scripts with over 2 MiB of messages",
         Unsupported::LargeCommand => "commands over 4 MiB",
-        Unsupported::LargeCombination => "combinations of sets over 4 MiB",
+        Unsupported::LargeCombination => "combinations of sets over 24 MiB",
         Unsupported::KeyLength => "keys that are empty or too long",
         Unsupported::ScriptTime => "scripts beyond the limit on time",
         Unsupported::ScriptMemory => "scripts beyond the limit on memory",

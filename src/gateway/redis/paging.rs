@@ -64,14 +64,27 @@ impl Paging {
         Err(client_error(&why))
     }
 
-    /// Charges the client for what these contents have gained, and for the memory of a script. Returns whether that was
+    /// Charges the client for what these contents have gained, and for so much memory of a script or a command. Returns whether that was
     /// free.
-    pub(super) fn charge(&mut self, contents: &mut Contents, script_bytes: usize) -> bool {
-        let beside = contents.gained_bytes() + script_bytes;
+    pub(super) fn charge(&mut self, contents: &mut Contents, further_bytes: usize) -> bool {
+        let beside = contents.gained_bytes() + further_bytes;
         if beside + page_bytes(contents) <= UNCHARGED_BYTES {
             return true;
         }
         self.requests().is_none_or(|requests| requests.charge.reserve_beside(page_bytes(contents), beside))
+    }
+
+    /// The same, but it waits if need be. Meanwhile only the contents are charged.
+    pub(super) async fn charge_or_wait(
+        &mut self,
+        contents: &mut Contents,
+        further_bytes: usize,
+    ) -> Result<(), Error> {
+        if self.charge(contents, further_bytes) {
+            return Ok(());
+        }
+        let kept = contents.gained_bytes() + page_bytes(contents);
+        Box::pin(self.wait_for_memory(contents, kept)).await
     }
 
     /// Waits for the memory that [`Paging::charge`] has not got. Meanwhile at most `kept` bytes are charged.

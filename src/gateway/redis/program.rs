@@ -361,6 +361,10 @@ async fn run_to_end(
             };
             running.reply(part, reply)?;
         } else {
+            let scratch = running.contents.scratch_bytes(&part.action);
+            if scratch > 0 {
+                paging.charge_or_wait(&mut running.contents, scratch).await?;
+            }
             let more = running.work(&part);
             work = more.saturating_add(work);
             if work <= INLINE_WORK {
@@ -371,9 +375,7 @@ async fn run_to_end(
                 running = offload::run_for(client, std::mem::take(&mut work), slice).await?;
             }
         }
-        if !paging.charge(&mut running.contents, 0) {
-            Box::pin(paging.wait_for_memory(&mut running.contents, usize::MAX)).await?;
-        }
+        paging.charge_or_wait(&mut running.contents, 0).await?;
         if running.lacks_pages() {
             match Box::pin(paging.fetch(&mut running.contents)).await {
                 Err(why) if concerns_only_command(&why) => running.give_up(why)?,
@@ -390,17 +392,24 @@ async fn run_to_end(
     Ok(running.end())
 }
 
-/// Carries out this command and the next ones, for one [`SLICE`], or up to a script or one that lacks pages.
+/// Carries out this command and the next ones, for one [`SLICE`], or up to one that has to wait.
 fn run_slice(mut running: Running, first: Part) -> Result<Running, Error> {
-    let (until, mut next) = (Instant::now() + SLICE, Some(first));
-    while let Some(part) = next.take_if(|it| !matches!(it.action, Action::Run(_)) && Instant::now() < until) {
-        running.act(part)?;
-        if running.lacks_pages() {
-            return Ok(running);
+    let until = Instant::now() + SLICE;
+    running.act(first)?;
+    while !running.lacks_pages() && Instant::now() < until {
+        match running.next_part()? {
+            Some(part)
+                if !matches!(part.action, Action::Run(_))
+                    && running.contents.scratch_bytes(&part.action) == 0 =>
+            {
+                running.act(part)?;
+            }
+            next => {
+                running.put_back(next);
+                break;
+            }
         }
-        next = running.next_part()?;
     }
-    running.put_back(next);
     Ok(running)
 }
 

@@ -30,10 +30,6 @@ pub const MAX_BYTES: usize = 16 << 30;
 /// A step of a scan ends after members of this size.
 const SCAN_BYTES: usize = MAX_VALUE_BYTES;
 
-/// A tree of up to this size is [read ahead](Collection::read_ahead), after such a part of it was fetched.
-const READ_AHEAD_BYTES: usize = 4 << 20;
-const READ_AHEAD_SHARE: usize = 16;
-
 /// The names and values that are read share allocations of this size, from so many members on.
 const TEXTS_BYTES: usize = 1 << 10;
 const MANY_MEMBERS: usize = 16;
@@ -296,18 +292,6 @@ impl Collection {
     pub fn flat(&self, pages: &mut Pages) -> Result<Bytes, Absent> {
         let members = self.members(pages, 0..self.len(), usize::MAX)?.unwrap_or_default();
         Ok(Structure { kind: self.kind, entries: members.iter().map(Member::entry).collect() }.encode())
-    }
-
-    /// Makes all of a small tree's pages [missing](Pages::take_missing) that are absent, if many were fetched already. A
-    /// script that finds its pages one by one would otherwise run again for each.
-    pub fn read_ahead(&self, pages: &mut Pages) {
-        if self.bytes() > READ_AHEAD_BYTES || pages.fetched_bytes < self.bytes() / READ_AHEAD_SHARE {
-            return;
-        }
-        let mut unread = Vec::from_iter(self.root.head.top.iter().map(|top| top.page));
-        while let Some(at) = unread.pop() {
-            unread.extend(pages.get(at).iter().flat_map(|page| &page.children).map(|child| child.page));
-        }
     }
 
     /// Makes changes, each of which concerns another name.

@@ -18,6 +18,9 @@ use thrifty_core::record::structure::{Kind, Member, order};
 const MAX_SOURCE_BYTES: usize = MAX_REPLY_BYTES;
 const MAX_SOURCE_MEMBERS: usize = MAX_REPLY_MEMBERS;
 
+/// The memory of a member while it is combined: in its source, in the table of all, and in the result.
+const MEMBER_BYTES: usize = 320;
+
 /// See the module's documentation.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Combination {
@@ -58,6 +61,17 @@ pub enum Output {
 }
 
 impl Combination {
+    /// About the memory that it needs, if its sources have so many members.
+    pub(crate) fn scratch_bytes(&self, members_of: impl Fn(&[u8]) -> usize) -> usize {
+        let mut counts = self.sources.iter().map(|(key, _)| members_of(key));
+        let read = match self.operation {
+            Operation::Union => counts.sum(),
+            Operation::Intersection => counts.min().unwrap_or(0) * self.sources.len(),
+            Operation::Difference => counts.next().unwrap_or(0) * self.sources.len(),
+        };
+        read.min(MAX_SOURCE_MEMBERS) * MEMBER_BYTES
+    }
+
     /// The reply for sources with these records, and the structure to store.
     pub(crate) fn judge(
         &self,

@@ -90,9 +90,7 @@ impl Runner {
     ) -> Result<Reply, Failure> {
         let place = Arc::new(self.long_runs.take(paging.client()).await);
         for memory in MEMORIES {
-            if !paging.charge(contents, memory) {
-                paging.wait_for_memory(contents, 0).await.map_err(Failure::Aborted)?;
-            }
+            paging.charge_or_wait(contents, memory).await.map_err(Failure::Aborted)?;
             let (mut long_run, _presence) = LongRun::new(self.processors.clone(), paging.clone());
             let (script, mut moved, place) = (script.clone(), std::mem::take(contents), place.clone());
             let job = move || {
