@@ -668,6 +668,10 @@ mutants! {
         ExpiredRootKept,
         /// A key without a value counts as deleted, although it may have expired by only one clock.
         AbsenceUnconfirmed,
+        /// A tree with an incomplete anchor is dead as soon as one rebuild finds no root.
+        DeadAfterOneRebuild,
+        /// A new anchor doesn't put its tree on the list of work.
+        NewAnchorUnnoticed,
     }
     /// The bugs that the simulation of blocked consumers has to find.
     BLOCKING {

@@ -32,7 +32,7 @@
 //! decides when deleted keys are forgotten. The [`change_log`] tells watches what was stored. [`healing`]
 //! replaces segments that the disk has lost. [`leftovers`] saves what a node has copied before its join was aborted.
 //! [`snapshots`] serves backups. [`backlog`] decides which writes share a commit. [`bitmaps`] tell scans and watches
-//! which segments to skip.
+//! which segments to skip. `trees` tells sweeps where to look for garbage.
 //!
 //! This code is synchronous, and both a server and the simulator drive it. Queues, threads and group commit are in
 //! `store::commit`. A replica knows nothing about other nodes.
@@ -52,6 +52,7 @@ pub mod leftovers;
 mod pages;
 pub mod repair;
 pub mod snapshots;
+mod trees;
 
 use crate::mutants::{Mutant, planted};
 use crate::prefetch::boxed;
@@ -67,6 +68,7 @@ use crate::ring::layout::{Layout, Phase};
 use crate::ring::node::NodeId;
 use crate::ring::token::{Epoch, Segment, Slot, Token};
 use crate::ring::transition::RingChange;
+use crate::tree::sweep::Roots;
 use crate::watch::hint::Hint;
 use arc_swap::ArcSwap;
 use batch::{Batch, Item, Kind};
@@ -164,6 +166,7 @@ pub struct Replica<E> {
     change_log: Mutex<Option<ChangeLog>>,
     bitmaps: Mutex<bitmaps::Bitmaps>,
     expiries: count::Expiries,
+    roots: Mutex<Roots>,
     /// What the engine has [lost](Engine::lost).
     lost: ArcSwap<Lost>,
     /// The epoch at which the [leftovers] were compared, and that of their slots.
@@ -236,6 +239,7 @@ impl<E: Engine> Replica<E> {
             change_log: Mutex::default(),
             bitmaps: Mutex::default(),
             expiries: count::Expiries::default(),
+            roots: Mutex::default(),
             kept: Mutex::default(),
             shelf: snapshots::Shelf::default(),
             full: AtomicBool::new(false),
@@ -603,6 +607,9 @@ impl<E: Engine> Replica<E> {
         drop(noting);
         if let Some(number) = number {
             self.unsynced().merging.remove(&number);
+        }
+        if let Ok(merged) = &merged {
+            self.note_roots(entries, merged);
         }
         let stored =
             entries.iter().zip(merged.iter().flatten()).filter(|(_, merged)| **merged == Merged::Newer);

@@ -49,6 +49,13 @@ impl TreeId {
         number(rest.get(..32)?).map(TreeId)
     }
 
+    /// The tree whose anchor has this key.
+    #[inline]
+    pub fn of_anchor(key: &[u8]) -> Option<TreeId> {
+        let digits = key.strip_prefix(RESERVED_KEY.as_bytes())?.strip_prefix(b"anchor/")?;
+        number(digits).map(TreeId)
+    }
+
     /// The key of its anchor.
     pub fn anchor(self) -> Bytes {
         format!("{RESERVED_KEY}anchor/{:032x}", self.0).into()

@@ -1,4 +1,5 @@
-//! Trees: the form of hashes, sets and sorted sets that are too large for one [value](crate::record::structure).
+//! Trees: the form of hashes, sets, sorted sets, lists and streams that are too large for one
+//! [value](crate::record::structure).
 //!
 //! The *root* of a tree is the value of the user's key, and has its version and its expiry. Its *pages* are ordinary
 //! values under internal keys, spread over the ring. So owners, handoff, repair and snapshots know nothing of trees.
@@ -14,7 +15,8 @@
 //! 3. Before that, the tree's [anchor](Anchor) names that key.
 //! 4. A [sweep] lists the pages first, and then *fences* the anchor's keys: it locks and rewrites them. So each listed
 //!    page comes from a change that has either committed or never will.
-//! 5. It deletes only listed pages that the fenced root doesn't reach. No later root reaches those again.
+//! 5. It deletes only listed pages that the fenced root doesn't reach. No later root reaches those again. If no key
+//!    has the root, the tree is dead, and all its pages go.
 //!
 //! Reading and changing a tree is pure. A function that lacks pages fails with [`Absent`], and its caller [fetches](fetch)
 //! them and calls it again.

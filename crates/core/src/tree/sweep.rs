@@ -1,38 +1,88 @@
 //! Sweeps: delete the pages that no root reaches any more, by rules 4 and 5.
 //!
-//! In each *cycle*, a node visits the trees whose anchors it coordinates. It deletes what it has found in the last cycle.
-//! That delay only lets readers of an old root finish. Two nodes may sweep one tree at once, and whatever can't be read
-//! deletes nothing.
+//! A node sweeps from a list of work, so a tree that doesn't change costs nothing. Its replica reports a *clue* when it
+//! stores something that may leave garbage. All owners of a key get the clue, and the one that coordinates it does the
+//! work. Clues only say where to look, so a wrong or missing one never deletes a page.
 //!
-//! Two repairs keep the anchors right:
+//! In each *cycle*, a node visits all trees that are due, many at once. It deletes their garbage some cycles later. That
+//! delay only lets readers of an old root finish. Two nodes may sweep one tree at once, and whatever can't be read deletes
+//! nothing.
 //!
-//! - A change that has lost its locks may store pages after the anchor of a dead tree is gone. So one node lists all pages
-//!   now and then, and gives each tree without an anchor an unknown one.
-//! - An anchor that is unknown, lost or older than a forced removal may lack keys. So it is *rebuilt* from the roots first.
+//! The list is bounded, and only in memory. Two fallbacks find the work that it has missed:
+//!
+//! - A *search* compares all anchors with the node's own replica. It runs at the start, when the members that are up
+//!   have changed, after the list has overflowed, and regularly.
+//! - An *audit* compares all pages with all roots. One node runs it, rarely, and after a forced removal.
+//!
+//! An anchor that is unknown, lost or older than a forced removal is *incomplete*: it may lack keys. So it is *rebuilt*
+//! from the roots first. A rebuild may miss the root of a change that is in progress. So a tree with such an anchor is
+//! dead only if a second rebuild finds no root either, after every earlier change has ended.
+//!
+//! | module | what it has |
+//! | --- | --- |
+//! | `clues` | what a replica notices |
+//! | `work` | the list of work |
+//! | `visit` | the steps that decide what is garbage |
+//! | `walk` | listing pages, and finding those that a root reaches or lacks |
+//! | `fallbacks` | searches, audits and rebuilds |
 
-use super::anchor::Anchor;
-use super::collection::Collection;
-use super::ids::{PageId, PageRef, TreeId, anchor_prefix, page_prefix};
-use super::store::{self, AT_ONCE, Fault, Placement, fetch_page, register};
+mod clues;
+mod fallbacks;
+mod visit;
+mod walk;
+mod work;
+
+pub use clues::Clues;
+pub(crate) use clues::Roots;
+pub use fallbacks::{Findings, audit};
+pub use walk::Damage;
+
+use super::ids::{PageId, TreeId};
+use super::store::{self, AT_ONCE, Fault};
 use crate::mutants::{Mutant, planted};
 use crate::record::{Record, Version};
-use crate::request::change::{Change, Condition, Edit};
-use crate::ring::node::RingId;
+use crate::ring::node::{NodeId, RingId};
+use crate::ring::token::Token;
 use crate::transaction::Item;
 use bytes::Bytes;
-use futures_util::{StreamExt, TryStreamExt, stream};
+use futures_util::future::join_all;
+use futures_util::stream::BoxStream;
+use futures_util::{StreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet};
+use visit::{Anchored, Outcome};
+use work::{Job, MAX_TREES, Work};
 
-/// A tree is swept when its garbage is this part of its size. So a sweep reads less than the changes have written.
-const GARBAGE_SHARE: u64 = 8;
+/// So many trees are visited together. Their roots are in memory meanwhile, and they share one listing.
+const BATCH: usize = 1024;
 
-/// If it has any garbage, each cycle counts as so many bytes more.
-const BYTES_PER_CYCLE: u64 = 8 << 20;
+/// So many of them have a request in progress. Each may read a value of 1 MiB that has replaced its root.
+const TREES_AT_ONCE: usize = 64;
+
+/// Work counts as failing after so many failures in a row. Fewer happen whenever a node dies.
+const FAILING: u32 = 3;
+
+/// The pause after a failed audit doubles at most so often.
+const AUDIT_DOUBLINGS: u32 = 6;
+
+/// Some keys with their records.
+pub type Records = Vec<(Bytes, Record)>;
 
 /// What a sweep needs of its node, beyond what a change needs.
 pub trait Driver: store::Driver {
-    /// Whether this node is the first owner of the key that is up.
-    fn coordinates(&self, key: &[u8]) -> bool;
+    /// Whether this node is the first owner of the token that is up.
+    fn coordinates(&self, token: Token) -> bool;
+
+    /// The members that are up.
+    fn members_up(&self) -> Vec<NodeId>;
+
+    /// About how many pages the ring has, with those that were deleted lately.
+    fn extent(&self) -> Extent;
+
+    /// Calls [`Replica::take_clues`](crate::replica::Replica::take_clues).
+    fn take_clues(&self) -> Clues;
+
+    /// Calls [`Replica::find_roots`](crate::replica::Replica::find_roots).
+    fn find_roots(&self, keys: Vec<(TreeId, Bytes)>) -> impl Future<Output = Result<(), Self::Error>> + Send;
 
     /// Gives `each` the internal keys with this prefix that have a value at a quorum, also a lost one.
     fn list(
@@ -41,315 +91,335 @@ pub trait Driver: store::Driver {
         each: &mut (dyn FnMut(&[u8]) + Send),
     ) -> impl Future<Output = Result<(), Self::Error>> + Send;
 
+    /// All anchors with their values, also lost ones.
+    fn anchors(&self) -> BoxStream<'_, Result<Records, Self::Error>>;
+
     /// All keys whose values are roots.
     fn roots(&self) -> impl Future<Output = Result<Vec<Bytes>, Self::Error>> + Send;
 
-    /// Carries out a transaction. Returns the values that its gets have found; `None` if a condition doesn't hold.
+    /// Carries out a transaction. Returns the values that its gets have found.
     fn transact(
         &self,
         items: Vec<(Bytes, Item)>,
-    ) -> impl Future<Output = Result<Option<Vec<Option<Record>>>, Self::Error>> + Send;
+    ) -> impl Future<Output = Result<Vec<Option<Record>>, Self::Error>> + Send;
 
-    /// Waits before the next tree is visited, so that clients hardly notice a cycle.
-    fn pace(&self) -> impl Future<Output = ()> + Send;
+    /// Tells the operator that a collection has lost a page.
+    fn report(&self, damage: Damage);
 }
 
-/// What a node remembers of a tree.
+/// An estimate of what a listing of all pages costs.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Extent {
+    /// The segments of the ring.
+    pub segments: u64,
+    /// The pages and tombstones in one of them.
+    pub pages_per_segment: u64,
+}
+
+/// The delays of sweeps, in cycles.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Pace {
+    /// From finding garbage to deleting it. It should be longer than any read.
+    pub grace: u64,
+    /// From a new anchor to the look whether its root was ever written. By then, the coordinator of its key should have
+    /// swept a tree that has died at once.
+    pub new_tree: u64,
+    /// Longer than any change holds its locks. It is also the least time between two rebuilds or two searches, and the
+    /// longest backoff of a tree.
+    pub longest_change: u64,
+    /// Between two regular searches, and before the first audit.
+    pub search: u64,
+    /// Between two regular audits.
+    pub audit: u64,
+}
+
+/// What a node still has to do.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Backlog {
+    /// The trees that have garbage, or probably have some.
+    pub trees: u64,
+    /// The trees and fallbacks that keep failing.
+    pub failing: u64,
+}
+
+/// Garbage that waits for the readers of old roots.
+struct Garbage {
+    due: u64,
+    /// The serial numbers of the pages; `None` if the tree is dead, so that all its pages and its anchor go.
+    serials: Option<Vec<u128>>,
+    failures: u32,
+}
+
+/// A tree with an incomplete anchor, for which a rebuild has found no root.
+struct Doubt {
+    anchor: Version,
+    cycle: u64,
+}
+
+/// When a fallback runs.
 #[derive(Default)]
-struct Known {
-    /// The serial numbers of the pages to delete.
-    garbage: Vec<u128>,
-    /// Whether no key has its root, so that none will ever have it.
-    is_dead: bool,
-    /// How many bytes of pages it had written at its last sweep, and the cycles since.
-    swept: Option<(u64, u32)>,
+struct Schedule {
+    /// The cycle of its last success.
+    last: Option<u64>,
+    /// Whether something asks for it before its regular time.
+    is_wanted: bool,
+    failures: u32,
 }
 
-/// The sweeps of one node. It saves nothing: after a restart, each tree is swept again.
+/// The sweeps of one node. It saves nothing: after a restart, it begins with a search.
+#[derive(Default)]
 pub struct Sweeper {
-    /// After so many cycles, a tree is swept although it has no new pages. A change that has failed may have left some.
-    every: u32,
     ring: Option<RingId>,
-    /// Whether the anchors have got the keys of all roots in this cycle.
-    has_rebuilt: bool,
-    /// The cycles until it looks for pages without an anchor.
-    adopts_in: u32,
-    trees: BTreeMap<TreeId, Known>,
+    /// The number of the present cycle.
+    cycle: u64,
+    members_up: Vec<NodeId>,
+    work: Work,
+    garbage: BTreeMap<TreeId, Garbage>,
+    doubts: BTreeMap<TreeId, Doubt>,
+    /// The cycle of the last rebuild.
+    rebuilt: Option<u64>,
+    search: Schedule,
+    audit: Schedule,
+    /// No audit begins before this cycle, because the last one has failed.
+    audit_retry: u64,
 }
 
 impl Sweeper {
-    /// One that sweeps each tree at least once in so many cycles.
-    pub fn new(every: u32) -> Self {
-        Sweeper { every, ring: None, has_rebuilt: false, adopts_in: 0, trees: BTreeMap::new() }
-    }
-
-    /// Visits each tree once. A failure concerns only its tree, and the last one is returned.
-    pub async fn cycle<D: Driver>(&mut self, driver: &D) -> Result<(), Fault<D::Error>> {
+    /// Does all the work that is due. A failure concerns only its own part, which is tried again. One of them is returned.
+    pub async fn cycle<D: Driver>(&mut self, driver: &D, pace: &Pace) -> Result<(), Fault<D::Error>> {
         let ring = driver.ring();
         if self.ring != Some(ring) {
-            *self = Sweeper { ring: Some(ring), ..Sweeper::new(self.every) };
+            let was_forced = self.ring.is_some();
+            *self = Sweeper { ring: Some(ring), ..Sweeper::default() };
+            self.audit.is_wanted = was_forced;
         }
-        self.has_rebuilt = false;
-        let (mut anchored, mut own) = (BTreeSet::new(), Vec::new());
-        let mut note = |key: &[u8]| {
-            anchored.extend(TreeId::of_key(key));
-            own.extend(TreeId::of_key(key).filter(|_| driver.coordinates(key)));
+        self.cycle += 1;
+        let searched = self.search_if_due(driver, pace).await;
+        self.work.add_clues(driver.take_clues(), self.cycle, pace);
+        self.search.is_wanted |= self.work.take_overflow();
+        let mut result = searched.and(self.delete_garbage(driver, pace, ring).await);
+        // A visit would find the garbage again that is waiting. That is worth it only if the whole tree may be garbage now.
+        let is_free = |tree, may_be_dead| match self.garbage.get(&tree) {
+            Some(garbage) => may_be_dead && garbage.serials.is_some(),
+            None => self.garbage.len() < MAX_TREES,
         };
-        driver.list(anchor_prefix().into(), &mut note).await.map_err(Fault::Driver)?;
-        let (mut before, mut result) = (std::mem::take(&mut self.trees), Ok(()));
-        for tree in own {
-            let mut known = before.remove(&tree).unwrap_or_default();
-            if let Err(fault) = self.visit(driver, ring, tree, &mut known).await {
-                result = Err(fault);
-            }
-            self.trees.insert(tree, known);
-            driver.pace().await;
+        let mut due = self.work.take_due(self.cycle, is_free, |token| driver.coordinates(token));
+        while !due.is_empty() {
+            let batch = std::iter::from_fn(|| due.pop_first()).take(BATCH).collect();
+            result = result.and(self.visit(driver, pace, ring, batch).await);
         }
-        self.adopts_in = self.adopts_in.saturating_sub(1);
-        if self.adopts_in == 0 && driver.coordinates(page_prefix().as_bytes()) {
-            adopt(driver, &anchored).await?;
-            self.adopts_in = self.every;
-        }
-        result
+        result.and(self.audit_if_due(driver, pace).await)
     }
 
-    async fn visit<D: Driver>(
-        &mut self,
-        driver: &D,
-        ring: RingId,
-        tree: TreeId,
-        known: &mut Known,
-    ) -> Result<(), Fault<D::Error>> {
-        if driver.ring() != ring {
+    /// What is left after a cycle.
+    pub fn backlog(&self, driver: &impl Driver) -> Backlog {
+        let mut trees = BTreeSet::from_iter(self.garbage.keys().copied());
+        let mut failures = vec![self.search.failures, self.audit.failures];
+        failures.extend(self.garbage.values().map(|garbage| garbage.failures));
+        for (tree, job) in self.work.expected(|token| driver.coordinates(token)) {
+            trees.insert(tree);
+            failures.push(job.failures);
+        }
+        let failing = failures.into_iter().filter(|failures| *failures >= FAILING).count();
+        Backlog { trees: trees.len() as u64, failing: failing as u64 }
+    }
+
+    async fn search_if_due<D: Driver>(&mut self, driver: &D, pace: &Pace) -> Result<(), Fault<D::Error>> {
+        // A node that has died has taken its list with it.
+        let members_up = driver.members_up();
+        if self.search.last.is_some() && members_up != self.members_up {
+            self.search.is_wanted = true;
+        }
+        self.members_up = members_up;
+        let pause = if self.search.is_wanted { pace.longest_change } else { pace.search };
+        if self.search.last.is_some_and(|last| self.cycle < last + pause) {
             return Ok(());
         }
-        delete(driver, tree, &mut known.garbage).await?;
-        if known.is_dead {
-            // A change that the fence has ended may have stored more.
-            known.garbage = list(driver, tree).await?;
-            if known.garbage.is_empty() {
-                driver.write(tree.anchor(), None, None).await.map_err(Fault::Driver)?;
-            }
-            return Ok(());
+        self.search.failures += 1;
+        let incomplete = fallbacks::search(driver).await?;
+        self.search = Schedule { last: Some(self.cycle), ..Schedule::default() };
+        for tree in incomplete {
+            self.work.add(tree, Job::at(self.cycle));
         }
-        let mut sight = look(driver, tree).await?;
-        let is_incomplete = sight.as_ref().is_some_and(|sight| sight.anchor.ring != ring);
-        if is_incomplete && !self.has_rebuilt && !planted(Mutant::AnchorsNotRebuilt) {
-            rebuild(driver).await?;
-            self.has_rebuilt = true;
-            sight = look(driver, tree).await?;
-        }
-        let Some(sight) = sight else { return Ok(()) };
-        let is_tidy = sight.anchor.keys.len() == 1 && sight.anchor.ring == ring;
-        if let Some((_, root)) = sight.roots(&sight.records).first()
-            && is_tidy
-            && !self.is_due(known, root)
-        {
-            return Ok(());
-        }
-        let mut listed = list(driver, tree).await?;
-        let Some(found) = fence(driver, &sight).await? else { return Ok(()) };
-        if planted(Mutant::ListedAfterFence) {
-            listed = list(driver, tree).await?;
-        }
-        let (keys, roots): (Vec<_>, Vec<_>) = sight.roots(&found).into_iter().unzip();
-        let Some(first) = roots.first() else {
-            (known.garbage, known.is_dead) = (listed, true);
-            return Ok(());
-        };
-        let pruned = Anchor { ring, keys };
-        if pruned != sight.anchor {
-            let mut condition = Some(Condition::Version(sight.version));
-            if planted(Mutant::AnchorPrunedBlindly) {
-                condition = None;
-            }
-            driver.write(tree.anchor(), Some(pruned.encode()), condition).await.map_err(Fault::Driver)?;
-        }
-        known.garbage = unreached(driver, &roots, listed).await?;
-        known.swept = Some((first.root.head.written_bytes, 0));
         Ok(())
     }
 
-    /// Counts a cycle for a tree that lives.
-    fn is_due(&self, known: &mut Known, root: &Collection) -> bool {
-        let Some((written, cycles)) = &mut known.swept else { return true };
-        *cycles += 1;
-        let garbage = root.root.head.written_bytes.abs_diff(*written);
-        let counted = garbage + u64::from(*cycles) * BYTES_PER_CYCLE;
-        *cycles >= self.every || (garbage > 0 && counted >= root.bytes() as u64 / GARBAGE_SHARE)
-    }
-}
-
-/// An anchor, and what its keys had afterwards.
-struct Sight {
-    tree: TreeId,
-    anchor: Anchor,
-    version: Version,
-    records: Vec<Record>,
-}
-
-impl Sight {
-    /// The roots of its tree among the records of its keys. A forced removal may leave several, by half of a rename.
-    fn roots(&self, records: &[Record]) -> Vec<(Bytes, Collection)> {
-        let keys = self.anchor.keys.iter().zip(records);
-        let roots = keys.filter_map(|(key, record)| Some((key.clone(), Collection::of_record(record)?)));
-        let mut roots = Vec::from_iter(roots.filter(|(_, root)| root.id() == self.tree));
-        if planted(Mutant::SecondRootIgnored) {
-            roots.truncate(1);
+    async fn audit_if_due<D: Driver>(&mut self, driver: &D, pace: &Pace) -> Result<(), Fault<D::Error>> {
+        let regular = self.audit.last.map_or(pace.search, |last| last + pace.audit);
+        if self.cycle < self.audit_retry || (self.cycle < regular && !self.audit.is_wanted) {
+            return Ok(());
         }
-        roots
-    }
-}
-
-/// Reads an anchor and its keys. Returns `None` if there is no anchor, or if a value is lost. It replaces a lost anchor.
-async fn look<D: Driver>(driver: &D, tree: TreeId) -> Result<Option<Sight>, Fault<D::Error>> {
-    let record = driver.get(tree.anchor()).await.map_err(Fault::Driver)?;
-    if record.is_lost() {
-        set_unknown(driver, tree, Condition::Present).await?;
-    }
-    let Some(anchor) = record.value.as_ref().and_then(Anchor::decode) else { return Ok(None) };
-    let mut records = Vec::with_capacity(anchor.keys.len());
-    for key in &anchor.keys {
-        records.push(driver.get(key.clone()).await.map_err(Fault::Driver)?);
-    }
-    let sight = Sight { tree, anchor, version: record.shown_version(), records };
-    Ok((!sight.records.iter().any(Record::is_lost)).then_some(sight))
-}
-
-/// The serial numbers of a tree's pages, in order.
-async fn list<D: Driver>(driver: &D, tree: TreeId) -> Result<Vec<u128>, Fault<D::Error>> {
-    let mut serials = Vec::new();
-    let mut note = |key: &[u8]| serials.extend(PageId::of_key(key).map(|id| id.serial));
-    driver.list(tree.page_prefix().into(), &mut note).await.map_err(Fault::Driver)?;
-    serials.sort_unstable();
-    Ok(serials)
-}
-
-/// Locks and rewrites the keys of an anchor, if that has not changed. Returns what they have.
-///
-/// A key counts as absent only if no slower clock can bring its value back. So the fence deletes what was seen to have
-/// expired, and is void if another key may have expired.
-async fn fence<D: Driver>(driver: &D, sight: &Sight) -> Result<Option<Vec<Record>>, Fault<D::Error>> {
-    let Sight { tree, anchor, version, records } = sight;
-    if planted(Mutant::SweepUnfenced) {
-        return Ok(Some(records.clone()));
-    }
-    let delete = |condition| Item::Change(Change { condition, edit: Edit::Delete });
-    let mut items = Vec::from_iter(anchor.keys.iter().map(|key| (key.clone(), Item::Get)));
-    for (key, seen) in anchor.keys.iter().zip(records) {
-        if has_expired(seen) && !planted(Mutant::ExpiredRootKept) {
-            items.push((key.clone(), delete(Some(Condition::Absent))));
+        if fallbacks::is_auditor(driver) {
+            self.audit_retry = self.cycle + (pace.longest_change << self.audit.failures.min(AUDIT_DOUBLINGS));
+            self.audit.failures += 1;
+            for tree in fallbacks::audit_and_adopt(driver, self.audit.is_wanted).await? {
+                self.work.add(tree, Job { has_garbage: true, ..Job::at(self.cycle) });
+            }
         }
+        self.audit = Schedule { last: Some(self.cycle), ..Schedule::default() };
+        self.audit_retry = 0;
+        Ok(())
     }
-    if !planted(Mutant::FenceIgnoresAnchor) {
-        items.push((tree.anchor(), Item::Require(Condition::Version(*version))));
+
+    /// Visits a batch of trees, and notes what follows for each.
+    async fn visit<D: Driver>(
+        &mut self,
+        driver: &D,
+        pace: &Pace,
+        ring: RingId,
+        jobs: BTreeMap<TreeId, Job>,
+    ) -> Result<(), Fault<D::Error>> {
+        let mut visit = visit::Visit::new(driver, ring);
+        let mut anchored = visit.read_anchors(jobs.keys().copied().collect()).await;
+        let next_rebuild = self.rebuilt.map_or(0, |cycle| cycle + pace.longest_change);
+        if self.rebuilt != Some(self.cycle) && !planted(Mutant::AnchorsNotRebuilt) {
+            let is_incomplete = |anchored: &mut Anchored| anchored.anchor.ring != ring;
+            let incomplete =
+                Vec::from_iter(anchored.extract_if(.., is_incomplete).map(|anchored| anchored.tree));
+            if self.cycle < next_rebuild {
+                visit
+                    .outcomes
+                    .extend(incomplete.into_iter().map(|tree| (tree, Outcome::Later(next_rebuild))));
+            } else if !incomplete.is_empty() && visit.rebuild().await {
+                self.rebuilt = Some(self.cycle);
+                anchored.extend(visit.read_anchors(incomplete).await);
+            }
+        }
+        visit.sweep(anchored, |tree| jobs[&tree].has_garbage).await;
+        for (tree, job) in jobs {
+            match visit.outcomes.remove(&tree) {
+                Some(outcome) => self.conclude(tree, job, outcome, pace),
+                None => {
+                    let failures = job.failures + 1;
+                    self.work.add(tree, Job { due: self.cycle + backoff(failures, pace), failures, ..job });
+                }
+            }
+        }
+        visit.fault.map_or(Ok(()), Err)
     }
-    items.push((tree.fence(), delete(None)));
-    let Some(found) = driver.transact(items).await.map_err(Fault::Driver)? else { return Ok(None) };
-    for ((key, seen), found) in anchor.keys.iter().zip(records).zip(&found) {
-        if found.is_none() && !has_expired(seen) && !is_still_deleted(driver, key, seen).await? {
-            return Ok(None);
+
+    fn conclude(&mut self, tree: TreeId, job: Job, outcome: Outcome, pace: &Pace) {
+        let serials = match outcome {
+            Outcome::Later(cycle) => {
+                self.work.add(tree, Job { due: cycle, failures: 0, ..job });
+                return;
+            }
+            Outcome::Rootless(anchor) if !self.is_doubt_settled(tree, anchor, pace) => {
+                self.work.add(tree, Job::at(self.cycle + pace.longest_change));
+                return;
+            }
+            Outcome::Rootless(_) | Outcome::Dead => None,
+            Outcome::Alive(_) if self.garbage.contains_key(&tree) => {
+                self.work.add(tree, Job { has_garbage: true, ..Job::at(self.cycle) });
+                return;
+            }
+            Outcome::Alive(serials) => Some(serials),
+        };
+        self.doubts.remove(&tree);
+        if serials.as_ref().is_none_or(|serials| !serials.is_empty()) {
+            self.garbage.insert(tree, Garbage { due: self.cycle + pace.grace, serials, failures: 0 });
         }
     }
-    let record = |found: Option<Record>| found.unwrap_or(Record::tombstone(Version::ABSENT));
-    Ok(Some(found.into_iter().take(anchor.keys.len()).map(record).collect()))
-}
 
-fn has_expired(read: &Record) -> bool {
-    read.value.is_none() && read.expires_at_ms.is_some()
-}
-
-/// Whether a key was `seen` to be deleted, and has not changed. An owner that has freed an expired value shows it as
-/// deleted, too. But then the fence has rewritten either the value or the tombstone, and this read tells which.
-async fn is_still_deleted<D: Driver>(
-    driver: &D,
-    key: &Bytes,
-    seen: &Record,
-) -> Result<bool, Fault<D::Error>> {
-    if planted(Mutant::AbsenceUnconfirmed) {
-        return Ok(true);
+    /// Notes that this cycle's rebuild has found no root. Returns whether an earlier one has found none either, so long
+    /// ago that each change has ended which the anchor doesn't know of.
+    fn is_doubt_settled(&mut self, tree: TreeId, anchor: Version, pace: &Pace) -> bool {
+        if planted(Mutant::DeadAfterOneRebuild) {
+            return true;
+        }
+        if let Some(doubt) = self.doubts.get(&tree)
+            && doubt.anchor == anchor
+        {
+            return self.cycle >= doubt.cycle + pace.longest_change;
+        }
+        // Without a bound, anchors that another node has deleted would stay here.
+        if self.doubts.len() >= MAX_TREES {
+            self.doubts.pop_first();
+        }
+        self.doubts.insert(tree, Doubt { anchor, cycle: self.cycle });
+        false
     }
-    let now = driver.get(key.clone()).await.map_err(Fault::Driver)?;
-    let is_unchanged = now.shown_version() == seen.shown_version() || now.is_placeholder();
-    Ok(seen.value.is_none() && is_unchanged && now.value.is_none() && !has_expired(&now))
+
+    /// Deletes the garbage that has waited long enough.
+    async fn delete_garbage<D: Driver>(
+        &mut self,
+        driver: &D,
+        pace: &Pace,
+        ring: RingId,
+    ) -> Result<(), Fault<D::Error>> {
+        let cycle = self.cycle;
+        let mut due = BTreeMap::from_iter(self.garbage.extract_if(.., |_, garbage| garbage.due <= cycle));
+        let mut deletion = Deletion { driver, ring, failed: BTreeSet::new(), fault: None };
+        // A dead tree is listed only now, because a change that its fence has ended may have stored more pages.
+        let dead = Vec::from_iter(
+            due.iter().filter(|(_, garbage)| garbage.serials.is_none()).map(|(tree, _)| *tree),
+        );
+        let listed = walk::list(driver, &dead).await.unwrap_or_else(|fault| {
+            deletion.failed.extend(&dead);
+            deletion.fault = Some(fault);
+            BTreeMap::new()
+        });
+        let mut pages = Vec::new();
+        for (&tree, garbage) in &due {
+            for &serial in garbage.serials.as_ref().or(listed.get(&tree)).into_iter().flatten() {
+                pages.push(PageId { tree, serial });
+                if pages.len() == AT_ONCE {
+                    deletion.delete_pages(std::mem::take(&mut pages)).await;
+                }
+            }
+        }
+        deletion.delete_pages(pages).await;
+        for trees in dead.chunks(AT_ONCE) {
+            deletion.delete(trees.iter().map(|tree| (*tree, tree.anchor())).collect()).await;
+        }
+        for tree in deletion.failed {
+            if let Some(garbage) = due.remove(&tree) {
+                let failures = garbage.failures + 1;
+                self.garbage
+                    .insert(tree, Garbage { due: cycle + backoff(failures, pace), failures, ..garbage });
+            }
+        }
+        deletion.fault.map_or(Ok(()), Err)
+    }
 }
 
-/// Those of the listed pages that no root reaches. It reads only inner pages, and keeps none.
-async fn unreached<D: Driver>(
-    driver: &D,
-    roots: &[Collection],
-    listed: Vec<u128>,
-) -> Result<Vec<u128>, Fault<D::Error>> {
-    let mut is_reached = vec![false; listed.len()];
-    let mut unread = Vec::new();
-    let mut reach = |at: PageRef, unread: &mut Vec<PageRef>| {
-        at.parts()
-            .filter_map(|(id, _)| listed.binary_search(&id.serial).ok())
-            .for_each(|at| is_reached[at] = true);
-        unread.extend((at.level > 0).then_some(at));
-    };
-    for top in roots.iter().filter_map(|root| root.root.head.top.as_ref()) {
-        reach(top.page, &mut unread);
+/// The deletes of one cycle.
+struct Deletion<'a, D: Driver> {
+    driver: &'a D,
+    ring: RingId,
+    /// Nothing more of these trees is deleted, so the anchor of each stays.
+    failed: BTreeSet<TreeId>,
+    fault: Option<Fault<D::Error>>,
+}
+
+impl<D: Driver> Deletion<'_, D> {
+    async fn delete_pages(&mut self, pages: Vec<PageId>) {
+        self.delete(pages.into_iter().map(|page| (page.tree, page.key())).collect()).await;
     }
-    while !unread.is_empty() {
-        let next = unread.split_off(unread.len().saturating_sub(AT_ONCE));
-        let mut pages = stream::iter(next).map(|at| fetch_page(driver, at)).buffer_unordered(AT_ONCE / 8);
-        while let Some((_, page)) = pages.try_next().await? {
-            page.children.iter().for_each(|child| reach(child.page, &mut unread));
+
+    async fn delete(&mut self, mut keys: Vec<(TreeId, Bytes)>) {
+        // A forced removal may have brought an older root back. The next cycle starts anew.
+        if self.driver.ring() != self.ring {
+            return;
+        }
+        keys.retain(|(tree, _)| !self.failed.contains(tree));
+        let deletes = Vec::from_iter(keys.iter().map(|(_, key)| self.driver.write(key.clone(), None, None)));
+        let results = join_all(deletes).await;
+        for ((tree, _), result) in keys.into_iter().zip(results) {
+            if let Err(error) = result {
+                self.failed.insert(tree);
+                self.fault = Some(Fault::Driver(error));
+            }
         }
     }
-    Ok(listed.iter().zip(is_reached).filter(|(_, is_reached)| !is_reached).map(|(it, _)| *it).collect())
 }
 
-/// Deletes pages. Those that remain after a failure stay in the list.
-async fn delete<D: Driver>(driver: &D, tree: TreeId, serials: &mut Vec<u128>) -> Result<(), Fault<D::Error>> {
-    while !serials.is_empty() {
-        let rest = serials.len().saturating_sub(AT_ONCE);
-        let deletes = serials[rest..].iter().map(|serial| PageId { tree, serial: *serial }.key());
-        let deletes = Vec::from_iter(deletes.map(|key| driver.write(key, None, None)));
-        futures_util::future::try_join_all(deletes).await.map_err(Fault::Driver)?;
-        serials.truncate(rest);
-    }
-    *serials = Vec::new();
-    Ok(())
+/// The cycles until work is tried again.
+fn backoff(failures: u32, pace: &Pace) -> u64 {
+    u64::from(failures).min(pace.longest_change)
 }
 
-/// Adds the key of each root to its anchor. A root that is renamed meanwhile adds its new key itself.
-async fn rebuild<D: Driver>(driver: &D) -> Result<(), Fault<D::Error>> {
-    for key in driver.roots().await.map_err(Fault::Driver)? {
-        let record = driver.get(key.clone()).await.map_err(Fault::Driver)?;
-        let Some((tree, _)) = Collection::peek(&record) else { continue };
-        let anchor = driver.get(tree.anchor()).await.map_err(Fault::Driver)?;
-        if !anchor.value.as_ref().and_then(Anchor::decode).is_some_and(|anchor| anchor.keys.contains(&key)) {
-            register(driver, &Placement { tree, from: None, to: key }).await?;
-        }
-    }
-    Ok(())
-}
-
-/// Gives an anchor to each tree that has pages but no anchor. Those that were `anchored` a moment ago are left out.
-async fn adopt<D: Driver>(driver: &D, anchored: &BTreeSet<TreeId>) -> Result<(), Fault<D::Error>> {
-    if planted(Mutant::PagesWithoutAnchorKept) {
-        return Ok(());
-    }
-    let mut others = BTreeSet::new();
-    let mut note = |key: &[u8]| others.extend(TreeId::of_key(key).filter(|tree| !anchored.contains(tree)));
-    driver.list(page_prefix().into(), &mut note).await.map_err(Fault::Driver)?;
-    for tree in others {
-        // Most of these are new, or have just been swept away. An adoption would cost them a rebuild.
-        let has_anchor = driver.get(tree.anchor()).await.map_err(Fault::Driver)?.value.is_some();
-        if !has_anchor && !list(driver, tree).await?.is_empty() {
-            set_unknown(driver, tree, Condition::Absent).await?;
-        }
-    }
-    Ok(())
-}
-
-async fn set_unknown<D: Driver>(
-    driver: &D,
-    tree: TreeId,
-    condition: Condition,
-) -> Result<(), Fault<D::Error>> {
-    let written = driver.write(tree.anchor(), Some(Anchor::unknown().encode()), Some(condition));
-    written.await.map(drop).map_err(Fault::Driver)
+/// Runs futures for several trees at the same time. Their results are in the same order.
+async fn at_once<F: Future>(futures: Vec<F>) -> Vec<F::Output> {
+    stream::iter(futures).buffered(TREES_AT_ONCE).collect().await
 }

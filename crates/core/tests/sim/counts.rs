@@ -157,7 +157,7 @@ kinds! {
     TreeFenced = "fences of sweeps",
     PageDeleted = "pages deleted",
     AnchorDeleted = "anchors of dead trees deleted",
-    AnchorsRebuilt = "times that anchors were rebuilt",
+    RootsListed = "listings of all roots, for rebuilds and audits",
     BackedUp = "backups completed",
     BackedUpInTransition = "backups of a moment during a transition",
     BackedUpWithoutAll = "backups without the snapshot of some member",
@@ -221,7 +221,7 @@ impl Kind {
         Kind::TreeFenced,
         Kind::PageDeleted,
         Kind::AnchorDeleted,
-        Kind::AnchorsRebuilt,
+        Kind::RootsListed,
     ];
 
     /// The events that need queues.
@@ -281,7 +281,7 @@ impl Kind {
             | Kind::NotFollowed
             | Kind::ForgotExpired
             | Kind::FreedExpired => 350,
-            Kind::TreeReadAgain | Kind::AnchorsRebuilt => 350,
+            Kind::TreeReadAgain | Kind::RootsListed => 350,
             Kind::DataAgain | Kind::Wiped | Kind::ForcedTwice | Kind::NoRoom | Kind::Followed => 500,
             Kind::Upgrade | Kind::LeaverUnlocked | Kind::LostUnknown => 4_000,
             _ => 200,

@@ -6,7 +6,7 @@
 //! 1. All requests have [one order](crate::serial). Each root counts as a value of its own.
 //! 2. A root that a successful request has found or written has exactly its members. Each of its pages was stored, and no
 //!    sweep had deleted one when the request began.
-//! 3. A reader that misses a page finds another root when it reads the key again.
+//! 3. A reader that misses a page finds another root when it reads the key again. No sweep reports damage.
 //! 4. In the end, the ring has only the anchors of its roots and the pages that these reach. After the keys are deleted,
 //!    it has none.
 //!
@@ -40,14 +40,17 @@ use ledger::Ledger;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 use thrifty_core::record::Record;
-use thrifty_core::tree::sweep::Sweeper;
+use thrifty_core::tree::sweep::{Pace, Sweeper};
 use thrifty_core::tree::{Collection, TreeId};
 
 /// Only the values of this key expire. Like a restore, clients build collections there and rename them.
 const EXPIRING: usize = KEYS - 1;
 
-/// A sweeper visits each tree at least once in so many cycles.
-const SWEEP_EVERY: u32 = 2;
+/// A pace at which the fallbacks find whatever the list of work has missed.
+const THOROUGH: Pace = Pace { grace: 1, new_tree: 1, longest_change: 1, search: 3, audit: 3 };
+
+/// A pace at which only the list of work finds garbage, after the search at the start.
+const BY_CLUES: Pace = Pace { search: 1 << 40, audit: 1 << 40, ..THOROUGH };
 
 /// How long a settled ring may take to delete all garbage.
 const SWEPT_WITHIN: Micros = 60 * SECOND;
@@ -110,15 +113,15 @@ impl Trees {
 }
 
 async fn sweeps(node: Node) {
-    let mut sweeper = Sweeper::new(SWEEP_EVERY);
+    let mut sweeper = Sweeper::default();
     loop {
-        let (activity, pause) = {
+        let (activity, pause, pace) = {
             let ledger = node.ledger();
-            (ledger.activity, ledger.between_cycles)
+            (ledger.activity, ledger.between_cycles, ledger.pace)
         };
         if activity != Activity::Nothing {
             let _working = node.ledger().work.clone();
-            let _tried_again = sweeper.cycle(&node).await;
+            let _tried_again = sweeper.cycle(&node, &pace).await;
         }
         node.sleep(if activity == Activity::Load { pause } else { LAST_PAUSE }).await;
     }
@@ -176,6 +179,7 @@ impl Cluster {
     pub(crate) fn sweep_at_last(&mut self) -> Result<(), String> {
         let Some(trees) = self.env.trees.clone() else { return Ok(()) };
         self.finish_work()?;
+        trees.ledger().pace = THOROUGH;
         if !self.forcing {
             self.read_all_trees()?;
             self.sweep_until_tidy()?;

@@ -8,6 +8,8 @@ use crate::env::{MS, Micros, SECOND};
 use crate::upkeep::Shell;
 use bytes::Bytes;
 use futures_channel::oneshot;
+use futures_util::stream::BoxStream;
+use futures_util::{FutureExt, StreamExt};
 use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 use thrifty_core::coordinator::{Failure, Input, Operation, Request, Scanning};
@@ -16,9 +18,11 @@ use thrifty_core::record::{Record, Version};
 use thrifty_core::request::change::{Change, Condition, Edit};
 use thrifty_core::request::question::{Direction, Stretch};
 use thrifty_core::request::quorum::Consistency;
-use thrifty_core::ring::node::{Liveness, RingId};
+use thrifty_core::ring::node::{Liveness, NodeId, RingId};
+use thrifty_core::ring::token::Token;
 use thrifty_core::transaction::{Item, Transaction};
-use thrifty_core::tree::{self, PageId, sweep};
+use thrifty_core::tree::sweep::{Clues, Damage, Extent, Records};
+use thrifty_core::tree::{self, PageId, TreeId, sweep};
 use thrifty_core::upkeep::Driver;
 
 /// How long the coordinator works on one call.
@@ -32,6 +36,8 @@ pub(super) enum Point {
     BeforePageRead,
     BeforePageWrite,
     BeforePageList,
+    /// The keys of all roots were listed, and none of them has been read.
+    AfterRootList,
     BeforeFence,
     AfterFence,
     /// A program has stored everything, and has not handed its root back.
@@ -98,6 +104,7 @@ impl Node {
 
     /// Gives a request to the node's coordinator.
     pub(super) async fn submit(&self, request: Request, timeout: Micros) -> Outcome {
+        self.ledger().calls += 1;
         let (done, outcome) = oneshot::channel();
         self.shell.queue(move |process, env| {
             env.note(|| format!("{} begins for a tree: {request:?}", process.index));
@@ -175,7 +182,8 @@ impl tree::Driver for Node {
             (Some(_), true) => self.reach(Point::BeforePageWrite).await?,
             (Some(_), false) => self.reach(Point::BeforeAnchorWrite).await?,
             (None, true) => self.count(Kind::PageDeleted),
-            (None, false) => self.count(Kind::AnchorDeleted),
+            (None, false) if TreeId::of_anchor(&key).is_some() => self.count(Kind::AnchorDeleted),
+            (None, false) => {}
         }
         if let Some(page) = page {
             self.ledger().writes_page(page, value.clone());
@@ -194,43 +202,65 @@ impl tree::Driver for Node {
 }
 
 impl sweep::Driver for Node {
-    fn coordinates(&self, key: &[u8]) -> bool {
+    fn coordinates(&self, token: Token) -> bool {
         let replica = self.shell.replica();
         let layout = replica.layout();
-        let mut owners = layout.coordinators(layout.segment(key)).into_iter();
+        let mut owners = layout.coordinators(layout.segments.segment(token)).into_iter();
         // The sweeper of a scene has a number, and visits all trees.
         self.actor > 0 || owners.find(|id| self.shell.liveness(*id) == Liveness::Up) == Some(replica.id())
     }
 
-    async fn list(&self, prefix: Bytes, each: &mut (dyn FnMut(&[u8]) + Send)) -> Result<(), Failure> {
-        if tree::TreeId::of_key(&prefix).is_some() {
-            self.reach(Point::BeforePageList).await?;
+    fn members_up(&self) -> Vec<NodeId> {
+        self.shell.replica().layout().ids().filter(|id| self.shell.liveness(*id) == Liveness::Up).collect()
+    }
+
+    /// It is only an estimate. Random ones try each way to list pages.
+    fn extent(&self) -> Extent {
+        let real = self.shell.replica().extent_of_pages();
+        let mut ledger = self.ledger();
+        if ledger.luck.chance(30) {
+            return Extent { segments: 2, pages_per_segment: 1 << 20 };
         }
+        ledger.luck.pick(&[real, Extent::default()])
+    }
+
+    fn take_clues(&self) -> Clues {
+        self.shell.replica().take_clues(self.shell.time_ms())
+    }
+
+    async fn find_roots(&self, keys: Vec<(TreeId, Bytes)>) -> Result<(), Failure> {
+        self.shell.replica().find_roots(&keys).map_err(|_engine| Failure::Unsent)
+    }
+
+    async fn list(&self, prefix: Bytes, each: &mut (dyn FnMut(&[u8]) + Send)) -> Result<(), Failure> {
+        self.reach(Point::BeforePageList).await?;
         self.scan(prefix).await?.iter().for_each(|(key, _)| each(key));
         Ok(())
     }
 
+    fn anchors(&self) -> BoxStream<'_, Result<Records, Failure>> {
+        self.scan(tree::anchor_prefix().into()).into_stream().boxed()
+    }
+
     async fn roots(&self) -> Result<Vec<Bytes>, Failure> {
-        self.count(Kind::AnchorsRebuilt);
+        self.count(Kind::RootsListed);
         let found = self.scan(Bytes::new()).await?.into_iter();
+        self.reach(Point::AfterRootList).await?;
         Ok(found
             .filter(|(_, record)| Structure::of_tree(&record.content_type).is_some())
             .map(|(key, _)| key)
             .collect())
     }
 
-    async fn transact(&self, items: Vec<(Bytes, Item)>) -> Result<Option<Vec<Option<Record>>>, Failure> {
+    async fn transact(&self, items: Vec<(Bytes, Item)>) -> Result<Vec<Option<Record>>, Failure> {
         self.reach(Point::BeforeFence).await?;
-        let replies =
-            match self.call(Bytes::new(), Operation::Transact(Arc::new(Transaction::of(items)))).await {
-                Ok(reply) => reply.replies,
-                Err(Failure::UnmetAt(..)) => return Ok(None),
-                Err(failure) => return Err(failure),
-            };
+        let reply = self.call(Bytes::new(), Operation::Transact(Arc::new(Transaction::of(items)))).await?;
         self.count(Kind::TreeFenced);
         self.reach(Point::AfterFence).await?;
-        Ok(Some(replies.into_iter().map(|reply| Some(reply?.into_record())).collect()))
+        Ok(reply.replies.into_iter().map(|reply| Some(reply?.into_record())).collect())
     }
 
-    async fn pace(&self) {}
+    fn report(&self, damage: Damage) {
+        self.ledger().fail(format!("a sweep reports that {:?} has lost a page", damage.key()));
+    }
 }

@@ -2,7 +2,7 @@
 
 use super::commands::Command;
 use super::driver::Gate;
-use super::{Activity, EXPIRING};
+use super::{Activity, BY_CLUES, EXPIRING, THOROUGH};
 use crate::env::{MS, Micros};
 use crate::serial::{self, Values};
 use crate::transactions::check_order;
@@ -15,6 +15,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use thrifty_core::record::Record;
 use thrifty_core::record::structure::Member;
+use thrifty_core::tree::sweep::Pace;
 use thrifty_core::tree::{self, Collection, PageId, Pages, Sizes};
 
 /// The fields of a hash, with their values.
@@ -45,6 +46,10 @@ pub(super) struct Ledger {
     pub(super) luck: Rng,
     /// The pause of a sweeper under load. Half of the runs have hardly any, because it is only meant to help readers.
     pub(super) between_cycles: Micros,
+    /// That of the sweepers that run by themselves.
+    pub(super) pace: Pace,
+    /// How many requests were made for trees.
+    pub(super) calls: u64,
     /// How many calls in a thousand wait before they begin.
     pub(super) stalls: u64,
     /// The gates of a scene, by their actors.
@@ -72,6 +77,8 @@ impl Ledger {
             activity: Activity::Load,
             between_cycles: luck.pick(&[2 * MS, 2 * MS, 100 * MS, 700 * MS]),
             stalls: luck.pick(&[0, 5, 40]),
+            pace: luck.pick(&[BY_CLUES, THOROUGH]),
+            calls: 0,
             luck,
             gates: BTreeMap::new(),
             work: Arc::new(()),

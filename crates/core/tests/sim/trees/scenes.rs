@@ -2,7 +2,7 @@
 
 use super::commands::{Command, TTL, send_within};
 use super::driver::{Gate, Point};
-use super::{EXPIRING, SWEEP_EVERY, key};
+use super::{Activity, BY_CLUES, EXPIRING, THOROUGH, key};
 use crate::cluster::Cluster;
 use crate::env::{Micros, SECOND};
 use crate::schedule::Schedule;
@@ -11,8 +11,8 @@ use futures_channel::oneshot;
 use thrifty_core::mutants::{Mutant, plant};
 use thrifty_core::record::Record;
 use thrifty_core::ring::node::RingId;
-use thrifty_core::tree::sweep::Sweeper;
-use thrifty_core::tree::{Anchor, Collection};
+use thrifty_core::tree::sweep::{self, Sweeper};
+use thrifty_core::tree::{Anchor, Collection, PageId};
 
 /// So many changed fields flush the root.
 const MANY: u64 = 8;
@@ -23,7 +23,7 @@ const LONG: Micros = 50 * SECOND;
 type Scene = fn(&mut Cluster) -> Result<(), String>;
 
 /// Each scene, with the planted bugs that it finds.
-const SCENES: [(Scene, &[Mutant]); 14] = [
+const SCENES: [(Scene, &[Mutant]); 22] = [
     (pages_are_refused, &[Mutant::RootWithoutPages]),
     (sweeps_meet_a_new_tree, &[Mutant::TreeUnanchored]),
     (sweeps_follow_a_rename, &[Mutant::RenameUnanchored]),
@@ -38,6 +38,14 @@ const SCENES: [(Scene, &[Mutant]); 14] = [
     (late_rename_renews_a_lost_anchor, &[Mutant::RenewedAnchorTrusted]),
     (root_expires_before_the_fence, &[Mutant::AbsenceUnconfirmed, Mutant::ExpiredRootKept]),
     (root_seems_deleted_before_the_fence, &[Mutant::AbsenceUnconfirmed]),
+    (stalled_rename_commits_during_a_rebuild, &[Mutant::DeadAfterOneRebuild]),
+    (stalled_new_tree_commits_after_a_rebuild, &[Mutant::DeadAfterOneRebuild]),
+    (clues_find_a_tree_that_never_got_its_root, &[Mutant::NewAnchorUnnoticed]),
+    (clues_find_all_other_garbage, &[]),
+    (busy_key_does_not_keep_its_dead_tree, &[]),
+    (idle_trees_cost_no_requests, &[]),
+    (search_finds_the_work_of_a_lost_list, &[]),
+    (audit_reports_a_missing_page, &[]),
 ];
 
 /// A command or a sweep that waits at a gate.
@@ -77,15 +85,17 @@ impl Cluster {
 
     fn begin_cycles(&mut self, actor: u64, cycles: usize) -> oneshot::Receiver<()> {
         self.spawn(2, |node| async move {
-            let (node, mut sweeper) = (node.acting_as(actor), Sweeper::new(SWEEP_EVERY));
+            let (node, mut sweeper) = (node.acting_as(actor), Sweeper::default());
             for _ in 0..cycles {
-                let _may_meet_a_lock = sweeper.cycle(&node).await;
+                let _may_meet_a_lock = sweeper.cycle(&node, &THOROUGH).await;
             }
         })
     }
 
     /// Begins a cycle that waits at this point, and the next one, which deletes what that has found.
     fn hold_sweep(&mut self, point: Point) -> Result<Held, String> {
+        // The sweeper's own replica may not have the last write yet.
+        self.pass(SECOND / 10)?;
         let actor = self.close_gate(point);
         let ended = self.begin_cycles(actor, 2);
         self.arrives(Held { actor, ended })
@@ -102,8 +112,22 @@ impl Cluster {
     /// Runs enough cycles to delete a dead tree that has no anchor.
     fn sweep(&mut self) -> Result<(), String> {
         let actor = self.trees().ledger().fresh();
-        let ended = self.begin_cycles(actor, 4);
+        let ended = self.begin_cycles(actor, 8);
         self.join_future(ended)
+    }
+
+    /// Makes a tree that has garbage, so that a sweep is due.
+    fn flushed_tree(&mut self, at: usize) -> Result<(), String> {
+        self.command(Command::Change(at, MANY))?;
+        self.command(Command::Change(at, MANY))
+    }
+
+    /// Lets the sweepers of all nodes run their first search. From then on, they have only their lists of work.
+    fn sweep_only_by_clues(&mut self) -> Result<(), String> {
+        self.trees().ledger().pace = BY_CLUES;
+        self.trees().ledger().activity = Activity::Sweeps;
+        self.pass(SECOND)?;
+        self.finish_work()
     }
 
     fn root_record(&mut self, at: usize) -> Result<Record, String> {
@@ -167,21 +191,21 @@ fn late_rename_changes_the_anchor(ring: &mut Cluster) -> Result<(), String> {
 }
 
 fn flush_comes_before_the_listing(ring: &mut Cluster) -> Result<(), String> {
-    ring.command(Command::Change(0, MANY))?;
+    ring.flushed_tree(0)?;
     let sweep = ring.hold_sweep(Point::BeforePageList)?;
     ring.command(Command::Change(0, MANY))?;
     ring.open_gate(sweep, true)
 }
 
 fn flush_comes_after_the_fence(ring: &mut Cluster) -> Result<(), String> {
-    ring.command(Command::Change(0, MANY))?;
+    ring.flushed_tree(0)?;
     let sweep = ring.hold_sweep(Point::AfterFence)?;
     ring.command(Command::Change(0, MANY))?;
     ring.open_gate(sweep, true)
 }
 
 fn rename_comes_before_the_fence(ring: &mut Cluster) -> Result<(), String> {
-    ring.command(Command::Change(0, MANY))?;
+    ring.flushed_tree(0)?;
     let sweep = ring.hold_sweep(Point::BeforeFence)?;
     ring.command(Command::Rename(0, 1))?;
     ring.command(Command::Overwrite(0, true))?;
@@ -227,7 +251,7 @@ fn late_rename_renews_a_lost_anchor(ring: &mut Cluster) -> Result<(), String> {
 }
 
 fn root_expires_before_the_fence(ring: &mut Cluster) -> Result<(), String> {
-    ring.command(Command::Change(EXPIRING, MANY))?;
+    ring.flushed_tree(EXPIRING)?;
     let sweep = ring.hold_sweep(Point::BeforeFence)?;
     ring.pass(2 * TTL)?;
     ring.open_gate(sweep, true)?;
@@ -246,6 +270,123 @@ fn root_seems_deleted_before_the_fence(ring: &mut Cluster) -> Result<(), String>
     ring.tamper(&key(EXPIRING), |_| root.clone());
     ring.open_gate(sweep, true)?;
     ring.check_expired_root()
+}
+
+/// The rename has added its key to an anchor that is then lost. The rebuild finds the root under neither name.
+fn stalled_rename_commits_during_a_rebuild(ring: &mut Cluster) -> Result<(), String> {
+    ring.command(Command::Change(0, MANY))?;
+    let anchor = ring.anchor_key(0)?;
+    let rename = ring.hold_command(Command::Rename(0, 1), Point::BeforeRoot, LONG)?;
+    ring.pass(SECOND / 10)?;
+    ring.tamper(&anchor, Record::lost);
+    let sweep = ring.hold_sweep(Point::AfterRootList)?;
+    ring.open_gate(rename, true)?;
+    ring.open_gate(sweep, true)
+}
+
+/// The same with the first root of a tree, which no key has yet.
+fn stalled_new_tree_commits_after_a_rebuild(ring: &mut Cluster) -> Result<(), String> {
+    let change = ring.hold_command(Command::Change(0, MANY), Point::BeforeRoot, LONG)?;
+    ring.pass(SECOND / 10)?;
+    let mut keys = ring.newest_records().into_keys();
+    let anchor = keys.find_map(|key| PageId::of_key(&key)).ok_or("no page is stored")?.tree.anchor();
+    ring.tamper(&anchor, Record::lost);
+    let sweep = ring.hold_sweep(Point::AfterRootList)?;
+    ring.open_gate(change, true)?;
+    ring.open_gate(sweep, true)
+}
+
+fn clues_find_a_tree_that_never_got_its_root(ring: &mut Cluster) -> Result<(), String> {
+    ring.sweep_only_by_clues()?;
+    let change = ring.hold_command(Command::Change(0, MANY), Point::BeforeRoot, LONG)?;
+    ring.open_gate(change, false)?;
+    ring.sweep_until_tidy().map_err(|why| format!("pages stay: {why}"))
+}
+
+fn clues_find_all_other_garbage(ring: &mut Cluster) -> Result<(), String> {
+    ring.sweep_only_by_clues()?;
+    let makers = [
+        Command::Change(0, MANY),
+        Command::Overwrite(0, false),
+        Command::Overwrite(0, true),
+        Command::Rename(1, 0),
+    ];
+    for command in makers {
+        ring.command(Command::Change(0, MANY))?;
+        ring.command(Command::Change(1, MANY))?;
+        // The clues of their anchors are used up.
+        ring.sweep_until_tidy()?;
+        ring.sweep_only_by_clues()?;
+        ring.command(command)?;
+        ring.pass(SECOND / 10)?;
+        ring.garbage().ok_or(format!("{command:?} leaves no garbage"))?;
+        ring.sweep_until_tidy()?;
+    }
+    ring.command(Command::Change(EXPIRING, MANY))?;
+    ring.sweep_only_by_clues()?;
+    ring.pass(2 * TTL)?;
+    ring.garbage().ok_or("an expired root leaves no garbage")?;
+    ring.sweep_until_tidy()
+}
+
+/// A queue gets and loses a value between each two steps of a sweep.
+fn busy_key_does_not_keep_its_dead_tree(ring: &mut Cluster) -> Result<(), String> {
+    ring.command(Command::Change(0, MANY))?;
+    ring.command(Command::Overwrite(0, false))?;
+    let sweep = ring.hold_sweep(Point::BeforeFence)?;
+    ring.command(Command::Overwrite(0, true))?;
+    ring.command(Command::Overwrite(0, false))?;
+    ring.open_gate(sweep, true)?;
+    ring.garbage().map_or(Ok(()), |key| Err(format!("{key:?} stays")))
+}
+
+fn idle_trees_cost_no_requests(ring: &mut Cluster) -> Result<(), String> {
+    let calls_of_new_sweeper = |ring: &mut Cluster| {
+        let before = ring.trees().ledger().calls;
+        let ended = ring.spawn(2, |node| async move {
+            let mut sweeper = Sweeper::default();
+            for _ in 0..100 {
+                sweeper.cycle(&node.acting_as(1), &BY_CLUES).await.expect("the ring is calm");
+            }
+        });
+        ring.join_future(ended).map(|()| ring.trees().ledger().calls - before)
+    };
+    let without_trees = calls_of_new_sweeper(ring)?;
+    ring.flushed_tree(0)?;
+    ring.flushed_tree(1)?;
+    ring.pass(SECOND / 10)?;
+    assert!(calls_of_new_sweeper(ring)? > without_trees);
+    ring.pass(SECOND / 10)?;
+    assert_eq!(calls_of_new_sweeper(ring)?, without_trees);
+    Ok(())
+}
+
+fn search_finds_the_work_of_a_lost_list(ring: &mut Cluster) -> Result<(), String> {
+    ring.command(Command::Change(0, MANY))?;
+    ring.command(Command::Overwrite(0, false))?;
+    ring.pass(SECOND / 10)?;
+    for index in ring.running() {
+        let ended = ring.spawn(index, |node| async move { _ = sweep::Driver::take_clues(&node) });
+        ring.join_future(ended)?;
+    }
+    ring.trees().ledger().pace = BY_CLUES;
+    ring.sweep_until_tidy()
+}
+
+fn audit_reports_a_missing_page(ring: &mut Cluster) -> Result<(), String> {
+    ring.command(Command::Change(0, MANY))?;
+    ring.command(Command::Change(1, MANY))?;
+    let root = Collection::of_record(&ring.root_record(0)?).ok_or("the key has no root")?;
+    let pages = ring.trees().ledger().reached(&root);
+    // These are a leaf and then the top page.
+    for page in [&pages[pages.len() - 1], &pages[0]] {
+        ring.tamper(page, |record| Record::tombstone(record.version));
+        let audit = ring.spawn(2, |node| async move { sweep::audit(&node).await.expect("the ring is calm") });
+        let damage = ring.join_future(audit)?.damage;
+        assert_eq!(Vec::from_iter(damage.iter().map(|damage| damage.key())), [&key(0)]);
+    }
+    ring.forcing = true;
+    Ok(())
 }
 
 fn play(scene: Scene) -> Result<(), String> {
