@@ -130,6 +130,20 @@ groups:
         annotations:
           summary: The node {{ $labels.instance }} gets no good copy of its damaged data
           description: Bring all nodes back. Its log says what else to do.
+      - alert: ThriftyCollectionDamaged
+        expr: thrifty_damaged_collections > 0
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: The node {{ $labels.instance }} has found large collections that have lost pages
+          description: Bring all nodes back. `storectl doctor` names the keys, and says what else to do.
+      - alert: ThriftyGarbageStays
+        expr: thrifty_sweeps_failing > 0 or thrifty_sweep_backlog >= 100000
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: The node {{ $labels.instance }} can't delete the unused pages of large collections in time
+          description: The disks may fill up. `storectl doctor` says what to do.
       - alert: ThriftyScrubOverdue
         expr: time() - thrifty_scrub_end_timestamp_seconds > 2 * thrifty_scrub_interval_seconds
         for: 1h

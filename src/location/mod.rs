@@ -414,10 +414,22 @@ pub trait SegmentHost: Send + Sync + 'static {
         false
     }
 
-    /// The keys of the large collections that have lost a page on its disk.
+    /// The keys of the large collections of which it knows that they have lost a page.
     #[doc(hidden)]
     fn damaged_collections(&self) -> Vec<bytes::Bytes> {
         Vec::new()
+    }
+
+    /// Looks for such collections in the whole ring now.
+    #[doc(hidden)]
+    fn check_collections(&self) -> Boxed<Result<Vec<bytes::Bytes>, tonic::Status>> {
+        Box::pin(std::future::ready(Ok(Vec::new())))
+    }
+
+    /// What the sweeps of large collections still have to do, if it has any.
+    #[doc(hidden)]
+    fn sweeps(&self) -> Option<crate::core::tree::sweep::Backlog> {
+        None
     }
 }
 

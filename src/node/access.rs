@@ -39,7 +39,7 @@ const WRITE: Needs = Needs::Right(Level::Write);
 const ADMIN: Needs = Needs::Right(Level::Admin);
 
 /// The gRPC calls. A name that ends in `/` stands for all calls of that service that are not listed above it.
-const CALLS: [(&str, Needs); 46] = [
+const CALLS: [(&str, Needs); 47] = [
     ("grpc.health.v1.Health/", Needs::Nothing),
     ("grpc.reflection.v1.ServerReflection/", READ),
     ("grpc.reflection.v1alpha.ServerReflection/", READ),
@@ -56,6 +56,7 @@ const CALLS: [(&str, Needs); 46] = [
     ("thrifty.location.v1.LocationService/Status", READ),
     ("thrifty.location.v1.LocationService/Watch", READ),
     ("thrifty.location.v1.LocationService/GetUsers", ADMIN),
+    ("thrifty.location.v1.LocationService/CheckCollections", ADMIN),
     ("thrifty.location.v1.LocationService/SetUsers", Needs::Action),
     ("thrifty.location.v1.LocationService/SetReplicas", Needs::Action),
     ("thrifty.location.v1.LocationService/FinishUpgrade", Needs::Action),

@@ -140,6 +140,7 @@ pub(crate) fn text(
         all.of_groups(store, access);
         all.of_disk(store);
         all.of_damage(store);
+        all.of_sweeps(store);
     }
     all.of_data(store.and_then(SegmentHost::holdings));
     TextEncoder::new().encode_to_string(&all.0)
@@ -446,6 +447,26 @@ impl Metrics {
             "backup_timestamp_seconds",
             "When the last complete backup began that the node has heard of.",
             store.backed_up_at_ms().map(|ms| ms as f64 / 1e3),
+        );
+    }
+
+    /// The pages of large collections.
+    fn of_sweeps(&mut self, store: &Store) {
+        let backlog = store.upkeep.sweeps.backlog();
+        self.gauge(
+            "sweep_backlog",
+            "Large collections, also deleted ones, whose unused pages this node still has to delete.",
+            backlog.trees as f64,
+        );
+        self.gauge(
+            "sweeps_failing",
+            "Sweeps of large collections that have failed three times in a row.",
+            backlog.failing as f64,
+        );
+        self.gauge(
+            "damaged_collections",
+            "Large collections of which this node knows that they have lost a page, up to 64.",
+            store.upkeep.damaged_collections.lock().len() as f64,
         );
     }
 

@@ -65,6 +65,7 @@ use crate::core::ring::layout::Layout;
 use crate::core::ring::leave::Sent;
 use crate::core::ring::token::Epoch;
 use crate::core::ring::transition::RingChange;
+use crate::core::tree::sweep::Backlog;
 use crate::core::upkeep::handoff;
 use crate::location::state::NodeState;
 use crate::location::{
@@ -215,15 +216,8 @@ impl Store {
         // So has the part for Redis, because each message wakes it.
         let redis = self.redis.clone();
         coordinating.spawn(async move { redis.run().await });
-        let Store { owner, links, trees, watches, upkeep, .. } = &self;
-        tokio::join!(
-            coordinating.join_all(),
-            owner.run(),
-            links.run(),
-            watches.run(),
-            trees.run(),
-            upkeep.run()
-        );
+        let Store { owner, links, watches, upkeep, .. } = &self;
+        tokio::join!(coordinating.join_all(), owner.run(), links.run(), watches.run(), upkeep.run());
     }
 
     /// Takes no new requests from streams, because this node stops. Waits until no request is in progress, and all
@@ -340,6 +334,15 @@ impl SegmentHost for Store {
 
     fn damaged_collections(&self) -> Vec<bytes::Bytes> {
         self.upkeep.damaged_collections.lock().iter().cloned().collect()
+    }
+
+    fn check_collections(&self) -> Boxed<Result<Vec<bytes::Bytes>, tonic::Status>> {
+        let upkeep = self.upkeep.clone();
+        Box::pin(async move { Ok(upkeep::lost_pages::check(&upkeep).await?) })
+    }
+
+    fn sweeps(&self) -> Option<Backlog> {
+        Some(self.upkeep.sweeps.backlog())
     }
 }
 

@@ -56,6 +56,7 @@ mod settings;
 mod storectl;
 mod stories_change;
 mod stories_start;
+mod sweeps;
 mod tls;
 mod tls_modes;
 mod traffic;

@@ -19,7 +19,7 @@ use thrifty_core::ring::census::Census;
 use thrifty_core::ring::layout::{Kind, Layout};
 use thrifty_core::ring::protocol::{COLLECTIONS, OLDEST_RELEASE, is_outdated_release};
 use thrifty_storage::memory_limit;
-use thrifty_wire::location::{Disk, Health, NodeStatus, StatusResponse, UnsupportedCommand};
+use thrifty_wire::location::{Disk, Health, NodeStatus, StatusResponse, Sweeps, UnsupportedCommand};
 use thrifty_wire::text::{counted, mebibytes, one_line, utc};
 use thrifty_wire::tls::{AUTHORITY, expiry};
 
@@ -37,6 +37,9 @@ const LITTLE_SPACE: u64 = 2 << 30;
 
 /// A scrub is overdue after twice its interval, but not before this.
 const LATE_SCRUB_MS: u64 = 3_600_000;
+
+/// A node with so many collections to sweep is about to overflow its list of work.
+const LARGE_BACKLOG: u64 = 100_000;
 
 /// The result of one check.
 #[derive(PartialEq, Eq, Debug)]
@@ -185,6 +188,7 @@ pub fn examine(status: &StatusResponse, layout: &Layout, now_ms: u64) -> Vec<Fin
             Ok(health.disk.as_ref().and_then(|disk| damage(disk, node.clock_ms?)))
         });
         all.found.extend(damaged_collections(nodes).into_iter().map(|text| Finding { ok: false, text }));
+        all.each(&sweeps_keep_up(nodes), |_, health| Ok(health.sweeps.as_ref().and_then(sweep_problem)));
         all.one(Vec::new(), &last_backup(nodes, now_ms));
         let gone = nodes.iter().filter(|node| !node.durable);
         let gone = gone.map(|node| format!("{} keeps its keys in memory only", name(node)));
@@ -252,18 +256,48 @@ fn namesakes(nodes: &[NodeStatus]) -> impl Iterator<Item = String> {
 pub fn damaged_collections(nodes: &[NodeStatus]) -> Vec<String> {
     let healths = nodes.iter().filter_map(|node| node.health.as_ref());
     let keys = BTreeSet::from_iter(healths.flat_map(|health| &health.damaged_collections));
-    let describe = |key: &[u8]| {
-        let what = match key {
-            [] => "a collection, which `storectl doctor` names to users who may read it,".into(),
-            _ => format!("the collection {}", words::key(key)),
-        };
-        format!(
-            "{what} has lost a page: it was damaged on a disk, and no owner that is up has a good copy. Start all \
-             owners. If commands for the key still fail with LOST, delete it with DEL; `storectl restore --merge` then \
-             brings it back from a backup"
-        )
+    keys.into_iter().map(|key| damaged_collection(key)).collect()
+}
+
+/// The problem of the collection with this stored key, which is empty if the user may not read it.
+pub fn damaged_collection(key: &[u8]) -> String {
+    let what = match key {
+        [] => "a collection, which `storectl doctor` names to users who may read it,".into(),
+        _ => format!("the collection {}", words::key(key)),
     };
-    keys.into_iter().map(|key| describe(key)).collect()
+    format!(
+        "{what} has lost a page, on a damaged disk or in a forced removal: no owner that is up has a good copy. Start \
+         all owners. If commands for the key still fail with LOST, delete it with DEL; `storectl restore --merge` then \
+         brings it back from a backup"
+    )
+}
+
+/// What is said if no node has a problem with its sweeps.
+fn sweeps_keep_up(nodes: &[NodeStatus]) -> String {
+    let sweeps = nodes.iter().filter_map(|node| node.health.as_ref()?.sweeps.as_ref());
+    match sweeps.map(|sweeps| sweeps.backlog).sum::<u64>() {
+        0 => "sweeps keep up".into(),
+        backlog => {
+            format!(
+                "sweeps keep up, with the unused pages of {} left to delete",
+                counted(backlog, "large collection")
+            )
+        }
+    }
+}
+
+/// The problem of a node whose sweeps fail or fall behind.
+fn sweep_problem(&Sweeps { backlog, failing }: &Sweeps) -> Option<String> {
+    let left = format!("the unused pages of {} take space", counted(backlog, "large collection"));
+    if failing > 0 {
+        return Some(format!(
+            "{} failed three times in a row, and {left}: start all owners, or free some space; its log has the reason",
+            counted(failing, "sweep")
+        ));
+    }
+    (backlog >= LARGE_BACKLOG).then(|| {
+        format!("its sweeps fall behind, and {left}: replace large collections less often, or add nodes")
+    })
 }
 
 /// What may be on purpose, and so is no problem. For example, libraries try commands that they can do without.
@@ -535,6 +569,11 @@ mod tests {
             "the collection scores has lost a page",
             &health(|health| health.damaged_collections = vec!["scores".into()]),
         );
+        check("2 sweeps failed", &health(|health| health.sweeps = Some(Sweeps { backlog: 5, failing: 2 })));
+        check(
+            "sweeps fall behind",
+            &health(|health| health.sweeps = Some(Sweeps { backlog: LARGE_BACKLOG, failing: 0 })),
+        );
         check("10.0.0.2:9900 runs thrifty 0.6.0", &health(|health| health.version = "0.6.0".into()));
         check("different versions", &health(|health| health.version = "2".into()));
         check("one machine: if it fails, 8 of 8", &health(|health| health.machine = 1));
@@ -550,7 +589,7 @@ mod tests {
         let found = examine(&status, &layout, NOW_MS);
         let without =
             found.iter().filter(|finding| finding.text.ends_with("except for 1 node that did not say"));
-        assert_eq!(without.count(), 8, "{found:?}");
+        assert_eq!(without.count(), 9, "{found:?}");
         check("memory only", &|status| status.nodes[0].durable = false);
     }
 }

@@ -23,6 +23,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tokio_stream::wrappers::WatchStream;
 use tokio_stream::{Stream, StreamExt};
+
+/// The most keys in the result of a check of collections. The longest ones then take 1 MiB.
+const MAX_DAMAGED_COLLECTIONS: usize = 256;
 use tonic::{Request, Response, Status};
 
 /// How long `Status` waits for the other nodes, beyond two round trips. Those that answer later are reported without details.
@@ -228,6 +231,18 @@ impl LocationService for Service {
         // The operator's next request may be a transaction, at any node.
         self.let_members_learn(&layout).await;
         Ok(Response::new(pb::FinishUpgradeResponse { changed }))
+    }
+
+    async fn check_collections(
+        &self,
+        _: Request<pb::CheckCollectionsRequest>,
+    ) -> Result<Response<pb::CheckCollectionsResponse>, Status> {
+        self.layout()?;
+        let check = self.location.shared.holdings.0.upgrade().map(|host| host.check_collections());
+        let mut keys = check.ok_or_else(|| Status::unavailable("this node has stopped"))?.await?;
+        let more = keys.len().saturating_sub(MAX_DAMAGED_COLLECTIONS) as u64;
+        keys.truncate(MAX_DAMAGED_COLLECTIONS);
+        Ok(Response::new(pb::CheckCollectionsResponse { damaged_collections: keys, more }))
     }
 }
 

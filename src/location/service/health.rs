@@ -62,6 +62,9 @@ pub(super) fn health(
             pb::UnsupportedCommand { name: it.name, count: it.count, client }
         })),
         damaged_collections: host.map(SegmentHost::damaged_collections).unwrap_or_default(),
+        sweeps: host
+            .and_then(SegmentHost::sweeps)
+            .map(|backlog| pb::Sweeps { backlog: backlog.trees, failing: backlog.failing }),
         disk: host.and_then(SegmentHost::disk).map(|disk| pb::Disk {
             lost_segments: disk.lost_segments,
             damaged_values: disk.damaged_values,

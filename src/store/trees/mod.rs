@@ -7,6 +7,7 @@ mod driver;
 mod sweeps;
 
 pub(crate) use driver::PageRequests;
+pub(super) use sweeps::Sweeps;
 
 use super::calls::TreeReader;
 use super::error::StoreError;

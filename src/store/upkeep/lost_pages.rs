@@ -1,4 +1,4 @@
-//! Finds out which keys of users the lost pages on this node's disk belong to.
+//! Names the collections that have lost a page: on this node's disk, or as its sweeps and audits have found.
 //!
 //! The key of a page names only its tree. The tree's anchor lists the keys that may have its root, and one of them has
 //! it, unless the collection was deleted.
@@ -6,6 +6,7 @@
 use super::Upkeep;
 use crate::core::record::redacted::Redacted;
 use crate::core::tree::{Anchor, Collection, Driver, PageId, TreeId};
+use crate::store::error::StoreError;
 use crate::store::trees::PageRequests;
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -26,6 +27,14 @@ pub(super) async fn run(upkeep: &Upkeep) {
     }
 }
 
+/// Looks for missing pages in the whole ring now. Returns the keys of the collections that lack one.
+pub(in crate::store) async fn check(upkeep: &Upkeep) -> Result<Vec<Bytes>, StoreError> {
+    let keys = upkeep.sweeps.audit().await?;
+    // The operator may ask for the status next.
+    look(upkeep).await;
+    Ok(keys)
+}
+
 /// Updates [`Upkeep::damaged_collections`], and logs the new ones.
 pub(super) async fn look(upkeep: &Upkeep) {
     let mut pages = BTreeMap::new();
@@ -34,7 +43,9 @@ pub(super) async fn look(upkeep: &Upkeep) {
     }
     let requests = upkeep.trees.requests();
     let lookups = pages.into_values().take(MAX_TREES).map(|page| key_if_lost(&requests, page));
-    let found = BTreeSet::from_iter(join_all(lookups).await.into_iter().flatten());
+    let mut found = BTreeSet::from_iter(join_all(lookups).await.into_iter().flatten());
+    let room = MAX_TREES - found.len();
+    found.extend(upkeep.sweeps.damaged_collections().await.into_iter().take(room));
     let mut known = upkeep.damaged_collections.lock();
     for key in found.difference(&known) {
         tracing::error!(

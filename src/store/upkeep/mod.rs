@@ -2,6 +2,7 @@
 //!
 //! The core's [`upkeep`](crate::core::upkeep) hands off, heals, repairs, mends and collects. `driver` gives it the
 //! clock, the disk and the network, and `events` logs what it reports. `garbage` serves the nodes that collect.
+//! The [`Sweeps`] of large collections run here, too.
 //!
 //! The rest watches this node's own disk: [`scrub`] looks for damage, `lost_pages` names the collections that it has
 //! hit, `healing` notices when healing is stuck, and `backlog` watches the garbage that waits for a member that is down.
@@ -11,7 +12,7 @@ mod driver;
 mod events;
 mod garbage;
 mod healing;
-mod lost_pages;
+pub(super) mod lost_pages;
 pub(crate) mod repair;
 pub(crate) mod scrub;
 
@@ -19,7 +20,7 @@ use super::links::Links;
 use super::owner::Owner;
 use super::requests::Requests;
 use super::ring::Ring;
-use super::trees::Trees;
+use super::trees::{Sweeps, Trees};
 use crate::core::replica::collection::Found;
 use crate::core::replica::repair::RepairProgress;
 use crate::core::ring::token::Epoch;
@@ -39,6 +40,7 @@ pub(crate) struct Upkeep {
     links: Arc<Links>,
     requests: Arc<Requests>,
     trees: Arc<Trees>,
+    pub(super) sweeps: Sweeps,
     clients: driver::Clients,
     /// Which garbage this node has found, and the epoch at which it waits to collect it.
     pub(super) found: watch::Sender<(Epoch, Found)>,
@@ -50,7 +52,7 @@ pub(crate) struct Upkeep {
     /// The damaged values that were replaced since the start.
     pub(super) values_mended: AtomicU64,
     pub(super) scrubber: scrub::Scrubber,
-    /// The keys of the collections that have a page here of which no owner has a good copy.
+    /// The keys of the collections of which this node knows that they have lost a page.
     pub(super) damaged_collections: Mutex<BTreeSet<Bytes>>,
     /// The progress of healing.
     pub(super) healed: Progress,
@@ -70,12 +72,14 @@ impl Upkeep {
     ) -> Self {
         let (clients, found, repair, repaired, keys_repaired, values_mended) = Default::default();
         let scrubber = scrub::Scrubber::new(&*owner.vault);
+        let sweeps = Sweeps::new(trees.clone(), owner.clone());
         Upkeep {
             ring,
             owner,
             links,
             requests,
             trees,
+            sweeps,
             clients,
             found,
             repair,
@@ -98,6 +102,7 @@ impl Upkeep {
         tokio::join!(
             self.repair.run(self),
             collection::run(self),
+            self.sweeps.run(),
             mend::run(self),
             lost_pages::run(self),
             healing::run(self),

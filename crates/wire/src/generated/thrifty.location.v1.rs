@@ -191,6 +191,19 @@ pub struct SetReplicasResponse {
     #[prost(uint64, tag = "1")]
     pub epoch: u64,
 }
+/// See LocationService.CheckCollections.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CheckCollectionsRequest {}
+/// See LocationService.CheckCollections.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CheckCollectionsResponse {
+    /// The stored keys of up to 256 large collections that have lost a page.
+    #[prost(bytes = "bytes", repeated, tag = "1")]
+    pub damaged_collections: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// The number of further ones.
+    #[prost(uint64, tag = "2")]
+    pub more: u64,
+}
 /// See LocationService.FinishUpgrade.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FinishUpgradeRequest {}
@@ -537,10 +550,23 @@ pub struct Health {
     /// The hosts at which Sentinel sends clients of Redis to this node, and for which its certificate is not valid.
     #[prost(string, repeated, tag = "19")]
     pub uncertified_hosts: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The stored keys of up to 64 large collections that have a damaged page on its disk, of which no owner that is up
+    /// The stored keys of up to 64 large collections of which it knows that they have lost a page: no owner that is up
     /// has a good copy. A key is empty if the caller may not read it.
     #[prost(bytes = "bytes", repeated, tag = "20")]
     pub damaged_collections: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// Its sweeps; absent if the node stores nothing.
+    #[prost(message, optional, tag = "21")]
+    pub sweeps: ::core::option::Option<Sweeps>,
+}
+/// How far a node is with deleting the pages that large collections don't use any more.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Sweeps {
+    /// The collections whose pages it still has to delete, also those that were deleted themselves.
+    #[prost(uint64, tag = "1")]
+    pub backlog: u64,
+    /// The sweeps that have failed three times in a row. Its log has the reason.
+    #[prost(uint64, tag = "2")]
+    pub failing: u64,
 }
 /// The clients at one IP address that speak one protocol.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1737,6 +1763,37 @@ pub mod location_service_client {
                 );
             self.inner.unary(req, path, codec).await
         }
+        /// Makes the called node look for large collections that have lost pages, in the whole ring. It lists all keys and
+        /// pages at QUORUM, which may take long, and changes nothing.
+        pub async fn check_collections(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CheckCollectionsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CheckCollectionsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::bounded::Bounded::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/thrifty.location.v1.LocationService/CheckCollections",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new(
+                        "thrifty.location.v1.LocationService",
+                        "CheckCollections",
+                    ),
+                );
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -1835,6 +1892,15 @@ pub mod location_service_server {
             request: tonic::Request<super::FinishUpgradeRequest>,
         ) -> std::result::Result<
             tonic::Response<super::FinishUpgradeResponse>,
+            tonic::Status,
+        >;
+        /// Makes the called node look for large collections that have lost pages, in the whole ring. It lists all keys and
+        /// pages at QUORUM, which may take long, and changes nothing.
+        async fn check_collections(
+            &self,
+            request: tonic::Request<super::CheckCollectionsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CheckCollectionsResponse>,
             tonic::Status,
         >;
     }
@@ -2396,6 +2462,52 @@ pub mod location_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = FinishUpgradeSvc(inner);
+                        let codec = crate::bounded::Bounded::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/thrifty.location.v1.LocationService/CheckCollections" => {
+                    #[allow(non_camel_case_types)]
+                    struct CheckCollectionsSvc<T: LocationService>(pub Arc<T>);
+                    impl<
+                        T: LocationService,
+                    > tonic::server::UnaryService<super::CheckCollectionsRequest>
+                    for CheckCollectionsSvc<T> {
+                        type Response = super::CheckCollectionsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::CheckCollectionsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as LocationService>::check_collections(&inner, request)
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = CheckCollectionsSvc(inner);
                         let codec = crate::bounded::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -99,6 +99,12 @@ impl LocationService for NullLocation {
     ) -> Result<Response<pb::FinishUpgradeResponse>, Status> {
         nothing()
     }
+    async fn check_collections(
+        &self,
+        _: Request<pb::CheckCollectionsRequest>,
+    ) -> Result<Response<pb::CheckCollectionsResponse>, Status> {
+        nothing()
+    }
 }
 
 #[tonic::async_trait]

@@ -1,5 +1,6 @@
 //! `storectl verify` and `storectl repair`: compare the data of all owners, and make them copy what they lack.
 
+use super::collections::Damaged;
 use crate::cli::options::{must_store, seconds};
 use crate::cli::{self, Exit, Failure};
 use crate::storectl::shared::agreement::{ask_any, timed};
@@ -57,7 +58,10 @@ fn not_compared(address: &Address, status: &Status) -> Failure {
 #[command(after_help = "\
 Examples:
   storectl verify                   exits with 0 if they do; otherwise with 4, and lists segments that differ
-  storectl verify --wait 60         waits up to a minute for a ring that is being written to or repaired")]
+  storectl verify --wait 60         waits up to a minute for a ring that is being written to or repaired
+
+If the owners agree, one node then lists all keys and pages. The tool names the large collections that have lost
+pages, and exits with 4.")]
 pub(crate) struct Verify {
     /// How long to wait for differences to disappear. Writes in progress look like differences
     #[arg(long, value_name = "SECONDS", default_value = "10", value_parser = seconds)]
@@ -83,8 +87,11 @@ impl Verify {
         };
         let (segments, nodes, short) = (layout.segments.get(), layout.members.len(), layout.short());
         let least = layout.segments.all().map(|segment| layout.read_owners(segment).len()).min().unwrap_or(0);
+        let damaged =
+            if differing.is_empty() { damaged_collections(&client).await? } else { Damaged::default() };
         if self.json {
             cli::print(json!({
+                "damaged_collections": damaged.names(),
                 "identical": differing.is_empty(),
                 "epoch": layout.epoch,
                 "segments": segments,
@@ -99,6 +106,14 @@ impl Verify {
             let few = if short > 0 { few } else { String::new() };
             let nodes = counted(nodes, "node");
             cli::print(format!("identical: all owners of all {segments} segments, on {nodes}{few}"))?;
+            for problem in damaged.problems() {
+                cli::print(problem)?;
+            }
+        }
+        if !damaged.keys.is_empty() {
+            let message =
+                "the owners agree, but some large collections have lost pages: delete or restore them";
+            return Err(Failure::new(Exit::Conflict, message));
         }
         if differing.is_empty() {
             return Ok(());
@@ -113,6 +128,15 @@ impl Verify {
         );
         Err(Failure::new(Exit::Conflict, message))
     }
+}
+
+/// The collections with a missing page, and those with a page that a node has found damaged on its disk.
+async fn damaged_collections(client: &Client) -> Result<Damaged, Failure> {
+    let mut damaged = Damaged::find(client).await?;
+    for health in client.status().await?.nodes.into_iter().filter_map(|node| node.health) {
+        damaged.keys.extend(health.damaged_collections);
+    }
+    Ok(damaged)
 }
 
 /// The current layout, and the segments whose owners hold different data.

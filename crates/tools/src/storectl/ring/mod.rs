@@ -1,5 +1,6 @@
 //! The ring itself: its state, its nodes, and whether their data agrees.
 
+mod collections;
 pub(crate) mod compare;
 pub(crate) mod demo;
 pub(crate) mod doctor;

@@ -113,7 +113,12 @@ fn warning(status: &StatusResponse, layout: &Layout, id: NodeId) -> String {
     if lost + doubtful == 0 {
         text += " no write that was acknowledged at QUORUM;";
     }
-    text + " perhaps writes that were acknowledged at ONE. Afterwards, `storectl restore --merge` brings back what a backup has"
+    text += " perhaps writes that were acknowledged at ONE.";
+    if lost + doubtful > 0 {
+        text += " Large collections may break even if their keys stay, because their pages are spread over all segments; \
+                 `storectl verify` names those.";
+    }
+    text + " Afterwards, `storectl restore --merge` brings back what a backup has"
 }
 
 /// Counts the segments that lose all their owners, and those that lose so many that the remaining majority may lack an

@@ -1,5 +1,6 @@
 //! `storectl scrub`: makes the nodes read all their data now, and mend what is damaged.
 
+use super::collections::Damaged;
 use super::compare::{members, not_done};
 use super::status::bytes;
 use crate::cli::options::must_store;
@@ -10,6 +11,7 @@ use clap::Args;
 use futures_util::StreamExt;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
+use std::collections::BTreeSet;
 use thrifty_client::client::Client;
 use thrifty_core::ring::node::{Address, NodeId};
 use thrifty_report::{doctor, json as told, words};
@@ -23,12 +25,13 @@ use tonic::Status;
 Examples:
   storectl scrub
 
-The nodes take turns. Each also does this by itself, once a week (`storeserver --scrub-every`).
+The nodes take turns. Each also does this by itself, once a week (`storeserver --scrub-every`). Last, one node
+looks for large collections that have lost pages.
 
 Exit codes: 0 all data is whole now, 2 wrong usage, 3 a node could not be scrubbed, 4 some damage is left, or
 the tool is no administrator.")]
 pub(crate) struct Scrub {
-    /// Print JSON: one line for each node
+    /// Print JSON: one line for each node, and one more if further collections have lost pages
     #[arg(long)]
     json: bool,
 }
@@ -38,6 +41,7 @@ impl Scrub {
         let client = must_store(target.client().await?)?;
         let members = members(&client).await?;
         let (mut failure, mut is_damaged) = (None, false);
+        let mut named = BTreeSet::new();
         for (at, (id, address)) in members.iter().enumerate() {
             let style =
                 ProgressStyle::with_template("{prefix} {bar:30} {pos}/{len} segments, {msg} ({eta} left)");
@@ -56,9 +60,10 @@ impl Scrub {
             let ScrubResponse { bytes, mended, damaged, records_lost, .. } = said;
             is_damaged |= damaged > 0 || records_lost;
             let node = if damaged > 0 { status_of(&client, *id).await } else { None };
+            let keys =
+                node.iter().flat_map(|node| &node.health).flat_map(|health| &health.damaged_collections);
+            named.extend(keys.clone().cloned());
             if self.json {
-                let keys =
-                    node.iter().flat_map(|node| &node.health).flat_map(|health| &health.damaged_collections);
                 cli::print(json!({
                     "id": id.to_string(), "address": address.as_str(), "bytes": bytes, "mended": mended,
                     "damaged": damaged, "records_lost": records_lost,
@@ -71,8 +76,28 @@ impl Scrub {
                 }
             }
         }
+        match Damaged::find(&client).await {
+            Ok(mut damaged) => {
+                is_damaged |= !damaged.keys.is_empty();
+                damaged.keys.retain(|key| !named.contains(key));
+                self.print_collections(&damaged)?;
+            }
+            // A node that has found damage may be restarting to heal.
+            Err(_) if is_damaged => {}
+            Err(unchecked) => _ = failure.get_or_insert(unchecked),
+        }
         let left = "some damage is left: see `storectl doctor`, and the log of that node";
         failure.or(is_damaged.then(|| Failure::new(Exit::Conflict, left))).map_or(Ok(()), Err)
+    }
+
+    fn print_collections(&self, damaged: &Damaged) -> Result<(), Failure> {
+        if damaged.keys.is_empty() {
+            return Ok(());
+        }
+        if self.json {
+            return cli::print(json!({ "damaged_collections": damaged.names() }));
+        }
+        cli::print(damaged.problems().join("\n"))
     }
 }
 
