@@ -9,6 +9,7 @@ mod sweeps;
 
 pub(crate) use charge::Payer;
 pub(crate) use driver::PageRequests;
+pub(super) use sweeps::Sweeps;
 
 use super::calls::TreeReader;
 use super::error::StoreError;
