@@ -10,9 +10,13 @@ use serde_json::value::RawValue;
 use thrifty_client::client::{Found, Scanned};
 use thrifty_core::backup::pieces::{self, Piece};
 use thrifty_core::record::database::Database;
+use thrifty_core::record::structure::Kind;
 use thrifty_core::record::{MAX_KEY_BYTES, Version};
 use thrifty_wire::convert::{self, Malformed};
 use thrifty_wire::text::bytes::{given, quoted, told};
+
+/// The usual cause of a damaged collection: its lengths are bytes that may look like line breaks.
+const ALTERED: &str = "A program may have changed it, as by converting line ends: import the original export";
 
 /// The fields of a line. Each line has either `key` or `key_base64`, and either `value` or `value_base64`.
 #[derive(Serialize)]
@@ -96,7 +100,7 @@ impl Line {
         let database = Database::new(database).ok_or("there are only the databases 0 to 15")?;
         let (length, key) = (key.len(), database.stored(key));
         if Piece::of(&content_type).is_some_and(|piece| !piece.fits(&value)) {
-            return Err("its value doesn't have the members that its content_type names".into());
+            return Err(format!("its value doesn't have the members that its content_type names. {ALTERED}"));
         }
         let stored_type = if pieces::is_of_pieces(&content_type) { "" } else { &content_type };
         match convert::storable(&key, &value, stored_type) {
@@ -104,6 +108,9 @@ impl Line {
             Err(Malformed::Key(_)) if database != Database::default() => {
                 let most = MAX_KEY_BYTES - database.prefix().len();
                 Err(format!("a key of this database has at most {most} bytes, this one has {length}"))
+            }
+            Err(Malformed::ReservedContentType) if Kind::of(&content_type).is_some() => {
+                Err(format!("its value is not the collection that its content_type names. {ALTERED}"))
             }
             Err(error) => Err(error.to_string()),
         }
@@ -297,6 +304,9 @@ mod tests {
     fn errors_say_why_a_line_is_invalid() {
         let long = format!(r#"{{"key":"{}","value":""}}"#, "k".repeat(4097));
         let long_there = format!(r#"{{"database":1,"key":"{}","value":""}}"#, "k".repeat(4058));
+        let hash = Kind::Hash.content_type();
+        let damaged =
+            format!(r#"{{"key":"a","value":"\u0001\r\nfirst-name\u0003Ann","content_type":"{hash}"}}"#);
         let reserved = format!(r#"{{"key":"{}a","value":""}}"#, thrifty_core::record::RESERVED_KEY);
         for (line, words) in [
             (&br#"{"key":"a"}"#[..], "neither value"),
@@ -325,6 +335,7 @@ mod tests {
             (long.as_bytes(), "a key has 1 to 4096 bytes"),
             (long_there.as_bytes(), "at most 4057 bytes, this one has 4058"),
             (reserved.as_bytes(), "are reserved"),
+            (damaged.as_bytes(), "converting line ends"),
         ] {
             let error = read(line).unwrap_err();
             assert!(error.contains(words) && !error.contains("line 1"), "{error}");
