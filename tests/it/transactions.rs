@@ -24,6 +24,10 @@ fn the_tools_run_transactions() {
     storectl(&["transact", "pay"], "").fails(4, &["line 2", "\"paid\"", "nothing was done"]);
     storectl(&["transact"], "del ann\ntouch x 1h").fails(4, &["line 2", "no value"]);
     storectl(&["transact"], "del ann\nput a b c").fails(2, &["line 2", "quotes"]);
+    let half_of_an_apple = "\u{feff}put fruit ".encode_utf16().chain([0xd83c, 0x0a]);
+    std::fs::write(rig.folder().join("half"), Vec::from_iter(half_of_an_apple.flat_map(u16::to_le_bytes)))
+        .unwrap();
+    storectl(&["transact", "half"], "").fails(2, &["half of a character", "nothing was done"]);
     storectl(&["transact", "missing"], "").fails(2, &["can't read missing"]);
     let ann = storectl(&["transact", "--json"], "get ann").json();
     assert_eq!((&ann["key"], &ann["value"]), (&"ann".into(), &"-30".into()));

@@ -231,7 +231,7 @@ fn data_dir_beside(file: &Path, value: &str) -> Result<String, String> {
 }
 
 fn read(path: &Path) -> io::Result<String> {
-    let text = io::read_to_string(decode::reader(File::open(path)?).take(MAX_BYTES + 1))?;
+    let text = io::read_to_string(decode::reader(File::open(path)?)?.take(MAX_BYTES + 1))?;
     match text.len() as u64 > MAX_BYTES {
         true => {
             Err(io::Error::other(format!("it has more than {MAX_BYTES} bytes, so it is no configuration")))

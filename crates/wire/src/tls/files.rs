@@ -56,7 +56,7 @@ pub(super) fn read(folder: &Path, name: &str) -> Result<Vec<u8>, BadTls> {
         if [KEY, TOKEN].contains(&name) {
             check_mode(&file)?;
         }
-        decode::reader(file).take(MAX_FILE_BYTES).read_to_end(&mut bytes)
+        decode::reader(file)?.take(MAX_FILE_BYTES).read_to_end(&mut bytes)
     });
     read.map(|_length| bytes).map_err(|error| {
         let client = folder.join(Holder::Client.name());

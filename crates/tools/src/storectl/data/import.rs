@@ -17,7 +17,6 @@ mod lines;
 mod offsets;
 mod sending;
 mod surplus;
-mod text;
 mod uploads;
 
 use super::collections::Fingerprints;

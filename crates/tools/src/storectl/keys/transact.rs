@@ -91,7 +91,7 @@ impl Transact {
 fn read(file: &Path) -> Result<Vec<u8>, String> {
     let mut input = Vec::new();
     let mut read = |source: &mut dyn Read| {
-        text::decode::reader(source).take(MAX_INPUT_BYTES as u64 + 1).read_to_end(&mut input)
+        text::decode::reader(source)?.take(MAX_INPUT_BYTES as u64 + 1).read_to_end(&mut input)
     };
     let (name, count) = match file == Path::new("-") {
         true => ("stdin".into(), read(&mut std::io::stdin())),

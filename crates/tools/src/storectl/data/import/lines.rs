@@ -1,11 +1,12 @@
 //! Reads lines of JSON, as `storectl export` writes them.
 
 use super::chunks::{CHUNK_BYTES, Chunks};
-use super::text;
+use super::offsets::FileEncoding;
 use crate::cli::{Exit, Failure};
 use crate::storectl::data::line::{self, Line};
 use std::io::{self, BufRead, BufReader, Read};
 use thrifty_core::record::MAX_VALUE_BYTES;
+use thrifty_wire::text::decode::{self, MARK};
 
 /// The longest line, in bytes: enough for a value of 1 MiB in which every byte is escaped, and a key.
 pub(super) const MAX_LINE_BYTES: u64 = 8 << 20;
@@ -17,8 +18,8 @@ const FORMAT_HINT: &str = "The input has to be uncompressed UTF-8 with a JSON ob
 /// Adds all lines of an input. `versions` says whether each needs a version.
 pub(super) fn read(input: impl Read, versions: bool, chunks: &mut Chunks) -> Result<(), Failure> {
     let unreadable = |number, error| Failure::new(Exit::Usage, format!("can't read line {number}: {error}"));
-    let decoded = text::open(input).map_err(|error| unreadable(chunks.end().lines + 1, error))?;
-    let encoding = decoded.encoding;
+    let decoded = decode::reader(input).map_err(|error| unreadable(chunks.end().lines + 1, error))?;
+    let encoding = FileEncoding::of(&decoded);
     let mut input = BufReader::with_capacity(CHUNK_BYTES as usize, decoded);
     let mut text = Vec::new();
     loop {
@@ -63,13 +64,23 @@ pub(super) fn escaped_length(json: &[u8]) -> u64 {
     json.iter().map(|byte| if *byte < 0x7f { 1 } else { ESCAPE_BYTES }).sum()
 }
 
+pub(super) fn has_mark(text: &[u8]) -> bool {
+    text.windows(MARK.len()).any(|bytes| bytes == MARK)
+}
+
+/// The error of an entry that has a byte order mark in it.
+pub(super) fn with_joined(why: &str) -> String {
+    format!("{why}. It has a byte order mark, as where two files were joined: import each file by itself")
+}
+
 /// Parses the line with this number; `None` if it is empty.
 fn parsed(text: &[u8], number: u64, versions: bool) -> Result<Option<Line>, String> {
     let with_hint = |why: String| if number == 1 { format!("{why}. {FORMAT_HINT}") } else { why };
     if is_too_long(text) {
         return Err(with_hint(format!("it has more than the limit of {MAX_LINE_BYTES} bytes")));
     }
-    let text = text.trim_ascii();
+    // Files that were joined have a byte order mark in the middle.
+    let text = text.strip_prefix(MARK).unwrap_or(text).trim_ascii();
     if text.is_empty() {
         return Ok(None);
     }
@@ -77,7 +88,8 @@ fn parsed(text: &[u8], number: u64, versions: bool) -> Result<Option<Line>, Stri
     if text.len() > MAX_VALUE_BYTES && escaped_length(text) > MAX_LINE_BYTES {
         return Err(with_hint(format!("it has too much text: a value has at most {MAX_VALUE_BYTES} bytes")));
     }
-    let line = line::read(text).map_err(with_hint)?;
+    let line =
+        line::read(text).map_err(|why| if has_mark(text) { with_joined(&why) } else { with_hint(why) })?;
     if versions && line.version.is_none() {
         return Err("it has no `version`, which --only-newer needs".into());
     }
@@ -141,6 +153,19 @@ mod tests {
             std::assert_matches!(lines[..], [(3, line)] if line.key == "ö");
             assert_eq!(resumed.last().unwrap().end, LinePosition { lines: 3, bytes: repaired.len() as u64 });
         }
+    }
+
+    #[test]
+    fn joined_files_are_read_like_their_parts() {
+        let marked = |key| format!("\u{feff}{}", text(&[key]));
+        let joined = marked("a") + &marked("b");
+        let read = chunks(joined.as_bytes(), LinePosition::default(), false);
+        assert_eq!(read.iter().flat_map(numbers).collect::<Vec<_>>(), [1, 2]);
+        assert_eq!(read.last().unwrap().end.bytes, joined.len() as u64);
+
+        let in_one_line = joined.replace('\n', "");
+        let last = chunks(in_one_line.as_bytes(), LinePosition::default(), false).pop().unwrap();
+        assert!(last.stop.unwrap().message.contains("two files were joined"));
     }
 
     #[test]

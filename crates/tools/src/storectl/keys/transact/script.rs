@@ -28,7 +28,7 @@ impl Script {
         let mut script = Script::default();
         for (line, number) in input.split(|byte| *byte == b'\n').zip(1..) {
             // Files that were joined have a byte order mark in the middle.
-            let line = line.strip_prefix("\u{feff}".as_bytes()).unwrap_or(line).trim_ascii();
+            let line = line.strip_prefix(thrifty_wire::text::decode::MARK).unwrap_or(line).trim_ascii();
             if !line.is_empty() && !line.starts_with(b"#") {
                 script = script.with(line).map_err(|why| format!("line {number}: {why}"))?;
                 script.lines.push(number);

@@ -98,7 +98,13 @@ fn document<R: Read, T>(
     read: impl FnOnce(&mut serde_json::Deserializer<IoRead<BufReader<R>>>) -> serde_json::Result<T>,
 ) -> serde_json::Result<T> {
     let mut json = serde_json::Deserializer::from_reader(BufReader::new(input));
-    read(&mut json).and_then(|result| json.end().map(|()| result))
+    let result = read(&mut json)?;
+    match json.end() {
+        Err(error) if error.is_syntax() => {
+            Err(Error::custom(format_args!("{error}. If files were joined, import each by itself")))
+        }
+        ended => ended.map(|()| result),
+    }
 }
 
 impl Entries<'_> {

@@ -8,9 +8,9 @@ pub(super) use redis::Certificates;
 
 use super::chunks::{Chunks, Unit};
 use super::surplus::SourceKeys;
-use super::text;
 use crate::cli::{Exit, Failure};
 use std::io::Read;
+use thrifty_wire::text::decode;
 
 /// Where the keys come from, if not from lines of JSON.
 #[derive(Clone, Debug)]
@@ -53,7 +53,7 @@ impl Origin {
         exactly: bool,
         chunks: &mut Chunks,
     ) -> Result<(), Failure> {
-        let text = || text::open(input).map_err(|error| wrong(format!("can't read the input: {error}")));
+        let text = || decode::reader(input).map_err(|error| wrong(format!("can't read the input: {error}")));
         match self {
             Origin::Redis(url) => redis::read(url, certificates, exactly, chunks),
             Origin::Etcd => exports::etcd(text()?, chunks),

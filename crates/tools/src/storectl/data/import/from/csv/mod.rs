@@ -7,6 +7,7 @@ use super::wrong;
 use crate::cli::{Failure, notice};
 use crate::storectl::TOOL;
 use crate::storectl::data::import::chunks::Chunks;
+use crate::storectl::data::import::lines::{has_mark, with_joined};
 use crate::storectl::data::line::{self, Line};
 use rows::{Row, Rows};
 use serde_json::{Map, Value};
@@ -49,7 +50,15 @@ pub(super) fn read(mut input: impl Read, chunks: &mut Chunks) -> Result<(), Fail
     while let Some(row) = rows.next().map_err(wrong)? {
         let (index, cells) = row.split_at(columns.index.min(row.len()));
         has_labels |= !index.iter().flatten().all(u8::is_ascii_digit);
-        chunks.add(columns.entry(cells), bytes(&row))?;
+        let entry = columns.entry(cells);
+        // If a file lacks its last line break, the first row of the next one continues its last row.
+        if let Err(why) = &entry
+            && cells.iter().skip(columns.names.len()).any(|cell| !cell.is_empty())
+            && cells.iter().any(|cell| has_mark(cell))
+        {
+            return Err(wrong(with_joined(&format!("row {}: {why}", chunks.end().lines + 1))));
+        }
+        chunks.add(entry, bytes(&row))?;
     }
     if has_labels {
         notice(TOOL, "the text in the first column is not stored: without a name, it only labels the rows");
@@ -221,6 +230,11 @@ mod tests {
             (b"key,value,value\n", "one `value`"),
             (b"key,value,database,database\n", "`database` twice"),
             (b"key,value,note\n", "\"note\" would be lost"),
+            (
+                "\u{feff}key,value\na,1\n\u{feff}key,value\nb,2\n".as_bytes(),
+                "line 3 begins with a byte order",
+            ),
+            ("\u{feff}key,value\na,1\u{feff}key,value\nb,2\n".as_bytes(), "two files were joined"),
             (b"key,value\na,1,5\n", "row 2: it has more cells"),
             (b"key,value\na\n", "row 2: it has neither value"),
             (b"key,value,value_base64\na,b,YQ==\n", "both"),

@@ -6,6 +6,7 @@
 use crate::storectl::data::import::lines::MAX_LINE_BYTES;
 use std::io::{self, BufReader, Bytes, Read};
 use std::iter::Peekable;
+use thrifty_wire::text::decode::MARK;
 
 /// The most cells in a row. Spreadsheets have no more columns, and even an empty cell takes memory.
 const MAX_CELLS: usize = 16_384;
@@ -57,7 +58,16 @@ impl<R: Read> Rows<R> {
         (self.first_line, self.bytes) = (self.line, 0);
         let mut row = Row::new();
         while row.len() < MAX_CELLS {
-            let (cell, end) = if self.skip(b'"') { self.quoted_cell()? } else { self.plain_cell()? };
+            let is_quoted = self.skip(b'"');
+            let (cell, end) = if is_quoted { self.quoted_cell()? } else { self.plain_cell()? };
+            // The second table may have other columns, so none of its rows can be read.
+            if row.is_empty() && !is_quoted && cell.starts_with(MARK) {
+                return Err(format!(
+                    "line {} begins with a byte order mark, as where two files were joined: import each file by \
+                     itself. If the mark belongs to the cell, put that in quotes",
+                    self.first_line
+                ));
+            }
             row.push(cell);
             if end == End::Row {
                 return Ok(row);

@@ -143,7 +143,7 @@ fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, Failure> {
 fn read(file: &Path) -> Result<Vec<u8>, Failure> {
     let mut bytes = Vec::new();
     let read = File::open(file)
-        .and_then(|open| decode::reader(open).take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes));
+        .and_then(|open| decode::reader(open)?.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes));
     if read.map_err(|error| unusable(file, error))? as u64 > MAX_FILE_BYTES {
         return Err(unusable(
             file,
