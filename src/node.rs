@@ -11,7 +11,7 @@
 //! **Limits.** Any client that reaches the port can send requests, so several layers limit what they cost:
 //!
 //! - `connection_limits`: the number of connections, and how long they may be idle
-//! - the function `server` below: the number of requests on one connection
+//! - `server`: the requests and the unread bytes of one connection
 //! - `intake`: the processor time for calls that come in bursts
 //! - `guard`: the memory of all messages, with `arrival` for requests and `delivery` for answers
 //! - `protocols`: keeps web pages away from the gRPC services
@@ -41,6 +41,7 @@ mod protocols;
 mod redis;
 mod role;
 mod secured;
+mod server;
 #[cfg(feature = "store")]
 mod store;
 
@@ -58,7 +59,6 @@ pub use connection_limits::Listener;
 #[cfg(feature = "bin")]
 pub(crate) use connection_limits::Port;
 use connection_limits::{RedisPort, Silent};
-use guard::STREAMS_PER_CONNECTION;
 use guard::{Budgets, Limits};
 use health::Health;
 pub use library::{Extras, loopback_listener, spawn};
@@ -75,21 +75,13 @@ pub(crate) use store::open_engine;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tonic::service::Routes;
-use tonic::transport::Server;
 use tonic_health::ServingStatus::NotServing;
 use tonic_health::pb::health_server::{Health as HealthService, HealthServer};
+use tower::Layer;
 
 /// How long the server has to send the last answers, once the requests have ended. Only a client that reads none, or
 /// that watches this node, makes it wait so long.
 const GOODBYE: Duration = Duration::from_secs(1);
-
-/// The most bytes of all headers of a request. In a plain HTTP request the key is in the path, where each of its bytes
-/// may take three. So the longest key needs 12 KiB.
-const MAX_HEADER_BYTES: u32 = 16 << 10;
-
-/// After this time without traffic, the node pings a connection. It closes the connection if no answer comes in the
-/// same time.
-const KEEPALIVE: Duration = Duration::from_secs(20);
 
 /// How often the node checks whether its certificate was renewed, or expires soon.
 const CERTIFICATE_CHECK: Duration = Duration::from_secs(60);
@@ -117,9 +109,6 @@ pub enum NodeError {
     /// A background task of the store ended because of a bug.
     #[error("a background task of the store ended because of a bug, and the node stopped: {0}")]
     Housekeeping(String),
-    /// Serving failed.
-    #[error("serving failed: {0}")]
-    Serve(#[from] tonic::transport::Error),
 }
 
 /// The configuration of a node.
@@ -226,7 +215,7 @@ async fn serve(
     #[cfg(feature = "store")]
     let incoming = redis::without_redis(incoming, extension.redis(), authorizer.clone(), master_names, most);
     let limits = Limits { budgets, authorizer: Some(authorizer) };
-    let serving = server().layer(limits).serve_with_incoming_shutdown(routes, incoming, async {
+    let serving = server::serve(incoming, limits.layer(routes), async {
         let _told_or_dropped = stopped.await;
     });
     // When the set is dropped, the server ends.
@@ -240,8 +229,7 @@ async fn serve(
             never = health.follow(&location) => match never {},
             departure = &mut agent => break departure.map_err(NodeError::from),
             Some(served) = server.join_next() => match served {
-                Ok(Ok(())) => break Ok(Departure::Stopped),
-                Ok(Err(error)) => break Err(error.into()),
+                Ok(()) => break Ok(Departure::Stopped),
                 Err(panic) => std::panic::resume_unwind(panic.into_panic()),
             },
             error = &mut background => break Err(error),
@@ -297,20 +285,6 @@ fn services(location: &Location, health_service: HealthServer<impl HealthService
         (Ok(v1), Ok(alpha)) => routes.add_service(v1).add_service(alpha),
         _ => routes,
     }
-}
-
-/// The settings of the HTTP server: the limits of one connection, and its keepalive.
-fn server() -> Server {
-    Server::builder()
-        .max_concurrent_streams(STREAMS_PER_CONNECTION)
-        // While the node hangs, a client may cancel all of its requests at once. That is no reason to disconnect it.
-        .http2_max_pending_accept_reset_streams(Some(STREAMS_PER_CONNECTION as usize))
-        .http2_keepalive_interval(Some(KEEPALIVE))
-        .http2_keepalive_timeout(Some(KEEPALIVE))
-        .http2_max_header_list_size(MAX_HEADER_BYTES)
-        .initial_stream_window_size(1 << 20)
-        .initial_connection_window_size(4 << 20)
-        .accept_http1(cfg!(feature = "store"))
 }
 
 #[cfg(all(test, feature = "store"))]

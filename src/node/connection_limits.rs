@@ -35,7 +35,6 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch};
 use tokio::time::{Instant, Interval, MissedTickBehavior, Sleep};
-use tonic::transport::server::Connected;
 
 /// How long the first bytes of a connection may take, from the very first one on.
 pub(super) const GREETING: Duration = Duration::from_secs(10);
@@ -157,12 +156,12 @@ pub(super) fn incoming<L: Listener>(
     most: usize,
     silent: Silent,
     period: Period,
-) -> impl Stream<Item = io::Result<Connection<L::Stream>>> {
+) -> impl Stream<Item = Connection<L::Stream>> {
     let acceptor =
         Acceptor { redis_ports, silent, tls, period, ..Acceptor::new(listener, budgets, most, GREETING) };
     futures_util::stream::unfold(acceptor, |mut acceptor| async move {
         let connection = acceptor.next().await;
-        Some((Ok(connection), acceptor))
+        Some((connection, acceptor))
     })
 }
 
@@ -446,15 +445,11 @@ impl FirstBytes {
     }
 }
 
-impl<S> Connected for Connection<S> {
-    type ConnectInfo = Accepted;
-
-    fn connect_info(&self) -> Accepted {
-        self.accepted.clone()
-    }
-}
-
 impl<S> Connection<S> {
+    pub(super) fn accepted(&self) -> &Accepted {
+        &self.accepted
+    }
+
     /// Ends the wait for the first bytes, if there were any.
     pub(super) fn end_greeting(&mut self) {
         self.first_bytes.take_if(|first| first.received > 0);
@@ -506,10 +501,6 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin + 'static> Connection<S> {
     /// The port that it came to.
     pub(super) fn port(&self) -> Port {
         self.port
-    }
-
-    pub(super) fn accepted(&self) -> &Accepted {
-        &self.accepted
     }
 }
 

@@ -28,7 +28,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Mutex, Notify};
 use tokio::time::{Instant, sleep_until};
 use tonic::service::Routes;
-use tonic::transport::Error;
+use tower::Layer;
 
 /// How long the listener stays open for handshakes that have begun. Their clients may already be sending a request, and
 /// closing would reset them. Other systems can't keep new handshakes from beginning, so waiting gains nothing there.
@@ -57,7 +57,7 @@ pub async fn serve(
     routes: Router,
     serving: Serving,
     stop: impl Future<Output = ()> + Send + 'static,
-) -> Result<(), Error> {
+) {
     let Serving { grace, beside_a_node } = serving;
     let most = if beside_a_node { open_files::for_gate() } else { open_files::for_connections() };
     let (budgets, stop) = (Budgets::new(None), stop.boxed().shared());
@@ -86,13 +86,11 @@ pub async fn serve(
         async move { last_answer(&closing, request, next).await }
     }));
     let routes = Routes::from(routes).prepare();
-    let served = super::server()
-        .layer(Limits { budgets, authorizer: None })
-        .serve_with_incoming_shutdown(routes, incoming, shutdown);
+    let served = super::server::serve(incoming, Limits { budgets, authorizer: None }.layer(routes), shutdown);
     let too_late = stop.then(|()| tokio::time::sleep(LAST_HANDSHAKE + LAST_REQUEST + grace));
     tokio::select! {
-        served = served => served,
-        () = too_late => Ok(()),
+        () = served => {}
+        () = too_late => {}
     }
 }
 

@@ -11,31 +11,29 @@ use crate::store::Store;
 use crate::store::calls::Stage;
 use futures_util::future::Either;
 use futures_util::{Stream, StreamExt};
-use std::io;
 use std::sync::Arc;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 /// Serves the clients of Redis among these connections, and returns the others. At most `most` connections come at the
 /// same time. Without a store, none is served. Only those of the main port are returned.
 pub(super) fn without_redis<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
-    incoming: impl Stream<Item = io::Result<Connection<S>>>,
+    incoming: impl Stream<Item = Connection<S>>,
     store: Option<Store>,
     authorizer: Arc<Authorizer>,
     master_names: Vec<String>,
     most: usize,
-) -> impl Stream<Item = io::Result<Connection<S>>> {
+) -> impl Stream<Item = Connection<S>> {
     let memory = Arc::new(Memory::new(master_names));
-    let sorted = move |connection: io::Result<Connection<S>>| match (connection, &store) {
-        (Ok(connection), Some(store)) => {
+    let sorted = move |connection: Connection<S>| match &store {
+        Some(store) => {
             let (store, authorizer, memory) = (store.clone(), authorizer.clone(), memory.clone());
             // A task of its own, because with TLS the first line comes after the handshake, which is much work.
             let sorted = tokio::spawn(other_than_redis(connection, store, authorizer, memory));
-            Either::Left(async { sorted.await.ok().flatten().map(Ok) })
+            Either::Left(async { sorted.await.ok().flatten() })
         }
-        (connection, _) => Either::Right(std::future::ready(Some(connection))),
+        None => Either::Right(std::future::ready(Some(connection))),
     };
-    let is_returned =
-        |other: &io::Result<Connection<S>>| other.as_ref().map_or(true, |other| other.port() == Port::Main);
+    let is_returned = |other: &Connection<S>| other.port() == Port::Main;
     // One more than the limit, so that `incoming` is still polled at the limit, and rejects or replaces connections.
     let others = incoming.map(sorted).buffer_unordered(most + 1);
     others.filter_map(move |other| std::future::ready(other.filter(is_returned)))

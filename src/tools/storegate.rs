@@ -127,7 +127,7 @@ async fn run(cli: Cli) -> Result<(), Failure> {
         if let Err(wrong @ (ClientError::Invalid(_) | ClientError::Denied(_) | ClientError::Refused(_))) =
             gate.look().await
         {
-            return Err(wrong.into());
+            return Err(Failure::from(wrong));
         }
         let listener = socket.listen(BACKLOG).map_err(unbound)?;
         news!("{dialect} gate listens on {}", listener.local_addr().unwrap_or(listen));
@@ -135,9 +135,7 @@ async fn run(cli: Cli) -> Result<(), Failure> {
         let stop = async { drop(told.await) };
         let routes = dialect.routes(gate.clone(), Hosts::new(allow_hosts.names()));
         tokio::select! {
-            served = serve(listener, routes, serving, stop) => {
-                served.map_err(|error| Failure::new(Exit::Unavailable, error.to_string()))
-            }
+            () = serve(listener, routes, serving, stop) => Ok(()),
             () = gate.keep() => Ok(()),
         }
     };

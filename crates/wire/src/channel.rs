@@ -5,7 +5,7 @@ use super::location::{ProbeRequest, ProbeResponse};
 use super::progress::Received;
 use super::race::first_good;
 use super::tls::Tls;
-use super::{MAX_MESSAGE_BYTES, MAX_STREAMS, names, ring_header};
+use super::{MAX_MESSAGE_BYTES, names, ring_header};
 use hyper_util::rt::TokioIo;
 use std::io;
 use std::net::SocketAddr;
@@ -52,10 +52,15 @@ const NODE_AGENT: &str = "thrifty-member";
 const OF_WAITING: Keepalive =
     Keepalive { idle: Duration::from_secs(1), timeout: Duration::from_secs(2), without_calls: true };
 
-/// The most unread bytes of each stream of a connection, and of all together.
-type Windows = (u32, u32);
+/// The most unread bytes of a stream, in either direction.
+pub const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 
-const LARGE_WINDOWS: Windows = (1 << 20, 4 << 20);
+/// The same for the answers of a client's watch.
+const WATCH_WINDOW_BYTES: u32 = 64 << 10;
+
+/// The largest window of HTTP/2. The library `h2` closes a connection whose unread small frames exceed a budget that
+/// grows with this. The windows of the streams limit the memory, and the caller decides how many there are.
+const CONNECTION_WINDOW_BYTES: u32 = (1 << 31) - 1;
 
 /// The default ports. A node without a given port takes the first free one, and other programs scan them on 127.0.0.1.
 pub const LOOPBACK_PORTS: std::ops::RangeInclusive<u16> = 9900..=9925;
@@ -191,7 +196,7 @@ impl Service<Request<Body>> for Channel {
 
 /// A channel that connects on first use, and again when the connection is lost.
 pub fn lazy(address: &Address, tls: Option<&Tls>) -> Channel {
-    lazy_to(endpoint(LARGE_WINDOWS, OF_REQUESTS, address), tls, Received::default(), NO_OPTIONS)
+    lazy_to(endpoint(STREAM_WINDOW_BYTES, OF_REQUESTS, address), tls, Received::default(), NO_OPTIONS)
 }
 
 /// The same from one node to another. It notices that its connection is dead only during a call.
@@ -222,7 +227,7 @@ pub fn lazy_with_small_packets(address: &Address, tls: Option<&Tls>) -> Channel 
 
 #[cfg(feature = "location")]
 fn endpoint_of_node(address: &Address) -> Endpoint {
-    let unnamed = endpoint(LARGE_WINDOWS, OF_NODES, address);
+    let unnamed = endpoint(STREAM_WINDOW_BYTES, OF_NODES, address);
     unnamed.clone().user_agent(NODE_AGENT).unwrap_or(unnamed)
 }
 
@@ -234,21 +239,16 @@ pub fn is_of_node<B>(request: &Request<B>) -> bool {
 
 /// The same for calls that wait for changes. It notices sooner that its connection is dead.
 pub fn lazy_for_waiting(address: &Address, tls: Option<&Tls>) -> Channel {
-    lazy_to(endpoint(LARGE_WINDOWS, OF_WAITING, address), tls, Received::default(), NO_OPTIONS)
+    lazy_to(endpoint(STREAM_WINDOW_BYTES, OF_WAITING, address), tls, Received::default(), NO_OPTIONS)
 }
 
 /// The same for the watches of clients. Those that are not read don't hold up the others. Their windows are small,
 /// so that the node sees the progress of a slow reader.
 pub fn lazy_for_watches(address: &Address, tls: Option<&Tls>) -> Channel {
-    lazy_to(
-        endpoint((64 << 10, MAX_STREAMS * (64 << 10)), OF_WAITING, address),
-        tls,
-        Received::default(),
-        NO_OPTIONS,
-    )
+    lazy_to(endpoint(WATCH_WINDOW_BYTES, OF_WAITING, address), tls, Received::default(), NO_OPTIONS)
 }
 
-fn endpoint((of_stream, of_all): Windows, keepalive: Keepalive, address: &Address) -> Endpoint {
+fn endpoint(stream_window_bytes: u32, keepalive: Keepalive, address: &Address) -> Endpoint {
     // Addresses are checked when they are made. If one still isn't a valid URI, all calls fail. The scheme is `http`
     // even with TLS, because the connector encrypts, and not the library.
     Endpoint::from_shared(format!("http://{address}"))
@@ -256,14 +256,32 @@ fn endpoint((of_stream, of_all): Windows, keepalive: Keepalive, address: &Addres
         .http2_keep_alive_interval(keepalive.idle)
         .keep_alive_timeout(keepalive.timeout)
         .keep_alive_while_idle(keepalive.without_calls)
-        .initial_stream_window_size(of_stream)
-        .initial_connection_window_size(of_all)
+        .initial_stream_window_size(stream_window_bytes)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
 }
 
 fn lazy_to(endpoint: Endpoint, tls: Option<&Tls>, received: Received, options: Options) -> Channel {
     let tls = tls.cloned();
     let inner = endpoint.connect_with_connector_lazy(Connector { tls: tls.clone(), options });
     Channel { inner, tls, ring: None, received }
+}
+
+/// Parses a `grpc-timeout` header, which has up to eight digits and a unit.
+pub fn parse_timeout(text: &str) -> Option<Duration> {
+    let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
+    if digits.is_empty() || digits.len() > 8 || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
+        return None;
+    }
+    let number: u64 = digits.parse().ok()?;
+    match unit {
+        "H" => Some(Duration::from_hours(number)),
+        "M" => Some(Duration::from_mins(number)),
+        "S" => Some(Duration::from_secs(number)),
+        "m" => Some(Duration::from_millis(number)),
+        "u" => Some(Duration::from_micros(number)),
+        "n" => Some(Duration::from_nanos(number)),
+        _ => None,
+    }
 }
 
 /// Cancels a call after `time`.
@@ -339,6 +357,47 @@ pub fn loopback() -> impl Iterator<Item = Address> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_node_may_fill_the_window_of_an_unread_answer_with_small_frames() {
+        const DATA: u8 = 0;
+        const HEADERS: u8 = 1;
+        const SETTINGS: u8 = 4;
+        const PING: u8 = 6;
+        const GOAWAY: u8 = 7;
+        let frame = |kind, flags, stream, payload: &[u8]| {
+            [&[0, 0, payload.len() as u8, kind, flags, 0, 0, 0, stream], payload].concat()
+        };
+        let skip_to = async |client: &mut tokio::net::TcpStream, kind| loop {
+            let mut head = [0; 9];
+            client.read_exact(&mut head).await.unwrap();
+            client.read_exact(&mut vec![0; usize::from(head[2])]).await.unwrap();
+            assert_ne!(head[3], GOAWAY);
+            if head[3] == kind {
+                break;
+            }
+        };
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut channel = lazy(&listener.local_addr().unwrap().to_string().parse().unwrap(), None);
+        let call = async {
+            std::future::poll_fn(|context| channel.poll_ready(context)).await.unwrap();
+            channel.call(Request::new(Body::empty())).await.unwrap()
+        };
+        let answer = async {
+            let (mut client, _) = listener.accept().await.unwrap();
+            client.read_exact(&mut [0; 24]).await.unwrap();
+            client
+                .write_all(&[frame(SETTINGS, 0, 0, &[]), frame(SETTINGS, 1, 0, &[])].concat())
+                .await
+                .unwrap();
+            skip_to(&mut client, HEADERS).await;
+            let status_200 = frame(HEADERS, 4, 1, &[0x88]);
+            let messages = frame(DATA, 0, 1, &[0; 32]).repeat(STREAM_WINDOW_BYTES as usize / 32);
+            client.write_all(&[status_200, messages, frame(PING, 0, 0, &[0; 8])].concat()).await.unwrap();
+            skip_to(&mut client, PING).await;
+        };
+        let (_unread, ()) = tokio::join!(call, answer);
+    }
 
     #[tokio::test]
     async fn a_program_that_answers_anything_is_not_silent() {

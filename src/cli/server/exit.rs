@@ -53,9 +53,7 @@ fn known(cause: &(dyn std::error::Error + 'static)) -> Option<Exit> {
     }
     match cause.downcast_ref::<NodeError>() {
         Some(NodeError::Location(error)) => Some(of_location(error)),
-        Some(NodeError::Storage(_) | NodeError::Housekeeping(_) | NodeError::Serve(_)) => {
-            Some(Exit::Unavailable)
-        }
+        Some(NodeError::Storage(_) | NodeError::Housekeeping(_)) => Some(Exit::Unavailable),
         None => cause.downcast_ref().map(of_location).or_else(|| cause.downcast_ref().map(of_storage)),
     }
 }

@@ -109,9 +109,7 @@ impl Gates {
             let (tell, told) = oneshot::channel();
             serving.push(tasks::spawn(async move {
                 let served = Serving { grace: timeout, beside_a_node: true };
-                if let Err(error) = serve(listener, routes, served, async { drop(told.await) }).await {
-                    news!("the {dialect} gate failed: {error}");
-                }
+                serve(listener, routes, served, async { drop(told.await) }).await;
             }));
             end.push(tell);
         }
