@@ -220,11 +220,12 @@ fn an_import_from_a_replica_succeeds_only_while_it_is_in_sync() {
 
 #[test]
 #[ignore = "gate"]
-fn writes_at_the_source_do_not_fail_an_import() {
+fn writes_at_the_source_do_not_fail_a_trial() {
     let rig = Rig::new();
     let Some((_redis, address)) = rig.redis_server() else { return };
     let (nodes, mut theirs) = (rig.ring_of(1), connect_to(&address));
-    let arguments = ["--peer", &nodes[0].address(), "import", "--from", &format!("redis://{address}")];
+    let arguments =
+        ["--peer", &nodes[0].address(), "import", "--from", &format!("redis://{address}"), "--trial"];
     theirs.mset::<_, _, ()>(&(0..500).map(|key| (format!("stays{key}"), key)).collect::<Vec<_>>()).unwrap();
     let is_done = AtomicBool::new(false);
     let imports = std::thread::scope(|scope| {
@@ -245,6 +246,90 @@ fn writes_at_the_source_do_not_fail_an_import() {
     });
     imports.into_iter().for_each(|import| _ = import.ok());
     assert_eq!(connect(&nodes[0]).keys::<_, Vec<String>>("stays*").unwrap().len(), 500);
+}
+
+/// Imports from a source whose worker moves jobs between two lists. `url` is that of the source.
+fn check_that_writes_are_noticed(rig: &Rig, node: &Node<'_>, mut theirs: Connection, url: &str) {
+    let import = |options: &str| import_with_password(rig, node, &format!("{url}{options}"), "word");
+    let mut ours = connect(node);
+    ours.set::<_, _, ()>("own", 1).unwrap();
+    let mut writes = pipe();
+    for job in 0..1_000 {
+        writes.rpush("waiting", job).pset_ex(format!("session{job}"), 1, 1 + 2 * job);
+    }
+    writes.exec(&mut theirs).unwrap();
+    // Keys expire during this import.
+    import("").ok();
+
+    let is_done = AtomicBool::new(false);
+    let [exact, dry_run, trial] = std::thread::scope(|scope| {
+        scope.spawn(|| {
+            for job in (1_000..).take_while(|_| !is_done.load(Ordering::Relaxed)) {
+                pipe()
+                    .rpush("waiting", job)
+                    .cmd("RPOPLPUSH")
+                    .arg("waiting")
+                    .arg("active")
+                    .exec(&mut theirs)
+                    .unwrap();
+                theirs.ltrim::<_, ()>("active", 0, 3).unwrap();
+            }
+        });
+        let ended = [" --exactly", " --exactly --dry-run", " --trial"].map(import);
+        is_done.store(true, Ordering::Relaxed);
+        ended
+    });
+    assert_eq!(exact.code, Some(4), "{exact:?}");
+    assert!(exact.stderr.contains("--trial") && exact.stderr.contains("has deleted nothing"), "{exact:?}");
+    assert!(dry_run.stderr.contains("clients are writing to the source"), "{dry_run:?}");
+    dry_run.ok();
+    trial.ok();
+    assert!(ours.exists::<_, bool>("own").unwrap());
+    import(" --exactly").ok();
+    assert!(!ours.exists::<_, bool>("own").unwrap());
+}
+
+#[test]
+#[ignore = "gate"]
+fn an_import_notices_writes_to_redis_even_without_info() {
+    let rig = Rig::new();
+    let Some((_redis, address)) = rig.redis_server() else { return };
+    let nodes = rig.ring_of(1);
+    let url = user_without_info(&mut connect_to(&address), &address);
+    check_that_writes_are_noticed(&rig, &nodes[0], connect_to(&address), &url);
+    cmd("ACL").arg(&["SETUSER", "app", "+info"]).exec(&mut connect_to(&address)).unwrap();
+    check_that_writes_are_noticed(&rig, &nodes[0], connect_to(&address), &url);
+}
+
+#[test]
+#[ignore = "gate"]
+fn an_import_needs_little_memory_of_its_source() {
+    let rig = Rig::new();
+    let Some((_redis, address)) = rig.redis_server() else { return };
+    let nodes = rig.ring_of(1);
+    let mut theirs = connect_to(&address);
+    // Each type has 30 MB. The large items of the list and the stream follow small ones.
+    let fill = "local large = string.rep('x', 1e5)
+        for n = 1, 2300 do
+            local item = n > 2000 and large or 'small'
+            redis.call('RPUSH', 'list', item)
+            redis.call('XADD', 'stream', '*', 'field', item)
+        end
+        for n = 1, 300 do
+            redis.call('HSET', 'hash', n, large)
+            redis.call('SADD', 'set', n .. large)
+            redis.call('ZADD', 'sorted', n, n .. large)
+            redis.call('RPUSH', 'list' .. n % 60, large)
+            redis.call('APPEND', 'text' .. n % 60, large)
+        end";
+    cmd("EVAL").arg(fill).arg(0).exec(&mut theirs).unwrap();
+    let mut memory =
+        |name| cmd("INFO").query::<redis::InfoDict>(&mut theirs).unwrap().get::<u64>(name).unwrap();
+    let before = memory("used_memory_peak");
+    let ended = import_from(&rig, &nodes[0], &format!("redis://{address} --dry-run"));
+    assert_eq!(ended.ok(), "would have stored 125 keys\n");
+    let growth = memory("used_memory_peak") - before;
+    assert!(growth < 8 << 20, "{growth}");
 }
 
 #[test]

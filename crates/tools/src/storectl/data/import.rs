@@ -31,7 +31,7 @@ use crate::storectl::shared::target::Target;
 use bytes::Bytes;
 use chunks::{Chunk, Chunks, LinePosition, Unit};
 use clap::Args;
-use from::{Certificates, Origin};
+use from::{Certificates, Origin, Purpose};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesOrdered;
 use left_out::LeftOut;
@@ -73,6 +73,7 @@ const NOTES: &str = r#"Examples:
   echo '{"key":"a","value":"apple"}' | storectl import
   storectl import --from redis://127.0.0.1:6379         all databases; a URL that ends in /1 reads only that one
   storectl import --from redis://cache --dry-run        says what it would store and leave out
+  storectl import --from redis://cache --trial          accepts a copy of a Redis that is still written to
   storectl import --from redis://cache --exactly        also deletes the ring's keys that this Redis lacks
   REDISCLI_AUTH="$(cat password)" storectl import --from redis://USER@cache
   storectl import --from rediss://cache:6379 --from-ca ca.crt --from-cert my.crt --from-key my.key
@@ -95,12 +96,12 @@ A hash, set, sorted set, list or stream of any size appears whole or not at all.
 From Redis come these and strings, with their expiry. Keys of Redis, etcd and Consul that the ring can't store
 as they are, such as streams with consumer groups, keys with a lease, or strings of more than 1 MiB, are left
 out and named, the largest first. So is a long list that changes while it is read. The import fails unless it
-has scanned every requested database of a Redis that has all keys. It then says how many keys of the ring
-this Redis lacks.
+has scanned every requested database of a Redis that has all keys, and that nobody has written to meanwhile.
+It then says how many keys of the ring this Redis lacks.
 
 Exit codes: 0 all stored, 2 wrong usage or a broken line, 3 unavailable, 4 keys or broken lines were left
-out, the source may lack keys, or FILE has changed since the interrupted import, 5 outcome unknown. If the
-import fails, a message says up to which line everything is stored."#;
+out, the source may lack keys or was written to, or FILE has changed since the interrupted import, 5 outcome
+unknown. If the import fails, a message says up to which line everything is stored."#;
 
 /// The options of `storectl import`.
 #[derive(Args, Clone, Debug)]
@@ -133,6 +134,10 @@ pub(crate) struct Import {
     /// writers of both first
     #[arg(long)]
     exactly: bool,
+
+    /// Accept a copy of a Redis that clients still write to. It may lack data, or have some twice
+    #[arg(long, conflicts_with = "exactly")]
+    trial: bool,
 
     /// Change nothing, and only say what the import would store, leave out and delete
     #[arg(long, conflicts_with = "resume")]
@@ -215,6 +220,12 @@ impl Import {
             let message = "--exactly needs --from redis://HOST:PORT, because a file doesn't show whether it has all keys";
             return Err(Failure::new(Exit::Usage, message));
         }
+        if self.trial && source_keys.is_none() {
+            return Err(Failure::new(
+                Exit::Usage,
+                "only --from redis://HOST:PORT has a --trial: leave it out",
+            ));
+        }
         if self.file.is_dir() {
             let folder = self.file.display();
             let message =
@@ -272,6 +283,7 @@ impl Import {
             keep_going,
             only_newer,
             exactly: false,
+            trial: false,
             dry_run: false,
             restores: Some(replaces),
             fingerprints,
@@ -294,12 +306,12 @@ impl Import {
     ) -> mpsc::Receiver<Chunk> {
         let ((sender, receiver), from, versions) = (mpsc::channel(1), self.from.clone(), self.only_newer);
         let certificates = self.certificates.clone();
-        let exactly = self.exactly;
+        let purpose = Purpose { is_exact: self.exactly, is_trial: self.trial, is_dry_run: self.dry_run };
         let chunks =
             Chunks::new(sender, place, self.unit(), self.keep_going).takes_pieces(layout.speaks(COLLECTIONS));
         std::thread::spawn(move || {
             chunks.fill(|chunks| match from {
-                Some(from) => from.read(input, &certificates, exactly, chunks),
+                Some(from) => from.read(input, &certificates, purpose, chunks),
                 None => lines::read(input, versions, chunks),
             })
         });

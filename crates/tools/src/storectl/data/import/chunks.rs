@@ -187,7 +187,7 @@ impl Chunks {
 
 #[cfg(test)]
 pub(super) mod tests {
-    use super::super::from::{Certificates, Origin};
+    use super::super::from::{Certificates, Origin, Purpose};
     use super::*;
 
     #[test]
@@ -209,7 +209,7 @@ pub(super) mod tests {
     /// The entries of a file as `KEY=VALUE`, or the message with which it fails.
     pub(in super::super) fn read(origin: Origin, input: &[u8]) -> Result<String, String> {
         let mut all = collect((LinePosition::default(), origin.unit(), false), |chunks| {
-            origin.read(input, &Certificates::default(), false, chunks)
+            origin.read(input, &Certificates::default(), Purpose::default(), chunks)
         });
         if let Some(stop) = all.last_mut().and_then(|last| last.stop.take()) {
             return Err(stop.message);

@@ -4,7 +4,7 @@ mod csv;
 mod exports;
 mod redis;
 
-pub(super) use redis::Certificates;
+pub(super) use redis::{Certificates, Purpose};
 
 use super::chunks::{Chunks, Unit};
 use super::surplus::SourceKeys;
@@ -44,18 +44,17 @@ impl Origin {
         Ok(Some(SourceKeys::new(redis::database(url)?)))
     }
 
-    /// Adds all its entries. Redis needs no input, and only Redis needs certificates. With `exactly`, the import will
-    /// delete the keys that it hasn't seen.
+    /// Adds all its entries. Redis needs no input, and only Redis needs certificates and a purpose.
     pub(super) fn read(
         &self,
         input: impl Read,
         certificates: &Certificates,
-        exactly: bool,
+        purpose: Purpose,
         chunks: &mut Chunks,
     ) -> Result<(), Failure> {
         let text = || decode::reader(input).map_err(|error| wrong(format!("can't read the input: {error}")));
         match self {
-            Origin::Redis(url) => redis::read(url, certificates, exactly, chunks),
+            Origin::Redis(url) => redis::read(url, certificates, purpose, chunks),
             Origin::Etcd => exports::etcd(text()?, chunks),
             Origin::Consul => exports::consul(text()?, chunks),
             Origin::Csv => csv::read(text()?, chunks),

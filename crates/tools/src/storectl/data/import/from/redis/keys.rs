@@ -2,8 +2,10 @@
 //! and [`sequences`].
 
 use super::connection::{Command, Connection};
+use super::pages::{self, FIRST_ITEMS, MAX_SCANNED_ITEMS, MAX_SMALL_BYTES, PAGE_BYTES, Pager, UNKNOWN_BYTES};
 use super::reply::{Reply, foreign};
 use super::scan::{Cursor, KEYS, PAUSE};
+use super::writes::{Digest, Reading, Seen};
 use super::{Checks, fields, large, sequences};
 use crate::cli::Failure;
 use crate::storectl::data::import::chunks::Chunks;
@@ -15,9 +17,6 @@ use thrifty_core::backup::pieces::{Cut, WITHDRAWN};
 use thrifty_core::record::structure::{Entry, Kind, Structure};
 use thrifty_core::record::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use thrifty_wire::text::{excerpt, now_ms};
-
-/// The entries of a structure that are read at once.
-pub(super) const ENTRIES: usize = 1000;
 
 /// How often a key is read, if a writer changes its type each time.
 const TRIES: u32 = 30;
@@ -44,6 +43,8 @@ pub(super) enum Content {
     Rest(Cut),
     /// Why the ring can't store it.
     Unfit(String),
+    /// Clients change it too fast for a reading. The text says how.
+    Changing(&'static str),
     /// It has more than a value may have, and is a collection of this kind or a string.
     TooLarge(Option<Kind>),
     /// It was deleted, or has expired, since it was listed.
@@ -52,61 +53,136 @@ pub(super) enum Content {
     Unfinished,
 }
 
-/// Adds these keys of the selected database.
+/// Where the keys go.
+pub(super) enum Output<'a> {
+    /// The first reading passes them on.
+    Ring(&'a mut Chunks),
+    /// The second one only compares them with the first.
+    Comparison,
+}
+
+/// Reads these keys of the selected database.
 pub(super) fn copy(
     server: &mut Connection,
     database: u64,
     listed: &[Vec<u8>],
     checks: Checks,
-    chunks: &mut Chunks,
+    mut output: Output<'_>,
+    reading: &mut Reading,
 ) -> Result<(), Failure> {
     // The reply has only the beginning of a very long key, and that names another key.
     let (keys, long): (Vec<&[u8]>, Vec<_>) =
         listed.iter().map(Vec::as_slice).partition(|key| key.len() <= MAX_KEY_BYTES);
-    for key in long {
-        let why = format!("a key has at most {MAX_KEY_BYTES} bytes");
-        chunks.leave_out(LeftOut::new(database, key, why, Some(key.len() as u64)))?;
-    }
-    let mut copier = Copier { server, database, checks, chunks, unfit: Vec::new() };
-    for keys in keys.chunks(KEYS) {
-        for key in copier.copy_together(keys)? {
-            copier.copy_alone(key)?;
+    if let Output::Ring(chunks) = &mut output {
+        for key in long {
+            let why = format!("a key has at most {MAX_KEY_BYTES} bytes");
+            chunks.leave_out(LeftOut::new(database, key, why, Some(key.len() as u64)))?;
         }
+    }
+    let mut copier =
+        Copier { server, database, checks, output, reading, pieces: Digest::default(), unfit: Vec::new() };
+    for keys in keys.chunks(KEYS) {
+        copier.copy_all(keys)?;
         copier.leave_out_unfit()?;
     }
     Ok(())
 }
 
+/// A key whose value was not read yet.
+struct Listed<'k> {
+    key: &'k [u8],
+    type_name: String,
+    /// Its size, if the source tells it.
+    bytes: Option<u64>,
+}
+
+impl Listed<'_> {
+    /// The memory that the reply to its [`first_request`] may take; `None` if it has to be read in pages.
+    fn reply_bytes(&self) -> Option<u64> {
+        match self.bytes {
+            None => Some(UNKNOWN_BYTES),
+            Some(bytes) if bytes > MAX_SMALL_BYTES && kind(&self.type_name).is_some() => None,
+            Some(bytes) => Some(bytes.min(MAX_SMALL_BYTES)),
+        }
+    }
+
+    /// The members that its first request asks for.
+    fn first_items(&self) -> u64 {
+        if self.bytes.is_some() { MAX_SCANNED_ITEMS } else { FIRST_ITEMS }
+    }
+}
+
 /// Adds keys of a database to the chunks.
-struct Copier<'a> {
+struct Copier<'a, 'c> {
     server: &'a mut Connection,
     database: u64,
     checks: Checks,
-    chunks: &'a mut Chunks,
+    output: Output<'c>,
+    reading: &'a mut Reading,
+    /// The digest of the pieces that were added for the present key.
+    pieces: Digest,
     /// The keys that are left out, until the server is asked for their sizes.
     unfit: Vec<(Vec<u8>, LeftOut)>,
 }
 
-impl Copier<'_> {
-    /// Copies keys in two or three round trips, and returns those that need more.
-    fn copy_together<'k>(&mut self, keys: &[&'k [u8]]) -> Result<Vec<&'k [u8]>, Failure> {
+impl Copier<'_, '_> {
+    /// Copies small keys together, as many as fit into a page, and the others one by one.
+    fn copy_all(&mut self, keys: &[&[u8]]) -> Result<(), Failure> {
+        let mut alone = Vec::new();
+        let mut together = Vec::new();
+        let mut page_bytes = 0;
+        for listed in self.describe(keys)? {
+            let Some(bytes) = listed.reply_bytes() else {
+                alone.push(listed.key);
+                continue;
+            };
+            if page_bytes + bytes > PAGE_BYTES {
+                alone.extend(self.copy_together(&together)?);
+                together.clear();
+                page_bytes = 0;
+            }
+            page_bytes += bytes;
+            together.push(listed);
+        }
+        alone.extend(self.copy_together(&together)?);
+        for key in alone {
+            self.copy_alone(key)?;
+        }
+        Ok(())
+    }
+
+    /// Asks for the types and the sizes of keys, in two round trips.
+    fn describe<'k>(&mut self, keys: &[&'k [u8]]) -> Result<Vec<Listed<'k>>, Failure> {
         self.server.send(keys.iter().map(|key| Command::new(&[&"TYPE", key])))?;
-        let types: Vec<_> =
-            keys.iter().map(|_| type_name(self.server.receive()?)).collect::<Result<_, _>>()?;
-        let reads = keys
-            .iter()
-            .zip(&types)
-            .flat_map(|(key, type_name)| [first_request(key, type_name), Command::new(&[&"PTTL", key])]);
+        let mut all = Vec::new();
+        for key in keys {
+            all.push(Listed { key, type_name: type_name(self.server.receive()?)?, bytes: None });
+        }
+        self.server.send(all.iter().map(|listed| match listed.type_name.as_str() {
+            "string" => Command::new(&[&"STRLEN", &listed.key]),
+            _ => pages::size_request(listed.key),
+        }))?;
+        for listed in &mut all {
+            listed.bytes = pages::size(&self.server.receive()?);
+        }
+        Ok(all)
+    }
+
+    /// Copies keys in one or two round trips, and returns those that need more.
+    fn copy_together<'k>(&mut self, keys: &[Listed<'k>]) -> Result<Vec<&'k [u8]>, Failure> {
+        let reads =
+            keys.iter().flat_map(|listed| [first_request(listed), Command::new(&[&"PTTL", &listed.key])]);
         // A value rather ends too early than too late.
         let began_ms = now_ms();
         self.server.send(reads)?;
         let mut unfinished = Vec::new();
         let mut hashes = Vec::new();
-        for (key, type_name) in keys.iter().zip(&types) {
+        for listed in keys {
+            let key = &listed.key;
             let (reply, left_ms) = (self.server.receive()?, self.server.receive()?.integer("PTTL")?);
-            match first_content(type_name, reply)? {
+            match first_content(listed, reply)? {
                 Content::Unfinished | Content::TooLarge(Some(_)) => unfinished.push(*key),
-                Content::Rest(_) if !self.chunks.takes_pieces => unfinished.push(*key),
+                Content::Rest(_) if !self.checks.takes_pieces => unfinished.push(*key),
                 Content::Value(value, kind) if self.may_have_expiring_fields(kind) => {
                     if value.len() > MAX_WAITING_HASH_BYTES {
                         unfinished.push(*key);
@@ -148,13 +224,13 @@ impl Copier<'_> {
         let type_name = type_name(self.server.ask(Command::new(&[&"TYPE", &key]))?)?;
         if let Some(kind) = kind(&type_name).filter(|kind| kind.is_sequence()) {
             // A ring gets these kinds together with large collections.
-            if !self.chunks.takes_pieces {
+            if !self.checks.takes_pieces {
                 return Ok(Content::Unfit(OLD_RING_FOR_SEQUENCES.into()));
             }
             return self.copy_in_pieces(key, kind);
         }
         match whole_content(self.server, key, &type_name)? {
-            Content::TooLarge(Some(kind)) if self.chunks.takes_pieces => self.copy_in_pieces(key, kind),
+            Content::TooLarge(Some(kind)) if self.checks.takes_pieces => self.copy_in_pieces(key, kind),
             Content::Value(value, kind) if self.may_have_expiring_fields(kind) => {
                 let reply = self.server.ask(fields::request(key, &decode_hash(&value)?))?;
                 checked_hash(&value, reply)
@@ -171,11 +247,13 @@ impl Copier<'_> {
         };
         let may_expire = self.may_have_expiring_fields(kind.content_type());
         let add = |Cut { value, content_type }| {
+            self.pieces.add(&value, &content_type);
+            let Output::Ring(chunks) = &mut self.output else { return Ok(()) };
             let bytes = value.len() as u64;
-            self.chunks.add(Ok(Some(Line { value, content_type, ..empty.clone() })), bytes)
+            chunks.add(Ok(Some(Line { value, content_type, ..empty.clone() })), bytes)
         };
         if kind.is_sequence() {
-            sequences::read(self.server, key, kind, add)
+            sequences::read(self.server, key, kind, self.checks.purpose, add)
         } else {
             large::read(self.server, key, kind, may_expire, add)
         }
@@ -183,10 +261,12 @@ impl Copier<'_> {
 
     /// Takes back the pieces that were added for a key, if there are any.
     fn withdraw(&mut self, key: &[u8]) -> Result<(), Failure> {
-        if !self.chunks.is_inside_collection() {
+        self.pieces = Digest::default();
+        let Output::Ring(chunks) = &mut self.output else { return Ok(()) };
+        if !chunks.is_inside_collection() {
             return Ok(());
         }
-        self.chunks
+        chunks
             .add(Line::new(self.database, Bytes::copy_from_slice(key), Bytes::new(), WITHDRAWN).map(Some), 0)
     }
 
@@ -196,11 +276,16 @@ impl Copier<'_> {
 
     /// Adds a key. `left_ms` is the reply to a `PTTL` that was sent after `began_ms`.
     fn add(&mut self, key: &[u8], content: Content, began_ms: u64, left_ms: i64) -> Result<(), Failure> {
+        if left_ms == MISSING {
+            return Ok(());
+        }
+        let expires_at_ms = u64::try_from(left_ms).ok().map(|left_ms| began_ms.saturating_add(left_ms));
+        self.note(key, &content, expires_at_ms);
+        let Output::Ring(chunks) = &mut self.output else { return Ok(()) };
         let mut add = |value: Bytes, content_type: &str| {
             let bytes = (key.len() + value.len()) as u64;
-            let expires_at_ms = u64::try_from(left_ms).ok().map(|left_ms| began_ms.saturating_add(left_ms));
             match Line::new(self.database, Bytes::copy_from_slice(key), value, content_type) {
-                Ok(line) => self.chunks.add(Ok(Some(Line { expires_at_ms, ..line })), bytes),
+                Ok(line) => chunks.add(Ok(Some(Line { expires_at_ms, ..line })), bytes),
                 Err(why) => {
                     self.unfit.push((key.to_vec(), LeftOut::new(self.database, key, why, Some(bytes))));
                     Ok(())
@@ -208,11 +293,11 @@ impl Copier<'_> {
             }
         };
         let (why, least_bytes) = match content {
-            _ if left_ms == MISSING => return Ok(()),
             Content::Gone => return Ok(()),
             Content::Value(value, content_type) => return add(value, content_type),
             Content::Rest(Cut { value, content_type }) => return add(value, &content_type),
             Content::Unfit(why) => (why, None),
+            Content::Changing(how) => (how.into(), None),
             Content::TooLarge(None) => ("it has more than 1 MiB".into(), Some(MAX_VALUE_BYTES as u64)),
             Content::TooLarge(Some(_)) => (OLD_RING.into(), Some(MAX_VALUE_BYTES as u64)),
             Content::Unfinished => ("its type has changed each time that it was read".into(), None),
@@ -221,14 +306,31 @@ impl Copier<'_> {
         Ok(())
     }
 
+    /// Notes a key of the first reading, or compares one of the second. Of a key that is left out, only its presence
+    /// counts.
+    fn note(&mut self, key: &[u8], content: &Content, expires_at_ms: Option<u64>) {
+        let mut digest = self.pieces;
+        match content {
+            Content::Gone => return,
+            Content::Value(value, content_type) => digest.add(value, content_type),
+            Content::Rest(Cut { value, content_type }) => digest.add(value, content_type),
+            Content::Unfit(_) | Content::TooLarge(_) => digest = Digest::default(),
+            Content::Changing(_) | Content::Unfinished => self.reading.has_changed = true,
+        }
+        let seen = Seen::new(self.database, key, digest, expires_at_ms);
+        match self.output {
+            Output::Ring(_) => self.reading.add(seen),
+            Output::Comparison => self.reading.compare(&seen),
+        }
+    }
+
     /// Hands the keys that are left out to the chunks, with their sizes as far as the server tells them.
     fn leave_out_unfit(&mut self) -> Result<(), Failure> {
-        self.server.send(self.unfit.iter().map(|(key, _)| Command::new(&[&"MEMORY", &"USAGE", key])))?;
+        let Output::Ring(chunks) = &mut self.output else { return Ok(()) };
+        self.server.send(self.unfit.iter().map(|(key, _)| pages::size_request(key)))?;
         for (_, mut left_out) in self.unfit.drain(..) {
-            if let Reply::Integer(bytes) = self.server.receive()? {
-                left_out.bytes = left_out.bytes.max(u64::try_from(bytes).ok());
-            }
-            self.chunks.leave_out(left_out)?;
+            left_out.bytes = left_out.bytes.max(pages::size(&self.server.receive()?));
+            chunks.leave_out(left_out)?;
         }
         Ok(())
     }
@@ -243,10 +345,13 @@ fn kind(type_name: &str) -> Option<Kind> {
 }
 
 /// The command that reads a small key of this type. For other types it reads nothing of use.
-fn first_request(key: &[u8], type_name: &str) -> Command {
+fn first_request(listed: &Listed<'_>) -> Command {
+    let Listed { key, type_name, .. } = listed;
     match kind(type_name) {
-        Some(Kind::List) => sequences::first_request(key),
-        Some(kind @ (Kind::Hash | Kind::Set | Kind::SortedSet)) => Entries::new(kind).request(key),
+        Some(Kind::List) => sequences::lrange(key, 0, listed.first_items()),
+        Some(kind @ (Kind::Hash | Kind::Set | Kind::SortedSet)) => {
+            Entries::new(kind).request(key, listed.first_items())
+        }
         None if type_name == "string" => {
             Command::new(&[&"GETRANGE", &key, &"0", &MAX_VALUE_BYTES.to_string()])
         }
@@ -255,10 +360,11 @@ fn first_request(key: &[u8], type_name: &str) -> Command {
 }
 
 /// The content of a key, given the reply to its [`first_request`].
-fn first_content(type_name: &str, reply: Reply) -> Result<Content, Failure> {
+fn first_content(listed: &Listed<'_>, reply: Reply) -> Result<Content, Failure> {
+    let type_name = &listed.type_name;
     Ok(match kind(type_name) {
         _ if has_other_type(&reply) => Content::Unfinished,
-        Some(Kind::List) => sequences::first_content(reply)?,
+        Some(Kind::List) => sequences::first_content(reply, listed.first_items())?,
         Some(Kind::Stream) => Content::Unfinished,
         Some(kind) => Entries::new(kind).take(reply)?.unwrap_or(Content::Unfinished),
         None if type_name == "string" => match reply.text("GETRANGE")? {
@@ -274,8 +380,11 @@ fn first_content(type_name: &str, reply: Reply) -> Result<Content, Failure> {
 fn whole_content(server: &mut Connection, key: &[u8], type_name: &str) -> Result<Content, Failure> {
     if let Some(kind) = kind(type_name) {
         let mut entries = Entries::new(kind);
+        let mut pager = Pager::of_scan();
         loop {
-            if let Some(content) = entries.take(server.ask(entries.request(key))?)? {
+            let page = server.ask(entries.request(key, pager.count))?;
+            pager.adapt(&page);
+            if let Some(content) = entries.take(page)? {
                 return Ok(content);
             }
         }
@@ -377,9 +486,9 @@ impl Entries {
         scan_command(self.kind)
     }
 
-    /// The request for the next page.
-    fn request(&self, key: &[u8]) -> Command {
-        Command::new(&[&self.command(), &key, &self.cursor.next.to_string(), &"COUNT", &ENTRIES.to_string()])
+    /// The request for the next page, with about so many entries.
+    fn request(&self, key: &[u8], count: u64) -> Command {
+        Command::new(&[&self.command(), &key, &self.cursor.next.to_string(), &"COUNT", &count.to_string()])
     }
 
     /// Takes the reply to the request. The result is `None` if there is a further page.

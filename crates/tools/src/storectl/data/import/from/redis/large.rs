@@ -2,7 +2,8 @@
 
 use super::connection::{Command, Connection};
 use super::fields;
-use super::keys::{Content, ENTRIES, EXPIRING_FIELDS, entry, has_other_type, scan_command};
+use super::keys::{Content, EXPIRING_FIELDS, entry, has_other_type, scan_command};
+use super::pages::Pager;
 use super::reply::{Reply, foreign};
 use super::scan::Cursor;
 use crate::cli::Failure;
@@ -12,9 +13,6 @@ use thrifty_core::backup::pieces::{Cut, Cutter};
 use thrifty_core::record::MAX_VALUE_BYTES;
 use thrifty_core::record::structure::{Kind, Member, Structure};
 use thrifty_core::tree::{MAX_BYTES, MAX_MEMBERS};
-
-/// A page that is too large is asked for again, with this many times fewer entries.
-const FEWER: usize = 10;
 
 pub(super) const LARGE_MEMBER: &str = "it has a member of more than 1 MiB";
 
@@ -28,18 +26,18 @@ pub(super) fn read(
 ) -> Result<Content, Failure> {
     let command = scan_command(kind);
     let mut cursor = Cursor::default();
-    let mut count = ENTRIES;
+    let mut pager = Pager::of_scan();
     let mut cutter = Cutter::new(kind);
     // Those in the cutter.
     let mut names = HashSet::new();
     let mut bytes = 0;
     loop {
+        let count = pager.count;
         let request = Command::new(&[&command, &key, &cursor.next.to_string(), &"COUNT", &count.to_string()]);
-        let (next, texts) = match server.ask(request)? {
-            Reply::TooLarge if count > 1 => {
-                count /= FEWER;
-                continue;
-            }
+        let reply = server.ask(request)?;
+        pager.adapt(&reply);
+        let (next, texts) = match reply {
+            Reply::TooLarge if count > 1 => continue,
             Reply::TooLarge => return Ok(Content::Unfit("the server sends too much of it at once".into())),
             reply if has_other_type(&reply) => return Ok(Content::Unfinished),
             reply => reply.page(command)?,

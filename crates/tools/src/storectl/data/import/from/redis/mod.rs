@@ -4,13 +4,14 @@
 //! server is, [`scan`] lists the keys of a database and checks their number, and [`keys`] reads them. If the import
 //! can't tell that it has everything, it stores what it can read, and then fails with the reason.
 //!
-//! Others may write to the source meanwhile. The server may also only resemble Redis, so every reply and every loop has
-//! a limit.
+//! Others may write to the source meanwhile, and [`writes`] notices that. [`pages`] limits the source's memory for
+//! replies. The server may also only resemble Redis, so every reply and every loop has a limit.
 
 mod connection;
 mod fields;
 mod keys;
 mod large;
+mod pages;
 mod reply;
 mod scan;
 mod sequences;
@@ -19,27 +20,46 @@ mod source_url;
 #[cfg(test)]
 mod tests;
 mod tls;
+mod writes;
 
 pub(in super::super) use tls::Certificates;
 
 use super::wrong;
-use crate::cli::{Exit, Failure};
+use crate::cli::{Exit, Failure, notice};
+use crate::storectl::TOOL;
 use crate::storectl::data::import::chunks::Chunks;
 use connection::{Command, Connection};
+use keys::Output;
 use reply::{Refusal, Reply};
 use source::Source;
 use source_url::SourceUrl;
+use writes::{Reading, Verdict};
 
 /// A server that accepts this number of a database is taken to accept any. Redis has 16 databases by default.
 const MAX_DATABASES: u64 = 1 << 16;
 
 const NAME_ONE: &str = "If you need only database 0, end the URL with /0";
 
+const BUSY: &str =
+    "clients are writing to the source: stop them before the import, or it fails without --trial";
+
+/// What the user wants of an import.
+#[derive(Clone, Copy, Default)]
+pub(in super::super) struct Purpose {
+    /// It will delete the keys that it hasn't seen, so any doubt has to stop it.
+    pub(in super::super) is_exact: bool,
+    /// Clients may write to the source meanwhile.
+    pub(in super::super) is_trial: bool,
+    /// It stores nothing.
+    pub(in super::super) is_dry_run: bool,
+}
+
 /// What an import checks, beyond what it does for every server.
 #[derive(Clone, Copy)]
 struct Checks {
-    /// Whether the import will delete the keys that it hasn't seen, so that any doubt has to stop it.
-    exactly: bool,
+    purpose: Purpose,
+    /// Whether the ring has large collections.
+    takes_pieces: bool,
     /// Whether a field of a hash can have its own expiry on this server.
     field_expiry: bool,
 }
@@ -53,58 +73,105 @@ pub(super) fn database(url: &str) -> Result<Option<u64>, Failure> {
 pub(super) fn read(
     url: &str,
     certificates: &Certificates,
-    exactly: bool,
+    purpose: Purpose,
     chunks: &mut Chunks,
 ) -> Result<(), Failure> {
     let server = SourceUrl::parse(url).map_err(wrong)?;
-    copy(&mut Connection::open(&server, certificates)?, server.database, exactly, chunks)
+    copy(&mut Connection::open(&server, certificates)?, server.database, purpose, chunks)
 }
 
 fn copy(
     server: &mut Connection,
     database: Option<u64>,
-    exactly: bool,
+    purpose: Purpose,
     chunks: &mut Chunks,
 ) -> Result<(), Failure> {
     let source = Source::ask(server)?;
     source.must_be_ready()?;
-    if exactly {
+    if purpose.is_exact {
         source.must_have_all_keys()?;
     }
-    let checks = Checks { exactly, field_expiry: fields::can_expire(server)? };
+    let checks =
+        Checks { purpose, takes_pieces: chunks.takes_pieces, field_expiry: fields::can_expire(server)? };
+    let mut reading = Reading::default();
     let first = database.unwrap_or(0);
     if first > 0 {
         select(server, first)??;
     }
-    copy_database(server, first, checks, chunks)?;
-    let unread =
-        if database.is_none() { copy_other_databases(server, &source, checks, chunks)? } else { None };
-    Source::ask(server)?.must_still_be(&source)?;
+    let mut copy = |server: &mut Connection, database| {
+        scan::all_keys(server, database, checks, |server, listed| {
+            keys::copy(server, database, listed, checks, Output::Ring(chunks), &mut reading)
+        })
+    };
+    copy(server, first)?;
+    let last = match database {
+        Some(only) => Ok(only),
+        None => copy_other_databases(server, &source, copy)?,
+    };
+    let afterwards = Source::ask(server)?;
+    afterwards.must_still_be(&source)?;
     source.must_have_all_keys()?;
-    unread.map_or(Ok(()), Err)
+    let last = last?;
+    if purpose.is_trial {
+        return Ok(());
+    }
+    let verdict = match writes::by_counter(&source, &afterwards, database) {
+        Verdict::Unknown => read_again(server, first, last, checks, reading)?,
+        verdict => verdict,
+    };
+    match verdict {
+        Verdict::Unchanged => {}
+        _ if purpose.is_dry_run => notice(TOOL, BUSY),
+        _ => return Err(writes::changed()),
+    }
+    Ok(())
 }
 
-/// Copies the databases after 0. The result says why there may be further ones.
+/// Copies the databases after 0, and returns the last one. The inner error says why there may be further ones.
 fn copy_other_databases(
     server: &mut Connection,
     source: &Source,
-    checks: Checks,
-    chunks: &mut Chunks,
-) -> Result<Option<Failure>, Failure> {
+    mut copy: impl FnMut(&mut Connection, u64) -> Result<(), Failure>,
+) -> Result<Result<u64, Failure>, Failure> {
     // Some servers ignore `SELECT`. Their keys would be stored in every database.
     if select(server, MAX_DATABASES)?.is_ok() {
         let why = format!(
             "only database 0 was read: this server accepts any number in SELECT, so its databases are unknown. {NAME_ONE}"
         );
-        return Ok(Some(Failure::new(Exit::Conflict, why)));
+        return Ok(Err(Failure::new(Exit::Conflict, why)));
     }
     for database in 1..MAX_DATABASES {
         match select(server, database)? {
-            Ok(()) => copy_database(server, database, checks, chunks)?,
-            Err(refusal) => return Ok(unread(source, database, &refusal)),
+            Ok(()) => copy(server, database)?,
+            Err(refusal) => return Ok(unread(source, database, &refusal).map_or(Ok(database - 1), Err)),
         }
     }
-    Ok(None)
+    Ok(Ok(MAX_DATABASES - 1))
+}
+
+/// Compares the databases from `first` to `last` with their first reading. The last one is selected.
+fn read_again(
+    server: &mut Connection,
+    first: u64,
+    last: u64,
+    checks: Checks,
+    mut reading: Reading,
+) -> Result<Verdict, Failure> {
+    reading.finish();
+    for database in first..=last {
+        if first != last {
+            select(server, database)??;
+        }
+        let scanned = scan::all_keys(server, database, checks, |server, listed| {
+            keys::copy(server, database, listed, checks, Output::Comparison, &mut reading)?;
+            if reading.has_changed { Err(writes::changed()) } else { Ok(()) }
+        });
+        if reading.has_changed {
+            return Ok(Verdict::Changed);
+        }
+        scanned?;
+    }
+    Ok(reading.verdict())
 }
 
 /// Why keys may be missing, after the server has refused to select this database.
@@ -124,17 +191,6 @@ fn select(server: &mut Connection, database: u64) -> Result<Result<(), Refusal>,
         Reply::Error(refusal) if refusal.is_lasting() => Ok(Err(refusal)),
         reply => reply.text("SELECT").map(|_ok| Ok(())),
     }
-}
-
-fn copy_database(
-    server: &mut Connection,
-    database: u64,
-    checks: Checks,
-    chunks: &mut Chunks,
-) -> Result<(), Failure> {
-    scan::all_keys(server, database, checks, |server, listed| {
-        keys::copy(server, database, listed, checks, chunks)
-    })
 }
 
 /// The failure of a request to the source.

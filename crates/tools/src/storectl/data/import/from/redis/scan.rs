@@ -66,7 +66,7 @@ pub(super) fn all_keys(
     if listed >= expected {
         return Ok(());
     }
-    let recounts = if checks.exactly { 0 } else { RECOUNTS };
+    let recounts = if checks.purpose.is_exact && !checks.purpose.is_dry_run { 0 } else { RECOUNTS };
     for _ in 0..recounts {
         std::thread::sleep(PAUSE);
         let again = scan(server, database, |_, _| Ok(()))?;

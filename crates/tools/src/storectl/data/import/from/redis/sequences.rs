@@ -1,14 +1,16 @@
 //! Reads a list or a stream of any size, and passes it on in pieces.
 //!
 //! A push or a pop changes the indexes of a list, so pages of different moments could repeat or miss elements. A list
-//! that fits into one page needs no check. A longer one is read twice, and is left out if the readings differ. `WATCH`
+//! that is read in one request needs no check. A longer one is read twice, and is left out if the readings differ. `WATCH`
 //! would need further permissions, and one reply for all of it could fill the source's memory.
 //!
 //! The ids of a stream never change. It is read up to the last id that it had at the start.
 
+use super::Purpose;
 use super::connection::{Command, Connection};
 use super::keys::{Content, has_other_type};
 use super::large::{LARGE_MEMBER, beyond_limits};
+use super::pages::{self, Pager};
 use super::reply::{Reply, foreign};
 use crate::cli::Failure;
 use bytes::Bytes;
@@ -18,28 +20,27 @@ use thrifty_core::record::MAX_VALUE_BYTES;
 use thrifty_core::record::structure::stream::{self, Id};
 use thrifty_core::record::structure::{Kind, Member, list};
 
-/// The items of the first page, whose size is still unknown.
-const FIRST_ITEMS: u64 = 100;
+/// A list that takes no more memory in the source is read in one request.
+const MAX_WHOLE_BYTES: u64 = 8 << 20;
 
-/// The memory that a later page should take. A reply may have four times as much, in case its items are larger.
-const PAGE_BYTES: u64 = 8 << 20;
+/// That request asks for so many elements. Very short ones take more memory in a reply than in the list.
+const MAX_WHOLE_ELEMENTS: u64 = 150_000;
 
 const CHANGED: &str = "the list has changed while it was read: stop its writers, and import again";
 
 const GROUPS: &str = "the stream has consumer groups, which thrifty lacks: destroy them, and import again";
 
-/// The command that reads all of a short list.
-pub(super) fn first_request(key: &[u8]) -> Command {
-    lrange(key, 0, FIRST_ITEMS)
-}
+const NO_LAST_ID: &str = "the server refuses XINFO STREAM, so the stream's last id is unknown. From thrifty, copy it \
+                          with `storectl export`";
 
-/// The content of a list, given the reply to its [`first_request`]. It is unfinished unless that has all of it.
-pub(super) fn first_content(reply: Reply) -> Result<Content, Failure> {
+/// The content of a list, given the reply to a request for its first `count` elements. It is unfinished unless that has
+/// all of it.
+pub(super) fn first_content(reply: Reply, count: u64) -> Result<Content, Failure> {
     if reply == Reply::TooLarge {
         return Ok(Content::Unfinished);
     }
     let elements = reply.list("LRANGE")?;
-    if elements.len() as u64 >= FIRST_ITEMS {
+    if elements.len() as u64 >= count {
         return Ok(Content::Unfinished);
     }
     let mut cutter = Cutter::new(Kind::List);
@@ -58,13 +59,14 @@ pub(super) fn read(
     server: &mut Connection,
     key: &[u8],
     kind: Kind,
+    purpose: Purpose,
     add: impl FnMut(Cut) -> Result<(), Failure>,
 ) -> Result<Content, Failure> {
-    let mut source = Source { server, key, count: FIRST_ITEMS };
+    let mut source = Source { server, key, pager: Pager::of_sequence() };
     let mut copy = Pieces { kind, cutter: Cutter::new(kind), bytes: 0, add };
     let copied = match kind {
         Kind::Stream => copy_stream(&mut source, &mut copy),
-        _ => copy_list(&mut source, &mut copy),
+        _ => copy_list(&mut source, purpose, &mut copy),
     };
     match copied {
         Ok(()) => Ok(copy.cutter.finish().map_or(Content::Gone, Content::Rest)),
@@ -91,23 +93,24 @@ fn unfit(why: impl Into<String>) -> Stop {
 
 fn copy_list(
     source: &mut Source<'_>,
+    purpose: Purpose,
     copy: &mut Pieces<impl FnMut(Cut) -> Result<(), Failure>>,
 ) -> Result<(), Stop> {
-    let mut first = source.elements(0)?;
-    if !first.is_last {
-        // That page has told how many elements fit into one.
-        first = source.elements(0)?;
-    }
+    let first = match source.whole_list()? {
+        Some(whole) => whole,
+        None => source.elements(0)?,
+    };
     let is_of_one_moment = first.is_last;
     let copied = source.each_element(first, |index, element| copy.push(list::name(index), element.into()))?;
-    if is_of_one_moment {
+    // A dry run only says that the source has writers.
+    if is_of_one_moment || purpose.is_dry_run {
         return Ok(());
     }
     let length = copy.cutter.count();
     let first = source.elements(0)?;
-    let checked =
-        source.each_element(first, |index, _| if index < length { Ok(()) } else { Err(unfit(CHANGED)) })?;
-    if checked == copied { Ok(()) } else { Err(unfit(CHANGED)) }
+    let changed = || Err(Stop::Key(Content::Changing(CHANGED)));
+    let checked = source.each_element(first, |index, _| if index < length { Ok(()) } else { changed() })?;
+    if checked == copied { Ok(()) } else { changed() }
 }
 
 fn copy_stream(
@@ -145,7 +148,7 @@ fn stream_entry(entry: Reply) -> Result<(Id, Bytes), Failure> {
     Ok((id, stream::encode(&texts)))
 }
 
-fn lrange(key: &[u8], first: u64, count: u64) -> Command {
+pub(super) fn lrange(key: &[u8], first: u64, count: u64) -> Command {
     Command::new(&[&"LRANGE", &key, &first.to_string(), &(first + count - 1).to_string()])
 }
 
@@ -153,8 +156,7 @@ fn lrange(key: &[u8], first: u64, count: u64) -> Command {
 struct Source<'a> {
     server: &'a mut Connection,
     key: &'a [u8],
-    /// The items that the next page should have.
-    count: u64,
+    pager: Pager,
 }
 
 /// Elements or entries. Only the last page may be empty.
@@ -164,6 +166,20 @@ struct Page {
 }
 
 impl Source<'_> {
+    /// All elements, if the source says that the list is small enough for one request.
+    fn whole_list(&mut self) -> Result<Option<Page>, Stop> {
+        let bytes = pages::size(&self.ask(pages::size_request(self.key))?);
+        if bytes.is_none_or(|bytes| bytes > MAX_WHOLE_BYTES) {
+            return Ok(None);
+        }
+        let items = match self.ask(lrange(self.key, 0, MAX_WHOLE_ELEMENTS))? {
+            Reply::TooLarge => return Ok(None),
+            reply => reply.list("LRANGE")?,
+        };
+        let is_whole = (items.len() as u64) < MAX_WHOLE_ELEMENTS;
+        Ok(is_whole.then_some(Page { items, is_last: true }))
+    }
+
     fn elements(&mut self, first: u64) -> Result<Page, Stop> {
         let key = self.key;
         self.page("LRANGE", |count| lrange(key, first, count))
@@ -202,6 +218,7 @@ impl Source<'_> {
     fn last_id(&mut self) -> Result<Id, Stop> {
         let facts = match self.ask(Command::new(&[&"XINFO", &"STREAM", &self.key]))? {
             Reply::Error(refusal) if refusal.is_about("no such key") => return Err(Stop::Key(Content::Gone)),
+            Reply::Error(refusal) if refusal.code() == "ERR" => return Err(unfit(NO_LAST_ID)),
             // The reply has the first and the last entry.
             Reply::TooLarge => return Err(unfit(LARGE_MEMBER)),
             reply => reply.list("XINFO")?,
@@ -222,17 +239,15 @@ impl Source<'_> {
     /// Asks for a page, with fewer items if its reply is too large. `request` takes their number.
     fn page(&mut self, command: &str, request: impl Fn(u64) -> Command) -> Result<Page, Stop> {
         loop {
-            let reply = self.ask(request(self.count))?;
+            let count = self.pager.count;
+            let reply = self.ask(request(count))?;
+            self.pager.adapt(&reply);
             match reply {
-                Reply::TooLarge if self.count > 1 => self.count = self.count.div_ceil(10),
+                Reply::TooLarge if count > 1 => {}
                 Reply::TooLarge => return Err(unfit(LARGE_MEMBER)),
                 reply => {
-                    let bytes = reply.memory();
                     let items = reply.list(command)?;
-                    let is_last = (items.len() as u64) < self.count;
-                    if !is_last {
-                        self.count = (self.count * PAGE_BYTES / bytes).max(1);
-                    }
+                    let is_last = (items.len() as u64) < count;
                     return Ok(Page { items, is_last });
                 }
             }

@@ -37,6 +37,13 @@ pub(super) struct Keyspace {
     pub(super) expiring: u64,
 }
 
+/// The counter of the writes since the last save. A master doesn't count the keys that expire.
+pub(super) struct Writes<'a> {
+    pub(super) count: u64,
+    /// The time of that save, and from Redis 7 on its number.
+    pub(super) last_save: (&'a str, Option<&'a str>),
+}
+
 impl Source {
     /// Asks the server what it is.
     pub(super) fn ask(server: &mut Connection) -> Result<Self, Failure> {
@@ -101,9 +108,31 @@ impl Source {
 
     /// The highest database that has keys, or else 0; `None` if the server doesn't tell.
     pub(super) fn last_database(&self) -> Option<u64> {
+        self.used_databases().max().or(self.has_keyspace.then_some(0))
+    }
+
+    pub(super) fn may_use_other_databases(&self, only: u64) -> bool {
+        !self.has_keyspace || self.used_databases().any(|database| database != only)
+    }
+
+    pub(super) fn may_have_expiring_keys(&self) -> bool {
+        let has_some = |database| self.keys_of(database).is_none_or(|keyspace| keyspace.expiring > 0);
+        !self.has_keyspace || self.used_databases().any(has_some)
+    }
+
+    pub(super) fn is_master(&self) -> bool {
+        self.role() == Some("master")
+    }
+
+    /// `None` if the server doesn't count its writes, or doesn't tell.
+    pub(super) fn writes(&self) -> Option<Writes<'_>> {
+        let count = self.field("rdb_changes_since_last_save")?.parse().ok()?;
+        Some(Writes { count, last_save: (self.field("rdb_last_save_time")?, self.field("rdb_saves")) })
+    }
+
+    fn used_databases(&self) -> impl Iterator<Item = u64> {
         let listed = self.fields.keys().filter_map(|name| name.strip_prefix("db")?.parse().ok());
-        let used = listed.filter(|database| self.keys_of(*database).is_none_or(|it| it.keys > 0));
-        used.max().or(self.has_keyspace.then_some(0))
+        listed.filter(|database| self.keys_of(*database).is_none_or(|keyspace| keyspace.keys > 0))
     }
 
     fn info(server: &mut Connection, section: Option<&str>) -> Result<Self, Failure> {

@@ -9,7 +9,10 @@ use std::io::{self, Read, Write};
 use thrifty_core::backup::pieces::{WITHDRAWN, completes_key};
 use thrifty_core::record::structure::{Kind, Structure};
 
-const MASTER: &str = "redis_mode:standalone\r\nrole:master\r\n";
+const MASTER: &str =
+    "redis_mode:standalone\r\nrole:master\r\nrdb_changes_since_last_save:0\r\nrdb_last_save_time:1\r\n";
+
+const EXACT: Purpose = Purpose { is_exact: true, is_trial: false, is_dry_run: false };
 
 const UNKNOWN: &str = "-ERR unknown command\r\n";
 
@@ -69,14 +72,14 @@ fn page(cursor: u64, texts: &[&str]) -> String {
     format!("*2\r\n{}{}", text(&cursor.to_string()), list(texts))
 }
 
-fn chunks(exactly: bool, differs: impl FnMut(&[&str]) -> Option<String> + 'static) -> Vec<Chunk> {
+fn chunks(purpose: Purpose, differs: impl FnMut(&[&str]) -> Option<String> + 'static) -> Vec<Chunk> {
     let mut server = Connection::new(Box::new(Server { differs, replies: VecDeque::new() }));
-    collect((LinePosition::default(), None, false), |chunks| copy(&mut server, None, exactly, chunks))
+    collect((LinePosition::default(), None, false), |chunks| copy(&mut server, None, purpose, chunks))
 }
 
 /// How many keys an import stores and leaves out, and its failure.
 fn import(differs: impl FnMut(&[&str]) -> Option<String> + 'static) -> (usize, u64, Option<Failure>) {
-    let mut all = chunks(false, differs);
+    let mut all = chunks(Purpose::default(), differs);
     let stored = all.iter().map(|chunk| chunk.lines.len()).sum();
     (stored, all.iter().map(|chunk| chunk.broken).sum(), all.pop().unwrap().stop)
 }
@@ -235,10 +238,10 @@ fn a_key_that_is_too_long_is_left_out_without_a_request() {
 #[test]
 fn an_exact_import_reads_nothing_from_a_part_of_a_cluster_and_stops_at_the_first_short_scan() {
     let last =
-        chunks(true, replies(&[("INFO", &text("role:master\r\ncluster_enabled:1\r\n"))])).pop().unwrap();
+        chunks(EXACT, replies(&[("INFO", &text("role:master\r\ncluster_enabled:1\r\n"))])).pop().unwrap();
     assert!(last.end.lines == 0 && last.stop.unwrap().message.contains("a part of a cluster"));
     let mut short_scan = Some(page(0, &["a"]));
-    let last = chunks(true, move |command| short_scan.take_if(|_| command[0] == "SCAN")).pop().unwrap();
+    let last = chunks(EXACT, move |command| short_scan.take_if(|_| command[0] == "SCAN")).pop().unwrap();
     assert!(last.stop.unwrap().message.contains("keys are missing"));
 }
 
@@ -248,7 +251,7 @@ fn a_hash_is_stored_only_with_fields_that_never_expire() {
     for value in ["x".to_owned(), "x".repeat(100_000)] {
         let import = |times: &'static str| {
             let fields = page(0, &["first", &value, "second", &value]);
-            let mut all = chunks(false, move |command| match command {
+            let mut all = chunks(Purpose::default(), move |command| match command {
                 ["SCAN", ..] => Some(page(0, &["a", "a"])),
                 ["TYPE", _] => Some("+hash\r\n".into()),
                 ["HSCAN", ..] => Some(fields.clone()),
@@ -275,7 +278,7 @@ fn the_pieces_of_a_large_hash_are_withdrawn_unless_all_of_it_can_be_stored() {
     let import = |last_page: String, time_left: &'static str| {
         let value = "x".repeat(600_000);
         let first_page = page(7, &["first", &value, "second", &value, "first", &value]);
-        let all = chunks(false, move |command| match command {
+        let all = chunks(Purpose::default(), move |command| match command {
             ["SCAN", ..] => Some(page(0, &["a"])),
             ["DBSIZE"] => Some(":1\r\n".into()),
             ["TYPE", _] => Some("+hash\r\n".into()),
@@ -303,7 +306,7 @@ fn a_long_list_is_stored_only_if_two_readings_agree() {
     let import = |pops_at: usize| {
         let mut elements = VecDeque::from_iter((100..250).map(|number| number.to_string().repeat(25_000)));
         let mut requests = 0;
-        let all = chunks(false, move |command| match command {
+        let all = chunks(Purpose::default(), move |command| match command {
             ["SCAN", ..] => Some(page(0, &["a"])),
             ["DBSIZE"] => Some(":1\r\n".into()),
             ["TYPE", _] => Some("+list\r\n".into()),
@@ -319,11 +322,11 @@ fn a_long_list_is_stored_only_if_two_readings_agree() {
         let (_, last) = all.iter().flat_map(|chunk| &chunk.lines).last().unwrap();
         (last.content_type.clone(), all.iter().map(|chunk| chunk.broken).sum::<u64>())
     };
-    // The first two requests only measure the list. Each reading has two pages.
-    for pops_at in [0, 3] {
+    // The first request only finds that the list is long. The first reading has 7 pages, and the second one 6.
+    for pops_at in [0, 2] {
         std::assert_matches!(import(pops_at), (last, 0) if last.ends_with("..150;last"));
     }
-    for pops_at in 4..=6 {
+    for pops_at in [3, 8, 9, 13] {
         assert_eq!(import(pops_at), (WITHDRAWN.into(), 1), "{pops_at}");
     }
 }
@@ -338,8 +341,92 @@ fn a_stream_needs_its_last_id_and_rising_ids_up_to_it() {
     };
     succeeds(stream(&facts, &["1-0", "5-0"]), 2);
     succeeds(stream("-ERR no such key\r\n", &[]), 0);
+    std::assert_matches!(import(stream(UNKNOWN, &[])), (0, 2, None));
     fails(stream("*0\r\n", &[]), Exit::Usage, "answers XINFO differently");
     for ids in [["1-0", "1-0"], ["1-0", "5-1"], ["1-0", "next"]] {
         fails(stream(&facts, &ids), Exit::Usage, "answers XRANGE differently");
     }
+}
+
+/// Whether an import fails because of writes. The source has the first `INFO` at the start and the second at the end.
+/// Before the end, it answers `command` with its usual reply, and afterwards with `reply`.
+fn notices_writes(purpose: Purpose, infos: [String; 2], (command, reply): (&'static str, String)) -> bool {
+    let mut infos = VecDeque::from(infos);
+    let mut all = chunks(purpose, move |words| match words {
+        ["INFO"] => Some(text(&infos.pop_front().unwrap())),
+        ["INFO", _] | ["DBSIZE"] => Some(UNKNOWN.into()),
+        _ => (infos.is_empty() && words[0] == command).then(|| reply.clone()),
+    });
+    let Some(failure) = all.pop().unwrap().stop else { return false };
+    assert!(failure.exit == Exit::Conflict && failure.message.contains("--trial"), "{failure:?}");
+    true
+}
+
+fn counting(role: &str, writes: u64, saves: u64, expiring: u64) -> String {
+    format!(
+        "role:{role}\nmaster_link_status:up\nrdb_changes_since_last_save:{writes}\nrdb_last_save_time:1\n\
+         rdb_saves:{saves}\n# Keyspace\ndb0:keys=2,expires={expiring}"
+    )
+}
+
+#[test]
+fn a_write_that_the_source_counts_fails_all_but_a_trial_and_a_dry_run() {
+    let notices = |purpose, role, expiring| {
+        let infos = [counting(role, 5, 0, expiring), counting(role, 6, 0, expiring)];
+        notices_writes(purpose, infos, ("GETRANGE", text("x")))
+    };
+    assert!(notices(Purpose::default(), "master", 1));
+    assert!(notices(EXACT, "master", 0));
+    assert!(notices(EXACT, "slave", 0));
+    assert!(!notices(EXACT, "slave", 1), "a replica also counts the keys that expire");
+    assert!(!notices(Purpose { is_dry_run: true, ..EXACT }, "master", 0));
+    assert!(!notices(Purpose { is_trial: true, ..Purpose::default() }, "master", 0));
+}
+
+#[test]
+fn without_a_reliable_counter_a_second_reading_finds_the_writes() {
+    for infos in [
+        ["role:master".to_owned(), "role:master".to_owned()],
+        [counting("master", 0, 0, 0), counting("master", 0, 1, 0)],
+        [counting("slave", 0, 0, 1), counting("slave", 1, 0, 1)],
+    ] {
+        let notices = |command, reply| notices_writes(EXACT, infos.clone(), (command, reply));
+        assert!(!notices("SCAN", page(0, &["b", "a", "b"])));
+        assert!(notices("SCAN", page(0, &["a"])));
+        assert!(notices("SCAN", page(0, &["a", "b", "c"])));
+        assert!(notices("GETRANGE", text("y")));
+        assert!(notices("PTTL", ":60000\r\n".into()));
+    }
+}
+
+#[test]
+fn a_key_may_be_missing_in_the_second_reading_only_if_it_has_expired() {
+    let is_write = |left_ms: u64| {
+        let mut scans = [page(0, &["a", "b"]), page(0, &["a"])].into_iter();
+        let (_, _, failure) = import(move |command| match command[0] {
+            "INFO" | "DBSIZE" => Some(NO_RIGHT.into()),
+            "SCAN" => scans.next(),
+            "PTTL" => Some(format!(":{left_ms}\r\n")),
+            _ => None,
+        });
+        failure.is_some()
+    };
+    assert!(!is_write(1));
+    assert!(is_write(3_600_000));
+}
+
+#[test]
+fn the_order_of_a_scan_is_no_write() {
+    let value = "x".repeat(600_000);
+    let mut names = ["first", "second", "third"];
+    let (_, left_out, failure) = import(move |command| match command[0] {
+        "INFO" => Some(NO_RIGHT.into()),
+        "TYPE" => Some("+hash\r\n".into()),
+        "HSCAN" => {
+            names.swap(0, 2);
+            Some(page(0, &names.map(|name| [name, &value]).concat()))
+        }
+        _ => None,
+    });
+    assert!(left_out == 0 && failure.is_none(), "{failure:?}");
 }
