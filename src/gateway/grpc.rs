@@ -17,6 +17,7 @@ use crate::store::requests::scan::{ScanPart, ScanRequest};
 use crate::store::upkeep::{repair, scrub};
 use crate::store::watches;
 use crate::wire::MAX_MESSAGE_BYTES;
+use crate::wire::channel::parse_timeout;
 use crate::wire::convert;
 use crate::wire::pipe::TAKES_WINDOWS;
 use crate::wire::store as pb;
@@ -52,24 +53,6 @@ fn timeout<T>(request: &Request<T>) -> Duration {
 fn asked_timeout<T>(request: &Request<T>) -> Option<Duration> {
     let header = request.metadata().get("grpc-timeout").and_then(|value| value.to_str().ok());
     header.and_then(parse_timeout)
-}
-
-/// Parses a `grpc-timeout` header: at most eight digits and a unit, as the gRPC protocol defines it.
-fn parse_timeout(text: &str) -> Option<Duration> {
-    let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
-    if digits.is_empty() || digits.len() > 8 || !digits.bytes().all(|b| b.is_ascii_digit()) {
-        return None;
-    }
-    let number: u64 = digits.parse().ok()?;
-    match unit {
-        "H" => Some(Duration::from_secs(number * 3600)),
-        "M" => Some(Duration::from_secs(number * 60)),
-        "S" => Some(Duration::from_secs(number)),
-        "m" => Some(Duration::from_millis(number)),
-        "u" => Some(Duration::from_micros(number)),
-        "n" => Some(Duration::from_nanos(number)),
-        _ => None,
-    }
 }
 
 /// Checks the options of a scan. The scan itself checks its prefix and token.
@@ -351,27 +334,5 @@ impl StoreService for Service {
         let (timeout, access) = (timeout(&request), Access::of(request.extensions())?);
         self.store.members.commit(request.into_inner(), timeout, &access).await?;
         Ok(Response::new(pb::CommitMembersResponse {}))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn timeouts_are_parsed_as_grpc_defines_them() {
-        let check = |text, expected: Option<u64>| {
-            assert_eq!(parse_timeout(text), expected.map(Duration::from_micros), "{text}");
-        };
-        check("2S", Some(2_000_000));
-        check("100m", Some(100_000));
-        check("5000u", Some(5_000));
-        check("1H", Some(3_600_000_000));
-        check("", None);
-        check("S", None);
-        check("123456789S", None);
-        check("-1S", None);
-        check("5x", None);
-        check("é", None);
     }
 }

@@ -411,4 +411,21 @@ mod tests {
             assert_eq!(tokio::join!(says_nothing(near), serve).0, is_silent);
         }
     }
+
+    #[test]
+    fn timeouts_are_parsed_as_grpc_defines_them() {
+        let check = |text, expected: Option<u64>| {
+            assert_eq!(parse_timeout(text), expected.map(Duration::from_micros), "{text}");
+        };
+        check("2S", Some(2_000_000));
+        check("100m", Some(100_000));
+        check("5000u", Some(5_000));
+        check("1H", Some(3_600_000_000));
+        check("", None);
+        check("S", None);
+        check("123456789S", None);
+        check("-1S", None);
+        check("5x", None);
+        check("é", None);
+    }
 }

@@ -81,6 +81,20 @@ fn a_multi_may_need_more_memory_than_its_connection_has() {
 }
 
 #[test]
+fn xinfo_describes_a_stream_also_after_its_entries_are_gone() {
+    let rig = Rig::new();
+    let nodes = rig.ring_of(1);
+    let mut redis = connect(&nodes[0]);
+    assert_eq!(redis.say("XINFO STREAM events"), "ERR no such key");
+    assert_eq!([redis.say("XADD events 5-1 a 1"), redis.say("XADD events 6-0 b 2")], ["5-1", "6-0"]);
+    let full = "length 2 last-generated-id 6-0 groups 0 first-entry 5-1 a 1 last-entry 6-0 b 2";
+    assert_eq!(redis.say("XINFO STREAM events"), full);
+    assert_eq!(redis.say("XTRIM events MAXLEN 0"), "2");
+    let empty = "length 0 last-generated-id 6-0 groups 0 first-entry nil last-entry nil";
+    assert_eq!(redis.say("XINFO STREAM events"), empty);
+}
+
+#[test]
 #[ignore = "gate"]
 fn a_long_script_holds_up_only_its_key_and_nothing_behind_it_fails() {
     let rig = Rig::new();

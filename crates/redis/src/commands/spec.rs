@@ -59,6 +59,8 @@ pub struct Spec {
 pub enum Keys {
     None,
     First,
+    /// The one after a subcommand.
+    Second,
     FirstTwo,
     All,
     AllButLast,

@@ -30,6 +30,8 @@ pub enum StreamRead {
     },
     /// The last id that it has given, as a text.
     LastId,
+    /// `XINFO STREAM`.
+    Info,
 }
 
 /// A command that changes it.
@@ -105,11 +107,34 @@ fn entries_reply(entries: Vec<Member>) -> Result<Reply, Error> {
     Ok(Reply::List(replies))
 }
 
+/// What Redis tells of a stream, without the counts of its radix tree and of entries that are gone.
+fn info(stream: &mut Members<'_>) -> Result<Reply, Error> {
+    let Some(entries) = stream.len().checked_sub(1) else {
+        return Err(Error::fixed(Code::Err, "no such key"));
+    };
+    let mut entry_at = |position: usize| -> Result<Reply, Error> {
+        if entries == 0 {
+            return Ok(Reply::Null);
+        }
+        Ok(stream.slice(position..position + 1)?.pop().map(entry_reply).unwrap_or_default())
+    };
+    let [first, last] = [1, entries].map(&mut entry_at);
+    let facts = [
+        ("length", Reply::count(entries)),
+        ("last-generated-id", Reply::text(header(stream)?.1.to_string())),
+        ("groups", Reply::count(0)),
+        ("first-entry", first?),
+        ("last-entry", last?),
+    ];
+    Ok(Reply::Map(facts.into_iter().map(|(name, fact)| (Reply::text(name), fact)).collect()))
+}
+
 impl StreamRead {
     /// The most entries that it uses, if its arguments tell.
     pub(super) fn most(&self) -> Option<usize> {
         match self {
             StreamRead::Length | StreamRead::LastId => Some(1),
+            StreamRead::Info => Some(3),
             StreamRead::Range { count, .. } => Some(*count).filter(|count| *count != usize::MAX),
         }
     }
@@ -119,6 +144,7 @@ impl StreamRead {
         Ok(match self {
             StreamRead::Length => Reply::count(len.saturating_sub(1)),
             StreamRead::LastId => Reply::text(header(stream)?.1.to_string()),
+            StreamRead::Info => info(stream)?,
             StreamRead::Range { count: 0, .. } if len > 0 => Reply::NullList,
             StreamRead::Range { ids, is_reversed, count } => {
                 let from = rank(stream, *ids.start());

@@ -1,5 +1,6 @@
 //! The commands for streams. There are no consumer groups.
 
+use crate::commands::node::unknown_subcommand;
 use crate::commands::{Arguments, Keys, SYNTAX, Spec, Timeout, wrong_number};
 use crate::contents::Across;
 use crate::error::{Code, Error};
@@ -21,6 +22,13 @@ pub(in crate::commands) const COMMANDS: &[Spec] = &[
             Ok(Write::Stream(StreamWrite::Delete(names.collect::<Result<_, _>>()?)))
         })
     }),
+    Spec::reads("xinfo", -2, |args| match args.text()? {
+        what if what.eq_ignore_ascii_case(b"STREAM") && args.len() == 1 => {
+            args.reads(Stream, |_| Ok(Read::Stream(StreamRead::Info)))
+        }
+        other => Err(unknown_subcommand(args.name(), &other)),
+    })
+    .keys(Keys::Second),
     Spec::reads("xlen", 2, |args| args.reads(Stream, |_| Ok(Read::Stream(StreamRead::Length)))),
     Spec::reads("xrange", -4, |args| args.reads(Stream, |args| args.id_range(false))),
     Spec::reads("xread", -4, |args| args.across(Arguments::read_streams))

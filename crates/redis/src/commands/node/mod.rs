@@ -20,7 +20,7 @@ fn subcommand(arguments: &[Bytes]) -> (Vec<u8>, &[Bytes]) {
     }
 }
 
-fn unknown_subcommand(command: &str, subcommand: &[u8]) -> Error {
+pub(super) fn unknown_subcommand(command: &str, subcommand: &[u8]) -> Error {
     let message =
         format!("unknown subcommand '{}' or wrong number of arguments for '{command}'", shown(subcommand));
     Error::new(Code::Err, message).because(Unsupported::Subcommand)

@@ -116,6 +116,7 @@ fn describe(spec: &Spec) -> Reply {
     let (first_key, last_key, step) = match spec.keys {
         Keys::None | Keys::Counted | Keys::Streams => (0, 0, 0),
         Keys::First | Keys::FirstAndCounted => (1, 1, 1),
+        Keys::Second => (2, 2, 1),
         Keys::FirstTwo => (1, 2, 1),
         Keys::All => (1, -1, 1),
         Keys::AllButLast => (1, -2, 1),

@@ -30,8 +30,8 @@ const CHANGED: &str = "the list has changed while it was read: stop its writers,
 
 const GROUPS: &str = "the stream has consumer groups, which thrifty lacks: destroy them, and import again";
 
-const NO_LAST_ID: &str = "the server refuses XINFO STREAM, so the stream's last id is unknown. From thrifty, copy it \
-                          with `storectl export`";
+const NO_LAST_ID: &str =
+    "the server refuses XINFO STREAM, so the stream's last id is unknown: allow that command";
 
 /// The content of a list, given the reply to a request for its first `count` elements. It is unfinished unless that has
 /// all of it.
