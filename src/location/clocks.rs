@@ -1,7 +1,7 @@
 //! This node's time, the ring's time, and the latest stamp that the node accepts from others. [`WallClock`] decides
 //! whether the machine's wall clock can be trusted, and what the time of the ring is.
 
-use super::state::{NodeState, save_expired};
+use super::state::{NodeState, save_clock_step, save_expired};
 use super::{Location, Sources, resume};
 use crate::core::record::clock::{self, Stamp};
 use crate::core::record::wall::{Sent, Time, WallClock};
@@ -30,8 +30,8 @@ pub(crate) struct Clocks {
     wall: Mutex<WallClock>,
     /// Whether the log says that the wall clock is ignored. Any reading of the time may end that, not only a review.
     is_reported: AtomicBool,
-    /// Held while the ring's time is being saved.
-    saving: Mutex<()>,
+    /// The step of the clocks that is saved. Locked while the ring's time is being saved.
+    saved_step_ms: Mutex<u64>,
     /// When the last round of questions for other clocks began. Locked while one runs.
     asked: tokio::sync::Mutex<Option<Instant>>,
     /// The clock mark from before the restart; 0 on a new node.
@@ -44,12 +44,13 @@ impl Clocks {
     pub(super) fn new(state: &NodeState, accept_ahead: Duration, sources: Sources) -> Self {
         let resumed_at = state.clock_mark;
         let wall =
-            WallClock::new(sources.wall_ms(), sources.steady(), clock::wall_ms(resumed_at), state.expired_ms);
+            WallClock::new(sources.wall_ms(), sources.steady(), clock::wall_ms(resumed_at), state.expired_ms)
+                .with_step(state.clock_step_ms);
         Clocks {
             sources,
             wall: Mutex::new(wall),
             is_reported: AtomicBool::new(false),
-            saving: Mutex::default(),
+            saved_step_ms: Mutex::new(state.clock_step_ms),
             asked: Default::default(),
             resumed_at,
             accept_ahead,
@@ -150,7 +151,7 @@ impl Location {
                 self.hear_clock(
                     layout,
                     id,
-                    Sent { wall_ms, bound_ms: answer.time_bound_ms, asked: Some(asked) },
+                    Sent { wall_ms, bound_ms: answer.time_bound_ms, asked: Some(asked), ..Sent::default() },
                 );
             }
         }
@@ -224,15 +225,19 @@ impl Location {
         })
     }
 
-    /// Saves the ring's time, if the saved one is earlier than `at_ms`. Blocks.
+    /// Saves the ring's time, if the saved one is earlier than `at_ms` or has another step. Blocks.
     pub(crate) fn save_expired(&self, at_ms: u64, vault: &dyn Vault) -> Result<(), StorageError> {
         let clocks = self.clocks();
-        let _one_by_one = clocks.saving.lock();
+        let mut saved_step_ms = clocks.saved_step_ms.lock();
         // Another thread may have saved it while this one waited for the lock.
         if clocks.must_save(at_ms) {
-            let now_ms = self.ring_time().now_ms;
-            save_expired(vault, now_ms)?;
-            clocks.wall().saved(now_ms);
+            let time = self.ring_time();
+            if time.step_ms != *saved_step_ms {
+                save_clock_step(vault, time.step_ms)?;
+                *saved_step_ms = time.step_ms;
+            }
+            save_expired(vault, time.now_ms)?;
+            clocks.wall().saved(time);
         }
         Ok(())
     }

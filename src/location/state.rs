@@ -30,6 +30,7 @@ const LAYOUT: &str = "layout";
 const VOTE: &str = "vote";
 const CLOCK: &str = "clock";
 const EXPIRED: &str = "expired";
+const CLOCK_STEP: &str = "clock-step";
 const LEFT: &str = "left";
 const REMOVED: &str = "removed";
 const ADDRESSES: &str = "addresses";
@@ -66,6 +67,8 @@ pub struct NodeState {
     pub clock_mark: Stamp,
     /// The time by which values have expired, in milliseconds since 1970.
     pub expired_ms: u64,
+    /// How far the wall clocks have stepped ahead of that time, in milliseconds.
+    pub clock_step_ms: u64,
     /// The last known addresses of the other members. They may differ from those in the layout.
     pub addresses: BTreeMap<NodeId, Address>,
     /// The last known names of the other members.
@@ -197,6 +200,7 @@ impl NodeState {
             None => Ok(0),
         };
         let (clock_mark, expired_ms) = (time(CLOCK)?, time(EXPIRED)?);
+        let clock_step_ms = time(CLOCK_STEP)?;
         // The members send these again, so a damaged list is left out.
         let addresses = load_list(&*vault, ADDRESSES).unwrap_or_default();
         let names = load_list(&*vault, NAMES).unwrap_or_default();
@@ -211,6 +215,7 @@ impl NodeState {
             vote,
             clock_mark,
             expired_ms,
+            clock_step_ms,
             addresses,
             names,
             replaces,
@@ -321,6 +326,11 @@ pub fn save_clock(vault: &dyn Vault, mark: Stamp) -> Result<(), StorageError> {
 #[doc(hidden)]
 pub fn save_expired(vault: &dyn Vault, now_ms: u64) -> Result<(), StorageError> {
     vault.save(EXPIRED, &now_ms.to_be_bytes())
+}
+
+/// Saves how far the wall clocks have stepped ahead of the ring's time.
+pub(super) fn save_clock_step(vault: &dyn Vault, step_ms: u64) -> Result<(), StorageError> {
+    vault.save(CLOCK_STEP, &step_ms.to_be_bytes())
 }
 
 /// Saves that this node left its ring, with the ring's last layout.

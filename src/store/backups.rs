@@ -155,7 +155,7 @@ impl Backups {
         let (_, last) = known.as_mut().filter(|(ring, _)| layout.continues(*ring))?;
         let before = last.saved();
         if knows_time {
-            last.review(time.latest_ms, now);
+            last.review(time.date_ms(time.latest_ms), now);
         }
         if last.saved() != before {
             let (last, owner) = (self.last.clone(), self.owner.clone());
@@ -174,7 +174,8 @@ impl Backups {
             |node| async move { within(TAKE_TIMEOUT, self.member(node)?.note_backup(passed_on)).await };
         join_all(others.map(tell)).await;
 
-        let time_ms = self.ring.location().learn_time().await.latest_ms;
+        let time = self.ring.location().learn_time().await;
+        let time_ms = time.date_ms(time.latest_ms);
         {
             let mut known = self.last.known.lock();
             let own = known.filter(|(ring, _)| layout.continues(*ring));

@@ -156,7 +156,7 @@ impl Members {
                 let output = renamed?.value;
                 let (time, _) = self.ring.location().read_time();
                 // A collection that has just expired is not renamed, and needn't be.
-                let has_expired = request.expires_at_ms.is_some_and(|at_ms| at_ms <= time.now_ms);
+                let has_expired = request.expires_at_ms.is_some_and(|at_ms| at_ms <= time.clock_ms());
                 if has_expired { Ok(()) } else { check_output(&output) }
             }
         }

@@ -233,6 +233,64 @@ fn running_time_to_live_survives_a_step_of_all_clocks() {
 }
 
 #[test]
+fn dates_follow_a_step_of_all_clocks_and_restarts_end_no_time_to_live() {
+    const STEP_MS: u64 = 1_800_000;
+    let rig = Rig::new();
+    let Some(clocks) = Clocks::new(&rig) else { return };
+    let names = ["1", "2", "3"];
+    let mut nodes = clocks.ring(&[0, 0, 0]);
+    let at = addresses(&nodes);
+    let end_ms = now_ms() + 600_000 + STEP_MS;
+    assert_eq!(connect(&nodes[0]).say("SET lock me NX EX 600"), "OK");
+    let number = |node: &Node<'_>, command: &str| -> u64 {
+        until(command, || connect(node).say(command).split(' ').next()?.parse::<u64>().ok())
+    };
+    let check = |nodes: &[Node<'_>]| {
+        for node in nodes {
+            until("TIME follows", || {
+                (number(node, "TIME") * 1_000 + 5_000 > now_ms() + STEP_MS).then_some(())
+            });
+            assert!(number(node, "PEXPIRETIME lock").abs_diff(end_ms) < 5_000);
+            assert!((400..=600).contains(&number(node, "TTL lock")));
+        }
+    };
+    // The last node misses the step.
+    nodes[2].kill();
+    names.iter().for_each(|name| clocks.set(name, 1_800));
+    check(&nodes[..2]);
+    nodes[2] = clocks.node("3", &at[2], 1_800, &[]);
+    rig.settled(&nodes);
+    check(&nodes);
+
+    let mut redis = connect(&nodes[2]);
+    assert_eq!(redis.say(&format!("SET past x PXAT {}", now_ms() + STEP_MS / 2)), "OK");
+    assert_eq!(redis.say("EXISTS past"), "0");
+    assert_eq!(redis.say(&format!("SET dated x PXAT {end_ms}")), "OK");
+    assert_eq!(redis.say("APPEND dated y"), "2");
+    assert_eq!(redis.say("EVAL return(redis.call('append',KEYS[1],'z')) 1 dated"), "3");
+    assert_eq!(number(&nodes[0], "PEXPIRETIME dated"), end_ms);
+    let tool = |arguments: &[&str]| rig.tool("storectl", &[&["--peer", &at[1]], arguments].concat()).ok();
+    for command in
+        [&["get", "--json"][..], &["ls", "--json"], &["watch", "--json", "--count", "1"], &["export"]]
+    {
+        let printed = tool(&[command, &["dated"]].concat());
+        assert!(printed.contains(&format!("\"expires_at_ms\":{end_ms}")), "{command:?}: {printed}");
+    }
+
+    // A node saves the step before it shows an expiry.
+    assert_eq!(ask(&at[0], "PUT /v1/kv/a?ttl=1ms&consistency=all", &[], b"").unwrap().status, 204);
+    for address in &at {
+        until("it expires", || {
+            (ask(address, "GET /v1/kv/a?local=true", &[], b"").ok()?.status == 404).then_some(())
+        });
+    }
+    nodes.iter_mut().for_each(Node::kill);
+    let nodes = Vec::from_iter(names.iter().zip(&at).map(|(name, at)| clocks.node(name, at, 1_800, &[])));
+    rig.settled(&nodes);
+    check(&nodes);
+}
+
+#[test]
 fn first_locks_after_a_suspension_of_the_ring_last_for_their_time_to_live() {
     let rig = Rig::new();
     let Some(clocks) = Clocks::new(&rig) else { return };

@@ -466,6 +466,8 @@ mutants! {
         SuspensionUnnoticed,
         /// It takes a message from before the jump for news.
         LateClocksAfterSuspension,
+        /// A node that starts ignores the step of the clocks that the other members know.
+        RestartTakesStep,
     }
 
     /// The bugs that show when the disk engine is compared with the one in memory.

@@ -141,7 +141,7 @@ impl LocationPeerService for Service {
             self.location.hear_clock(
                 &layout,
                 from,
-                Sent { wall_ms, bound_ms: request.time_bound_ms, asked: None },
+                Sent { wall_ms, bound_ms: request.time_bound_ms, ..Sent::default() },
             );
         }
         self.location.hear_vitals(&layout, from, convert::vitals(request.vitals.as_ref(), request.full));

@@ -19,7 +19,7 @@ use std::sync::Arc;
 pub(super) fn cache(config: CacheConfig, ring: Arc<Ring>) -> Cache {
     Cache::with_clock(config, move || {
         let location = ring.location();
-        location.known_time().map(|time| time.latest_ms)
+        location.known_time().map(|time| time.date_ms(time.latest_ms))
     })
 }
 

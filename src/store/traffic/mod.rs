@@ -173,7 +173,7 @@ impl Traffic {
         let (now, slow) = (self.ring.now(), self.slow.lock().all());
         let Sketches { all, keys, clients, connections } = &mut *self.sketches.lock();
         pb::TrafficResponse {
-            now_ms: self.ring.location().ring_time().now_ms,
+            now_ms: self.ring.location().ring_time().clock_ms(),
             slow,
             all: Some(load(all.rates(now).pop().unwrap_or_default().1)),
             keys: keys.rates(now).into_iter().map(|(key, rate)| pb::Load { key, ..load(rate) }).collect(),

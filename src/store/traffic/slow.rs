@@ -90,7 +90,7 @@ fn address(location: &Location, id: NodeId) -> String {
 pub(super) fn ended_now(client: &Access, took: Duration, location: &Location) -> pb::SlowRequest {
     pb::SlowRequest {
         node: address(location, location.me()),
-        at_ms: location.ring_time().now_ms,
+        at_ms: location.ring_time().clock_ms(),
         took_us: took.as_micros() as u64,
         client: client.origin().map(|origin| origin.to_string()).unwrap_or_default(),
         user: client.user().into(),

@@ -8,6 +8,7 @@ use crate::record::clock::Stamp;
 use crate::record::database::is_internal;
 use crate::record::intent::AttemptId;
 use crate::record::structure::Kind;
+use crate::record::wall::Time;
 use crate::record::{MAX_VALUE_BYTES, Record, Version, is_reserved};
 use crate::repeat::Window;
 use crate::request::change::{Change, Edit, Unmet};
@@ -352,9 +353,9 @@ pub struct Reply {
     pub value: Bytes,
     /// The MIME type of the value; may be empty.
     pub content_type: String,
-    /// When it expires, in milliseconds since 1970; `None` = never.
+    /// When it expires, in milliseconds since 1970; `None` = never. A client gets a [date](Time::date_ms).
     pub expires_at_ms: Option<u64>,
-    /// The ring's time of the reply, in milliseconds since 1970. It is before `expires_at_ms`.
+    /// The time of the reply, on the same scale as `expires_at_ms`, and before that.
     pub now_ms: u64,
     /// The number after an increment; otherwise 0.
     pub sum: i64,
@@ -422,6 +423,21 @@ impl Reply {
     pub fn of_wait(result: WaitResult) -> Box<Self> {
         let reply = Reply::new(RequestKind::Get, Version::ABSENT, Consistency::Quorum, 0);
         Box::new(Reply { wait_result: Some(result), ..reply })
+    }
+
+    /// Turns its times into [dates](Time::date_ms), when it leaves for a client. A whole record stays as it is stored.
+    pub(super) fn show_dates(&mut self, time: Time) {
+        if time.step_ms == 0 {
+            return;
+        }
+        self.expires_at_ms = self.expires_at_ms.map(|at_ms| time.date_ms(at_ms));
+        // It is 0 if the node doesn't know the time.
+        if self.now_ms > 0 {
+            self.now_ms = time.date_ms(self.now_ms);
+        }
+        for reply in self.replies.iter_mut().flatten() {
+            reply.show_dates(time);
+        }
     }
 
     /// What a read has found.

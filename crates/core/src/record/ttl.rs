@@ -12,7 +12,7 @@ use std::time::Duration;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Ttl {
     ms: u64,
-    /// When it ends, if that is certain already.
+    /// The [date](Time::date_ms) at which it ends, if that is certain already.
     ends_at_ms: Option<u64>,
 }
 
@@ -48,9 +48,9 @@ impl Ttl {
         self.ms
     }
 
-    /// When a value that is written at this time expires, in milliseconds since 1970.
+    /// When a value that is written at this time expires, by the ring's time.
     pub fn expires_at_ms(self, time: Time) -> u64 {
-        self.ends_at_ms.unwrap_or(time.after(self.ms))
+        self.ends_at_ms.map_or(time.after(self.ms), |date_ms| time.at_date(date_ms))
     }
 }
 
@@ -190,5 +190,13 @@ mod tests {
             assert_eq!(ttl.expires_at_ms(time), expires_at_ms);
             assert_eq!(ttl.ending_at(Some(77)).expires_at_ms(time), 77);
         }
+    }
+
+    #[test]
+    fn a_step_of_the_clocks_moves_a_date_but_no_time_to_live() {
+        let time = Time { step_ms: 1_000, ..Time::new(90, 100) };
+        let ttl = Ttl::from_ms(30).unwrap();
+        assert_eq!(ttl.expires_at_ms(time), 130);
+        assert_eq!(ttl.ending_at(Some(1_130)).expires_at_ms(time), 130);
     }
 }

@@ -17,13 +17,12 @@
 //!
 //! Stamps come from this time. The ring's time (`wall/ring.rs`) decides whether values have expired.
 
-mod hold;
 mod ring;
+mod step;
 
 use crate::ring::node::{Moment, NodeId};
 use ring::{Own, RingClock};
 use std::collections::BTreeMap;
-use std::num::NonZeroU64;
 
 /// If two clocks differ by more than this, one of them is wrong; in milliseconds: an hour.
 pub const APART_MS: i64 = 3_600_000;
@@ -51,38 +50,35 @@ pub struct Time {
     pub now_ms: u64,
     /// It is at most so late. A time to live starts here.
     pub latest_ms: u64,
-    /// The step of the clocks that this time has not taken yet.
-    pub step: Step,
+    /// How far the clocks have stepped ahead of the ring's time, in milliseconds. A *date* is so much later.
+    pub step_ms: u64,
 }
 
 impl Time {
     /// A time between these bounds that follows the clocks.
     pub const fn new(now_ms: u64, latest_ms: u64) -> Self {
-        Time { now_ms, latest_ms, step: Step { length_ms: 0, due_at_ms: None } }
+        Time { now_ms, latest_ms, step_ms: 0 }
     }
 
     /// When a time to live ends that starts now.
     pub fn after(self, ttl_ms: u64) -> u64 {
-        let end_ms = self.latest_ms.saturating_add(ttl_ms);
-        match self.step.due_at_ms {
-            Some(at_ms) if end_ms >= at_ms.get() => end_ms.saturating_add(self.step.length_ms),
-            _ => end_ms,
-        }
+        self.latest_ms.saturating_add(ttl_ms)
     }
 
-    /// The time to show to a client that asks for it.
+    /// The present date: the time to show to a client, or to compare with a version.
     pub fn clock_ms(self) -> u64 {
-        self.now_ms.saturating_add(self.step.length_ms)
+        self.date_ms(self.now_ms)
     }
-}
 
-/// A step of the wall clocks that the ring's time takes later, so that it ends no running time to live.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Step {
-    /// How far the clocks are ahead of the ring's time, in milliseconds.
-    length_ms: u64,
-    /// The time at which the upper bound takes the step; `None` if it has done so.
-    due_at_ms: Option<NonZeroU64>,
+    /// What the clocks show when the ring's time is `at_ms`.
+    pub fn date_ms(self, at_ms: u64) -> u64 {
+        at_ms.saturating_add(self.step_ms)
+    }
+
+    /// The ring's time when the clocks show `date_ms`.
+    pub fn at_date(self, date_ms: u64) -> u64 {
+        date_ms.saturating_sub(self.step_ms)
+    }
 }
 
 /// What another member has sent of the time, in milliseconds since 1970.
@@ -92,6 +88,10 @@ pub struct Sent {
     pub wall_ms: u64,
     /// Its [bound](WallClock::bound_ms).
     pub bound_ms: Option<u64>,
+    /// Its [`Time::step_ms`].
+    pub step_ms: u64,
+    /// The ring's time beyond which its clocks would have stepped; `None` if it doesn't know the time yet.
+    pub limit_ms: Option<u64>,
     /// When this node has asked for it. Gossip has `None`, because it may be late by any time.
     pub asked: Option<Moment>,
 }
@@ -150,6 +150,12 @@ impl WallClock {
         WallClock { ahead_ms, wall_ahead_ms, trust, peers: BTreeMap::new(), ring }
     }
 
+    /// The same clock, for a node that has [saved](WallClock::saved) this step.
+    pub fn with_step(mut self, step_ms: u64) -> Self {
+        self.ring.resume_step(step_ms);
+        self
+    }
+
     /// The node's time in milliseconds since 1970, while the wall clock shows `wall_ms`.
     pub fn time_ms(&mut self, wall_ms: u64, now: Moment) -> u64 {
         let wall_ahead = millis(wall_ms).saturating_sub(steady_ms(now));
@@ -180,20 +186,23 @@ impl WallClock {
     }
 
     /// Whether the node has to [save](WallClock::saved) the ring's time before it says that a value has expired, which
-    /// expires at `at_ms`. Otherwise the value could return after a restart.
+    /// expires at `at_ms`. Otherwise the value could return after a restart. A new step has to be saved at any time.
     pub fn must_save(&self, at_ms: u64) -> bool {
         self.ring.is_unsaved(at_ms)
     }
 
-    /// [`Time::now_ms`] is durable.
-    pub fn saved(&mut self, now_ms: u64) {
-        self.ring.saved(now_ms);
+    /// [`Time::now_ms`] and [`Time::step_ms`] are durable.
+    pub fn saved(&mut self, time: Time) {
+        self.ring.saved(time);
     }
 
     /// Another member has sent its wall clock, while that of this node shows `wall_ms`.
     pub fn heard(&mut self, peer: NodeId, sent: Sent, wall_ms: u64, now: Moment) {
         let (peer_ms, own_ms) = (millis(sent.wall_ms), self.time_ms(wall_ms, now));
         self.peers.insert(peer, (now, peer_ms.saturating_sub(steady_ms(now))));
+        if let Some(limit_ms) = sent.limit_ms {
+            self.ring.heard_step(millis(sent.step_ms), millis(limit_ms), now);
+        }
         if is_possible(peer_ms, own_ms) {
             self.ring.heard(peer, peer_ms, sent.asked, now);
         }
@@ -220,6 +229,18 @@ impl WallClock {
     pub fn bound_ms(&mut self, wall_ms: u64, now: Moment, alone: bool) -> Option<u64> {
         self.time(wall_ms, now, alone);
         self.ring.bound_ms(now)
+    }
+
+    /// What this node sends to other members. The arguments are those of [`WallClock::time`].
+    pub fn to_send(&mut self, wall_ms: u64, now: Moment, alone: bool) -> Sent {
+        let step_ms = self.time(wall_ms, now, alone).step_ms;
+        Sent {
+            wall_ms,
+            bound_ms: self.ring.bound_ms(now),
+            step_ms,
+            limit_ms: self.ring.limit_ms(now),
+            asked: None,
+        }
     }
 
     /// Decides whether the wall clock is plausible. To be called about once a second. `last_ms` is the time of

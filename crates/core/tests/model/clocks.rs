@@ -9,12 +9,12 @@
 //! And the time by which values have expired never goes back, not even when the node restarts. Nor does it fall
 //! behind while the node is down, as long as another node keeps running.
 //!
-//! A second model suspends all machines. Values may then expire late, until the nodes have heard each other. But a time
-//! to live still starts at the right time, and the wrong clock doesn't prolong it.
+//! A second model suspends all machines, which is a step of all clocks. The ring's time must not take it, not even when
+//! a node restarts. A time to live still starts at the right date, and the wrong clock doesn't prolong it.
 
 use std::collections::{HashSet, VecDeque};
 use thrifty_core::mutants::{Mutant, planted};
-use thrifty_core::record::wall::{Sent, WallClock};
+use thrifty_core::record::wall::{Sent, Time, WallClock};
 use thrifty_core::ring::node::{Moment, NodeId};
 
 const MINUTE_MS: i64 = 60_000;
@@ -72,6 +72,8 @@ struct Ring {
     /// How far the first member's clock is ahead.
     off_ms: i64,
     members: usize,
+    /// Whether a node has restarted. That doesn't know at once which clock is fast, so it may prolong a time to live.
+    has_restarted: bool,
     /// The members that are alive.
     nodes: Vec<Node>,
     /// A late message: its sender, its receiver, and the clock that it carries.
@@ -91,6 +93,7 @@ impl Ring {
             missed_ms: 0,
             off_ms: 0,
             members: count,
+            has_restarted: false,
             nodes: vec![node; count],
             late: None,
         };
@@ -124,7 +127,7 @@ impl Ring {
 
     fn send(&mut self, from: usize) -> Sent {
         let wall_ms = self.wall_ms(from);
-        Sent { wall_ms, bound_ms: self.nodes[from].clock.bound_ms(wall_ms, self.now, false), asked: None }
+        self.nodes[from].clock.to_send(wall_ms, self.now, false)
     }
 
     fn hear(&mut self, from: usize, to: usize, sent: Sent) {
@@ -133,8 +136,8 @@ impl Ring {
         clock.heard(id(from), sent, wall_ms, self.now);
     }
 
-    /// Where a node starts a time to live. If it doesn't know the time, it asks first, and these members answer.
-    fn start_ms(&self, node: usize, answering: impl Iterator<Item = usize>) -> u64 {
+    /// The time by which a node starts a time to live. If it doesn't know the time, it asks first, and these members answer.
+    fn start_time(&self, node: usize, answering: impl Iterator<Item = usize>) -> Time {
         let mut ring = self.clone();
         for other in answering {
             if !ring.nodes[node].clock.knows_time() {
@@ -144,7 +147,7 @@ impl Ring {
         }
         let clock = &mut ring.nodes[node].clock;
         clock.stopped_asking(self.now);
-        clock.time(self.wall_ms(node), self.now, false).latest_ms
+        clock.time(self.wall_ms(node), self.now, false)
     }
 
     fn events(&self) -> Vec<Event> {
@@ -157,7 +160,7 @@ impl Ring {
                 events.extend([0, 1].map(Event::Return));
                 events.extend((0..self.nodes.len()).map(Event::Restart));
             }
-            Model::Suspensions if self.missed_ms > 0 => {}
+            Model::Suspensions if self.missed_ms > 0 => events.push(Event::Restart(1)),
             Model::Suspensions => {
                 for length_ms in [10 * MINUTE_MS, 480 * MINUTE_MS] {
                     // The last clock has missed the suspension.
@@ -190,6 +193,7 @@ impl Ring {
                 let saved_ms =
                     if planted(Mutant::ExpiryNotDurable) { 0 } else { self.nodes[node].expired_ms };
                 let last_ms = self.right_ms();
+                self.has_restarted = true;
                 self.nodes[node].clock = WallClock::new(self.wall_ms(node), self.now, last_ms, saved_ms);
                 // Its connections are new.
                 self.late = self.late.filter(|(_, to, _)| *to != node);
@@ -220,27 +224,35 @@ impl Ring {
             let Node { clock, expired_ms } = &mut self.nodes[node];
             clock.review(wall_ms, self.now, right_ms, &others);
             let time = clock.time(wall_ms, self.now, false);
-            if time.now_ms > right_ms + TOLERANCE_MS {
-                return Some(format!("values expire {} ms early at {node}", time.now_ms - right_ms));
+            // The steady clocks say how long a time to live has lasted.
+            let steady_ms = right_ms - self.missed_ms;
+            if time.now_ms > steady_ms + TOLERANCE_MS {
+                return Some(format!("values expire {} ms early at {node}", time.now_ms - steady_ms));
             }
-            if time.now_ms + TOLERANCE_MS + self.missed_ms < right_ms {
-                return Some(format!("values expire {} ms late at {node}", right_ms - time.now_ms));
+            if time.now_ms + TOLERANCE_MS < steady_ms {
+                return Some(format!("values expire {} ms late at {node}", steady_ms - time.now_ms));
             }
             if time.now_ms < *expired_ms {
                 return Some(format!("what has expired returns at {node}"));
             }
             *expired_ms = time.now_ms;
             let others = || self.others(node).into_iter();
-            let starts_ms = match self.model {
+            let starts = match self.model {
                 // Without a suspension, the time is right even before the node has asked.
-                Model::Restarts => [time.latest_ms, self.start_ms(node, others())],
-                Model::Suspensions => [self.start_ms(node, others()), self.start_ms(node, others().rev())],
+                Model::Restarts => [time, self.start_time(node, others())],
+                Model::Suspensions => {
+                    [self.start_time(node, others()), self.start_time(node, others().rev())]
+                }
             };
-            for start_ms in starts_ms {
+            for start in starts {
+                let start_ms = start.date_ms(start.latest_ms);
                 if start_ms < right_ms {
                     return Some(format!("a time to live starts {} ms early at {node}", right_ms - start_ms));
                 }
-                if self.model == Model::Suspensions && start_ms > right_ms + TOLERANCE_MS {
+                if self.model == Model::Suspensions
+                    && !self.has_restarted
+                    && start_ms > right_ms + TOLERANCE_MS
+                {
                     return Some(format!("a time to live starts {} ms late at {node}", start_ms - right_ms));
                 }
             }

@@ -286,11 +286,13 @@ impl Process {
 
     /// The time by which values have expired. It is durable before this node shows that one has.
     pub(crate) fn expired_ms(&mut self, env: &mut Env) -> u64 {
-        let now_ms = self.time(env).now_ms;
+        let time = self.time(env);
+        let now_ms = time.now_ms;
         if self.wall.must_save(now_ms) && !planted(Mutant::ExpiryNotDurable) {
             self.disk.expired_ms = now_ms;
+            self.disk.clock_step_ms = time.step_ms;
         }
-        self.wall.saved(now_ms);
+        self.wall.saved(time);
         env.checker.judges_by(self.index, now_ms);
         env.checker.shows(self.index, now_ms);
         now_ms

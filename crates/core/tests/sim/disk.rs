@@ -24,6 +24,8 @@ pub(crate) struct Disk {
     pub(crate) mark: Stamp,
     /// The time by which values have expired, as the node has shown.
     pub(crate) expired_ms: u64,
+    /// How far the clocks have stepped ahead of it.
+    pub(crate) clock_step_ms: u64,
     /// The last Dual layout for which it gathered segments. Only the counters use it.
     pub(crate) gathered_at: Option<Epoch>,
     /// Whether it was a member of a Stable layout once. If so and it no longer is, it must stop for good.

@@ -3,7 +3,7 @@
 //! A client that takes a lock holds it from the reply until its time to live has passed since the request. No other
 //! client may get it in that time, whatever else goes wrong.
 //!
-//! The same holds for the locks that are taken after all machines were suspended, or after one was paused.
+//! The same holds when all machines are suspended, and for the locks that are taken after one was suspended or paused.
 //!
 //! In the other runs several clocks are wrong at the same time, so a lock may have two holders there.
 
@@ -123,8 +123,13 @@ impl Cluster {
 
     /// Time passes at once for all machines but this one.
     fn pause_machine(&mut self, paused: Index, time_ms: u64) {
-        self.env.suspended_ms += time_ms;
+        self.suspend_machine(paused, time_ms);
         self.set_clock(paused, self.seats[paused].skew_ms - time_ms.cast_signed());
+    }
+
+    /// The same, but only its steady clock misses that time.
+    fn suspend_machine(&mut self, paused: Index, time_ms: u64) {
+        self.env.suspended_ms += time_ms;
         let others =
             self.seats.iter_mut().filter_map(|seat| seat.process.as_mut()).filter(|it| it.index != paused);
         others.for_each(|process| process.gained += Moment::from_millis(time_ms));
@@ -177,14 +182,6 @@ impl Cluster {
         process.disk.engine.get(slot, key).ok()?
     }
 
-    /// Makes all nodes take a step of the clocks that they hold back, as a member does that has restarted.
-    fn end_holds(&mut self) {
-        let right_ms = self.env.wall_ms(0);
-        for process in self.seats.iter_mut().filter_map(|seat| seat.process.as_mut()) {
-            process.hear_bound(right_ms, &self.env);
-        }
-    }
-
     /// One clock goes wrong, and a node is down for a while. It returns when only one other node is left, so it hears
     /// no majority of clocks. Fails if values then expire at the wrong time.
     fn return_to_one_node(&mut self, luck: &mut Rng) -> Result<(), String> {
@@ -216,7 +213,6 @@ impl Cluster {
         let (mut takers, mut held) = ([None::<Wanted>; TAKERS], BTreeMap::new());
         let (mut taken, mut next_fault) = (0, SECOND);
         let wrong = luck.below(self.env.plan.nodes as u64) as Index;
-        let mut holds_end_at = None;
         if trouble == Trouble::Pauses {
             // The members have to know each other's clocks.
             (self.env.replies_have_time, next_fault) = (true, 3 * SECOND);
@@ -228,21 +224,21 @@ impl Cluster {
         }
         while self.env.now < self.env.plan.duration {
             self.pass(5 * MS)?;
-            // Until then, no lock would expire, however early it had started.
-            if holds_end_at.take_if(|at| self.env.now >= *at).is_some() {
-                self.end_holds();
-            }
             if self.env.now >= next_fault {
                 next_fault += luck.range(MS, 800 * MS);
                 match trouble {
                     Trouble::Faults => self.trouble(wrong, luck),
+                    Trouble::Suspensions if luck.chance(500) => {
+                        // All machines sleep, so the locks from before go on.
+                        self.env.suspended_ms += luck.pick(&SUSPENSIONS_MS);
+                        next_fault += SECOND;
+                    }
                     Trouble::Suspensions | Trouble::Pauses => {
-                        match luck.pick(&SUSPENSIONS_MS) {
-                            time_ms if trouble == Trouble::Pauses => self.pause_machine(wrong, time_ms),
-                            time_ms => {
-                                self.env.suspended_ms += time_ms;
-                                holds_end_at = Some(self.env.now + 500 * MS);
-                            }
+                        let time_ms = luck.pick(&SUSPENSIONS_MS);
+                        if trouble == Trouble::Pauses {
+                            self.pause_machine(wrong, time_ms);
+                        } else {
+                            self.suspend_machine(wrong, time_ms);
                         }
                         // The locks from before it have expired.
                         (takers, held, next_fault) = ([None; TAKERS], BTreeMap::new(), next_fault + SECOND);

@@ -131,7 +131,8 @@ impl Process {
             life,
             skew_ms,
             gained: Moment::ZERO,
-            wall: WallClock::new(env.wall_ms(skew_ms), env.moment(), wall_ms(disk.mark), disk.expired_ms),
+            wall: WallClock::new(env.wall_ms(skew_ms), env.moment(), wall_ms(disk.mark), disk.expired_ms)
+                .with_step(disk.clock_step_ms),
             requests: Requests::new(member.id, life, layout.clone(), env.plan.memory),
             membership: Membership::new(member.id, layout, vote, env.plan.patience),
             upkeep: Upkeep::new(replica.clone(), &disk, env),
@@ -195,12 +196,7 @@ impl Process {
 
     /// What this node sends to others: its wall clock, and its bound of the ring's time.
     pub(crate) fn clock(&mut self, env: &Env) -> Sent {
-        let wall_ms = env.wall_ms(self.skew_ms);
-        Sent {
-            wall_ms,
-            bound_ms: self.wall.bound_ms(wall_ms, self.steady(env), self.is_alone()),
-            asked: None,
-        }
+        self.wall.to_send(env.wall_ms(self.skew_ms), self.steady(env), self.is_alone())
     }
 
     /// Takes in the [clock](Process::clock) of another node.

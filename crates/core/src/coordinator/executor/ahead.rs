@@ -25,7 +25,7 @@ impl<W> Pending<W> {
             return false;
         }
         let stamp = (now.clock)().last().max(self.stamps().above);
-        let ahead_ms = wall_ms(stamp).max(now.node_ms).saturating_sub(now.time.now_ms);
+        let ahead_ms = wall_ms(stamp).max(now.node_ms).saturating_sub(now.time.clock_ms());
         if Duration::from_millis(ahead_ms) <= self.deadline.saturating_sub(now.moment).min(MAX_AHEAD) {
             return false;
         }

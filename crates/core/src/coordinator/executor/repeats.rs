@@ -66,7 +66,7 @@ impl<W> Pending<W> {
     ///
     /// A late repeat looks the same, and storing the value again could bring it back after its expiry. So the outcome
     /// stays unknown.
-    pub(super) fn may_expire_early(&self, effect: &Effect, updated: &Updated, now: Moment) -> bool {
+    pub(super) fn may_expire_early(&self, effect: &Effect, updated: &Updated, now: &Now<'_>) -> bool {
         let Effect::Earlier(Some(earlier)) = effect else { return false };
         // The write that has replaced the record may have found it expired.
         if self.executor.expires_early && !planted(Mutant::ReplacedEarlyExpiryAcknowledged) {
@@ -77,12 +77,13 @@ impl<W> Pending<W> {
         let Some(record) = record else { return false };
         // An owner may have freed the expired value, which leaves a tombstone of the same version.
         let started_ms = record.expires_at_ms.unwrap_or(updated.now_ms).saturating_sub(ttl.as_ms());
-        let arrived_ms = updated.now_ms.saturating_sub(now.saturating_sub(self.since).as_millis() as u64);
-        started_ms + JUMP_MS.unsigned_abs() < self.sent_ms(arrived_ms)
+        let arrived_ms =
+            updated.now_ms.saturating_sub(now.moment.saturating_sub(self.since).as_millis() as u64);
+        now.time.date_ms(started_ms) + JUMP_MS.unsigned_abs() < self.sent_ms(now.time.date_ms(arrived_ms))
             && !planted(Mutant::RepeatIgnoresEarlyExpiry)
     }
 
-    /// When the origin sent the first attempt of a repeat, by the ring's time. The ceiling of its window shows that.
+    /// The date at which the origin sent the first attempt of a repeat. The ceiling of its window shows that.
     /// It comes from another clock, so it counts only as far as the arrival of the repeat makes it likely.
     fn sent_ms(&self, arrived_ms: u64) -> u64 {
         let earliest_ms = arrived_ms.saturating_sub(REACH_MS);

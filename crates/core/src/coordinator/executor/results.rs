@@ -270,7 +270,7 @@ impl Executor {
         };
         if std::mem::take(&mut pending.executor.unlocks) {
             self.execute(id, cx, now);
-        } else if pending.may_expire_early(effect, updated, now.moment) {
+        } else if pending.may_expire_early(effect, updated, now) {
             cx.end(id, Err(Failure::ExpiresEarly));
         } else {
             let expired_at_ms =

@@ -549,7 +549,7 @@ impl Executor {
         let mut clock = (now.clock)();
         clock.observe(round.stamps.above.max(above));
         // With a slow clock, this write would lose to an earlier one that has failed at another node.
-        let mut time_ms = now.node_ms.max(now.time.now_ms);
+        let mut time_ms = now.node_ms.max(now.time.clock_ms());
         if planted(Mutant::StampsFromSlowClock) {
             time_ms = now.node_ms;
         }

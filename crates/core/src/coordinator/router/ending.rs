@@ -124,6 +124,9 @@ impl<W: Waiter> Router<W> {
             let Some(ended) = self.continue_waiting(pending, result, local, now) else { return };
             (pending, result) = ended;
         }
+        if let (Ok(reply), ReplyTo::Waiter(_), false) = (&mut result, &pending.reply_to, pending.is_routed) {
+            reply.show_dates(now.time);
+        }
         let Pending { request, reply_to, limit, since, waits, router, .. } = *pending;
         match reply_to {
             ReplyTo::Waiter(waiter) => {

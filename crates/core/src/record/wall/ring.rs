@@ -14,7 +14,8 @@
 //!
 //! While a node knows no clock but its own, its lower bound follows the steady clock alone. Only a ring of one node
 //! trusts a single clock. If that is set back, its time runs [a little slower](SLOWER_BY_ONE_IN) until the two agree.
-//! If all clocks step ahead, the lower bound is [held back](super::hold).
+//!
+//! If the median itself jumps ahead, neither bound follows it: all clocks count minus that [step](super::step).
 //!
 //! **What has expired stays expired.** The lower bound never goes back while the node runs. Before the node says that a
 //! value has expired, it saves the bound, and after a restart it continues from there.
@@ -38,8 +39,8 @@
 //! with their replies. A node that is behind it uses that time, and asks again as well. It doesn't pass
 //! that time on, because two nodes could then keep each other at a wrong one.
 
-use super::hold::Hold;
-use super::{APART_MS, JUMP_MS, Step, Time, millis, steady_ms};
+use super::step::Step;
+use super::{APART_MS, JUMP_MS, Time, millis, steady_ms};
 use crate::mutants::{Mutant, planted};
 use crate::ring::node::{Moment, NodeId};
 use std::collections::BTreeMap;
@@ -50,7 +51,7 @@ const SET_BACK_AFTER: Moment = Moment::from_secs(1);
 
 /// Other clocks look slower than they are by the time that a message takes, in milliseconds. If this node's own clock
 /// is ahead of the lower bound by less, it counts.
-const MESSAGE_MS: i64 = 100;
+pub(super) const MESSAGE_MS: i64 = 100;
 
 /// The time in which the same bound makes the node ask the members only once. With several wrong clocks, their answers
 /// may not confirm that bound.
@@ -106,7 +107,7 @@ pub(super) struct RingClock {
     /// Those of them that are not stale.
     fresh: Vec<i64>,
     jump: Option<Jump>,
-    hold: Option<Hold>,
+    step: Step,
     /// When the time of a lone node was read last.
     read_at: Moment,
     /// When the node last fell behind the bound of an owner, and how far that was ahead of the steady clock.
@@ -121,6 +122,8 @@ pub(super) struct RingClock {
     reached_ms: i64,
     /// The last such time that is durable.
     saved_ms: u64,
+    /// The step that is durable.
+    saved_step_ms: u64,
 }
 
 impl RingClock {
@@ -132,7 +135,7 @@ impl RingClock {
             sorted: Vec::new(),
             fresh: Vec::new(),
             jump: None,
-            hold: None,
+            step: Step::resume(0),
             read_at: now,
             behind: None,
             lower_ms: reached_ms.saturating_sub(steady_ms(now)).saturating_sub(MESSAGE_MS),
@@ -140,7 +143,14 @@ impl RingClock {
             confirmed_ms: None,
             reached_ms,
             saved_ms,
+            saved_step_ms: 0,
         }
+    }
+
+    /// The node has also saved this step.
+    pub(super) fn resume_step(&mut self, step_ms: u64) {
+        self.step = Step::resume(millis(step_ms));
+        self.saved_step_ms = step_ms;
     }
 
     /// The clock of another member shows `wall_ms`. `asked` is set if that is the answer to a question.
@@ -175,6 +185,7 @@ impl RingClock {
     /// bound, any slow answer may be late.
     fn may_be_late(&self, ahead_ms: i64, asked: Option<Moment>, now: Moment) -> bool {
         let delay_ms = asked.map_or(i64::MAX, |asked| steady_ms(now.saturating_sub(asked)));
+        let ahead_ms = ahead_ms.saturating_sub(self.step.length_ms());
         let behind_ms =
             self.upper_ms.map_or(asked.map_or(0, |_| delay_ms), |upper| upper.saturating_sub(ahead_ms));
         (1..=delay_ms).contains(&behind_ms.saturating_sub(MESSAGE_MS)) && !planted(Mutant::LateClocksBelieved)
@@ -186,14 +197,6 @@ impl RingClock {
             return;
         }
         self.doubt(Some(length_ms), now);
-        if planted(Mutant::StepEndsTimesToLive) {
-            return;
-        }
-        // Without an upper bound, the node has not known the time before the jump.
-        if self.upper_ms.is_some() {
-            let lower_ms = self.lower_ms.max(self.confirmed_ms.unwrap_or(i64::MIN));
-            self.hold = Some(Hold::after_jump(self.hold, lower_ms, now));
-        }
     }
 
     /// The confirmed bound of an owner is far beyond this node's upper bound.
@@ -234,23 +237,24 @@ impl RingClock {
         }
     }
 
-    /// Values have expired by this time at another member, so this node doesn't hold its own further back.
+    /// Values have expired by this time at another member.
     pub(super) fn heard_passed(&mut self, bound_ms: i64, now: Moment) {
-        if let Some(hold) = &mut self.hold {
-            let ahead_ms = bound_ms.saturating_sub(steady_ms(now)).saturating_sub(ROUNDING_MS);
-            hold.ahead_ms = hold.ahead_ms.max(ahead_ms);
-        }
+        self.step.heard_passed(bound_ms.saturating_sub(steady_ms(now)).saturating_sub(ROUNDING_MS));
     }
 
-    /// How far a lower bound may be ahead of the steady clock.
-    fn limit_ms(&self) -> i64 {
-        self.hold.map_or(i64::MAX, |hold| hold.ahead_ms)
+    /// Another member has this step and this [limit](RingClock::limit_ms).
+    pub(super) fn heard_step(&mut self, step_ms: i64, limit_ms: i64, now: Moment) {
+        self.step.heard(step_ms, limit_ms.saturating_sub(steady_ms(now)));
+    }
+
+    /// The time beyond which the clocks would have stepped, as of the last call of [`RingClock::time`].
+    pub(super) fn limit_ms(&self, now: Moment) -> Option<u64> {
+        u64::try_from(steady_ms(now).saturating_add(self.step.limit_ms()?)).ok()
     }
 
     /// The confirmed bound, as of the last call of [`RingClock::time`].
     pub(super) fn bound_ms(&self, now: Moment) -> Option<u64> {
-        let held_ms = self.confirmed_ms.map(|confirmed_ms| confirmed_ms.min(self.limit_ms()));
-        let ahead_ms = if planted(Mutant::UpperBoundSent) { self.upper_ms } else { held_ms };
+        let ahead_ms = if planted(Mutant::UpperBoundSent) { self.upper_ms } else { self.confirmed_ms };
         u64::try_from(steady_ms(now).saturating_add(ahead_ms?)).ok()
     }
 
@@ -275,10 +279,16 @@ impl RingClock {
 
     /// The time for records. `alone` says that the ring has no other members.
     pub(super) fn time(&mut self, clock: Own, now: Moment, alone: bool) -> Time {
-        let (steady_ms, own_ms) = (steady_ms(now), clock.time_ms);
-        let (own, own_latest) = (own_ms.saturating_sub(steady_ms), clock.latest_ms.saturating_sub(steady_ms));
-        self.hold.take_if(|hold| hold.has_ended(now, alone));
-        let lone_lower_ms = alone.then(|| self.approach(own, now));
+        let steady_ms = steady_ms(now);
+        // A lone node will soon follow a clock that it doubts, and that only changes the step.
+        let own_ms = if alone { clock.latest_ms } else { clock.time_ms };
+        let own = own_ms.saturating_sub(steady_ms);
+        let own_latest = clock.latest_ms.saturating_sub(steady_ms);
+        self.follow_step(own_latest, alone);
+        let step_ms = self.step.length_ms();
+        let medians = |others, own| without_step(medians(others, own), step_ms);
+        let own_ms = own_ms.saturating_sub(step_ms);
+        let lone_lower_ms = alone.then(|| self.approach(own.saturating_sub(step_ms), now));
         let (others, fresh) = if alone { Default::default() } else { (&self.sorted[..], &self.fresh[..]) };
         let (least, most) = medians(others, own);
         let by_clocks = (!others.is_empty()).then_some(least);
@@ -286,7 +296,11 @@ impl RingClock {
         self.lower_ms = self.lower_ms.max(self.confirmed_ms.unwrap_or(i64::MIN));
         if alone || !others.is_empty() {
             self.lower_ms = lone_lower_ms.unwrap_or(self.lower_ms.clamp(least, most));
-            self.upper_ms.get_or_insert(if fresh.is_empty() { most.max(own) } else { most });
+            self.upper_ms.get_or_insert(if fresh.is_empty() {
+                most.max(own.saturating_sub(step_ms))
+            } else {
+                most
+            });
         }
         if alone || !fresh.is_empty() {
             let (least, most) = medians(fresh, own_latest);
@@ -295,41 +309,52 @@ impl RingClock {
         let lower_ms = steady_ms.saturating_add(self.lower_ms);
         let lower_ms = own_ms.clamp(lower_ms, lower_ms.saturating_add(MESSAGE_MS));
         // Without an answer, a value should rather last too long than be lost.
-        let by_own_clock =
-            (fresh.is_empty() && self.jump.is_some_and(|jump| jump.is_unanswered)).then_some(own_latest);
-        let upper_ms = steady_ms.saturating_add(self.upper_ms.max(by_own_clock).unwrap_or(own_latest));
+        let by_own_clock = own_latest.saturating_sub(step_ms);
+        let is_unanswered = fresh.is_empty() && self.jump.is_some_and(|jump| jump.is_unanswered);
+        let upper = self.upper_ms.max(is_unanswered.then_some(by_own_clock)).unwrap_or(by_own_clock);
+        let by_latest = (!others.is_empty()).then(|| medians(others, own_latest).0);
+        let upper = upper.max(by_latest.unwrap_or(i64::MIN));
+        let upper_ms = steady_ms.saturating_add(upper);
         // So late a time comes from clocks that were wrong and have been set right.
         if self.upper_ms.is_some() && self.reached_ms.saturating_sub(upper_ms) > APART_MS {
             (self.reached_ms, self.saved_ms) = (lower_ms, 0);
         }
         let told = self.behind.filter(|(at, _)| now < *at + ASKED_ABOUT_FOR).map(|(_, ahead_ms)| ahead_ms);
-        let by_latest = (!others.is_empty()).then(|| medians(others, own_latest).0);
         let recent =
             [told, by_latest].into_iter().flatten().map(|ahead_ms| steady_ms.saturating_add(ahead_ms));
         let by_clocks_ms = recent.filter(|ms| *ms <= upper_ms).fold(lower_ms, i64::max);
-        self.reached_ms = self.reached_ms.max(by_clocks_ms.min(steady_ms.saturating_add(self.limit_ms())));
+        self.reached_ms = self.reached_ms.max(by_clocks_ms);
         let upper_ms = upper_ms.max(self.reached_ms);
+        if self.upper_ms.is_some() {
+            // The lead of this node's own clock would add up from node to node, so it is left out.
+            let reached = self.reached_ms.saturating_sub(steady_ms).saturating_sub(MESSAGE_MS);
+            let lower = reached.max(self.lower_ms).max(by_latest.unwrap_or(i64::MIN));
+            self.step.used(lower, upper.max(lower));
+        }
         let expired_ms = if planted(Mutant::ExpiredByOwnClock) { own_ms } else { self.reached_ms };
         let start_ms = if planted(Mutant::TtlFromOwnClock) { own_ms } else { upper_ms };
         let ms = |ms| u64::try_from(ms).unwrap_or(0);
-        let time = Time::new(ms(expired_ms), ms(start_ms));
-        match self.hold {
-            None => time,
-            Some(hold) if alone => {
-                let step = hold.lone_step(time.latest_ms.saturating_sub(time.now_ms));
-                Time { latest_ms: time.now_ms, step, ..time }
-            }
-            Some(_) => {
-                let length_ms = ms(by_clocks_ms).saturating_sub(time.now_ms);
-                Time { step: Step { length_ms, due_at_ms: None }, ..time }
-            }
+        Time { now_ms: ms(expired_ms), latest_ms: ms(start_ms), step_ms: ms(step_ms) }
+    }
+
+    /// Lets the step follow the known clocks, of which this node's is `own` ahead of the steady clock.
+    fn follow_step(&mut self, own: i64, alone: bool) {
+        let others = if alone { &[] } else { &self.sorted[..] };
+        if !alone && others.is_empty() {
+            return;
         }
+        let (least, most) = medians(others, own);
+        let before_ms = self.step.length_ms();
+        self.step.follow(least, most);
+        let grown_ms = self.step.length_ms().saturating_sub(before_ms);
+        // The upper bound jumps with the clocks, sooner or later.
+        self.upper_ms = self.upper_ms.map(|upper| upper.saturating_sub(grown_ms));
     }
 
     /// How far the lower bound of a lone node is ahead of the steady clock, while its own clock is `own_ms` ahead.
     fn approach(&mut self, own_ms: i64, now: Moment) -> i64 {
         let before = std::mem::replace(&mut self.read_at, now);
-        let lower_ms = self.lower_ms.min(self.limit_ms());
+        let lower_ms = self.lower_ms;
         if lower_ms.saturating_sub(own_ms) > APART_MS {
             return own_ms;
         }
@@ -346,15 +371,21 @@ impl RingClock {
         self.jump.is_none() && (self.upper_ms.is_some() || !self.sorted.is_empty())
     }
 
-    /// Whether this time is later than the saved one.
+    /// Whether this time is later than the saved one, or the step has changed.
     pub(super) fn is_unsaved(&self, time_ms: u64) -> bool {
-        time_ms > self.saved_ms
+        time_ms > self.saved_ms || self.step.length_ms() != millis(self.saved_step_ms)
     }
 
     /// This time is durable now.
-    pub(super) fn saved(&mut self, time_ms: u64) {
-        self.saved_ms = time_ms.max(self.saved_ms);
+    pub(super) fn saved(&mut self, time: Time) {
+        self.saved_ms = time.now_ms.max(self.saved_ms);
+        self.saved_step_ms = time.step_ms;
     }
+}
+
+/// Two medians of the clocks, as bounds of the ring's time.
+fn without_step((least, most): (i64, i64), step_ms: i64) -> (i64, i64) {
+    (least.saturating_sub(step_ms), most.saturating_sub(step_ms))
 }
 
 /// The lower and the upper median of the sorted other clocks and this node's own.

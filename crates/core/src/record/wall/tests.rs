@@ -50,6 +50,23 @@ impl Ring {
         times.map(|time| (millis(time.now_ms) - truth, millis(time.latest_ms) - truth)).collect()
     }
 
+    /// What a node sends to the others.
+    fn sent(&mut self, node: usize) -> Sent {
+        let (wall, alone) = (self.wall(node), self.nodes.len() == 1);
+        self.nodes[node].0.to_send(wall, self.now, alone)
+    }
+
+    /// The step that each node knows.
+    fn steps(&mut self) -> Vec<i64> {
+        (0..self.nodes.len()).map(|node| millis(self.sent(node).step_ms)).collect()
+    }
+
+    /// One node sends all that it knows of the time to another one.
+    fn tell(&mut self, from: usize, to: usize) {
+        let (sent, wall) = (self.sent(from), self.wall(to));
+        self.nodes[to].0.heard(NodeId(from as u128), sent, wall, self.now);
+    }
+
     fn ignored(&self) -> Vec<bool> {
         self.nodes.iter().map(|(clock, _)| clock.is_ignored()).collect()
     }
@@ -75,7 +92,8 @@ impl Ring {
         self.nodes[node].1 = off;
     }
 
-    /// The first node asks these others until it knows the time. Returns where it then starts a time to live.
+    /// The first node asks these others until it knows the time. Returns the error of the date at which it then
+    /// starts a time to live.
     fn start_after_asking(&mut self, answering: &[usize]) -> i64 {
         self.ring_off();
         let (wall, now) = (self.wall(0), self.now);
@@ -86,7 +104,7 @@ impl Ring {
             }
         }
         self.nodes[0].0.stopped_asking(now);
-        self.ring_off()[0].1
+        self.ring_off()[0].1 + self.steps()[0]
     }
 }
 
@@ -190,39 +208,59 @@ fn clocks_that_differ_neither_expire_a_value_early_nor_start_its_time_to_live_ea
 }
 
 #[test]
-fn ring_follows_when_most_of_its_clocks_are_set() {
-    let mut ring = Ring::started(&[0, 0, 0]);
-    (0..2).for_each(|node| ring.set(node, 5 * MINUTE));
-    ring.run(30);
-    assert_eq!(ring.ring_off(), vec![(5 * MINUTE, 5 * MINUTE); 3]);
-    // What has expired stays so, until the clocks have caught up.
-    (0..2).for_each(|node| ring.set(node, 0));
-    ring.run(30);
-    assert!(ring.ring_off().iter().all(|(expired, _)| *expired > 4 * MINUTE));
-    ring.run(300);
-    assert_eq!(ring.ring_off(), vec![(0, 0); 3]);
-}
-
-#[test]
-fn a_lone_node_takes_a_step_of_its_clock_after_an_hour_and_new_values_live_for_their_time() {
-    for step in [5 * MINUTE, DAY] {
-        let mut ring = Ring::started(&[0]);
-        ring.ring_off();
-        ring.set(0, step);
-        ring.ring_off();
-        ring.run(3_599);
-        assert_eq!(ring.ring_off(), [(0, 0)]);
-        let wall = ring.wall(0);
-        let time = ring.nodes[0].0.time(wall, ring.now, true);
-        assert_eq!([time.after(999), time.after(1_000)], [time.now_ms + 999, wall + 1_000]);
-        assert_eq!(time.clock_ms(), wall);
-        ring.run(1);
-        assert_eq!(ring.ring_off(), [(step, step)]);
+fn clocks_that_all_step_ahead_move_the_dates_but_never_the_time_of_the_ring() {
+    for count in [1, 2, 3, 5] {
+        for step in [2_000, 5 * MINUTE, DAY] {
+            let mut ring = Ring::started(&vec![0; count]);
+            ring.ring_off();
+            (0..count).for_each(|node| ring.set(node, step));
+            for seconds in [3, 60, 4_000] {
+                ring.run(seconds);
+                assert_eq!(ring.ring_off(), vec![(0, 0); count], "{step}");
+                assert_eq!(ring.steps(), vec![step; count]);
+            }
+        }
     }
 }
 
 #[test]
-fn a_lone_node_takes_no_step_that_is_undone_in_time() {
+fn so_do_clocks_that_are_corrected_one_after_the_other() {
+    let mut ring = Ring::started(&[0, 0, 0]);
+    ring.ring_off();
+    for (node, step) in [(0, 0), (1, 5 * MINUTE), (2, 5 * MINUTE)] {
+        ring.set(node, 5 * MINUTE);
+        ring.run(100);
+        let times = ring.ring_off();
+        assert!(times.iter().all(|(expired, start)| *start >= 0 && expired.max(start) <= &100), "{times:?}");
+        assert_eq!(ring.steps(), [step; 3]);
+    }
+}
+
+#[test]
+fn a_step_that_is_undone_leaves_no_trace() {
+    let mut ring = Ring::started(&[0, 0, 0]);
+    ring.ring_off();
+    for off in [5 * MINUTE, 2 * MINUTE, 0] {
+        (0..3).for_each(|node| ring.set(node, off));
+        ring.run(100);
+        assert_eq!(ring.ring_off(), [(0, 0); 3]);
+        assert_eq!(ring.steps(), [off; 3]);
+    }
+}
+
+#[test]
+fn the_time_of_several_nodes_stands_still_until_clocks_that_were_set_back_have_caught_up() {
+    let mut ring = Ring::started(&[0, 0, 0]);
+    ring.ring_off();
+    (0..3).for_each(|node| ring.set(node, -5 * MINUTE));
+    for (seconds, off) in [(30, -30_000), (300, -5 * MINUTE)] {
+        ring.run(seconds);
+        assert_eq!(ring.ring_off(), [(off, off); 3]);
+    }
+}
+
+#[test]
+fn a_lone_node_takes_no_step_that_is_undone() {
     let mut ring = Ring::started(&[0]);
     for (off, seconds) in [(0, 1), (50 * MINUTE, 600), (0, 4_000)] {
         ring.set(0, off);
@@ -244,25 +282,72 @@ fn the_time_of_a_lone_node_runs_slower_until_a_clock_that_was_set_back_has_caugh
 }
 
 #[test]
-fn nodes_whose_clocks_all_step_ahead_let_values_expire_by_that_after_a_minute() {
+fn a_step_shrinks_by_the_time_that_has_really_passed_for_another_member() {
     let mut ring = Ring::started(&[0, 0, 0]);
     ring.ring_off();
     (0..3).for_each(|node| ring.set(node, 5 * MINUTE));
-    ring.run(59);
-    assert_eq!(ring.ring_off(), vec![(0, 5 * MINUTE); 3]);
     ring.run(2);
-    assert_eq!(ring.ring_off(), vec![(5 * MINUTE, 5 * MINUTE); 3]);
+    ring.ring_off();
+    let wall = ring.wall(0);
+    ring.nodes[0].0.heard(NodeId(1), Sent { bound_ms: Some(wall), ..gossip(wall) }, wall, ring.now);
+    assert_eq!(ring.ring_off()[0], (5 * MINUTE, 5 * MINUTE));
+    assert_eq!(ring.steps()[0], 0);
 }
 
 #[test]
-fn a_node_holds_its_time_back_no_further_than_another_member() {
+fn a_node_that_has_missed_a_step_does_not_make_the_others_take_it() {
     let mut ring = Ring::started(&[0, 0, 0]);
     ring.ring_off();
-    (0..3).for_each(|node| ring.set(node, 5 * MINUTE));
-    ring.run(2);
+    // Both clocks of the first machine stand still, while the others are set ahead.
+    (1..3).for_each(|node| ring.set(node, 10 * MINUTE));
+    ring.now += Moment::from_secs(2);
+    for (from, to) in [(1, 2), (2, 1), (1, 0), (2, 0), (0, 1), (0, 2)] {
+        ring.tell(from, to);
+    }
+    assert!(ring.ring_off().iter().all(|(expired, _)| expired.abs() <= 100), "{:?}", ring.ring_off());
+    assert_eq!(ring.steps(), [10 * MINUTE; 3]);
+}
+
+#[test]
+fn a_node_that_restarts_with_the_second_corrected_clock_keeps_the_time_of_the_ring() {
+    let mut ring = Ring::started(&[0, 0, 0]);
+    ring.ring_off();
+    (0..2).for_each(|node| ring.set(node, 5 * MINUTE));
+    ring.nodes[1].0 = WallClock::new(ring.wall(1), ring.now, 0, 0);
+    ring.tell(0, 1);
+    assert_eq!(ring.ring_off()[1], (0, 0));
+    assert_eq!(ring.steps()[1], 5 * MINUTE);
+}
+
+#[test]
+fn a_step_is_saved_and_outlasts_a_restart() {
+    let mut ring = Ring::started(&[0]);
+    ring.ring_off();
+    ring.set(0, DAY);
     let wall = ring.wall(0);
-    ring.nodes[0].0.heard(NodeId(1), Sent { bound_ms: Some(wall), ..gossip(wall) }, wall, ring.now);
-    assert_eq!(ring.ring_off()[0], (5 * MINUTE - 1, 5 * MINUTE));
+    let clock = &mut ring.nodes[0].0;
+    let time = clock.time(wall, ring.now, true);
+    assert!(clock.must_save(0));
+    clock.saved(time);
+    assert!(!clock.must_save(time.now_ms));
+    *clock = WallClock::new(wall, ring.now, wall, time.now_ms).with_step(time.step_ms);
+    ring.run(10);
+    assert_eq!(ring.ring_off(), [(0, 0)]);
+    assert_eq!(ring.steps(), [DAY]);
+}
+
+#[test]
+fn members_agree_on_the_length_of_a_step() {
+    let mut ring = Ring::started(&[0, 0, 0]);
+    ring.ring_off();
+    (0..3).for_each(|node| ring.set(node, MINUTE));
+    ring.run(2);
+    let (sent, wall) = (ring.sent(1), ring.wall(0));
+    ring.ring_off();
+    ring.nodes[0].0.heard(NodeId(1), Sent { step_ms: sent.step_ms + 7, ..sent }, wall, ring.now);
+    ring.tell(0, 2);
+    ring.tell(2, 1);
+    assert_eq!(ring.steps(), [MINUTE + 7; 3]);
 }
 
 #[test]
@@ -372,7 +457,9 @@ fn after_a_suspension_a_time_to_live_starts_at_the_new_time() {
             let mut ring = Ring::started(off);
             ring.ring_off();
             off.iter().enumerate().for_each(|(node, off)| ring.set(node, off + slept));
-            assert_eq!(ring.start_after_asking(answering), slept, "{off:?}, {answering:?}");
+            // Until a second clock has confirmed the jump, the node's own one leads by the time of a message.
+            let late = ring.start_after_asking(answering) - slept;
+            assert!((0..=100).contains(&late), "{off:?}, {answering:?}: {late}");
         };
         check(&[0, 0], &[1]);
         check(&[0, 0, 0], &[]);

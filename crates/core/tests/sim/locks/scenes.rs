@@ -91,7 +91,7 @@ impl Cluster {
     }
 }
 
-/// All clocks step while a lock is held. It lasts for its time to live, and on a lone node so does the next one.
+/// All clocks step while a lock is held. It lasts for its time to live, and so does the next one.
 fn step_of_all_clocks(seed: u64, nodes: usize, steps_ms: &[i64]) -> Result<(), String> {
     const TTL: Micros = 3 * SECOND;
     let mut ring = ring(seed, nodes, 3)?;
@@ -102,12 +102,36 @@ fn step_of_all_clocks(seed: u64, nodes: usize, steps_ms: &[i64]) -> Result<(), S
     for node in 0..nodes {
         ring.set_clock(node, step_ms);
     }
-    for _ in 0..if nodes == 1 { 2 } else { 1 } {
+    for _ in 0..2 {
         let next_at = ring.take_when_free(TTL, TTL + SECOND)?;
         if next_at + TOLERANCE < taken_at + TTL {
             return Err(format!("a step of {step_ms} ms gives a lock a second holder"));
         }
         taken_at = next_at;
+    }
+    Ok(())
+}
+
+/// The clocks are corrected one after the other while a long lock is held, and then each node restarts.
+fn correction_of_all_clocks(seed: u64) -> Result<(), String> {
+    const TTL: Micros = 90 * SECOND;
+    let mut ring = ring(seed, 3, 3)?;
+    let taken_at = ring.take_when_free(TTL, 0)?;
+    // This node has saved no step.
+    ring.crash(2);
+    for node in 0..3 {
+        ring.set_clock(node, 600_000);
+        ring.pass(2 * SECOND)?;
+    }
+    for node in [2, 1, 0] {
+        if node != 2 {
+            ring.crash(node);
+        }
+        ring.restart_later(node, 10 * MS);
+        ring.pass(3 * SECOND)?;
+    }
+    if ring.take_when_free(TTL, TTL)? + TOLERANCE < taken_at + TTL {
+        return Err("a lock gets a second holder".into());
     }
     Ok(())
 }
@@ -193,6 +217,12 @@ fn running_time_to_live_follows_the_steady_clock_when_all_clocks_step_ahead() {
             Mutant::StepEndsTimesToLive,
         );
     }
+}
+
+#[test]
+#[ignore = "gate"]
+fn long_lock_outlasts_a_correction_of_all_clocks_and_restarts() {
+    check(correction_of_all_clocks, Mutant::RestartTakesStep);
 }
 
 #[test]
