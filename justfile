@@ -1,7 +1,7 @@
 # Common tasks. `just` lists them.
 
 # The commit of the last release.
-released := "c70db95c"
+released := "55af94b6"
 
 default:
     @just --list
@@ -84,7 +84,7 @@ sizing *flags:
 upgrade +commits=released:
     THRIFTY_EARLIER_COMMITS="{{commits}}" bash .ci/long upgrade
 
-# Compare ordinary work with a release. Needs root: `just against-release c70db95c --loads import`.
+# Compare ordinary work with a release. Needs root: `just against-release 55af94b6 --loads import`.
 against-release commit=released *flags:
     [ -n "${PROGRAMS:-}" ] || cargo build --quiet --release
     earlier=$(.ci/earlier.sh {{commit}} release storeserver storectl storebench) && \

@@ -4,6 +4,7 @@ use crate::rig::http::ask;
 use crate::rig::redis::connect;
 use crate::rig::{Node, Rig, until};
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::process::Command;
 use thrifty::core::ring::protocol::{COLLECTIONS, Protocols, TRANSACTIONS, USERS};
 
@@ -129,11 +130,13 @@ fn ring_of_version_0_5_0_comes_back_and_takes_its_backup() {
 }
 
 #[test]
+#[ignore = "gate"]
 fn ring_of_version_0_6_0_comes_back_and_takes_its_backup() {
     comes_back_and_takes_its_backup("../released/0.6.0/ring.tgz");
 }
 
 #[test]
+#[ignore = "gate"]
 fn ring_of_version_0_7_0_comes_back_and_takes_its_backup() {
     comes_back_and_takes_its_backup("../released/0.7.0/ring.tgz");
 }
@@ -166,35 +169,73 @@ fn comes_back_and_takes_its_backup(archive: &str) {
     tool(&["backup", "earlier-ring/backup"]);
 }
 
-/// The first format of trees. `tests/released/record.py` has the commands that made them.
 #[test]
-fn ring_with_large_collections_comes_back() {
+fn ring_of_version_0_8_0_comes_back_with_flat_collections_and_takes_its_backup() {
+    comes_back_with_collections("../released/0.8.0/ring.tgz");
+}
+
+#[test]
+fn ring_of_version_0_8_0_comes_back_with_trees_and_takes_its_backup() {
+    comes_back_with_collections("../released/0.8.0/trees.tgz");
+}
+
+fn comes_back_with_collections(archive: &str) {
     let rig = Rig::new();
-    let (ports, nodes) = recorded_ring(&rig, "large-collections.tgz");
-    let mut redis = connect(&nodes[0]);
+    let (ports, nodes) = recorded_ring(&rig, archive);
+    let tool = |arguments: &[&str]| rig.tool("storectl", &[&["--peer", &ports[0]], arguments].concat()).ok();
+    has_recorded_keys(&rig, &ports);
+    has_recorded_structures(&nodes[0]);
+    has_recorded_collections(&nodes[0]);
+    rig.identical(&ports[0]);
+    tool(&["restore", "--exactly", "earlier-ring/backup"]);
+    let exported = std::fs::read_to_string(rig.data("earlier-ring/export.jsonl")).unwrap();
+    assert_eq!(BTreeSet::from_iter(tool(&["export"]).lines()), BTreeSet::from_iter(exported.lines()));
+    has_recorded_collections(&nodes[1]);
+    tool(&["backup", "earlier-ring/backup"]);
+}
+
+/// Checks every member of the collections that `tests/released/record.py` stores. It then changes some of them.
+fn has_recorded_collections(node: &Node<'_>) {
+    let mut redis = connect(node);
+    let long = "x".repeat(5000);
+
     let mut all = |command: &str| BTreeSet::from_iter(redis.say(command).split(' ').map(str::to_owned));
-    let mut hash = BTreeSet::from(["long".to_owned(), "x".repeat(5000)]);
+    let mut hash = BTreeSet::from(["long".to_owned(), long.clone()]);
     hash.extend((5..60).flat_map(|number| [format!("field-{number}"), number.to_string()]));
-    assert_eq!(all("HGETALL hash"), hash);
-    assert_eq!(all("SMEMBERS set"), (5..60).map(|number| format!("member-{number}")).collect());
+    assert_eq!(all("HGETALL many-hash"), hash);
+    assert_eq!(all("SMEMBERS many-set"), (5..60).map(|number| format!("member-{number}")).collect());
+
     let by_score = (0..60).filter(|number| *number != 7).chain([7]).map(|number| format!("member-{number}"));
-    assert_eq!(redis.say("ZRANGE sorted 0 -1"), Vec::from_iter(by_score).join(" "));
+    assert_eq!(redis.say("ZRANGE many-sorted 0 -1"), Vec::from_iter(by_score).join(" "));
+
+    let jobs = |numbers: Range<u8>| Vec::from_iter(numbers.map(|number| format!("job-{number}"))).join(" ");
+    let list = format!("first {} between {} {} {long}", jobs(5..30), jobs(30..40), jobs(41..59));
+    assert_eq!(redis.say("LRANGE list 0 -1"), list);
+
+    let entries = (6..60).filter(|id| *id != 30).map(|id| format!("{id}-1 number {}", id - 1));
+    assert_eq!(redis.say("XRANGE stream - +"), Vec::from_iter(entries).join(" "));
+
     for (command, expected) in [
-        ("HGET hash field-42", "42"),
-        ("HEXISTS hash field-4", "0"),
-        ("SCARD set", "55"),
-        ("EXPIRETIME set", "4900000000"),
-        ("ZSCORE sorted member-7", "107.5"),
-        ("ZRANK sorted member-30", "29"),
-        ("EXISTS deleted old-name", "0"),
-        ("DBSIZE", "3"),
-        ("ZADD sorted 0 first", "1"),
-        ("RENAME sorted moved", "OK"),
+        ("HGET many-hash field-42", "42"),
+        ("HEXISTS many-hash field-4", "0"),
+        ("SCARD many-set", "55"),
+        ("EXPIRETIME many-set", "4900000000"),
+        ("ZSCORE many-sorted member-7", "107.5"),
+        ("ZRANK many-sorted member-30", "29"),
+        ("EXISTS gone old-name", "0"),
+        ("ZADD many-sorted 0 first", "1"),
+        ("RENAME many-sorted moved", "OK"),
         ("ZRANGE moved 0 1", "first member-0"),
+        ("LINDEX list 26", "between"),
+        ("LPOP list", "first"),
+        ("RPUSH list last", "56"),
+        ("XLEN stream", "53"),
+        // A stream remembers the id of its last entry, although that is deleted.
+        ("XADD stream 60-* number 60", "60-2"),
+        ("XADD emptied 7-* number 1", "7-8"),
     ] {
         assert_eq!(redis.say(command), expected, "{command}");
     }
-    rig.identical(&ports[0]);
 }
 
 /// Checks what the rings from 0.3.0 on have besides. It changes one of these keys.

@@ -7,8 +7,8 @@ use crate::rig::http::{ask, connect};
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
 
-const OPTIONS: &str = include_str!("../released/0.7.0/options");
-const SESSION: &str = include_str!("../released/0.7.0/session");
+const OPTIONS: &str = include_str!("../released/0.8.0/options");
+const SESSION: &str = include_str!("../released/0.8.0/session");
 
 #[test]
 #[ignore = "gate"]

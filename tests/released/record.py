@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
-"""Records what the programs of a released version accept, answer and store: `record.py PROGRAMS 0.7.0`.
+"""Records what the programs of a released version accept, answer and store: `record.py PROGRAMS 0.8.0`.
 
 PROGRAMS is a folder with the programs of that version. `tests/it/released.rs` runs the same with the present ones, and
 `tests/it/earlier.rs` opens the data. The data of every release stays, but `options` and `session` only of the last one.
 
-`record.py PROGRAMS --collections ARCHIVE` records a ring with large collections instead, for a new format of their pages.
+`ring.tgz` has a ring with flat collections. `trees.tgz` has the same ones as trees of several levels.
 """
 
 import contextlib
@@ -153,6 +153,18 @@ redis PUBLISH news hello
 redis PUBSUB NUMSUB news
 * redis SENTINEL GET-MASTER-ADDR-BY-NAME mymaster
 redis SCRIPT FLUSH
+redis RPUSH jobs a b c d
+redis LPOP jobs
+redis LMOVE jobs active LEFT RIGHT
+redis BLPOP jobs 1
+redis LRANGE active 0 -1
+redis TYPE jobs
+redis XADD events 1-1 kind start
+redis XADD events 1-* kind stop
+redis XTRIM events MAXLEN 1
+redis XRANGE events - +
+redis XREAD STREAMS events 0
+redis TYPE events
 storectl put one
 storectl nonsense
 storectl remove 127.0.0.1:1 --yes
@@ -231,7 +243,7 @@ def session(folder: Path, work: str) -> list[str]:
 
 
 @contextlib.contextmanager
-def packed_ring(folder: Path, work: str, archive: Path, more: str = "") -> Iterator[str]:
+def packed_ring(folder: Path, work: str, archive: Path, more: str) -> Iterator[str]:
     """Starts three nodes with these options, and gives the address of one. Then kills them, and packs their data."""
     place = "--ring earlier --data-dir earlier-ring/{0} --name node-{0} " + more
     first, peer = start(folder, f"{place.format(1)} --bootstrap --segments 64", work)
@@ -252,9 +264,41 @@ def packed_ring(folder: Path, work: str, archive: Path, more: str = "") -> Itera
         subprocess.run(["tar", "--sparse", "-czf", archive, "earlier-ring"], cwd=sparse, check=True)
 
 
-def ring(folder: Path, work: str, archive: Path) -> None:
+def collections(peer: str) -> None:
+    """Stores a collection of each kind. As trees, they have changes and deletes in their buffers."""
+    numbers = range(60)
+    commands = [
+        "HSET many-hash " + " ".join(f"field-{number} {number}" for number in numbers),
+        "SADD many-set " + " ".join(f"member-{number}" for number in numbers),
+        "ZADD old-name " + " ".join(f"{number}.5 member-{number}" for number in numbers),
+        "SADD gone " + " ".join(f"member-{number}" for number in numbers),
+        "HSET many-hash long " + "x" * 5000,
+        *(f"HDEL many-hash field-{number}" for number in range(5)),
+        *(f"SREM many-set member-{number}" for number in range(5)),
+        "ZINCRBY old-name 100 member-7",
+        "RENAME old-name many-sorted",
+        "EXPIREAT many-set 4900000000",
+        "DEL gone",
+        "RPUSH list " + " ".join(f"job-{number}" for number in numbers),
+        "LPOP list 5",
+        "LPUSH list first",
+        "LINSERT list BEFORE job-30 between",
+        "LREM list 1 job-40",
+        "LSET list -1 " + "x" * 5000,
+        *(f"XADD stream {number + 1}-1 number {number}" for number in numbers),
+        "XTRIM stream MAXLEN 55",
+        "XDEL stream 30-1 60-1",
+        "XADD emptied 7-7 number 0",
+        "XDEL emptied 7-7",
+    ]
+    for typed in commands:
+        assert not redis(peer, typed.split()).startswith("-"), typed
+
+
+def ring(folder: Path, archive: Path, more: str = "") -> None:
     """Records a ring with a few keys, with a backup and an export of them."""
-    with packed_ring(folder, work, archive) as peer:
+    with tempfile.TemporaryDirectory() as work, packed_ring(folder, work, archive, more) as peer:
+        collections(peer)
         puts = [f"put k{number} {number}" for number in range(40)]
         for typed in ["HSET hash name ann", "SADD set x", "ZADD sorted 1.5 x", "MSET from 70 to 30"]:
             assert not redis(peer, typed.split()).startswith("-"), typed
@@ -265,40 +309,17 @@ def ring(folder: Path, work: str, archive: Path) -> None:
             assert answer(folder, peer, ["storectl", *typed.split()], work)[0] == 0, typed
 
 
-def collections(folder: Path, work: str, archive: Path) -> None:
-    """Records a ring with trees of several levels, whose buffers have changes and deletes."""
-    with packed_ring(folder, work, archive, "--tiny-pages") as peer:
-        numbers = range(60)
-        commands = [
-            "HSET hash " + " ".join(f"field-{number} {number}" for number in numbers),
-            "SADD set " + " ".join(f"member-{number}" for number in numbers),
-            "ZADD old-name " + " ".join(f"{number}.5 member-{number}" for number in numbers),
-            "SADD deleted " + " ".join(f"member-{number}" for number in numbers),
-            "HSET hash long " + "x" * 5000,
-            *(f"HDEL hash field-{number}" for number in range(5)),
-            *(f"SREM set member-{number}" for number in range(5)),
-            "ZINCRBY old-name 100 member-7",
-            "RENAME old-name sorted",
-            "EXPIREAT set 4900000000",
-            "DEL deleted",
-        ]
-        for typed in commands:
-            assert not redis(peer, typed.split()).startswith("-"), typed
-
-
 def main() -> None:
-    """Writes the files `options`, `session` and `ring.tgz` of that version."""
+    """Writes the files `options`, `session`, `ring.tgz` and `trees.tgz` of that version."""
     folder, version = Path(sys.argv[1]).resolve(), sys.argv[2]
-    if version == "--collections":
-        with tempfile.TemporaryDirectory() as work:
-            return collections(folder, work, Path(sys.argv[3]).resolve())
     here = Path(__file__).resolve().parent / version
     here.mkdir(exist_ok=True)
     with tempfile.TemporaryDirectory() as work:
         known = [line for program in PROGRAMS for line in options(folder, [program], work)]
         (here / "options").write_text("\n".join(known) + "\n")
         (here / "session").write_text("\n".join(session(folder, work)) + "\n")
-        ring(folder, work, here / "ring.tgz")
+    ring(folder, here / "ring.tgz")
+    ring(folder, here / "trees.tgz", "--tiny-pages")
 
 
 main()

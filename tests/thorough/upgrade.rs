@@ -6,10 +6,9 @@ use crate::rig::{Node, Rig, Signal, until};
 use crate::torture::history::History;
 use crate::torture::work::Work;
 use std::sync::Arc;
-use thrifty::core::ring::protocol::COLLECTIONS;
 
 /// Replaces the nodes of a ring under load, one by one: all but the last get this version, go back to the last
-/// release, and then all get this version. That ends the way back.
+/// release, and then all get this version.
 ///
 /// The load includes increments. The verdict is wrong unless each counter has counted all that were acknowledged, and
 /// besides them only some whose outcome is unknown.
@@ -31,77 +30,32 @@ fn nodes_are_upgraded_and_downgraded_under_load() {
     rig.settled(&nodes);
     let work = Work::start(&rig, &ports, Arc::new(History::new("upgrade", "upgrade.jsonl")));
     work.wants(u64::MAX);
-    let has_collections = |port: &String| rig.layout(port).is_some_and(|layout| layout.speaks(COLLECTIONS));
+    let long_job = "x".repeat(300_000);
+    let mut jobs = 0_usize;
     for (program, count) in [("storeserver", 2), (&earlier, 2), ("storeserver", 3)] {
         for (at, node) in nodes.iter_mut().enumerate().take(count) {
             work.reaches(work.acknowledged() + 200);
-            assert!(!ports.iter().any(has_collections), "the last node is still old");
             node.signal(Signal::TERM);
             node.ends_well();
             *node = start(program, at, &[]);
             rig.settled_at(&ports);
-            if at == 2 {
-                until("the ring has large collections", || ports.iter().all(has_collections).then_some(()));
+            // Both versions read and change one list, which soon is a tree.
+            for port in &ports {
+                let mut redis = connect_to(port);
+                jobs += 1;
+                assert_eq!(redis::cmd("RPUSH").arg("jobs").arg(&long_job).query(&mut redis), Ok(jobs));
+                assert!(redis.say("LINDEX jobs 0") == long_job);
             }
             publish_at_every_node(&ports);
             ask_every_sentinel(&ports);
-            if program != earlier {
-                publish_by_scripts(&ports[0], &ports[at]);
-            }
+            publish_by_scripts(&ports[0], &ports[at]);
         }
     }
+    assert_eq!(connect_to(&ports[0]).say("DEL jobs"), "1");
     work.reaches(work.acknowledged() + 200);
     let verdict = work.judged(&rig, &ports);
     println!("{verdict:#?}");
     assert!(verdict.wrong.is_empty() && verdict.keys == verdict.read_back, "{verdict:#?}");
-}
-
-#[test]
-#[ignore = "it needs the build of an earlier version: `just upgrade`"]
-fn last_release_runs_in_a_ring_until_all_members_are_upgraded() {
-    let earlier = std::env::var("THRIFTY_EARLIER").expect("THRIFTY_EARLIER names an earlier `storeserver`");
-    let rig = Rig::new();
-    let ports = [7001, 7002, 7003, 7004].map(|port| rig.at(port));
-    let peers = ports[..3].join(",");
-    let start = |program: &str, at: usize, more: &[&str]| {
-        let data = at.to_string();
-        let place = ["--listen", &ports[at], "--ring", rig.ring(), "--data-dir", &data, "--on-term", "stop"];
-        rig.spawn(program, &[&place[..], more].concat())
-    };
-    let stop = |node: &mut Node<'_>| {
-        node.signal(Signal::TERM);
-        node.ends_well();
-    };
-    let status = || rig.tool("storectl", &["--peer", &ports[0], "status"]).ok();
-    let mut nodes = vec![start(&earlier, 0, &["--bootstrap"])];
-    nodes[0].says("started ring");
-    nodes.extend((1..3).map(|at| start(&earlier, at, &["--peer", &peers])));
-    rig.settled(&nodes);
-    for at in 0..2 {
-        stop(&mut nodes[at]);
-        nodes[at] = start("storeserver", at, &[]);
-        rig.settled(&nodes);
-    }
-    assert!(status().contains(&format!("{} runs thrifty ", ports[2])), "{}", status());
-
-    // The old member can come back, although all that are up are new.
-    stop(&mut nodes[2]);
-    nodes[0].says(&format!("{} is down", ports[2]));
-    assert!(status().contains(&format!("{} does not answer: start it", ports[2])), "{}", status());
-    nodes[2] = start(&earlier, 2, &[]);
-    rig.settled(&nodes);
-
-    stop(&mut nodes[2]);
-    nodes[2] = start("storeserver", 2, &[]);
-    nodes[2].says("has large collections now");
-    is_refused(
-        &mut start(&earlier, 3, &["--peer", &peers]),
-        "this ring needs thrifty 0.8.0 or newer: upgrade",
-    );
-    stop(&mut nodes[2]);
-    is_refused(&mut start(&earlier, 2, &[]), "too old or too new");
-    nodes[2] = start("storeserver", 2, &[]);
-    rig.settled(&nodes);
 }
 
 /// Checks that a subscriber at each node gets a message of each node, whichever versions they have.
@@ -127,7 +81,7 @@ fn ask_every_sentinel(ports: &[String; 3]) {
     });
 }
 
-/// Checks that scripts at an upgraded node publish once, whichever version the coordinators of their keys have.
+/// Checks that scripts publish once, whichever version the coordinators of their keys have.
 fn publish_by_scripts(at: &str, to: &str) {
     let (mut publisher, mut subscriber) = (connect_to(at), connect_to(to));
     assert_eq!(subscriber.say("SUBSCRIBE news"), "subscribe news 1");
