@@ -5,7 +5,7 @@
 #
 #   docker compose exec node1 storectl status
 x-node: &node
-  image: localhost/thrifty:0.8.0
+  image: localhost/thrifty:0.9.0
   restart: unless-stopped
   environment:
     THRIFTY_PEER: node1,node2,node3

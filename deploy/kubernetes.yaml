@@ -85,7 +85,7 @@ spec:
       terminationGracePeriodSeconds: 60
       containers:
         - name: thrifty
-          image: "localhost/thrifty:0.8.0"
+          image: "localhost/thrifty:0.9.0"
           ports:
             - { name: thrifty, containerPort: 9900 }
           envFrom:

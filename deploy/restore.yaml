@@ -24,7 +24,7 @@ spec:
         seccompProfile: { type: RuntimeDefault }
       containers:
         - name: restore
-          image: "localhost/thrifty:0.8.0"
+          image: "localhost/thrifty:0.9.0"
           # The path ends in `backup.folder`. This is for a new, empty ring, and fails in one that has changed. There, add
           # --exactly to undo all writes since the backup, or --merge to keep them and bring deleted keys back.
           command: [storectl, restore, /backups/backup]
