@@ -157,6 +157,8 @@ fn peer_seeds(ring: &Layout) -> Vec<Seed> {
         written: 9,
         clock_ms: None,
         time_bound_ms: None,
+        clock_step_ms: 0,
+        time_limit_ms: None,
         full: true,
         users: Some(pb::Users { revision: 1, users: vec![user] }),
     };

@@ -148,11 +148,14 @@ impl Location {
     ) {
         for answer in answers {
             if let (Ok(id), Some(wall_ms)) = (convert::node_id(&answer.node_id), answer.clock_ms) {
-                self.hear_clock(
-                    layout,
-                    id,
-                    Sent { wall_ms, bound_ms: answer.time_bound_ms, asked: Some(asked), ..Sent::default() },
-                );
+                let sent = Sent {
+                    wall_ms,
+                    bound_ms: answer.time_bound_ms,
+                    step_ms: answer.clock_step_ms,
+                    limit_ms: answer.time_limit_ms,
+                    asked: Some(asked),
+                };
+                self.hear_clock(layout, id, sent);
             }
         }
     }
@@ -174,7 +177,13 @@ impl Location {
         is_known.then_some(time)
     }
 
-    /// The lower bound of the ring's time that this node sends with its wall clock.
+    /// What this node sends of the time with its gossip, and with its answers to probes.
+    pub(super) fn clock_to_send(&self) -> Sent {
+        let alone = self.is_only_member();
+        self.clocks().wall().to_send(self.sources().wall_ms(), self.sources().steady(), alone)
+    }
+
+    /// The lower bound of the ring's time that this node sends with its replies.
     pub(crate) fn time_bound_ms(&self) -> Option<u64> {
         let alone = self.is_only_member();
         self.clocks().wall().bound_ms(self.sources().wall_ms(), self.sources().steady(), alone)

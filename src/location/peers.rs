@@ -1,7 +1,7 @@
 //! Calls to other nodes. There is one connection per address, opened by the first call.
 
-use super::Sources;
 use super::gossip::Packet;
+use crate::core::record::wall::Sent;
 use crate::core::ring::announcement::Announcement;
 use crate::core::ring::census::Vitals;
 use crate::core::ring::joins::{Call, Join};
@@ -46,7 +46,6 @@ const MAX_CONNECTIONS: usize = 8192;
 #[derive(Debug)]
 pub(super) struct Peers {
     tls: Option<Tls>,
-    sources: Sources,
     /// Each with whether it has small packets.
     channels: Mutex<HashMap<Address, (Channel, bool)>>,
     apart: Mutex<BTreeSet<Address>>,
@@ -114,8 +113,8 @@ fn malformed(error: impl std::fmt::Display) -> Status {
 
 impl Peers {
     /// Starts without connections.
-    pub(super) fn new(tls: Option<Tls>, sources: Sources) -> Self {
-        Peers { tls, sources, channels: Mutex::default(), apart: Mutex::default() }
+    pub(super) fn new(tls: Option<Tls>) -> Self {
+        Peers { tls, channels: Mutex::default(), apart: Mutex::default() }
     }
 
     /// The connection to an address.
@@ -310,19 +309,21 @@ impl Peers {
         Ok(answer.epoch)
     }
 
-    /// Sends a packet of the failure detector, with this node's wall clock and its lower bound of the ring's time.
+    /// Sends a packet of the failure detector, with what this node knows of the time.
     /// Returns the other node's epoch.
     pub(super) async fn send_packet(
         &self,
         sender: Sender,
         packet: Packet,
-        time_bound_ms: Option<u64>,
+        clock: Sent,
     ) -> Result<Epoch, Status> {
         let gossip = GossipRequest {
             packets: Vec::from_iter(Some(packet.bytes).filter(|bytes| !bytes.is_empty())),
             suspected: packet.suspected.map(u32::from),
-            clock_ms: Some(self.sources.wall_ms()),
-            time_bound_ms,
+            clock_ms: Some(clock.wall_ms),
+            time_bound_ms: clock.bound_ms,
+            clock_step_ms: clock.step_ms,
+            time_limit_ms: clock.limit_ms,
             ..sender.gossip()
         };
         self.send_gossip(packet.to, &packet.address, gossip).await

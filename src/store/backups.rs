@@ -110,8 +110,9 @@ impl Backups {
             Priority::Admin => SnapshotId::for_admin(random),
             Priority::User => SnapshotId::for_user(access.user(), random),
         };
+        let time = self.ring.location().ring_time();
         match backup::take(&Asker { backups: self, id }, &layout, priority).await {
-            Ok(ids) => Ok(Snapshots { layout, time_ms, ids }),
+            Ok(ids) => Ok(Snapshots { layout, time_ms: time.date_ms(time_ms), step_ms: time.step_ms, ids }),
             Err(Refused::ForNow(why)) => Err(StoreError::Unavailable(why)),
             Err(Refused::ForGood(why)) => Err(StoreError::Unsupported(why)),
         }

@@ -175,17 +175,17 @@ fn part(value: &Bytes, first: i64, last: i64) -> Bytes {
 
 impl Expiry {
     /// The expiry of a new value that replaces this one.
-    fn of(self, old: Option<&Record>, now_ms: u64) -> Option<Ttl> {
+    fn of(self, old: Option<&Record>, time: Time) -> Option<Ttl> {
         match self {
             Expiry::Never => None,
-            Expiry::Keep => keeping_expiry(old, now_ms),
+            Expiry::Keep => keeping_expiry(old, time),
             Expiry::After(ttl) => Some(ttl),
-            Expiry::At(at_ms) => Some(until(at_ms, now_ms)),
+            Expiry::At(at_ms) => Some(until(at_ms, time.clock_ms())),
         }
     }
 }
 
-/// The time until a moment. One that has passed is as good as now.
+/// The time until a date. One that has passed is as good as now.
 fn until(at_ms: u64, now_ms: u64) -> Ttl {
     let left = at_ms.saturating_sub(now_ms).clamp(1, Ttl::MOST.as_millis() as u64);
     match Ttl::from_ms(left) {
@@ -195,8 +195,8 @@ fn until(at_ms: u64, now_ms: u64) -> Ttl {
 }
 
 /// The time to live of a new value that expires like the old one.
-pub(super) fn keeping_expiry(old: Option<&Record>, now_ms: u64) -> Option<Ttl> {
-    old.and_then(|old| old.expires_at_ms).map(|at_ms| until(at_ms, now_ms))
+pub(super) fn keeping_expiry(old: Option<&Record>, time: Time) -> Option<Ttl> {
+    old.and_then(|old| old.expires_at_ms).map(|at_ms| until(time.date_ms(at_ms), time.clock_ms()))
 }
 
 pub(super) fn too_large() -> Error {
@@ -205,12 +205,12 @@ pub(super) fn too_large() -> Error {
 }
 
 /// A value that keeps the content type and the expiry of the old one.
-fn changed(old: Option<&Record>, value: Bytes, now_ms: u64) -> Result<Edit, Error> {
+fn changed(old: Option<&Record>, value: Bytes, time: Time) -> Result<Edit, Error> {
     if value.len() > MAX_VALUE_BYTES {
         return Err(too_large());
     }
     let content_type = old.map(|old| old.content_type.clone()).unwrap_or_default();
-    Ok(Edit::Put { value, content_type, ttl: keeping_expiry(old, now_ms) })
+    Ok(Edit::Put { value, content_type, ttl: keeping_expiry(old, time) })
 }
 
 impl Action {
@@ -350,7 +350,7 @@ impl Action {
                 only_reply(time_of(there, left))
             }
             Action::ExpiresAt(unit) => {
-                only_reply(time_of(there, |at_ms| at_ms.saturating_add(unit / 2) / unit))
+                only_reply(time_of(there, |at_ms| time.date_ms(at_ms).saturating_add(unit / 2) / unit))
             }
             Action::Set { value, .. } if value.len() > MAX_VALUE_BYTES => Err(too_large()),
             Action::Set { value, expiry, only, says } => {
@@ -363,7 +363,7 @@ impl Action {
                 let put = || Edit::Put {
                     value: value.clone(),
                     content_type: String::new(),
-                    ttl: expiry.of(there, now_ms),
+                    ttl: expiry.of(there, time),
                 };
                 Ok((says.reply(holds, there), holds.then(put)))
             }
@@ -375,11 +375,11 @@ impl Action {
                 value.extend_from_slice(&bytes());
                 value.resize(value.len().max(end), 0);
                 value[*at..end].copy_from_slice(new);
-                Ok((Reply::Integer(value.len() as i64), Some(changed(there, value.freeze(), now_ms)?)))
+                Ok((Reply::Integer(value.len() as i64), Some(changed(there, value.freeze(), time)?)))
             }
             Action::Append(more) => {
                 let value: Bytes = [&bytes()[..], more].concat().into();
-                Ok((Reply::Integer(value.len() as i64), Some(changed(there, value, now_ms)?)))
+                Ok((Reply::Integer(value.len() as i64), Some(changed(there, value, time)?)))
             }
             Action::Delete { only, says } => {
                 let deleted = there.is_some() && only.as_ref().is_none_or(|expected| bytes() == expected);
@@ -392,17 +392,17 @@ impl Action {
             }
             Action::IncrementDecimal(by) => {
                 let sum = decimal_sum(&there.map_or_else(|| "0".into(), |_| bytes()), by)?;
-                Ok((Reply::Text(sum.clone()), Some(changed(there, sum, now_ms)?)))
+                Ok((Reply::Text(sum.clone()), Some(changed(there, sum, time)?)))
             }
             Action::GetAndExpire(expiry) => {
                 let changes = there.is_some() && *expiry != Expiry::Keep;
-                Ok((value(there), changes.then(|| expires(*expiry, there, now_ms))))
+                Ok((value(there), changes.then(|| expires(*expiry, there, time))))
             }
             Action::Expire(expiry, only) => {
                 let old = there.and_then(|record| record.expires_at_ms);
-                let new = expiry.of(there, now_ms).map(|ttl| ttl.expires_at_ms(time));
+                let new = expiry.of(there, time).map(|ttl| ttl.expires_at_ms(time));
                 let changes = there.is_some() && only.holds(old, new);
-                let edit = changes.then(|| expires(*expiry, there, now_ms));
+                let edit = changes.then(|| expires(*expiry, there, time));
                 Ok((Reply::Integer(changes.into()), edit))
             }
             Action::Watch(watched) => {
@@ -419,19 +419,19 @@ impl Action {
 }
 
 /// The change of a key's expiry. A value that has expired already is deleted.
-fn expires(expiry: Expiry, there: Option<&Record>, now_ms: u64) -> Edit {
+fn expires(expiry: Expiry, there: Option<&Record>, time: Time) -> Edit {
     match expiry {
-        Expiry::At(at_ms) if at_ms <= now_ms => Edit::Delete,
+        Expiry::At(at_ms) if at_ms <= time.clock_ms() => Edit::Delete,
         Expiry::At(_) => match there {
             // A touch has no exact end, so the value is written again.
             Some(Record { value: Some(value), content_type, .. }) => Edit::Put {
                 value: value.clone(),
                 content_type: content_type.clone(),
-                ttl: expiry.of(there, now_ms),
+                ttl: expiry.of(there, time),
             },
             _ => Edit::Nothing,
         },
-        _ => Edit::Touch(expiry.of(there, now_ms)),
+        _ => Edit::Touch(expiry.of(there, time)),
     }
 }
 

@@ -470,7 +470,7 @@ impl Contents {
         let (reply, changes) = write.plan(
             &mut form.members(&mut self.workspace.pages)?,
             &mut self.workspace.random,
-            self.time.now_ms,
+            self.time.clock_ms(),
         )?;
         let Some(changes) = changes else { return Ok((reply, None)) };
         let step = form.step(changes, &mut self.workspace)?;
@@ -737,7 +737,7 @@ impl Contents {
     pub fn edit(&mut self, key: &[u8]) -> Option<Edit> {
         self.encode(key);
         let record = self.keys.get(key).filter(|content| content.has_changed)?.record.clone();
-        let ttl = keeping_expiry(record.as_ref(), self.time.now_ms);
+        let ttl = keeping_expiry(record.as_ref(), self.time);
         Some(match record {
             Some(Record { value: Some(value), content_type, .. }) => Edit::Put { value, content_type, ttl },
             _ => Edit::Delete,

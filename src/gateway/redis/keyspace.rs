@@ -117,7 +117,8 @@ impl KeyCounter {
     /// Counts the keys with a prefix. The count is not exact if the ring is too large for the time, or has no quorum.
     async fn count(&self, store: &Store, prefix: &'static str, deadline: Instant) -> Count {
         let Ok(layout) = store.ring.layout() else { return Count { keys: Keyspace::new(), is_exact: false } };
-        let (mut all, mut share, now_ms) = (Keyspace::new(), 1.0, store.ring.location().ring_time().now_ms);
+        let (mut all, mut share, now_ms) =
+            (Keyspace::new(), 1.0, store.ring.location().ring_time().clock_ms());
         let counting = async {
             let mut parts = store
                 .requests

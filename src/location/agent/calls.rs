@@ -120,7 +120,7 @@ impl Agent {
             let (location, to, address) = (self.location.clone(), packet.to, packet.address.clone());
             tasks::spawn(async move {
                 let answer =
-                    location.shared.peers.send_packet(sender, packet, location.time_bound_ms()).await;
+                    location.shared.peers.send_packet(sender, packet, location.clock_to_send()).await;
                 let event = match answer.map_err(|status| status.code()) {
                     Ok(epoch) => Event::Met(to, epoch),
                     Err(tonic::Code::AlreadyExists) => Event::Outlived(generation),

@@ -128,7 +128,7 @@ pub(in crate::location) async fn ring_at(
     // A node that accepts both may have been called by a ring that accepts only the other kind.
     if fetched.is_err() && location.tls_mode().accepts_both() {
         tls = location.certificate().xor(tls);
-        fetched = Peers::new(tls.cloned(), location.sources().clone()).current_layout(address).await;
+        fetched = Peers::new(tls.cloned()).current_layout(address).await;
     }
     let failed =
         |status: &_| tracing::debug!(%address, %status, "the layout of another ring could not be fetched");

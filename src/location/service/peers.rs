@@ -51,6 +51,7 @@ impl LocationPeerService for Service {
         let namesakes = request.name.parse().map_or(Vec::new(), |name| {
             self.location.names().members_named(&name).map(|id| id_bytes(id.0)).collect()
         });
+        let clock = self.location.clock_to_send();
         Ok(Response::new(pb::ProbeResponse {
             ring_name: shared.config.ring_name.clone(),
             kind: convert::kind_to(shared.config.kind),
@@ -70,8 +71,10 @@ impl LocationPeerService for Service {
                 .unwrap_or_default(),
             known_generation: asks.and_then(|id| members.seen.get(&id)).map_or(0, |seen| seen.generation),
             known_written: asks.and_then(|id| shared.written.lock().get(&id).copied()).unwrap_or_default(),
-            clock_ms: Some(self.location.sources().wall_ms()),
-            time_bound_ms: self.location.time_bound_ms(),
+            clock_ms: Some(clock.wall_ms),
+            time_bound_ms: clock.bound_ms,
+            clock_step_ms: clock.step_ms,
+            time_limit_ms: clock.limit_ms,
             announcement: self.announced(shared.me),
             tls_mode: convert::tls_mode_to(self.location.tls_mode()),
             name: self.location.name_or_empty(shared.me),
@@ -141,7 +144,13 @@ impl LocationPeerService for Service {
             self.location.hear_clock(
                 &layout,
                 from,
-                Sent { wall_ms, bound_ms: request.time_bound_ms, ..Sent::default() },
+                Sent {
+                    wall_ms,
+                    bound_ms: request.time_bound_ms,
+                    step_ms: request.clock_step_ms,
+                    limit_ms: request.time_limit_ms,
+                    asked: None,
+                },
             );
         }
         self.location.hear_vitals(&layout, from, convert::vitals(request.vitals.as_ref(), request.full));

@@ -656,13 +656,18 @@ impl Requests {
         }
     }
 
-    /// Notes how a page was read. Returns it with the time that tells which of its records have expired.
+    /// Notes how a page was read. Returns it with the time that tells which of its records have expired. That time and
+    /// the expiries are dates.
     async fn take_in(&self, scanned: Scanned, message: &mut Message) -> Result<(ScanPage, u64), StoreError> {
-        let Scanned { page, achieved, epoch, now_ms, .. } = scanned;
+        let Scanned { mut page, achieved, epoch, now_ms, .. } = scanned;
         message.epoch = epoch;
         message.achieve(achieved);
         let now_ms = self.owner.time_for(now_ms, page.records.iter().map(|(_, record)| record)).await?;
-        Ok((page, now_ms))
+        let time = self.ring.location().ring_time();
+        for (_, record) in &mut page.records {
+            record.expires_at_ms = record.expires_at_ms.map(|at_ms| time.date_ms(at_ms));
+        }
+        Ok((page, time.date_ms(now_ms)))
     }
 
     /// A new connection with TLS takes three round trips.

@@ -21,6 +21,7 @@ use super::owner::Owner;
 use super::requests::Requests;
 use super::ring::Ring;
 use super::weak_map::WeakMap;
+use crate::core::record::wall::Time;
 use crate::core::ring::layout::Layout;
 use crate::core::ring::token::Epoch;
 use crate::core::watch::hint::Scope;
@@ -98,6 +99,15 @@ impl Message {
             }
         }
         Ok(())
+    }
+
+    /// Turns its expiries into [dates](Time::date_ms).
+    fn show_dates(&mut self, time: Time) {
+        for event in &mut self.events {
+            if let Event::Changed(_, record) = event {
+                record.expires_at_ms = record.expires_at_ms.map(|at_ms| time.date_ms(at_ms));
+            }
+        }
     }
 }
 
@@ -219,10 +229,12 @@ impl Watches {
         });
         // A message counts against the budget until the transport asks for the next one.
         let mut leaving: Option<Held> = None;
+        let ring = self.ring.clone();
         let messages = stream::poll_fn(move |context| {
             drop(leaving.take());
             receiver.poll_recv(context).map(|next| {
-                let (message, held) = next?;
+                let (mut message, held): (Message, _) = next?;
+                message.show_dates(ring.location().ring_time());
                 leaving = Some(held);
                 Some(Ok(message))
             })

@@ -160,7 +160,7 @@ pub struct Wanted {
 pub struct Source {
     /// The layout of the snapshots, or that at the end of the scan.
     pub layout: Arc<Layout>,
-    /// The ring's time just before, by which values have expired.
+    /// The date just before, by which values have expired.
     pub time_ms: u64,
     /// Whether these were snapshots.
     pub is_one_moment: bool,
@@ -171,8 +171,10 @@ pub struct Source {
 pub struct Snapshots {
     /// The layout that their nodes had installed.
     pub layout: Arc<Layout>,
-    /// The ring's time just before, by which values have expired.
+    /// The date just before, by which values have expired.
     pub time_ms: u64,
+    /// How much later a [date](crate::record::wall::Time::date_ms) is than the expiry in a record.
+    pub step_ms: u64,
     /// The snapshots that count.
     pub ids: BTreeMap<NodeId, SnapshotId>,
 }

@@ -137,6 +137,8 @@ impl<'a, D: Nodes> Reader<'a, D> {
                 let has_committed = self.has_committed(intent.attempt).await?;
                 record = intent.meaning(has_committed);
             }
+            record.expires_at_ms =
+                record.expires_at_ms.map(|at_ms| at_ms.saturating_add(self.snapshots.step_ms));
             if record.visible(self.snapshots.time_ms).is_some() {
                 fit_digest &= !record.is_lost();
                 records.push((key, record));

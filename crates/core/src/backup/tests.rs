@@ -131,6 +131,7 @@ impl Nodes for Rig {
         Ok(Snapshots {
             layout: self.layout.clone(),
             time_ms: 0,
+            step_ms: 0,
             ids: take(self, &self.layout, Priority::Admin).await?,
         })
     }

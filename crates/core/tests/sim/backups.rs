@@ -216,14 +216,15 @@ pub(crate) async fn run(shell: Arc<Shell>, folder: Arc<Mutex<Folder>>) {
             continue;
         }
         let ran = backup::run(&tool, &tool, found.ring, Fallback::Fail).await;
-        let Ok(Some(Snapshots { layout, ids, time_ms })) = ran else { continue };
+        let Ok(Some(Snapshots { layout, ids, time_ms, step_ms })) = ran else { continue };
         tool.shell.count(Kind::BackedUpAhead, (mishaps.ahead_ms > 0).into());
         tool.shell.count(Kind::BackedUp, 1);
         tool.shell.count(Kind::BackedUpInTransition, (layout.phase != Phase::Stable).into());
         tool.shell.count(Kind::BackedUpWithoutAll, (ids.len() < layout.members.len()).into());
         if mishaps.ahead_ms > 0 {
             // The clocks are corrected. The clients would change nearly every part before new snapshots are taken.
-            let unchanged = Mutex::new(Some(Snapshots { layout, ids, time_ms: time_ms - mishaps.ahead_ms }));
+            let unchanged =
+                Mutex::new(Some(Snapshots { layout, ids, step_ms, time_ms: time_ms - mishaps.ahead_ms }));
             let tool = Tool { mishaps: Mishaps::default(), unchanged, ..tool };
             let _may_fail = backup::run(&tool, &tool, found.ring, Fallback::Fail).await;
         }
@@ -281,7 +282,7 @@ impl backup::Nodes for Tool {
         let time_ms = self.shell.time_ms() + self.mishaps.ahead_ms;
         self.awaits_moment.store(true, Ordering::Relaxed);
         let ids = backup::take(self, &layout, Priority::Admin).await?;
-        Ok(Snapshots { layout, time_ms, ids })
+        Ok(Snapshots { layout, time_ms, step_ms: 0, ids })
     }
 }
 

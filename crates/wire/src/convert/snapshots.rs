@@ -103,18 +103,24 @@ pub fn snapshots(response: sp::TakeSnapshotsResponse) -> Result<Snapshots, Malfo
     let id = |taken: &sp::TakenSnapshot| Ok((node_id(&taken.node)?, SnapshotId(taken.snapshot)));
     Ok(Snapshots {
         layout: Arc::new(layout_from_bytes(&response.layout)?),
-        time_ms: response.time_ms,
+        time_ms: response.time_ms.saturating_add(response.clock_step_ms),
+        step_ms: response.clock_step_ms,
         ids: response.snapshots.iter().map(id).collect::<Result<_, Malformed>>()?,
     })
 }
 
 /// The protobuf form. It lacks the users, which only administrators may see.
-pub fn snapshots_to(Snapshots { layout, time_ms, ids }: Snapshots) -> sp::TakeSnapshotsResponse {
+pub fn snapshots_to(Snapshots { layout, time_ms, step_ms, ids }: Snapshots) -> sp::TakeSnapshotsResponse {
     let taken =
         |(node, id): (NodeId, SnapshotId)| sp::TakenSnapshot { node: id_bytes(node.0), snapshot: id.0 };
     let snapshots = ids.into_iter().map(taken).collect();
     let layout = Layout { users: Arc::default(), ..Layout::clone(&layout) };
-    sp::TakeSnapshotsResponse { layout: layout_bytes(&layout).into(), time_ms, snapshots }
+    sp::TakeSnapshotsResponse {
+        layout: layout_bytes(&layout).into(),
+        time_ms: time_ms.saturating_sub(step_ms),
+        snapshots,
+        clock_step_ms: step_ms,
+    }
 }
 
 /// What the error of a call about snapshots means.

@@ -770,6 +770,12 @@ pub struct ProbeResponse {
     /// With ProbeRequest.name: the ids of the other members that last had that name, 16 bytes each.
     #[prost(bytes = "bytes", repeated, tag = "20")]
     pub namesakes: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// See GossipRequest.clock_step_ms.
+    #[prost(uint64, tag = "21")]
+    pub clock_step_ms: u64,
+    /// See GossipRequest.time_limit_ms.
+    #[prost(uint64, optional, tag = "22")]
+    pub time_limit_ms: ::core::option::Option<u64>,
 }
 /// See LocationPeerService.Join.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -943,6 +949,13 @@ pub struct GossipRequest {
     /// With `join`: see JoinRequest.predecessor.
     #[prost(bytes = "bytes", tag = "16")]
     pub predecessor: ::prost::bytes::Bytes,
+    /// With `clock_ms`: how far the wall clocks have stepped ahead of the ring's time, in milliseconds.
+    #[prost(uint64, tag = "17")]
+    pub clock_step_ms: u64,
+    /// With `clock_ms`: wall clocks that put the ring's time beyond this have stepped; in milliseconds since 1970. Absent
+    /// if the sender doesn't know the ring's time yet.
+    #[prost(uint64, optional, tag = "18")]
+    pub time_limit_ms: ::core::option::Option<u64>,
 }
 /// See LocationPeerService.Gossip.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -1008,6 +1008,10 @@ pub struct TakeSnapshotsResponse {
     /// The snapshots. Each segment is in those of a majority of its owners.
     #[prost(message, repeated, tag = "3")]
     pub snapshots: ::prost::alloc::vec::Vec<TakenSnapshot>,
+    /// How far the wall clocks have stepped ahead of the ring's time, in milliseconds. Add it to `time_ms` and to the
+    /// expiries in the snapshots to get their dates.
+    #[prost(uint64, tag = "4")]
+    pub clock_step_ms: u64,
 }
 /// The snapshot of one member. It is dropped after ten minutes without a request for it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
