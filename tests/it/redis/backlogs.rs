@@ -56,8 +56,10 @@ fn a_multi_has_a_large_script_once_however_often_it_calls_that() {
     let rig = Rig::new();
     let nodes = rig.ring_of(1);
     let mut redis = connect(&nodes[0]);
-    let script =
-        format!("redis.call('set', 'job:' .. ARGV[1], 1) return redis.call('incr', KEYS[1]) --{:100000}", "");
+    let script = format!(
+        "redis.call('set', 'job:' .. ARGV[1], 1) return redis.call('incr', KEYS[1]) --{}",
+        "x".repeat(100_000)
+    );
     let hash: String = redis::cmd("SCRIPT").arg("LOAD").arg(script).query(&mut redis).unwrap();
     let mut flow = redis::pipe();
     for child in 0..500 {

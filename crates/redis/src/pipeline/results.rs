@@ -61,6 +61,7 @@ impl Outcome {
 }
 
 /// The replies of a request that are still to be made.
+#[expect(clippy::large_enum_variant, reason = "each read makes one, and a box would cost an allocation")]
 pub enum Replies {
     /// The commands look at the record that was read.
     Read(Option<Record>, Time, Workspace),
