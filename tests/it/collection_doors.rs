@@ -36,7 +36,7 @@ fn await_trees(node: &Node<'_>) {
     let mut redis = connect(node);
     until("the ring makes trees", || {
         redis.say("DEL probe");
-        fill(&mut redis, "probe", 20);
+        fill(&mut redis, "probe", 40);
         (get(&node.address(), "/keys/members?key=probe").status == 200).then_some(())
     });
     redis.say("DEL probe");

@@ -136,5 +136,5 @@ fn a_capped_stream_takes_large_entries() {
         assert_eq!(replies(&mut redis, &format!("XADD log {number}-0 f {entry}")), format!("{number}-0"));
     }
     assert_eq!(replies(&mut redis, "XADD log MAXLEN ~ 60 61-0 f v; XLEN log"), "61-0; 60");
-    assert_eq!(replies(&mut redis, "XTRIM log MAXLEN ~ 1; XTRIM log MAXLEN ~ 1 LIMIT 5"), "14; 5");
+    assert_eq!(replies(&mut redis, "XTRIM log MAXLEN ~ 1 LIMIT 5; XTRIM log MAXLEN ~ 1"), "5; 54");
 }

@@ -19,6 +19,7 @@ pub(super) struct Savepoint {
     workspace: Workspace,
     growth: isize,
     unencoded_bytes: usize,
+    lacked: Option<String>,
 }
 
 impl Contents {
@@ -33,6 +34,7 @@ impl Contents {
             workspace: self.workspace.clone(),
             growth: self.growth,
             unencoded_bytes: self.unencoded_bytes,
+            lacked: self.lacked.clone(),
         }));
     }
 
@@ -64,7 +66,7 @@ impl Contents {
     /// Undoes what the script has done. The keys and the pages that it has missed stay so.
     pub fn roll_back(&mut self) {
         let Some(savepoint) = self.savepoint.take() else { return };
-        let Savepoint { used, workspace, growth, unencoded_bytes, .. } = *savepoint;
+        let Savepoint { used, workspace, growth, unencoded_bytes, lacked, .. } = *savepoint;
         for (key, content) in used {
             match content {
                 Some(content) => self.keys.insert(key, content),
@@ -77,6 +79,7 @@ impl Contents {
         }
         self.growth = growth;
         self.unencoded_bytes = unencoded_bytes;
+        self.lacked = lacked;
         self.messages = Default::default();
     }
 }

@@ -369,8 +369,19 @@ fn search_finds_the_work_of_a_lost_list(ring: &mut Cluster) -> Result<(), String
         let ended = ring.spawn(index, |node| async move { _ = sweep::Driver::take_clues(&node) });
         ring.join_future(ended)?;
     }
-    ring.trees().ledger().pace = BY_CLUES;
-    ring.sweep_until_tidy()
+    ring.garbage().ok_or("the overwrite leaves no garbage")?;
+    // A node that has restarted has a new sweeper.
+    for index in ring.running() {
+        let ended = ring.spawn(index, |node| async move {
+            let mut sweeper = Sweeper::default();
+            for _ in 0..=BY_CLUES.grace {
+                sweeper.cycle(&node, &BY_CLUES).await.expect("the ring is calm");
+            }
+        });
+        ring.join_future(ended)?;
+    }
+    ring.pass(SECOND / 10)?;
+    ring.garbage().map_or(Ok(()), |key| Err(format!("{key:?} stays")))
 }
 
 fn audit_reports_a_missing_page(ring: &mut Cluster) -> Result<(), String> {
