@@ -207,12 +207,6 @@ impl<W> Accounts<W> {
         }
     }
 
-    /// About the most that one share can hold for this purpose, if its account is the only one that borrows.
-    pub fn max_loan(&self, purpose: Purpose) -> usize {
-        let lendable = self.lendable(purpose);
-        (lendable.saturating_sub(MOST_LEFT) / 2).max(lendable / 3)
-    }
-
     /// Whether a share may have so many bytes more for something optional, such as reading ahead. Its account must then
     /// still be able to double what it holds, and have no waiters.
     pub fn has_plenty(&self, id: ShareId, bytes: usize) -> bool {

@@ -116,11 +116,6 @@ impl Budget {
         self.accounts.lock().held_for(purpose)
     }
 
-    /// See [`max_loan`](accounts::Accounts::max_loan).
-    pub fn max_loan(&self, purpose: Purpose) -> usize {
-        self.accounts.lock().max_loan(purpose)
-    }
-
     /// Whether all of it is free.
     pub fn is_free(&self) -> bool {
         self.held() == 0

@@ -2,20 +2,22 @@
 //!
 //! Work that lacks memory waits in the queue of the [accounts](crate::core::accounts). It first gives back what it can,
 //! and then asks for all that it needs at once. So a thousand readers don't each get a part and wait for each other.
+//!
+//! One piece of work on a node may *overdraw* its account instead. So some work always ends and frees memory: also one that
+//! needs more than a client may have, and one whose own commands have used up that.
 
 use crate::core::accounts::{Account, Purpose};
 use crate::store::error::StoreError;
 use crate::wire::budget::{Budget, Held};
+use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 use thrifty_redis::structures::MAX_REPLY_BYTES;
+use tokio::sync::OwnedMutexGuard;
 
 /// How long work waits for memory. Other connections free that of their replies within this time.
 const TIMEOUT: Duration = Duration::from_secs(30);
-
-/// The same while it keeps some. Other work may be waiting for that.
-const KEEPING_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A read of at most this size may exceed the limit of its account, because the later commands of its client may have
 /// used that up.
@@ -26,6 +28,9 @@ const SMALL_CHANGE_BYTES: usize = 3 << 20;
 
 /// The memory of scripts and values is reserved in steps of this size, so that few commands ask the accounts.
 const STEP_BYTES: usize = 128 << 10;
+
+/// The right to overdraw, of which a node has one.
+pub(super) type Overdraft = Arc<tokio::sync::Mutex<()>>;
 
 /// Whose memory it is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -48,17 +53,28 @@ pub(crate) struct Charge {
     beside: AtomicUsize,
     /// The most that it has waited for. Asking for less would only lead to the same wait again.
     peak: AtomicUsize,
+    overdraft: Overdraft,
+    /// Set while it has that right.
+    overdrawing: Mutex<Option<OwnedMutexGuard<()>>>,
 }
 
 impl Charge {
-    pub(super) fn new(node: &Arc<Budget>, payer: Payer) -> Self {
+    pub(super) fn new(node: &Arc<Budget>, overdraft: Overdraft, payer: Payer) -> Self {
         let of_client = |client| node.charged_to(Account { client, purpose: Purpose::Requests });
         let (held, small) = match payer {
             Payer::Node => (node.nothing(), 0),
             Payer::Reader(client) => (of_client(client), SMALL_READ_BYTES),
             Payer::Writer(client) => (of_client(client), SMALL_CHANGE_BYTES),
         };
-        Charge { node: node.clone(), held, small, beside: AtomicUsize::new(0), peak: AtomicUsize::new(0) }
+        Charge {
+            node: node.clone(),
+            held,
+            small,
+            beside: AtomicUsize::new(0),
+            peak: AtomicUsize::new(0),
+            overdraft,
+            overdrawing: Mutex::default(),
+        }
     }
 
     /// Gets the memory for so many bytes of pages, if that is free now. Returns whether it has it.
@@ -87,6 +103,7 @@ impl Charge {
         self.beside.store(0, Relaxed);
         self.peak.store(0, Relaxed);
         self.held.resize(0);
+        *self.overdrawing.lock() = None;
     }
 
     /// Pages have a copy for a while: the message that carries them, or the reply that is made of them.
@@ -94,18 +111,12 @@ impl Charge {
         page_bytes + page_bytes.min(MAX_REPLY_BYTES) + self.beside.load(Relaxed)
     }
 
-    /// Work that holds so much has nearly all that a client can borrow, so no other work has as much. It may take more:
-    /// the limits of one command or script are the same on all nodes, and a small node could never meet them otherwise.
-    fn max_loan(&self) -> usize {
-        self.node.max_loan(Purpose::Requests) / 4 * 3
-    }
-
     fn hold(&self, total: usize) -> bool {
         let lacking = total.saturating_sub(self.held.bytes());
         if self.held.grow(lacking).is_ok() {
             return true;
         }
-        let may_exceed_account = total <= self.small || self.held.bytes() >= self.max_loan();
+        let may_exceed_account = total <= self.small || self.overdrawing.lock().is_some();
         // The last quarter is for the guarantees of other clients.
         let has_room = self.node.held() + lacking <= self.node.most() / 4 * 3;
         if may_exceed_account && has_room {
@@ -117,17 +128,23 @@ impl Charge {
     async fn wait_for_total(&self, kept: usize, total: usize) -> Result<(), StoreError> {
         let total = self.peak.fetch_max(total, Relaxed).max(total);
         self.held.resize(kept);
-        let borrowed = total.min(self.max_loan()).saturating_sub(kept);
-        let timeout = if kept == 0 { TIMEOUT } else { KEEPING_TIMEOUT };
-        let has_borrowed = borrowed == 0 || self.held.grow_within(borrowed, timeout).await.is_ok();
-        if has_borrowed && self.hold(total) {
-            return Ok(());
+        tokio::select! {
+            biased;
+            borrowed = self.held.grow_within(total.saturating_sub(kept), TIMEOUT) => Ok(borrowed?),
+            () = self.overdraw(total) => Ok(()),
         }
-        Err(StoreError::exhausted(format!(
-            "this command needs {} MiB of memory, and other requests use what its client may have; nothing was done: \
-             try again, with fewer large commands at once",
-            total.div_ceil(1 << 20)
-        )))
+    }
+
+    /// Waits for the right to overdraw, and takes the memory. It never ends if the node itself lacks that.
+    async fn overdraw(&self, total: usize) {
+        if self.overdrawing.lock().is_none() {
+            let right = self.overdraft.clone().lock_owned().await;
+            *self.overdrawing.lock() = Some(right);
+        }
+        if !self.hold(total) {
+            *self.overdrawing.lock() = None;
+            std::future::pending::<()>().await;
+        }
     }
 }
 
@@ -139,44 +156,44 @@ mod tests {
 
     const MIB: usize = 1 << 20;
 
-    /// That of a node with 1 GiB.
-    fn node() -> Arc<Budget> {
-        Budget::new(640 * MIB)
+    /// Charges for these payers on a node with 1 GiB.
+    fn charges<const N: usize>(payers: [Payer; N]) -> (Arc<Budget>, [Charge; N]) {
+        let (node, overdraft) = (Budget::new(640 * MIB), Overdraft::default());
+        (node.clone(), payers.map(|payer| Charge::new(&node, overdraft.clone(), payer)))
     }
 
     #[tokio::test(start_paused = true)]
     async fn large_reads_of_one_client_take_turns_and_leave_memory_to_others() {
-        let node = node();
-        let [first, second, third] = [1; 3].map(|client| Charge::new(&node, Payer::Reader(client)));
-        assert!(first.reserve(20 * MIB) && second.reserve(20 * MIB));
-        assert!(third.reserve(1 << 10) && !third.reserve(20 * MIB));
-        let mut waiting = pin!(third.wait(0, 20 * MIB));
+        let (node, [first, second, third, fourth, other]) = charges([1, 1, 1, 1, 2].map(Payer::Reader));
+        assert!(first.reserve(20 * MIB) && second.reserve(20 * MIB) && !third.reserve(20 * MIB));
+        third.wait(0, 20 * MIB).await.unwrap();
+        assert!(fourth.reserve(1 << 10) && !fourth.reserve(20 * MIB));
+        let mut waiting = pin!(fourth.wait(0, 20 * MIB));
         assert!((&mut waiting).now_or_never().is_none());
-        assert_eq!(node.held(), 80 * MIB, "it keeps nothing while it waits");
-        assert!(Charge::new(&node, Payer::Writer(2)).reserve(MIB));
-        drop(first);
+        assert_eq!(node.held(), 120 * MIB, "it keeps nothing while it waits");
+        assert!(other.reserve(10 * MIB));
+        drop(third);
         waiting.await.unwrap();
-        assert!(third.reserve(20 * MIB));
+        assert!(fourth.reserve(20 * MIB));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn small_work_goes_on_while_its_client_has_no_memory_left() {
-        let node = node();
+    async fn work_goes_on_while_its_own_connections_have_all_memory_of_its_client() {
+        let (node, [change, read]) = charges([Payer::Writer(1), Payer::Reader(1)]);
         let connections = node.charged_to(Account { client: 1, purpose: Purpose::Requests });
         connections.grow_beyond(110 * MIB);
-        assert!(Charge::new(&node, Payer::Writer(1)).reserve(MIB));
-        let read = Charge::new(&node, Payer::Reader(1));
-        assert!(read.reserve(64 << 10) && !read.reserve(MIB));
+        assert!(change.reserve(MIB) && read.reserve(64 << 10) && !read.reserve(MIB));
+        change.wait(MIB, 30 * MIB).await.unwrap();
         std::assert_matches!(read.wait(0, MIB).await, Err(StoreError::Exhausted(_)));
     }
 
     #[tokio::test(start_paused = true)]
     async fn the_largest_commands_run_on_a_small_node_one_at_a_time() {
-        let node = node();
-        let [first, second] = [1, 2].map(|client| Charge::new(&node, Payer::Reader(client)));
+        let (_node, [first, second]) = charges([1, 2].map(Payer::Reader));
         first.wait(0, 128 * MIB).await.unwrap();
         assert!(second.wait(0, 128 * MIB).await.is_err());
         first.release();
         second.wait(0, 128 * MIB).await.unwrap();
+        assert!(!second.reserve(500 * MIB), "a quarter of the node stays free");
     }
 }

@@ -20,7 +20,7 @@ use crate::core::ring::protocol::COLLECTIONS;
 use crate::core::tree::{self, Absent, Collection, Pages, Sizes};
 use bytes::Bytes;
 use cache::PageCache;
-use charge::Charge;
+use charge::{Charge, Overdraft};
 use futures_util::future::BoxFuture;
 use std::sync::Arc;
 
@@ -29,12 +29,13 @@ pub(crate) struct Trees {
     ring: Arc<Ring>,
     requests: Arc<Requests>,
     cache: Arc<PageCache>,
+    overdraft: Overdraft,
 }
 
 impl Trees {
     pub(super) fn new(ring: Arc<Ring>, requests: Arc<Requests>) -> Self {
         let cache = Arc::new(PageCache::new(requests.budget.nothing()));
-        Trees { ring, requests, cache }
+        Trees { ring, requests, cache, overdraft: Overdraft::default() }
     }
 
     /// Whether all members know trees.
@@ -51,7 +52,11 @@ impl Trees {
 
     /// Fetches and stores pages. Their memory is charged to this payer until the result is dropped.
     pub(crate) fn requests(&self, payer: Payer) -> PageRequests {
-        PageRequests::new(self.ring.clone(), self.requests.clone(), Charge::new(&self.requests.budget, payer))
+        PageRequests::new(
+            self.ring.clone(),
+            self.requests.clone(),
+            Charge::new(&self.requests.budget, self.overdraft.clone(), payer),
+        )
     }
 
     /// Calls a function until it lacks no pages of this collection, which this client has read from this key.

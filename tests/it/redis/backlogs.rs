@@ -118,12 +118,12 @@ fn a_long_script_holds_up_only_its_key_and_nothing_behind_it_fails() {
             }
         };
         std::thread::scope(|scope| {
-            let commands = ["GET n", "MGET n m", "APPEND n \"\"", "EVAL redis.call('get','n') 1 n"];
+            let commands = ["GET n", "MGET n m", "APPEND n \"\"", "EVAL \"redis.call('get','n')\" 1 n"];
             let behind =
                 Vec::from_iter(nodes.iter().flat_map(|node| {
                     commands.map(|command| scope.spawn(keep_asking(connect(node), command)))
                 }));
-            let large = "EVAL return(#('x'):rep(2e6)) 1 other";
+            let large = "EVAL \"return #('x'):rep(2e6)\" 1 other";
             let beside = keep_asking(connect(&nodes[0]), large)();
             assert!(beside.len() > 5 && beside.iter().all(|reply| reply == "2000000"), "{beside:?}");
             for reply in behind.into_iter().flat_map(|thread| thread.join().unwrap()) {
