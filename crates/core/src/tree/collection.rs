@@ -257,6 +257,19 @@ impl Collection {
         self.root.visit(pages, ranks, ahead, &mut |item, _| each(entry_of(self.kind, item.key, item.value)))
     }
 
+    /// Those of these ranks at which a list has this element, and about the size of all; `None` if that exceeds
+    /// `most_bytes`.
+    pub fn find_element(
+        &self,
+        pages: &mut Pages,
+        ranks: Range<usize>,
+        element: &[u8],
+        most_bytes: usize,
+    ) -> Result<Option<(Vec<usize>, usize)>, Absent> {
+        let found = self.root.find_value(pages, self.entry_ranks(&ranks), element, most_bytes)?;
+        Ok(found.map(|(ranks, bytes)| (ranks.into_iter().map(|rank| rank as usize).collect(), bytes)))
+    }
+
     /// The ranks of the entries that are in the order of the members with these ranks.
     fn entry_ranks(&self, ranks: &Range<usize>) -> Range<u64> {
         let first = if self.kind == Kind::SortedSet { self.len() } else { 0 };

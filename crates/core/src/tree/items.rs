@@ -200,7 +200,7 @@ impl Writer {
         let shift = self.next_start().wrapping_sub(start);
         self.starts.extend(layer.starts.iter().map(|start| start.wrapping_add(shift)));
         self.deltas.extend_from_slice(layer.deltas);
-        self.text.extend_from_slice(&layer.encoded[start as usize..layer.end]);
+        self.text.extend_from_slice(layer.bytes());
     }
 }
 
@@ -222,6 +222,11 @@ impl<'a> Layer<'a> {
 
     pub(super) fn get(&self, at: usize) -> Option<Item<&'a [u8]>> {
         self.starts.get(at).map(|start| item_at(self.encoded, *start))
+    }
+
+    /// Its items as they are encoded.
+    pub(super) fn bytes(&self) -> &'a [u8] {
+        self.starts.first().map_or(&[], |start| &self.encoded[*start as usize..self.end])
     }
 
     /// What it adds to the number of entries.

@@ -4,7 +4,10 @@ use super::items::{Effect, Item, Layer};
 use super::page::{Child, child_for};
 use super::pages::{Absent, Pages};
 use super::root::Root;
+use crate::record::structure::put_text;
 use bytes::Bytes;
+use memchr::memmem::Finder;
+use std::cell::Cell;
 use std::ops::{ControlFlow, Range};
 
 /// A smaller text is always copied out of its page.
@@ -15,6 +18,16 @@ const FEW_ITEMS: usize = 4;
 
 /// Takes an entry and the items that it is a part of, and says whether to go on.
 type Visitor<'a> = &'a mut dyn FnMut(Item<&[u8]>, &Bytes) -> ControlFlow<()>;
+
+/// Takes the layers of a leaf, its number of entries, and how many of these are wanted. Says what to do with it.
+type Filter<'a> = &'a mut dyn FnMut(&[Layer<'_>], u64, u64) -> Leaf;
+
+/// See [`Filter`].
+enum Leaf {
+    Visit,
+    Skip,
+    Stop,
+}
 
 /// A text as a part of the items that have it, if it is most of these. A small one would keep its whole page in memory,
 /// which nobody counts.
@@ -71,8 +84,56 @@ impl Root {
         ahead: usize,
         each: Visitor<'_>,
     ) -> Result<(), Absent> {
+        self.walk(pages, ranks, ahead, &mut |_, _, _| Leaf::Visit, each)
+    }
+
+    /// Those of these ranks whose entries have this value, and about the size of all; `None` if that exceeds
+    /// `most_bytes`. It decodes only the leaves that have the value somewhere in their bytes.
+    pub(super) fn find_value(
+        &self,
+        pages: &mut Pages,
+        ranks: Range<u64>,
+        value: &[u8],
+        most_bytes: usize,
+    ) -> Result<Option<(Vec<u64>, usize)>, Absent> {
+        let mut encoded = Vec::new();
+        put_text(value, &mut encoded);
+        let finder = Finder::new(&encoded);
+        let rank = Cell::new(ranks.start);
+        let mut bytes = 0;
+        let mut filter = |layers: &[Layer<'_>], count: u64, wanted: u64| {
+            let leaf_bytes: usize = layers.iter().map(|layer| layer.bytes().len()).sum();
+            bytes += leaf_bytes * wanted as usize / count as usize;
+            if bytes > most_bytes {
+                return Leaf::Stop;
+            }
+            if layers.iter().any(|layer| finder.find(layer.bytes()).is_some()) {
+                return Leaf::Visit;
+            }
+            rank.update(|rank| rank + wanted);
+            Leaf::Skip
+        };
+        let mut matches = Vec::new();
+        self.walk(pages, ranks, most_bytes, &mut filter, &mut |item, _| {
+            if item.value == value {
+                matches.push(rank.get());
+            }
+            rank.update(|rank| rank + 1);
+            ControlFlow::Continue(())
+        })?;
+        Ok((bytes <= most_bytes).then_some((matches, bytes)))
+    }
+
+    fn walk(
+        &self,
+        pages: &mut Pages,
+        ranks: Range<u64>,
+        ahead: usize,
+        filter: Filter<'_>,
+        each: Visitor<'_>,
+    ) -> Result<(), Absent> {
         let left = ranks.end.saturating_sub(ranks.start);
-        let mut walk = Walk { pages, skip: ranks.start, left, ahead, result: Ok(()), each };
+        let mut walk = Walk { pages, skip: ranks.start, left, ahead, result: Ok(()), filter, each };
         let layers = vec![self.buffer.layer()];
         match &self.head.top {
             Some(top) => walk.subtree(top, layers),
@@ -108,6 +169,7 @@ struct Walk<'a> {
     left: u64,
     ahead: usize,
     result: Result<(), Absent>,
+    filter: Filter<'a>,
     each: Visitor<'a>,
 }
 
@@ -129,10 +191,17 @@ impl Walk<'_> {
         let mut layers = above;
         layers.push(page.items.layer());
         layers.retain(|layer| layer.len() > 0);
-        if child.page.level == 0 {
-            self.leaf(layers);
-        } else {
-            self.children(&page.children, layers);
+        if child.page.level > 0 {
+            return self.children(&page.children, layers);
+        }
+        let wanted = self.left.min(count - self.skip);
+        match (self.filter)(&layers, count, wanted) {
+            Leaf::Visit => self.leaf(layers),
+            Leaf::Skip => {
+                self.left -= wanted;
+                self.skip = 0;
+            }
+            Leaf::Stop => self.left = 0,
         }
     }
 

@@ -146,25 +146,17 @@ fn search(
     Ok(())
 }
 
-/// Those of these indexes that have the element, and the size of all; `None` if that exceeds `most_bytes`.
+/// Those of these indexes that have the element, and the size of their pages; `None` if that exceeds `most_bytes`.
 fn search_chunk(
     list: &mut Members<'_>,
     chunk: Range<usize>,
     element: &[u8],
     most_bytes: usize,
 ) -> Result<Option<(Vec<usize>, usize)>, Error> {
-    let mut matches = Vec::new();
-    let mut bytes = 0;
-    let mut at = chunk.start;
-    list.visit(chunk, most_bytes, |entry| {
-        if entry.value == element {
-            matches.push(at);
-        }
-        at += 1;
-        bytes += entry.bytes(Kind::List);
-        stop_if(bytes > most_bytes)
-    })?;
-    Ok((bytes <= most_bytes).then_some((matches, bytes)))
+    match list {
+        Members::Flat(flat) => Ok(Some((chunk.filter(|at| flat.entry(*at).value == element).collect(), 0))),
+        Members::Tree(tree, pages) => Ok(tree.find_element(pages, chunk, element, most_bytes)?),
+    }
 }
 
 fn stop_if(is_done: bool) -> ControlFlow<()> {
