@@ -267,7 +267,7 @@ fn dates_follow_a_step_of_all_clocks_and_restarts_end_no_time_to_live() {
     assert_eq!(redis.say("EXISTS past"), "0");
     assert_eq!(redis.say(&format!("SET dated x PXAT {end_ms}")), "OK");
     assert_eq!(redis.say("APPEND dated y"), "2");
-    assert_eq!(redis.say("EVAL return(redis.call('append',KEYS[1],'z')) 1 dated"), "3");
+    assert_eq!(redis.say("EVAL \"return redis.call('append', KEYS[1], 'z')\" 1 dated"), "3");
     assert_eq!(number(&nodes[0], "PEXPIRETIME dated"), end_ms);
     let tool = |arguments: &[&str]| rig.tool("storectl", &[&["--peer", &at[1]], arguments].concat()).ok();
     for command in

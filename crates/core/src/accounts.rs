@@ -207,6 +207,14 @@ impl<W> Accounts<W> {
         }
     }
 
+    /// Whether a share may exceed the limit of its account for a while. Beside it, the account has to be near that limit or
+    /// below, and all requests have to leave enough for others to borrow. So replies that nobody reads can't add up.
+    pub fn may_overdraw(&self, id: ShareId) -> bool {
+        let share = self.shares[id];
+        self.held_by_payer(share).saturating_sub(share.held) <= self.total / 5
+            && self.held_for(Purpose::Requests).saturating_sub(share.held) <= self.total / 4
+    }
+
     /// Whether a share may have so many bytes more for something optional, such as reading ahead. Its account must then
     /// still be able to double what it holds, and have no waiters.
     pub fn has_plenty(&self, id: ShareId, bytes: usize) -> bool {

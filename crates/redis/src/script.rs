@@ -2,7 +2,7 @@
 
 use super::action::Action;
 use super::commands::{
-    Access, Command, InScript, PUBLISH, Part, Spec, TIME, left_out, shown, stored_key, wrong_number,
+    Access, Command, InScript, Keys, PUBLISH, Part, Spec, TIME, left_out, shown, stored_key, wrong_number,
 };
 use super::contents::Contents;
 use super::number::integer;
@@ -89,6 +89,16 @@ impl Script {
             }
             InScript::Refused => Err(missing_command(name, contents)),
         }
+    }
+
+    /// The [memory](Contents::scratch_bytes) that a command needs while it runs.
+    pub fn scratch_bytes(&self, contents: &Contents, command: &[Bytes]) -> usize {
+        let Some((name, arguments)) = command.split_first() else { return 0 };
+        // Only a command for several keys needs any, and most are for one.
+        let spec = Spec::named(name)
+            .filter(|spec| matches!(spec.keys, Keys::All | Keys::Counted | Keys::FirstAndCounted));
+        let command = spec.and_then(|spec| spec.command(self.database, arguments, Bytes::new()).ok());
+        command.map_or(0, |command| contents.scratch_bytes(&command.first.action))
     }
 
     fn call_on_keys(

@@ -252,6 +252,11 @@ impl Held {
         }
     }
 
+    /// See [`may_overdraw`](accounts::Accounts::may_overdraw).
+    pub fn may_overdraw(&self) -> bool {
+        self.budget.accounts.lock().may_overdraw(self.budget.id)
+    }
+
     /// See [`Budget::charge_to`].
     pub fn charge_to(&self, account: Account) {
         self.budget.charge_to(account);

@@ -51,6 +51,12 @@ const OVERDRAWN: &str = "the replies of earlier scripts have exceeded the memory
 
 const CUT_OFF: &str = "this node is cut off from the owners of the key; nothing was done: use another node";
 
+const GIVEN_UP: Error = Error::fixed(
+    Code::TryAgain,
+    "the client has shut its sending side while this script ran; nothing was done: keep the connection open until the \
+    reply arrives",
+);
+
 const FLUSH_INTERRUPTED: Error = Error::fixed(
     Code::Unknown,
     "this node was paused or cut off, and the command may have deleted some keys; repeat it",
@@ -237,6 +243,10 @@ impl Host {
         self.is_cancelled.store(true, Ordering::Relaxed);
     }
 
+    fn reader(&self) -> Reader {
+        Reader { client: self.client_id, has_sent_all: self.has_sent_all.subscribe() }
+    }
+
     fn access(&self) -> &Access {
         self.access.as_ref().unwrap_or_else(|| unreachable!("the session refuses keys to strangers"))
     }
@@ -321,9 +331,11 @@ impl Node for Host {
             };
             let run = program::run(&text, &key, there.as_ref(), time, &mut paging, Place::Elsewhere);
             let (output, edit) = requests.traffic.timed(Work::Script(name, &key), &access, run).await.0;
-            Made::Output(number, if edit.is_some() { failed(denied).0 } else { output })
+            if edit.is_some() { failed(denied).0 } else { output }
         };
-        self.local.push_back(ran.boxed());
+        let output =
+            self.reader().unless_given_up(ran).map(|output| output.unwrap_or_else(|| failed(GIVEN_UP).0));
+        self.local.push_back(output.map(move |output| Made::Output(number, output)).boxed());
     }
 
     fn make_replies(
@@ -336,7 +348,7 @@ impl Node for Host {
     ) {
         let output_bytes = if let Replies::Output(output, _) = &replies { output.len() } else { 0 };
         let held = self.reservation.separate(output_bytes.saturating_sub(reserved));
-        let reader = Reader { client: self.client_id, has_sent_all: self.has_sent_all.subscribe() };
+        let reader = self.reader();
         let making =
             Making::new(replies, commands, (reserved, held), self.client.store.trees.clone(), reader);
         let made = making.finish(key).map(move |(replies, held)| Made::Replies(number, replies, held));

@@ -11,7 +11,7 @@ use thrifty_redis::error::{Code, Error};
 use thrifty_redis::program::split_client;
 
 /// A program that has gained no more than this needs no account. Few run at once.
-const UNCHARGED_BYTES: usize = 64 << 10;
+pub(super) const UNCHARGED_BYTES: usize = 64 << 10;
 
 const STOPPED: Error = Error::fixed(Code::TryAgain, "this node has stopped; nothing was done");
 

@@ -16,7 +16,7 @@
     reason = "programs have limits in real time, and pick members at random"
 )]
 
-use super::paging::{Paging, concerns_only_command, unstored};
+use super::paging::{Paging, UNCHARGED_BYTES, concerns_only_command, unstored};
 use super::script::{self, Ending, RUNNER, run_quickly};
 use super::{LONGEST_WORK, within};
 use crate::core::coordinator::Draft;
@@ -151,6 +151,9 @@ impl Others {
                 }
             } else {
                 self.work = self.work.checked_sub(running.work(&part))?;
+                if running.contents.scratch_bytes(&part.action) > UNCHARGED_BYTES {
+                    return None;
+                }
                 running.contents.act(&part.key, &part.action)
             };
             if let Err(why) = running.reply(part, reply) {
@@ -171,8 +174,12 @@ impl Others {
     }
 
     /// Does what the last program waits for. Returns whether it should get another turn. One that can't get its pages
-    /// finds out why when it is the first.
+    /// soon waits for them, or finds out why, when it is the first.
     async fn wait(&mut self) -> bool {
+        within(ROUND_TIME, self.get_pages()).await.unwrap_or(false)
+    }
+
+    async fn get_pages(&mut self) -> bool {
         match self.wait.take() {
             Some(Wait::Pages(mut contents)) => self.paging.fetch(&mut contents).await.is_ok(),
             Some(Wait::Store(ended, unstored)) => {

@@ -74,6 +74,23 @@ struct Fetching<'a> {
 }
 
 impl Reader {
+    /// Does work that changes nothing, unless the client gives up meanwhile. One that shuts its sending side right after
+    /// its commands still wants the replies.
+    pub(super) async fn unless_given_up<T>(mut self, work: impl Future<Output = T>) -> Option<T> {
+        let gives_up = async {
+            tokio::time::sleep(CLOSED_WAIT).await;
+            if *self.has_sent_all.borrow() {
+                std::future::pending::<()>().await;
+            }
+            let _or_dropped = self.has_sent_all.wait_for(|has_sent_all| *has_sent_all).await.is_ok();
+        };
+        tokio::select! {
+            biased;
+            result = work => Some(result),
+            () = gives_up => None,
+        }
+    }
+
     /// Waits for something, unless the client seems to have gone.
     async fn wait_for<T>(&self, waiting: impl Future<Output = T>) -> Result<T, StoreError> {
         let gone = async {

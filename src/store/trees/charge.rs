@@ -19,6 +19,9 @@ use tokio::sync::OwnedMutexGuard;
 /// How long work waits for memory. Other connections free that of their replies within this time.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
+/// Work that may not overdraw yet looks again after this time. The accounts don't say when that changes.
+const OVERDRAW_AGAIN: Duration = Duration::from_millis(250);
+
 /// A read of at most this size may exceed the limit of its account, because the later commands of its client may have
 /// used that up.
 const SMALL_READ_BYTES: usize = 256 << 10;
@@ -47,8 +50,7 @@ pub(crate) enum Payer {
 pub(crate) struct Charge {
     node: Arc<Budget>,
     held: Held,
-    /// The size up to which it counts as small.
-    small: usize,
+    payer: Payer,
     /// The part that is not for pages.
     beside: AtomicUsize,
     /// The most that it has waited for. Asking for less would only lead to the same wait again.
@@ -60,16 +62,16 @@ pub(crate) struct Charge {
 
 impl Charge {
     pub(super) fn new(node: &Arc<Budget>, overdraft: Overdraft, payer: Payer) -> Self {
-        let of_client = |client| node.charged_to(Account { client, purpose: Purpose::Requests });
-        let (held, small) = match payer {
-            Payer::Node => (node.nothing(), 0),
-            Payer::Reader(client) => (of_client(client), SMALL_READ_BYTES),
-            Payer::Writer(client) => (of_client(client), SMALL_CHANGE_BYTES),
+        let held = match payer {
+            Payer::Node => node.nothing(),
+            Payer::Reader(client) | Payer::Writer(client) => {
+                node.charged_to(Account { client, purpose: Purpose::Requests })
+            }
         };
         Charge {
             node: node.clone(),
             held,
-            small,
+            payer,
             beside: AtomicUsize::new(0),
             peak: AtomicUsize::new(0),
             overdraft,
@@ -116,7 +118,11 @@ impl Charge {
         if self.held.grow(lacking).is_ok() {
             return true;
         }
-        let may_exceed_account = total <= self.small || self.overdrawing.lock().is_some();
+        let may_exceed_account = match self.payer {
+            Payer::Writer(_) if total <= SMALL_CHANGE_BYTES => true,
+            Payer::Reader(_) if total <= SMALL_READ_BYTES => self.held.may_overdraw(),
+            _ => self.overdrawing.lock().is_some() && self.held.may_overdraw(),
+        };
         // The last quarter is for the guarantees of other clients.
         let has_room = self.node.held() + lacking <= self.node.most() / 4 * 3;
         if may_exceed_account && has_room {
@@ -135,15 +141,18 @@ impl Charge {
         }
     }
 
-    /// Waits for the right to overdraw, and takes the memory. It never ends if the node itself lacks that.
+    /// Waits until it may overdraw, and takes the memory.
     async fn overdraw(&self, total: usize) {
-        if self.overdrawing.lock().is_none() {
-            let right = self.overdraft.clone().lock_owned().await;
-            *self.overdrawing.lock() = Some(right);
-        }
-        if !self.hold(total) {
+        loop {
+            if self.overdrawing.lock().is_none() {
+                let right = self.overdraft.clone().lock_owned().await;
+                *self.overdrawing.lock() = Some(right);
+            }
+            if self.hold(total) {
+                return;
+            }
             *self.overdrawing.lock() = None;
-            std::future::pending::<()>().await;
+            tokio::time::sleep(OVERDRAW_AGAIN).await;
         }
     }
 }
@@ -185,6 +194,19 @@ mod tests {
         assert!(change.reserve(MIB) && read.reserve(64 << 10) && !read.reserve(MIB));
         change.wait(MIB, 30 * MIB).await.unwrap();
         std::assert_matches!(read.wait(0, MIB).await, Err(StoreError::Exhausted(_)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn replies_that_are_not_read_do_not_add_up_beyond_one_overdraft() {
+        let (node, [read]) = charges([Payer::Reader(1)]);
+        let unread = node.charged_to(Account { client: 1, purpose: Purpose::Requests });
+        for bytes in [20 * MIB, 100 << 10] {
+            while read.reserve(bytes) || read.wait(0, bytes).await.is_ok() {
+                unread.grow_beyond(bytes);
+                read.release();
+            }
+        }
+        assert!(node.held() <= (128 + 20) * MIB, "{}", node.held() / MIB);
     }
 
     #[tokio::test(start_paused = true)]

@@ -103,7 +103,7 @@ fn a_long_script_holds_up_only_its_key_and_nothing_behind_it_fails() {
     let nodes = rig.ring_of(3);
     let mut long = connect(&nodes[0]);
     let endless =
-        redis::cmd("EVAL").arg("redis.call('incr', KEYS[1]) while true do end").arg(1).arg("n").clone();
+        redis::cmd("EVAL").arg("redis.call('set', KEYS[1], 1) while true do end").arg(1).arg("n").clone();
     long.send_packed_command(&endless.get_packed_command()).unwrap();
     std::thread::scope(|scope| {
         let ended = scope.spawn(|| long.next());
@@ -130,8 +130,26 @@ fn a_long_script_holds_up_only_its_key_and_nothing_behind_it_fails() {
                 assert!(["nil", "nil nil", "", " nil", "0"].contains(&&*reply), "{reply}");
             }
         });
-        assert!(ended.join().unwrap().contains("takes too long"));
+        let reply = ended.join().unwrap();
+        assert!(reply.contains("takes too long"), "{reply}");
     });
+}
+
+#[test]
+#[ignore = "gate"]
+fn a_script_that_only_reads_stops_when_its_client_gives_up() {
+    let rig = Rig::new();
+    let nodes = rig.ring_of(1);
+    let mut redis = connect(&nodes[0]);
+    redis.send_packed_command(b"EVAL_RO \"while true do end\" 0\r\n").unwrap();
+    // The first script is older than this one, which takes far longer than a client needs to shut its side at once.
+    let slow = "EVAL_RO \"for i = 1, 5e7 do end return 1\" 0";
+    let mut other = connect(&nodes[0]);
+    other.send_packed_command(format!("{slow}\r\n").as_bytes()).unwrap();
+    other.shut_sending_side();
+    assert_eq!(other.next(), "1");
+    redis.shut_sending_side();
+    assert!(redis.next().starts_with("TRYAGAIN the client has shut"));
 }
 
 #[test]

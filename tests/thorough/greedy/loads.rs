@@ -54,6 +54,8 @@ pub(super) enum Work {
     LargeFields,
     /// Reads twenty elements of that size.
     LargeRanges,
+    /// Asks for the same, and doesn't read.
+    UnreadRanges,
     /// Picks thousands of random members of a large set, gives up, and begins again.
     LongReads,
     /// Runs scripts that never end.
@@ -143,7 +145,8 @@ impl Load {
 
     /// The rows that need [collections](store_collections).
     pub(super) fn on_collections() -> impl Iterator<Item = Load> {
-        let works = [Work::LargeFields, Work::LargeRanges, Work::LongReads, Work::LongScripts];
+        let works =
+            [Work::LargeFields, Work::LargeRanges, Work::UnreadRanges, Work::LongReads, Work::LongScripts];
         works.into_iter().flat_map(|work| ORIGINS.map(|origin| Load(work, origin, Size::Large)))
     }
 
@@ -246,7 +249,7 @@ impl Work {
             Work::LargeFields => {
                 _ = all.cmd("HMGET").arg(format!("hash/{}", number % HASHES)).arg(Vec::from_iter(0..FIELDS))
             }
-            Work::LargeRanges => {
+            Work::LargeRanges | Work::UnreadRanges => {
                 _ = all.cmd("LRANGE").arg("list").arg(number % FIELDS).arg(number % FIELDS + FIELDS - 1)
             }
             Work::LongReads => _ = all.srandmember_multiple("set", 4_000),
@@ -276,7 +279,7 @@ impl Work {
             let mut buffer = vec![0; 64 << 10];
             while let Ok(bytes @ 1..) = reader.read(&mut buffer).await {
                 received.fetch_add(bytes as u64, Ordering::Relaxed);
-                if matches!(self, Work::UnreadReplies | Work::UnreadMessages) {
+                if matches!(self, Work::UnreadReplies | Work::UnreadMessages | Work::UnreadRanges) {
                     std::future::pending::<()>().await;
                 }
             }

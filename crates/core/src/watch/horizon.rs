@@ -26,7 +26,7 @@ const MOVE_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Horizon {
     time_ms: u64,
-    /// The moment up to which the owners have to name their records for the next move, and the ring's time then.
+    /// The moment up to which the owners have to name their records for the next move, and the date then.
     checkpoint: Option<(Moment, u64)>,
 }
 

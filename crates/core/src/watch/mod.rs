@@ -210,17 +210,19 @@ impl Watch {
     pub fn advance(
         &mut self,
         now: Moment,
-        Time { now_ms, latest_ms, .. }: Time,
+        time: Time,
         reading: usize,
         at_once: usize,
         out: &mut Vec<WatchAction>,
     ) -> Moment {
+        let Time { now_ms, latest_ms, .. } = time;
         (self.began, self.reads_at_once) = (self.began.or(Some(now)), at_once);
         let reads = if self.wants_values() { at_once.saturating_sub(reading) } else { 0 };
         self.may_have_expired = self.resumed_expiry_ms.is_some_and(|at_ms| at_ms <= latest_ms);
         self.keys.expire(now, now_ms);
         self.begin(now);
-        self.move_horizon(now, now_ms);
+        // The horizon is compared with versions, which are dates.
+        self.move_horizon(now, time.clock_ms());
         let next_poll = self.poll(now, out);
         self.number += 1;
         let optimistic = self.keys.queued(Reason::Change) == 0;

@@ -90,8 +90,13 @@ impl Budget {
         self.long_run.as_ref().ok_or(Failure::LacksPages)?.lock().fetch(contents)
     }
 
-    /// Charges the client for what a command has added to the contents. A quick run has no time to add much.
-    pub(super) fn charge(&self, contents: &mut Contents) -> Result<(), Failure> {
-        self.long_run.as_ref().map_or(Ok(()), |long_run| long_run.lock().charge(contents, self.limits.memory))
+    /// Charges the client for what commands have added to the contents, and for so much memory of the next one. A quick run
+    /// has no time to add much, nor for a command that needs much.
+    pub(super) fn charge(&self, contents: &mut Contents, scratch_bytes: usize) -> Result<(), Failure> {
+        match &self.long_run {
+            Some(long_run) => long_run.lock().charge(contents, self.limits.memory + scratch_bytes),
+            None if scratch_bytes > self.limits.memory => Err(Failure::TooLong),
+            None => Ok(()),
+        }
     }
 }

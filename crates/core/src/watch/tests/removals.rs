@@ -21,6 +21,8 @@ struct Ring {
     reads: usize,
     /// The subscriber that has no memory for events.
     starved: Option<SubscriberId>,
+    /// How far the clocks, and so the versions, are ahead of the ring's time.
+    step_ms: u64,
 }
 
 impl Ring {
@@ -30,7 +32,7 @@ impl Ring {
 
     fn next_version(&mut self) -> Version {
         self.writes += 1;
-        Version { node: self.writes, ..Version::first_at(self.now_ms()) }
+        Version { node: self.writes, ..Version::first_at(self.now_ms() + self.step_ms) }
     }
 
     /// Stores a record at the first two owners.
@@ -103,7 +105,8 @@ impl Ring {
 
     fn advance(&self, watch: &mut Watch) -> Vec<WatchAction> {
         let mut actions = Vec::new();
-        watch.advance(self.now, Time::new(self.now_ms(), self.now_ms()), 0, 256, &mut actions);
+        let time = Time { step_ms: self.step_ms, ..Time::new(self.now_ms(), self.now_ms()) };
+        watch.advance(self.now, time, 0, 256, &mut actions);
         actions
     }
 
@@ -243,16 +246,18 @@ fn removal_that_is_collected_before_its_read_is_reported() {
 
 #[test]
 fn long_listing_reads_only_the_tombstones_after_the_horizon() {
-    let mut ring = Ring::default();
-    for key in 0..=SHORT_LISTING {
-        ring.delete(&key.to_string());
+    for step_ms in [0, 1_800_000] {
+        let mut ring = Ring { step_ms, ..Ring::default() };
+        for key in 0..=SHORT_LISTING {
+            ring.delete(&key.to_string());
+        }
+        ring.now += Duration::from_secs(5);
+        ring.delete("recent");
+        let mut watch = ring.synced_watch(FIRST);
+        assert_eq!(ring.reads, 1);
+        ring.repair();
+        assert_eq!(ring.run(&mut watch, FIRST, 20), NO_CHANGES);
     }
-    ring.now += Duration::from_secs(5);
-    ring.delete("recent");
-    let mut watch = ring.synced_watch(FIRST);
-    assert_eq!(ring.reads, 1);
-    ring.repair();
-    assert_eq!(ring.run(&mut watch, FIRST, 20), NO_CHANGES);
 }
 
 #[test]

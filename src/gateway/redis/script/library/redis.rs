@@ -50,6 +50,10 @@ fn command(lua: &Lua, arguments: MultiValue) -> mlua::Result<Result<Reply, Error
     let budget = Budget::of(lua)?;
     let mut run = lua.app_data_mut::<Run>().ok_or_else(|| mlua::Error::runtime("no script is running"))?;
     let Run { contents, script, .. } = &mut *run;
+    let scratch = script.scratch_bytes(contents, &arguments);
+    if scratch > 0 {
+        budget.charge(contents, scratch)?;
+    }
     let mut reply = script.call(contents, &arguments);
     while contents.misses() > 0 {
         budget.fetch(contents)?;
@@ -59,7 +63,7 @@ fn command(lua: &Lua, arguments: MultiValue) -> mlua::Result<Result<Reply, Error
     if let Some(pages) = contents.pages() {
         pages.release();
     }
-    budget.charge(contents)?;
+    budget.charge(contents, 0)?;
     Ok(reply.map(Reply::in_version_two))
 }
 
