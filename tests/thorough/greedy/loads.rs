@@ -56,7 +56,8 @@ pub(super) enum Work {
     LargeRanges,
     /// Asks for the same, and doesn't read.
     UnreadRanges,
-    /// Picks thousands of random members of a large set, gives up, and begins again.
+    /// Picks thousands of random members of a large set, gives up, and begins again. A small load has one such read on each
+    /// connection, and a large one as many as it can send.
     LongReads,
     /// Runs scripts that never end.
     LongScripts,
@@ -190,7 +191,7 @@ impl Load {
                     let socket = TcpSocket::new_v4().unwrap();
                     socket.bind((from, 0).into()).unwrap();
                     let mut stream = socket.connect(node).await.unwrap();
-                    let flood = work.flood(&mut stream, &requests, &received);
+                    let flood = work.flood(size, &mut stream, &requests, &received);
                     let gives_up = matches!(
                         work,
                         Work::Watches | Work::BlockedClients | Work::AbandonedRequests | Work::LongReads
@@ -266,11 +267,14 @@ impl Work {
     }
 
     /// Returns when the node has closed the connection.
-    async fn flood(self, stream: &mut TcpStream, requests: &[u8], received: &AtomicU64) {
+    async fn flood(self, size: Size, stream: &mut TcpStream, requests: &[u8], received: &AtomicU64) {
         let (mut reader, mut writer) = stream.split();
         let write = async {
             while writer.write_all(requests).await.is_ok() {
-                if matches!(self, Work::BlockedClients | Work::LongScripts) {
+                if matches!(
+                    (self, size),
+                    (Work::BlockedClients | Work::LongScripts, _) | (Work::LongReads, Size::Small)
+                ) {
                     std::future::pending::<()>().await;
                 }
             }

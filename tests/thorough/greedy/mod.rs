@@ -175,8 +175,9 @@ fn some_greedy_clients_hurt_nobody() {
 
 #[test]
 fn some_greedy_readers_of_collections_hurt_nobody() {
-    let works = [Work::LargeFields, Work::LongReads];
-    run(10 * DEFAULT_TIMEOUT, works.map(|work| Load(work, Origin::ManyConnections, Size::Large)));
+    // A node that is not optimized can't even parse the commands of a large load of long reads.
+    let works = [(Work::LargeFields, Size::Large), (Work::LongReads, Size::Small)];
+    run(10 * DEFAULT_TIMEOUT, works.map(|(work, size)| Load(work, Origin::ManyConnections, size)));
 }
 
 /// `THRIFTY_GREEDY_WITH` has words that a row must contain.

@@ -60,7 +60,14 @@ fn endless_scripts_do_not_keep_a_node_from_other_clients() {
     redis.set::<_, _, ()>("n", 1).unwrap();
     let mut eval = |script: &str| redis::cmd("EVAL").arg(&[script, "1", "n"]).query::<i64>(&mut redis);
     assert_eq!(eval("return redis.call('incr', KEYS[1])"), Ok(2));
-    assert!(eval("while true do end").unwrap_err().to_string().contains("takes too long"));
+    assert_eq!(
+        eval("for i = 1, 2e6 do end return redis.call('incr', KEYS[1])"),
+        Ok(3),
+        "a long run gets its turns"
+    );
+    // It shares a processor with the others, so the number of processors decides which limit comes first.
+    let refusal = eval("while true do end").unwrap_err().to_string();
+    assert!(refusal.contains("takes too long") || refusal.contains("took more than 30 s"), "{refusal}");
 }
 
 #[test]
