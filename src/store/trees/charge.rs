@@ -119,7 +119,8 @@ impl Charge {
             return true;
         }
         let may_exceed_account = match self.payer {
-            Payer::Writer(_) if total <= SMALL_CHANGE_BYTES => true,
+            // The commands of a large `MULTI` can by themselves take all that `may_overdraw` allows.
+            Payer::Writer(_) => total <= SMALL_CHANGE_BYTES || self.overdrawing.lock().is_some(),
             Payer::Reader(_) if total <= SMALL_READ_BYTES => self.held.may_overdraw(),
             _ => self.overdrawing.lock().is_some() && self.held.may_overdraw(),
         };

@@ -203,6 +203,8 @@ impl<W: Waiter> Router<W> {
             Ok(_) | Err(Failure::NotFound | Failure::OverAllowance(_)) => {
                 self.end_as(id, result, Decided::Elsewhere, local, now)
             }
+            // A transaction holds the key, so another coordinator of this read would only wait until the deadline.
+            Err(Failure::PutOff) if reads => self.end_as(id, result, Decided::Elsewhere, local, now),
             // Another coordinator of this read may have a better result.
             Err(_) if !is_last => {}
             Err(why) if why.asks_for_repeat() && pending.window.is_some() && !reads => {

@@ -141,6 +141,17 @@ fn a_read_also_goes_to_the_next_owner_if_the_first_answers_nothing() {
 }
 
 #[test]
+fn a_read_that_is_put_off_does_not_wait_for_its_other_coordinator() {
+    let mut rig = Rig::at(OUTSIDER);
+    rig.slow = vec![A];
+    rig.submit_as([get("k")], |submitted| submitted.limit = until(TIMEOUT_MS));
+    rig.pass(35);
+    assert_eq!(rig.away(), [A, B]);
+    rig.reply(A, Err(Failure::PutOff));
+    assert_eq!(rig.failure(0), Failure::PutOff);
+}
+
+#[test]
 fn a_request_that_has_failed_on_the_way_is_no_sign_of_life() {
     let mut rig = Rig::at(OUTSIDER);
     rig.slow = vec![A];
