@@ -98,45 +98,6 @@ fn xinfo_describes_a_stream_also_after_its_entries_are_gone() {
 
 #[test]
 #[ignore = "gate"]
-fn a_long_script_holds_up_only_its_key_and_nothing_behind_it_fails() {
-    let rig = Rig::new();
-    let nodes = rig.ring_of(3);
-    let mut long = connect(&nodes[0]);
-    let endless =
-        redis::cmd("EVAL").arg("redis.call('set', KEYS[1], 1) while true do end").arg(1).arg("n").clone();
-    long.send_packed_command(&endless.get_packed_command()).unwrap();
-    std::thread::scope(|scope| {
-        let ended = scope.spawn(|| long.next());
-        let is_running = || !ended.is_finished();
-        let keep_asking = |mut redis: Connection, command: &'static str| {
-            move || {
-                let mut replies = Vec::new();
-                while is_running() {
-                    replies.push(redis.say(command));
-                }
-                replies
-            }
-        };
-        std::thread::scope(|scope| {
-            let commands = ["GET n", "MGET n m", "APPEND n \"\"", "EVAL \"redis.call('get','n')\" 1 n"];
-            let behind =
-                Vec::from_iter(nodes.iter().flat_map(|node| {
-                    commands.map(|command| scope.spawn(keep_asking(connect(node), command)))
-                }));
-            let large = "EVAL \"return #('x'):rep(2e6)\" 1 other";
-            let beside = keep_asking(connect(&nodes[0]), large)();
-            assert!(beside.len() > 5 && beside.iter().all(|reply| reply == "2000000"), "{beside:?}");
-            for reply in behind.into_iter().flat_map(|thread| thread.join().unwrap()) {
-                assert!(["nil", "nil nil", "", " nil", "0"].contains(&&*reply), "{reply}");
-            }
-        });
-        let reply = ended.join().unwrap();
-        assert!(reply.contains("takes too long"), "{reply}");
-    });
-}
-
-#[test]
-#[ignore = "gate"]
 fn a_script_that_only_reads_stops_when_its_client_gives_up() {
     let rig = Rig::new();
     let nodes = rig.ring_of(1);

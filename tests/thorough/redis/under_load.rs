@@ -71,6 +71,38 @@ fn endless_scripts_do_not_keep_a_node_from_other_clients() {
 }
 
 #[test]
+fn a_long_script_holds_up_only_its_key_and_nothing_behind_it_fails() {
+    let rig = Rig::new();
+    let nodes = rig.ring_of(3);
+    let (mut long, has_ended) = (connect(&nodes[0]), &AtomicBool::new(false));
+    long.send_packed_command(b"EVAL \"redis.call('set', KEYS[1], 1) while true do end\" 1 n\r\n").unwrap();
+    std::thread::scope(|scope| {
+        let keep_asking = |mut redis: Connection, command: &'static str| {
+            scope.spawn(move || {
+                let mut replies = Vec::new();
+                while !has_ended.load(Ordering::Relaxed) {
+                    replies.push(redis.say(command));
+                }
+                replies
+            })
+        };
+        let commands = ["GET n", "MGET n m", "APPEND n \"\"", "EVAL \"redis.call('get','n')\" 1 n"];
+        let behind = Vec::from_iter(
+            nodes.iter().flat_map(|node| commands.map(|command| keep_asking(connect(node), command))),
+        );
+        let beside = keep_asking(connect(&nodes[0]), "EVAL \"return #('x'):rep(2e6)\" 1 other");
+        let refusal = long.next();
+        has_ended.store(true, Ordering::Relaxed);
+        assert!(refusal.contains("takes too long"), "{refusal}");
+        let beside = beside.join().unwrap();
+        assert!(beside.len() > 5 && beside.iter().all(|reply| reply == "2000000"), "{beside:?}");
+        for reply in behind.into_iter().flat_map(|thread| thread.join().unwrap()) {
+            assert!(["nil", "nil nil", "", " nil", "0"].contains(&&*reply), "{reply}");
+        }
+    });
+}
+
+#[test]
 fn dbsize_is_exact_while_one_owner_is_behind_and_another_hangs() {
     let rig = Rig::new();
     let mut nodes = rig.ring_of(3);
