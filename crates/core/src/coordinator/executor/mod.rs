@@ -29,7 +29,7 @@ mod rounds;
 mod witness;
 
 use super::context::{Context, Due, Event, Pending, Place};
-use super::{Cause, Failure, Now, Reply, RequestId, RoundId, Waiter};
+use super::{Cause, Failure, Limit, Now, Reply, RequestId, RoundId, Waiter};
 use crate::mutants::{Mutant, planted};
 use crate::repeat::fate::History;
 use crate::request::machine::{Action, Outcome};
@@ -171,14 +171,15 @@ impl Executor {
         now: Moment,
     ) -> bool {
         let Pending { request, since, deadline, .. } = pending;
-        // A write needs a quarter of its time to lock the key. The sender of a read has to hear in time that it has only
-        // waited for a long transaction, so that it can begin again.
+        // A write needs a quarter of its time to lock the key. A read that has only waited for a long transaction begins
+        // again while it still has time for a round, and its sender has to hear that in time.
         let gives_up_latch = || {
             if now < *deadline - deadline.saturating_sub(*since) / 4 {
                 return false;
             }
             if request.reads() {
-                return pending.is_routed
+                let can_begin_again = pending.is_routed || matches!(pending.limit, Limit::Backpressure(_));
+                return can_begin_again
                     && self.holds.is_older_than(request.token, deadline.saturating_sub(*since) / 2, now);
             }
             !pending.is_repeat() && self.waits_for_transactions(request, cx)

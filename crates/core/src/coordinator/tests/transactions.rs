@@ -290,6 +290,29 @@ fn requests_under_backpressure_wait_for_a_transaction_that_outlasts_their_timeou
 }
 
 #[test]
+fn a_read_under_backpressure_has_time_for_its_round_after_a_long_transaction() {
+    let mut rig = Rig::transacting(A);
+    let version = rig.lock_for_other();
+    let backpressure = Limit::Backpressure(Duration::from_millis(TIMEOUT_MS));
+    rig.submit_as([get("k")], |submitted| submitted.limit = backpressure);
+    for _ in 1..TIMEOUT_MS / 100 {
+        rig.pass(100);
+        rig.step_of_other(Step::Keep { yields: true }).unwrap();
+    }
+    let commit = Operation::Step(OTHER, Box::new(Step::Commit(Record::value(version, "100"))));
+    rig.submit_as([Request { operation: commit, ..get("k") }], |submitted| submitted.is_routed = true);
+    while rig.results.last().unwrap().is_none() {
+        assert!(rig.deliver());
+    }
+    rig.slow = vec![B, C];
+    rig.pass(200);
+    assert_eq!(rig.results[1], None);
+    rig.slow.clear();
+    rig.settle();
+    assert_eq!(rig.ok(1).value, "100");
+}
+
+#[test]
 fn a_transaction_under_backpressure_begins_again_with_a_new_timeout() {
     let mut rig = Rig::transacting(OUTSIDER);
     let backpressure = Limit::Backpressure(Duration::from_millis(TIMEOUT_MS));
