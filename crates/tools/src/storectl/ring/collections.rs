@@ -1,7 +1,6 @@
 //! The check of large collections, with which `storectl verify` and `storectl scrub` end.
 
-use crate::cli::{self, Exit, Failure};
-use crate::storectl::TOOL;
+use crate::cli::{Exit, Failure};
 use crate::storectl::shared::agreement::ask_any;
 use bytes::Bytes;
 use std::collections::BTreeSet;
@@ -9,7 +8,6 @@ use thrifty_client::client::{Client, ClientError};
 use thrifty_report::{doctor, words};
 use thrifty_wire::location::CheckCollectionsRequest;
 use thrifty_wire::text::counted;
-use tonic::Code;
 
 /// The large collections that have lost a page.
 #[derive(Default)]
@@ -25,12 +23,7 @@ impl Damaged {
     pub(super) async fn find(client: &Client) -> Result<Self, Failure> {
         let checked =
             ask_any(client, async |mut node| node.check_collections(CheckCollectionsRequest {}).await);
-        let checked = checked.await;
-        if checked.as_ref().is_err_and(|status| status.code() == Code::Unimplemented) {
-            cli::notice(TOOL, "large collections were not checked, because these nodes are too old for that");
-            return Ok(Damaged::default());
-        }
-        let checked = checked.map_err(|status| match ClientError::from(status.clone()) {
+        let checked = checked.await.map_err(|status| match ClientError::from(status.clone()) {
             denied @ ClientError::Denied(_) => denied.into(),
             _ => Failure::new(
                 Exit::Unavailable,
