@@ -233,3 +233,33 @@ tests:
             exp_annotations:
               summary: Some keys of a can't be read or written
               description: Too few of their owners are up, have good copies, and have room. `storectl doctor` says what to do.
+  - name: a collection has lost pages, and sweeps fall behind or fail
+    interval: 1m
+    input_series:
+      - { series: 'thrifty_damaged_collections{job="a", instance="1"}', values: 0x9 1x20 }
+      - { series: 'thrifty_sweep_backlog{job="a", instance="1"}', values: 5000x30 }
+      - { series: 'thrifty_sweep_backlog{job="a", instance="2"}', values: 200000x30 }
+      - { series: 'thrifty_sweeps_failing{job="a", instance="1"}', values: 1x5 0x25 }
+      - { series: 'thrifty_sweeps_failing{job="a", instance="2"}', values: 0x30 }
+      - { series: 'thrifty_sweeps_failing{job="a", instance="3"}', values: 1x30 }
+    alert_rule_test:
+      - { eval_time: 12m, alertname: ThriftyCollectionDamaged }
+      - eval_time: 20m
+        alertname: ThriftyCollectionDamaged
+        exp_alerts:
+          - exp_labels: { severity: critical, job: a, instance: "1" }
+            exp_annotations:
+              summary: The node 1 has found large collections that have lost pages
+              description: Bring all nodes back. `storectl doctor` names the keys, and says what else to do.
+      - { eval_time: 12m, alertname: ThriftyGarbageStays }
+      - eval_time: 20m
+        alertname: ThriftyGarbageStays
+        exp_alerts:
+          - exp_labels: { severity: warning, job: a, instance: "2" }
+            exp_annotations:
+              summary: The node 2 can't delete the unused pages of large collections in time
+              description: The disks may fill up. `storectl doctor` says what to do.
+          - exp_labels: { severity: warning, job: a, instance: "3" }
+            exp_annotations:
+              summary: The node 3 can't delete the unused pages of large collections in time
+              description: The disks may fill up. `storectl doctor` says what to do.
