@@ -37,7 +37,8 @@ const SAVED: &str = "backed-up";
 const OLD_TOOL: &str =
     "this storectl is older than the ring, and can't read its large hashes and sets: upgrade it";
 
-/// For so many trees, a node remembers which key has their root in a snapshot. Each export reads one tree at a time.
+/// The number of trees for which a node remembers which key has their root in a snapshot. Each export reads one tree
+/// at a time.
 const KNOWN_TREES: usize = 256;
 
 const FOREIGN_PAGE: &str = "no key that this user reads is known to have the collection of this page; nothing was \

@@ -15,7 +15,7 @@ fn metric(node: &Node<'_>, name: &str) -> f64 {
     metrics(node)[name]
 }
 
-/// Waits until little more than tombstones is left of so many bytes.
+/// Waits until little more than tombstones is left of the `peak` of bytes.
 #[track_caller]
 fn until_swept(nodes: &[Node<'_>], peak: f64) {
     until("the pages are gone", || {

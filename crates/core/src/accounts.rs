@@ -208,7 +208,7 @@ impl<W> Accounts<W> {
     }
 
     /// Whether a share may exceed the limit of its account for a while. Beside it, the account has to be near that limit or
-    /// below, and all requests have to leave enough for others to borrow. So replies that nobody reads can't add up.
+    /// below, and all requests have to leave enough for others to borrow. So unread replies can't add up.
     pub fn may_overdraw(&self, id: ShareId) -> bool {
         let share = self.shares[id];
         self.held_by_payer(share).saturating_sub(share.held) <= self.total / 5
@@ -222,7 +222,7 @@ impl<W> Accounts<W> {
         self.check(id, bytes + wanted).is_ok() && !self.queues.has_waiters(self.shares[id].payer)
     }
 
-    /// Lets a share wait for so many bytes more. It may be [served](Accounts::take_served) at once.
+    /// Lets a share wait for `bytes` more. It may be [served](Accounts::take_served) at once.
     pub fn wait(&mut self, share: ShareId, bytes: usize, waker: W) -> Ticket {
         self.last_ticket.0 += 1;
         self.serve_or_queue(self.last_ticket, Waiter { share, bytes, position: None, waker });

@@ -662,7 +662,7 @@ mutants! {
         PagesWithoutAnchorKept,
         /// A sweep trusts an anchor that is lost, or older than a forced removal.
         AnchorsNotRebuilt,
-        /// An anchor that a rename makes anew counts as complete.
+        /// An anchor that a rename creates again counts as complete.
         RenewedAnchorTrusted,
         /// A sweep keeps only the pages of a tree's first root.
         SecondRootIgnored,

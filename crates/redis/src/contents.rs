@@ -353,7 +353,7 @@ impl Contents {
         self.keys.iter().find(|(_, content)| content.tree().is_some()).map(|(key, _)| key)
     }
 
-    /// What has to be stored before its [edits](Contents::edit), if anything.
+    /// The pages and anchors that have to be stored before its [edits](Contents::edit), if any.
     pub fn unstored(&self) -> Option<Unstored> {
         let changed = self.keys.iter().filter(|(_, content)| content.has_changed);
         // A root gets to another key only by a rename, which also changes its first one.
@@ -412,7 +412,7 @@ impl Contents {
         if self.growth > MAX_GROWTH_BYTES as isize { Err(GROWN_TOO_MUCH) } else { Ok(()) }
     }
 
-    /// The time that scripts are told.
+    /// The time that scripts see.
     pub fn shown_time(&self) -> Time {
         self.shown_time
     }

@@ -272,7 +272,7 @@ pub fn damaged_collection(key: &[u8]) -> String {
     )
 }
 
-/// What is said if no node has a problem with its sweeps.
+/// The finding if no node has a problem with its sweeps.
 fn sweeps_keep_up(nodes: &[NodeStatus]) -> String {
     let sweeps = nodes.iter().filter_map(|node| node.health.as_ref()?.sweeps.as_ref());
     match sweeps.map(|sweeps| sweeps.backlog).sum::<u64>() {

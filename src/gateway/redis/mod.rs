@@ -103,7 +103,7 @@ pub(crate) struct Client {
     pub(crate) memory: Arc<Memory>,
     pub(crate) address: Option<SocketAddr>,
     /// When its connection began. After the next [interruption](crate::core::interruption), none of its commands begins,
-    /// and the connection closes. A client that has given up can't be told from one that has only shut its sending side.
+    /// and the connection closes. A client that has given up looks like one that has only shut its sending side.
     pub(crate) period: Period,
     /// Whether it has come to the port that is only a Sentinel.
     pub(crate) is_at_sentinel_port: bool,

@@ -64,8 +64,8 @@ impl Paging {
         Err(client_error(&why))
     }
 
-    /// Charges the client for what these contents have gained, and for so much memory of a script or a command. Returns whether that was
-    /// free.
+    /// Charges the client for what these contents have gained, and for the memory of a script or a command. Returns
+    /// whether that was free.
     pub(super) fn charge(&mut self, contents: &mut Contents, further_bytes: usize) -> bool {
         let beside = contents.gained_bytes() + further_bytes;
         if beside + page_bytes(contents) <= UNCHARGED_BYTES {
@@ -118,7 +118,7 @@ impl Paging {
     }
 }
 
-/// What has to be stored before the edits of these contents, and a key for its errors.
+/// The pages and anchors that have to be stored before the edits of these contents, and a key for their errors.
 pub(super) fn unstored(contents: &Contents) -> Option<(Unstored, Option<Bytes>)> {
     Some((contents.unstored()?, contents.first_root().cloned()))
 }

@@ -289,7 +289,7 @@ async fn judge(judging: Judging, mut paging: Paging) -> Judged {
 }
 
 impl Round {
-    /// Judges on this thread, as far as the programs get. Their time may begin anew.
+    /// Judges on this thread, as far as the programs get. Their time may start over.
     fn judge(mut self: Box<Self>, begins: bool) -> (Judged, Box<Self>) {
         let Round { judging, others, ran, bytes } = &mut *self;
         if begins {

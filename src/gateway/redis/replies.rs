@@ -25,7 +25,7 @@ use tokio::sync::watch;
 const READ_TIME: Duration = Duration::from_secs(2);
 
 /// How long a read waits for the other work of its client, or for memory, once its connection has sent all. A client that
-/// has closed can't be told from one that has only shut its sending side, as `nc` does.
+/// has closed looks like one that has only shut its sending side, as `nc` does.
 const CLOSED_WAIT: Duration = Duration::from_millis(100);
 
 const TOO_LONG: Error = Error::fixed(

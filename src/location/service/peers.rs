@@ -91,7 +91,7 @@ impl LocationPeerService for Service {
         let delay =
             limit.and_then(|it| self.location.delays_join(&layout, &member, it, &request.former_data));
         if is_new && delay.is_none() {
-            // The claimant has it called, too, but can't tell the new node what is wrong.
+            // The claimant has it called, too, but can't return the error to the new node.
             self.location.call_joiner(&member).await?;
             let predecessor = convert::node_id(&request.predecessor).ok();
             self.tell(Event::Join(member.id, Join { member, predecessor })).await?;

@@ -14,7 +14,7 @@ use crate::store::error::StoreError;
 use crate::store::ring::Ring;
 use std::sync::Arc;
 
-/// The cache of a node. It goes by the upper bound of the ring's time, so it leaves each value that may have expired to
+/// The cache of a node. It uses the upper bound of the ring's time, so it leaves each value that may have expired to
 /// the key's coordinator.
 pub(super) fn cache(config: CacheConfig, ring: Arc<Ring>) -> Cache {
     Cache::with_clock(config, move || {

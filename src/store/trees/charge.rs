@@ -79,12 +79,12 @@ impl Charge {
         }
     }
 
-    /// Gets the memory for so many bytes of pages, if that is free now. Returns whether it has it.
+    /// Gets the memory for pages of `page_bytes`, if that is free now. Returns whether it has it.
     pub(crate) fn reserve(&self, page_bytes: usize) -> bool {
         self.hold(self.total(page_bytes))
     }
 
-    /// Waits for the memory of so many bytes of pages. Meanwhile it has only that of those which are `kept`.
+    /// Waits for the memory for pages of `page_bytes`. Meanwhile it has only that of those which are `kept`.
     pub(crate) async fn wait(&self, kept: usize, page_bytes: usize) -> Result<(), StoreError> {
         self.wait_for_total(self.total(kept), self.total(page_bytes)).await
     }

@@ -55,8 +55,8 @@ pub use store::{Driver, Fault, Fetch, Placement, Unstored, fetch, read, store};
 pub struct Sizes {
     /// The most bytes of a collection that stays one value. A tree becomes one again at a quarter of this.
     pub flat: usize,
-    /// A collection of so few members stays one value beyond that. A tree for a single large job would only be garbage
-    /// a moment later.
+    /// The most members of a collection that stays one value beyond that size. A tree for a single large job would only
+    /// be garbage a moment later.
     pub few: usize,
     /// The most bytes that such a collection has beside its largest member, because each change writes all of it.
     pub beside_largest: usize,

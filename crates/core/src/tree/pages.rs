@@ -146,7 +146,7 @@ impl Pages {
         Ok(page)
     }
 
-    /// The first of so many new ids.
+    /// The first of `count` new ids.
     pub(super) fn new_ids(&mut self, count: usize) -> u128 {
         let first = self.first_id + u128::from(self.ids);
         self.ids += count as u32;

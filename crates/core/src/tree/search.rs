@@ -30,7 +30,7 @@ enum Leaf {
 }
 
 /// A text as a part of the items that have it, if it is most of these. A small one would keep its whole page in memory,
-/// which nobody counts.
+/// and no account is charged for that.
 pub(super) fn shared(items: &Bytes, text: &[u8]) -> Option<Bytes> {
     (text.len() >= MIN_SHARED_BYTES && text.len() >= items.len() / 2).then(|| items.slice_ref(text))
 }

@@ -157,7 +157,7 @@ pub struct Placement {
     pub to: Bytes,
 }
 
-/// What has to be stored before the roots of a change.
+/// The pages and anchors that have to be stored before the roots of a change.
 #[derive(Default)]
 pub struct Unstored {
     /// The roots under a new key, each with whether its tree is new.

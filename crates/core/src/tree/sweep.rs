@@ -58,7 +58,7 @@ const BATCH: usize = 1024;
 /// So many of them have a request in progress. Each may read a value of 1 MiB that has replaced its root.
 const TREES_AT_ONCE: usize = 64;
 
-/// Work counts as failing after so many failures in a row. Fewer happen whenever a node dies.
+/// The number of failures in a row after which work counts as failing. Fewer happen whenever a node dies.
 const FAILING: u32 = 3;
 
 /// The pause after a failed audit doubles at most so often.
@@ -211,7 +211,7 @@ impl Sweeper {
         result.and(self.audit_if_due(driver, pace).await)
     }
 
-    /// What is left after a cycle.
+    /// The work that remains after a cycle.
     pub fn backlog(&self, driver: &impl Driver) -> Backlog {
         let mut trees = BTreeSet::from_iter(self.garbage.keys().copied());
         let mut failures = vec![self.search.failures, self.audit.failures];
@@ -398,7 +398,7 @@ impl<D: Driver> Deletion<'_, D> {
     }
 
     async fn delete(&mut self, mut keys: Vec<(TreeId, Bytes)>) {
-        // A forced removal may have brought an older root back. The next cycle starts anew.
+        // A forced removal may have brought an older root back. The next cycle starts over.
         if self.driver.ring() != self.ring {
             return;
         }

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
-/// A tree whose pages are stored after each change, and read anew for each command.
+/// A tree whose pages are stored after each change, and read again for each command.
 struct Rig {
     collection: Collection,
     sizes: Sizes,

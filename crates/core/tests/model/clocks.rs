@@ -215,7 +215,7 @@ impl Ring {
         }
     }
 
-    /// What is wrong with the times that the nodes use now.
+    /// The rule that the nodes' present times break, if any.
     fn judge(&mut self) -> Option<String> {
         let right_ms = self.right_ms();
         for node in 0..self.nodes.len() {
@@ -261,7 +261,7 @@ impl Ring {
     }
 }
 
-/// Goes through all orders of events in a ring of so many members. Returns the number of states, and the shortest order
+/// Goes through all orders of events in a ring of `count` members. Returns the number of states, and the shortest order
 /// that breaks a rule.
 fn explore(model: Model, count: usize) -> (usize, Option<String>) {
     let (mut open, mut seen) = (VecDeque::from([(Ring::new(model, count), Vec::new())]), HashSet::new());

@@ -55,7 +55,7 @@ const BY_CLUES: Pace = Pace { search: 1 << 40, audit: 1 << 40, ..THOROUGH };
 /// How long a settled ring may take to delete all garbage.
 const SWEPT_WITHIN: Micros = 60 * SECOND;
 
-/// The time between two cycles at the end of a run, and between two looks at what is left.
+/// The time between two cycles at the end of a run, and between two counts of the garbage.
 const LAST_PAUSE: Micros = 200 * MS;
 
 fn key(at: usize) -> Bytes {

@@ -16,7 +16,7 @@ pub(super) const MAX_REPLY_MEMBERS: usize = MAX_REPLY_BYTES / size_of::<Reply>()
 /// The most members of a tree that one command picks one by one. Each takes a path of its own.
 const MAX_PICKED: usize = 20_000;
 
-/// From one in so many members on, it is quicker to read all than to pick some.
+/// Reading all members is quicker than picking some, unless there are this many times more than the picked ones.
 const DENSE: usize = 64;
 
 const TOO_MANY_PICKED: Error = Error::fixed(

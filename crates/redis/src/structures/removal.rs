@@ -20,10 +20,10 @@ pub(super) const MAX_REMOVED: usize = 100_000;
 const MAX_CUT_MEMBERS: usize = 2_000_000;
 const MAX_CUT_BYTES: usize = 64 << 20;
 
-/// That rewrite costs as much as the removal of one in so many members by their names.
+/// That rewrite costs as much as a removal by names of the number of members, divided by this.
 const CUT_SHARE_OF_SORTED_SET: usize = 16;
 
-/// A list or a stream reads about one in so many of the bytes that it drops.
+/// A list or a stream reads about the number of bytes that it drops, divided by this.
 const CUT_SHARE_OF_SEQUENCE: usize = 128;
 
 /// Dropping subtrees makes pages of about so many times the size of a root. Smaller removals share their flush.

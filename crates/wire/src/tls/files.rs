@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 /// The certificate of the authority.
 pub const AUTHORITY: &str = "ca.crt";
 
-/// The key of the authority. Whoever has it can make certificates for the ring.
+/// The key of the authority. It signs the certificates of the ring.
 pub const AUTHORITY_KEY: &str = "ca.key";
 
 /// The certificate of the program.

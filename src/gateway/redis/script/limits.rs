@@ -90,7 +90,7 @@ impl Budget {
         self.long_run.as_ref().ok_or(Failure::LacksPages)?.lock().fetch(contents)
     }
 
-    /// Charges the client for what commands have added to the contents, and for so much memory of the next one. A quick run
+    /// Charges the client for what commands have added to the contents, and for the memory of the next one. A quick run
     /// has no time to add much, nor for a command that needs much.
     pub(super) fn charge(&self, contents: &mut Contents, scratch_bytes: usize) -> Result<(), Failure> {
         match &self.long_run {

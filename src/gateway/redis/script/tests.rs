@@ -447,7 +447,7 @@ fn any_allocation_of_a_script_may_fail() {
                 idle.lock().clear();
                 with_machine(&idle, limits(LIMITS.memory), |machine| {
                     drop(is_compiled.then(|| machine.compiled(&script.source)));
-                    // Garbage would make room.
+                    // Garbage would free memory later.
                     machine.lua.gc_collect()
                 })
                 .unwrap();

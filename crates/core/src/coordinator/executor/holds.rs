@@ -138,7 +138,7 @@ impl Holds {
         !self.keys.is_empty() && self.keys.contains_key(&token)
     }
 
-    /// Whether one attempt has held this key for so long.
+    /// Whether one attempt has held this key for at least `age`.
     pub(super) fn is_older_than(&self, token: Token, age: Duration, now: Moment) -> bool {
         self.keys.get(&token).is_some_and(|hold| now >= hold.locked_at.at + age)
     }

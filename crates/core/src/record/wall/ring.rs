@@ -61,8 +61,8 @@ const ASKED_ABOUT_FOR: Moment = Moment::from_secs(60);
 /// grow by going back and forth.
 const ROUNDING_MS: i64 = 1;
 
-/// While the time of a lone node is ahead of its clock, it loses one in so many milliseconds. If it stood still, no
-/// value would expire meanwhile.
+/// While the time of a lone node is ahead of its clock, it loses one millisecond in each period of this many. If it
+/// stood still, no value would expire meanwhile.
 const SLOWER_BY_ONE_IN: i64 = 10;
 
 /// How far another member's clock is ahead of this node's steady clock, in milliseconds.
@@ -365,7 +365,7 @@ impl RingClock {
         own_ms.max(lower_ms.saturating_sub(lost_ms.max(0)))
     }
 
-    /// Whether this node has learned the time from another clock, or was told that there is none. It has to do that
+    /// Whether this node has learned the time from another clock, or knows that there is none. It has to do that
     /// after its start, and after a jump of its wall clock.
     pub(super) fn is_known(&self) -> bool {
         self.jump.is_none() && (self.upper_ms.is_some() || !self.sorted.is_empty())

@@ -23,7 +23,7 @@ use thrifty_core::record::structure::{Kind, Member, list};
 /// A list that takes no more memory in the source is read in one request.
 const MAX_WHOLE_BYTES: u64 = 8 << 20;
 
-/// That request asks for so many elements. Very short ones take more memory in a reply than in the list.
+/// The most elements that this request asks for. Very short ones take more memory in a reply than in the list.
 const MAX_WHOLE_ELEMENTS: u64 = 150_000;
 
 const CHANGED: &str = "the list has changed while it was read: stop its writers, and import again";
