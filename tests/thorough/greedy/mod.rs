@@ -1,7 +1,7 @@
 //! Each kind of greedy client meets a modest one, on a node with 1 GiB in a ring of three.
 //!
 //! The modest client must get no error, no node may exceed its memory, and `thrifty_request_memory_bytes` must be true.
-//! The gate runs a few rows of the table, and `just greedy` all of them.
+//! The long suite runs a few rows of the table, and `just greedy` all of them.
 
 mod loads;
 mod modest;
@@ -173,7 +173,9 @@ fn some_greedy_clients_hurt_nobody() {
     );
 }
 
+/// Its clients keep two processors busy. With other stories beside them, the nodes miss their timeouts.
 #[test]
+#[ignore = "long"]
 fn some_greedy_readers_of_collections_hurt_nobody() {
     // A node that is not optimized can't even parse the commands of a large load of long reads.
     let works = [(Work::LargeFields, Size::Large), (Work::LongReads, Size::Small)];

@@ -70,7 +70,9 @@ fn endless_scripts_do_not_keep_a_node_from_other_clients() {
     assert!(refusal.contains("takes too long") || refusal.contains("took more than 30 s"), "{refusal}");
 }
 
+/// A node that waits for a processor for longer than a lease loses the script's lock, so no other story runs beside this.
 #[test]
+#[ignore = "long"]
 fn a_long_script_holds_up_only_its_key_and_nothing_behind_it_fails() {
     let rig = Rig::new();
     let nodes = rig.ring_of(3);
