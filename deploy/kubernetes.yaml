@@ -53,7 +53,7 @@ metadata:
   name: thrifty
   annotations:
     # By this, the chart knows whether an upgrade restarts the pods.
-    checksum/pod: "76f25ba3dc9abf72d92ae3aa4978090562645e01ea5ed957977e0e352917da53"
+    checksum/pod: "0233a4c45482d3735a50363527b88449ad37b22a648026b9c1fca21552ee99fd"
 spec:
   replicas: 3
   serviceName: thrifty
