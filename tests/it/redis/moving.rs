@@ -291,6 +291,22 @@ fn check_that_writes_are_noticed(rig: &Rig, node: &Node<'_>, mut theirs: Connect
 
 #[test]
 #[ignore = "gate"]
+fn an_import_from_a_ring_takes_its_lists_and_streams() {
+    let rigs = [Rig::new(), Rig::new()];
+    let [source, target] = rigs.each_ref().map(|rig| rig.ring_of(1));
+    let mut theirs = connect(&source[0]);
+    assert_eq!(theirs.say("XADD events 5-1 kind login"), "5-1");
+    assert_eq!(theirs.say("RPUSH jobs a b"), "2");
+    let url = format!("redis://{}", source[0].address());
+    assert_eq!(import_from(&rigs[1], &target[0], &url).ok(), "stored 2 keys\n");
+    let mut ours = connect(&target[0]);
+    for read in ["XRANGE events - +", "LRANGE jobs 0 -1"] {
+        assert_eq!(ours.say(read), theirs.say(read));
+    }
+}
+
+#[test]
+#[ignore = "gate"]
 fn an_import_notices_writes_to_redis_even_without_info() {
     let rig = Rig::new();
     let Some((_redis, address)) = rig.redis_server() else { return };

@@ -161,6 +161,10 @@ fn each_write_has_the_stage_that_the_manual_names() {
             Stage::Release,
             "UNLINK a; GETDEL a; DELIFEQ a 1; PERSIST a; GETEX a EX 9; HDEL a f; SPOP a; EVAL a",
         ),
+        (Stage::Store, "LSET a 0 1"),
+        (Stage::Count, "LPUSH a 1; RPUSH a 1; LINSERT a BEFORE 1 2; XADD a * f 1"),
+        (Stage::Transaction, "LMOVE a b LEFT RIGHT"),
+        (Stage::Release, "LPOP a; LREM a 0 1; LTRIM a 0 1; XTRIM a MAXLEN 1"),
         (Stage::Read, "GET a; GETEX a; SUNION a b; TOUCH a"),
     ] {
         for sent in parsed(texts) {
