@@ -90,7 +90,9 @@ fn no_part_of_the_store_uses_a_later_one() {
 #[test]
 fn no_role_of_the_coordinator_calls_back() {
     let coordinator = Path::new(env!("CARGO_MANIFEST_DIR")).join("crates/core/src/coordinator");
-    for (role, unknown) in [("executor", ["router", "leader"]), ("leader", ["router", "executor"])] {
+    for (role, unknown) in
+        [("executor", ["router", "orchestrator"]), ("orchestrator", ["router", "executor"])]
+    {
         let mut files = Vec::new();
         sources(&coordinator.join(role), &mut files);
         for file in files {

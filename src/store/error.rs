@@ -68,7 +68,7 @@ pub enum StoreError {
     /// The ring can't do this. Nothing was done.
     #[error("{0}")]
     Unsupported(String),
-    /// The key isn't locked any more for a step of a transaction. Nothing was done, and its leader begins again.
+    /// The key isn't locked any more for a step of a transaction. Nothing was done, and its orchestrator begins again.
     #[error("other requests have taken a key from the transaction until its deadline; nothing was done")]
     NotHeld,
     /// The key's value, or this node's layout, does not allow it. Nothing was done.

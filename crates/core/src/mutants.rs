@@ -280,13 +280,13 @@ mutants! {
         IntentReadAsOld,
         /// A scan at QUORUM takes an intent for its old content.
         IntentScannedAsOld,
-        /// A leader aborts after a commit whose outcome is unknown.
+        /// An orchestrator aborts after a commit whose outcome is unknown.
         UnknownCommitTakenAsAbort,
-        /// A coordinator restores the old content of an intent because the leader is silent.
+        /// A coordinator restores the old content of an intent because the orchestrator is silent.
         SilenceTakenAsAbort,
-        /// A leader deletes its decision before the intents are replaced.
+        /// An orchestrator deletes its decision before the intents are replaced.
         DecisionDeletedEarly,
-        /// A leader deletes its decision although it has failed to replace an intent.
+        /// An orchestrator deletes its decision although it has failed to replace an intent.
         RefusedIntentLeftAlone,
         /// All members of a batch give their changes the version of the lock.
         BatchSharesStamp,
@@ -312,7 +312,7 @@ mutants! {
         SnapshotForgetsValue,
         /// A transaction that only reads trusts its first pass.
         SnapshotReadsOnce,
-        /// A leader says that nothing was done because it finds no decision, which a sweep may have deleted.
+        /// An orchestrator says that nothing was done because it finds no decision, which a sweep may have deleted.
         MissingDecisionTakenAsAbort,
         /// A sweep deletes a decision because a scan shows no intent.
         SweptByScanAlone,
@@ -852,7 +852,7 @@ mutants! {
         LockedLeftoverKept,
         /// It uses its old slots before it is durable what it has dropped from them.
         LeftoversUnsynced,
-        /// A leader believes a decision that says "aborted", although its commit may have been collected before.
+        /// An orchestrator believes a decision that says "aborted", although its commit may have been collected before.
         AbortTrustedPastCollection,
         /// A backup reuses a part with an intent.
         DigestKeptWithIntent,

@@ -290,8 +290,10 @@ impl Task {
                 requests.interpreter.judge(judging).map(move |it| Input::Judged(round, it)),
             );
         }
-        for (lead, draft) in outputs.drafts.drain(..) {
-            self.at_once_or_beside(requests.interpreter.run(draft).map(move |draft| Input::Ran(lead, draft)));
+        for (workflow, draft) in outputs.drafts.drain(..) {
+            self.at_once_or_beside(
+                requests.interpreter.run(draft).map(move |draft| Input::Ran(workflow, draft)),
+            );
         }
         for need in outputs.needs.drain(..) {
             if !self.needs.contains(&need) {
@@ -378,7 +380,7 @@ impl Task {
                 .err()
                 .filter(|error| is_seen && is_failure(error, ending, waits.is_none() && waiter.is_gone())),
         };
-        // The leader of a transaction only knows that it has waited for this node.
+        // The orchestrator of a transaction only knows that it has waited for this node.
         let is_step = matches!(request.operation, Operation::Step(..)) && !is_internal(&request.key);
         if is_seen || is_step {
             requests.traffic.ended(&ended, &mut self.sampler, self.now);

@@ -13,7 +13,7 @@ impl<W> Coordinator<W> {
         let waits = cx.requests.values().filter(|it| it.is_wait);
         ensure(waits.count() == cx.waits.total(), "the waits are counted")?;
         self.router.check(cx)?;
-        self.leader.check(cx)?;
+        self.orchestrator.check(cx)?;
         self.executor.check(cx)
     }
 }

@@ -1,6 +1,6 @@
 //! What goes into a [`Coordinator`](super::Coordinator), and what comes out of it.
 
-use super::leader::Draft;
+use super::orchestrator::Draft;
 use super::request::{Failure, Reply, Request};
 use super::waits::Waits;
 use crate::record::clock::Clock;
@@ -25,8 +25,8 @@ slotmap::new_key_type! {
     /// A round in progress: one read, write or scan of the owners.
     pub struct RoundId;
 
-    /// Work on several keys that this node leads.
-    pub struct LeadId;
+    /// Work on several keys that this node orchestrates.
+    pub struct WorkflowId;
 }
 
 /// The client or node that waits for the result of a request.
@@ -107,7 +107,7 @@ pub enum Input<W> {
     /// What [`Outputs::judgings`] asked for.
     Judged(RoundId, Judged),
     /// What [`Outputs::drafts`] asked for.
-    Ran(LeadId, Box<Draft>),
+    Ran(WorkflowId, Box<Draft>),
     /// The node has tried to get what [`Outputs::needs`] asked for.
     Provided(Need),
     /// The node stops. From now on, no put waits here.
@@ -171,7 +171,7 @@ pub struct Outputs<W> {
     /// Mutations with programs to run. The result is [`Input::Judged`].
     pub judgings: Vec<(RoundId, Judging)>,
     /// Transactions with programs to run. The result is [`Input::Ran`].
-    pub drafts: Vec<(LeadId, Box<Draft>)>,
+    pub drafts: Vec<(WorkflowId, Box<Draft>)>,
     /// What requests wait for. Each is followed by [`Input::Provided`].
     pub needs: Vec<Need>,
     /// A node from which to fetch a layout of at least this epoch.

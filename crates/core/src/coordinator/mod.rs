@@ -8,13 +8,13 @@
 //! | --- | --- | --- |
 //! | `router` | When does a request begin, and which node gets it? | on the node that has the client |
 //! | `executor` | What happens at its key? | on an owner of the key |
-//! | `leader` | Which requests does a [transaction](crate::transaction) need? | on the node that has the client |
+//! | `orchestrator` | Which requests does a [transaction](crate::transaction) need? | on the node that has the client |
 //!
 //! Each role has private state. They share the `context`, which has the layout, the table of requests and the outputs.
 //!
-//! **Calls go one way.** The router calls the executor and the leader. These never call the router, or each other: they
-//! emit events. [`Coordinator::step`] handles all events before it takes the next answer or request. So nothing is
-//! recursive, and a role is never entered while it is at work.
+//! **Calls go one way.** The router calls the executor and the orchestrator. These never call the router, or each
+//! other: they emit events. [`Coordinator::step`] handles all events before it takes the next answer or request. So
+//! nothing is recursive, and a role is never entered while it is at work.
 //!
 //! **Order.** Requests that run at the same time may take effect in any order. Only those of one *sequence*, such as
 //! the commands of a Redis connection, keep their order for each key.
@@ -34,8 +34,8 @@ mod context;
 mod executor;
 #[cfg(any(test, feature = "testing"))]
 mod invariants;
-mod leader;
 mod messages;
+mod orchestrator;
 mod request;
 pub mod round_robin;
 mod router;
@@ -43,11 +43,11 @@ mod waits;
 
 pub use crate::request::question::TraceId;
 pub use context::{LEAST_ALLOWANCE, MemoryLimits};
-pub use leader::Draft;
 pub use messages::{
-    Client, Ended, Forwarded, Frame, Input, LeadId, Limit, Need, Now, Outputs, RequestId, RoundId, Submitted,
-    Ticket, Traced, Waiter,
+    Client, Ended, Forwarded, Frame, Input, Limit, Need, Now, Outputs, RequestId, RoundId, Submitted, Ticket,
+    Traced, Waiter, WorkflowId,
 };
+pub use orchestrator::Draft;
 pub use request::{
     Declined, Excess, Failure, LONGEST_WAIT, Operation, Reply, Request, RequestKind, Scanning, Wait,
     WaitResult,
@@ -61,7 +61,7 @@ use crate::ring::token::Token;
 use context::{Context, Due, Event, Pending, Place};
 use executor::{Executor, ExecutorPlace};
 use foldhash::fast::FixedState;
-use leader::{Leader, LeaderPlace};
+use orchestrator::{Orchestrator, OrchestratorPlace};
 use router::{Local, Router, RouterPlace};
 use std::sync::Arc;
 use std::time::Duration;
@@ -76,7 +76,7 @@ pub struct Coordinator<W> {
     context: Context<W>,
     router: Router<W>,
     executor: Executor,
-    leader: Leader,
+    orchestrator: Orchestrator,
     sampler: Sampler,
 }
 
@@ -88,7 +88,7 @@ impl<W: Waiter> Coordinator<W> {
         Coordinator {
             router: Router::new(hasher.clone()),
             executor: Executor::new(layout.clone(), hasher),
-            leader: Leader::new(me, secret),
+            orchestrator: Orchestrator::new(me, secret),
             sampler: Sampler::default(),
             context: Context::new(me, layout, secret),
         }
@@ -101,17 +101,17 @@ impl<W: Waiter> Coordinator<W> {
 
     /// The memory for the values of transactions, and for those that the requests in progress have on their way.
     pub fn bytes(&self) -> usize {
-        self.context.led_bytes + self.executor.held_bytes() + self.router.cost_in_progress()
+        self.context.workflow_bytes + self.executor.held_bytes() + self.router.cost_in_progress()
     }
 
     /// Whether transactions can share batches. They can't while a key's coordinator is of version 0.7.0.
     pub fn shares_batches(&self, now: Moment) -> bool {
-        self.leader.may_share(now)
+        self.orchestrator.may_share(now)
     }
 
     /// The most keys of one attempt. A script can make that more than any request has named.
     pub fn most_keys(&self) -> usize {
-        self.leader.most_keys()
+        self.orchestrator.most_keys()
     }
 
     /// Takes in what has happened, and returns what the node has to do.
@@ -141,7 +141,9 @@ impl<W: Waiter> Coordinator<W> {
 
     /// Whether it has more to do than to let puts wait, which may go on for days.
     fn is_busy(&self) -> bool {
-        self.in_flight() > self.context.waits.total() || !self.executor.is_idle() || !self.leader.is_idle()
+        self.in_flight() > self.context.waits.total()
+            || !self.executor.is_idle()
+            || !self.orchestrator.is_idle()
     }
 
     /// How many requests have been submitted and have not ended.
@@ -157,8 +159,8 @@ impl<W: Waiter> Coordinator<W> {
 
     /// The router, and all that it may call.
     fn split(&mut self) -> (&mut Router<W>, Local<'_, W>) {
-        let Coordinator { context, router, executor, leader, .. } = self;
-        (router, Local { cx: context, executor, leader })
+        let Coordinator { context, router, executor, orchestrator, .. } = self;
+        (router, Local { cx: context, executor, orchestrator })
     }
 
     fn take(&mut self, input: Input<W>, now: &Now<'_>) {
@@ -196,11 +198,11 @@ impl<W: Waiter> Coordinator<W> {
                 }
             }
             Input::Judged(round, judged) => self.executor.judged(round, judged, &mut self.context, now),
-            Input::Ran(lead, draft) => self.leader.ran(lead, draft, &mut self.context),
+            Input::Ran(workflow, draft) => self.orchestrator.ran(workflow, draft, &mut self.context),
             Input::Provided(need) => self.provided(need, now),
             Input::Stopping => self.router.stop(),
             Input::Interrupted => {
-                self.leader.time_out_abandoned(&mut self.context, now.moment);
+                self.orchestrator.time_out_abandoned(&mut self.context, now.moment);
                 self.executor.time_out_abandoned(&mut self.context, now);
             }
             Input::Tick => self.tick(now),
@@ -213,7 +215,7 @@ impl<W: Waiter> Coordinator<W> {
             match event {
                 Event::RoundEnded(round) => local.executor.conclude(round, local.cx, now),
                 Event::Scanned(id, reply, unconfirmed) => {
-                    local.leader.show_page(id, reply, unconfirmed, local.cx)
+                    local.orchestrator.show_page(id, reply, unconfirmed, local.cx)
                 }
                 Event::Ended { id, result, expired_at_ms } => {
                     router.end_once_saved(id, result, expired_at_ms, local, now);
@@ -237,9 +239,9 @@ impl<W: Waiter> Coordinator<W> {
                 Some(Due::Start(id)) => router.start(id, local, now),
                 Some(Due::Latch(token)) => local.executor.grant_latch(token, local.cx, now),
                 Some(Due::Decided(decision)) => local.executor.decided(*decision, local.cx, now),
-                Some(Due::Lead(lead)) => local.leader.advance(lead, local.cx, now),
+                Some(Due::Workflow(workflow)) => local.orchestrator.advance(workflow, local.cx, now),
                 None => {
-                    let has_begun = local.leader.begin_next(local.cx, now)
+                    let has_begun = local.orchestrator.begin_next(local.cx, now)
                         || local.executor.clean_up(local.cx, now)
                         || router.admit_next(local, now)
                         || router.begin_batch(local, now);
@@ -274,7 +276,7 @@ impl<W: Waiter> Coordinator<W> {
             pending.has_asked_time |= need == Need::Time;
             match pending.place {
                 Place::Executor(ExecutorPlace::Time) => local.executor.execute(id, local.cx, now),
-                Place::Leader(LeaderPlace::Time) => router.route(id, local, now),
+                Place::Orchestrator(OrchestratorPlace::Time) => router.route(id, local, now),
                 Place::Router(RouterPlace::SavedTime(at_ms)) => router.time_saved(id, at_ms, local, now),
                 _ => {}
             }
@@ -283,7 +285,7 @@ impl<W: Waiter> Coordinator<W> {
     }
 
     fn tick(&mut self, now: &Now<'_>) {
-        self.sampler.look(&mut self.executor, &self.leader, &mut self.context, now.moment);
+        self.sampler.look(&mut self.executor, &self.orchestrator, &mut self.context, now.moment);
         self.router.tick(&mut self.context, now);
         // Rounds first: at the deadline of a request, its round knows better whether anything was done.
         self.executor.tick_rounds(&mut self.context, now);
@@ -304,22 +306,22 @@ impl<W: Waiter> Coordinator<W> {
             match local.cx.requests[id].place {
                 Place::Router(place) => router.time_out(id, place, local, now),
                 Place::Executor(place) => local.executor.time_out(id, place, local.cx, now),
-                Place::Leader(place) => place.time_out(id, local.cx),
+                Place::Orchestrator(place) => place.time_out(id, local.cx),
                 Place::Event => {}
             }
             self.handle_events(now);
         }
-        // The leads of this node renew their leases before the executor looks for leases that are over.
-        self.leader.tick(&mut self.context, now.moment);
+        // The workflows of this node renew their leases before the executor looks for leases that are over.
+        self.orchestrator.tick(&mut self.context, now.moment);
         self.do_what_is_due(now);
         self.executor.tick_holds(&mut self.context, now);
     }
 
     fn is_overdue(&self, pending: &Pending<W>, now: &Now<'_>) -> bool {
         match pending.place {
-            Place::Router(place) => place.is_overdue(pending, &self.leader, &self.context, now),
+            Place::Router(place) => place.is_overdue(pending, &self.orchestrator, &self.context, now),
             Place::Executor(place) => self.executor.is_overdue(place, pending, &self.context, now.moment),
-            Place::Leader(place) => place.is_overdue(pending.deadline, now.moment),
+            Place::Orchestrator(place) => place.is_overdue(pending.deadline, now.moment),
             Place::Event => false,
         }
     }

@@ -81,7 +81,7 @@ struct Rig {
     forwards: Vec<(usize, RequestId, Request)>,
     needs: Vec<Need>,
     judgings: Vec<(RoundId, Judging)>,
-    drafts: Vec<(LeadId, Box<Draft>)>,
+    drafts: Vec<(WorkflowId, Box<Draft>)>,
     fetch: Option<(NodeId, Epoch)>,
     /// The numbers of the requests of each round so far.
     rounds: Vec<Vec<usize>>,

@@ -7,7 +7,7 @@
 use super::RequestId;
 use super::context::{Context, Pending, Place, ReplyTo};
 use super::executor::Executor;
-use super::leader::Leader;
+use super::orchestrator::Orchestrator;
 use crate::request::quorum::Owners;
 use crate::ring::node::{Moment, NodeId};
 use std::collections::BTreeSet;
@@ -111,7 +111,7 @@ impl Sampler {
     pub(super) fn look<W>(
         &mut self,
         executor: &mut Executor,
-        leader: &Leader,
+        orchestrator: &Orchestrator,
         cx: &mut Context<W>,
         now: Moment,
     ) {
@@ -123,25 +123,27 @@ impl Sampler {
         let needs_look = |pending: &Pending<W>| {
             (pending.waits.is_some() || now >= pending.since + FIRST_LOOK) && !pending.is_wait
         };
-        let (mut found, mut led) = (Vec::<(RequestId, Cause)>::new(), Vec::new());
+        let (mut found, mut orchestrated) = (Vec::<(RequestId, Cause)>::new(), Vec::new());
         for (id, pending) in cx.requests.iter().filter(|(_, pending)| needs_look(pending)) {
             let cause = match pending.place {
                 Place::Router(place) => Some(place.cause()),
                 Place::Executor(place) => place.cause(),
-                Place::Leader(place) => Some(place.cause()),
+                Place::Orchestrator(place) => Some(place.cause()),
                 Place::Event => None,
             };
-            if cause == Some(Cause::Steps) { &mut led } else { &mut found }
+            if cause == Some(Cause::Steps) { &mut orchestrated } else { &mut found }
                 .extend(cause.map(|cause| (id, cause)));
         }
         found.extend(executor.causes(|id| cx.requests.get(*id).is_some_and(|pending| needs_look(pending))));
         // A transaction pays for the first of its steps that is found. Further charges find no time left.
-        let mut charged_leads = BTreeSet::new();
-        for (id, cause) in found.into_iter().chain(led) {
+        let mut charged_workflows = BTreeSet::new();
+        for (id, cause) in found.into_iter().chain(orchestrated) {
             let payers = match cx.requests[id].reply_to {
                 ReplyTo::Waiter(_) => std::slice::from_ref(&id),
-                ReplyTo::Lead { lead, .. } if charged_leads.insert(lead) => leader.requests_of(lead),
-                ReplyTo::Lead { .. } | ReplyTo::Round { .. } | ReplyTo::Queue | ReplyTo::Nobody => &[],
+                ReplyTo::Workflow { workflow, .. } if charged_workflows.insert(workflow) => {
+                    orchestrator.requests_of(workflow)
+                }
+                ReplyTo::Workflow { .. } | ReplyTo::Round { .. } | ReplyTo::Queue | ReplyTo::Nobody => &[],
             };
             for payer in payers {
                 let pending = &mut cx.requests[*payer];

@@ -1,16 +1,18 @@
 //! Transactions: conditions, reads and writes of any keys, which take effect at one moment or not at all.
 //!
-//! The node that has the client *leads* the transaction. It asks the coordinator of each key for [steps](Step). These
-//! need only what a conditional write needs, so the owners know nothing of transactions. An *attempt* has three rounds:
+//! The node that has the client *orchestrates* the transaction. It asks the coordinator of each key for [steps](Step).
+//! These need only what a conditional write needs, so the owners know nothing of transactions. An *attempt* has three
+//! rounds:
 //!
 //! 1. *Lock* all keys, and the key of the attempt's [decision](crate::record::intent). Each coordinator then *holds*
-//!    its key, so other requests wait. The leader reads the ring's time, and judges the transaction.
+//!    its key, so other requests wait. The orchestrator reads the ring's time, and judges the transaction.
 //! 2. *Write* under these locks: an intent for each key that changes, and the old content for each other key. If a
 //!    write fails, another coordinator may have taken the lock. The attempt is then aborted, and nothing was done.
 //! 3. *Commit*: write the decision under its lock, and reply.
 //!
 //! The transaction takes effect between its last lock and its first write. After the reply, the coordinators replace
-//! the intents by their new contents. The leader deletes the decision when a quorum of each key is rid of its intent.
+//! the intents by their new contents. The orchestrator deletes the decision when a quorum of each key is rid of its
+//! intent.
 //!
 //! A read at ONE and a scan show what a single owner has. So even a single change needs an intent: an owner may store
 //! the record of an attempt that never commits. Only an [internal](Transaction::is_internal) transaction that changes
@@ -27,7 +29,7 @@
 //! The program of an [open](Transaction::is_open) transaction may meet further keys. Its attempt then keeps its locks,
 //! locks those keys, too, and judges again.
 //!
-//! This module has what a transaction consists of. In the [coordinator](crate::coordinator), the `leader` drives
+//! This module has what a transaction consists of. In the [coordinator](crate::coordinator), the `orchestrator` drives
 //! it, and the `executor` of each key holds that key for it.
 
 mod number;
@@ -53,7 +55,7 @@ const _: () = assert!(8 * MAX_KEYS <= MAX_STORED_BYTES);
 /// The most transactions in a batch. Each of its locks reserves a stamp for each of them.
 pub const MAX_MEMBERS: usize = 256;
 
-/// A transaction with more keys is *large*. It shares no batch, and has a pool of its own in the leader.
+/// A transaction with more keys is *large*. It shares no batch, and has a pool of its own in the orchestrator.
 pub(crate) const MAX_SHARED_KEYS: usize = 32;
 
 /// About the memory that a key takes in a transaction, beside its name.

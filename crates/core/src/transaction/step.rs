@@ -1,11 +1,11 @@
-//! What the leader of a transaction asks of the coordinator of a key.
+//! What the orchestrator of a transaction asks of the coordinator of a key.
 
 use crate::record::{Record, Version};
 use crate::request::change::Condition;
 use std::time::Duration;
 
-/// How long a silent leader keeps the keys for which other requests wait. A read waits longer for the lock of a dead
-/// coordinator.
+/// How long a silent orchestrator keeps the keys for which other requests wait. A read waits longer for the lock of a
+/// dead coordinator.
 pub(crate) const LEASE: Duration = Duration::from_millis(150);
 
 /// The timeout of a step or a write that no client's deadline limits.

@@ -22,8 +22,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 use thrifty_core::coordinator::{
-    self, Client, Coordinator, Declined, Draft, Ended, Failure, Frame, Input, LeadId, Limit, MemoryLimits,
-    Need, Now, Operation, Request, RequestId, RoundId, Submitted, Ticket, TraceId, Waiter,
+    self, Client, Coordinator, Declined, Draft, Ended, Failure, Frame, Input, Limit, MemoryLimits, Need, Now,
+    Operation, Request, RequestId, RoundId, Submitted, Ticket, TraceId, Waiter, WorkflowId,
 };
 use thrifty_core::mutants::{Mutant, planted};
 use thrifty_core::record::clock::wall_ms;
@@ -131,7 +131,7 @@ pub(crate) struct Requests {
     needs: Vec<Need>,
     /// The programs that it is busy running.
     judgings: BTreeMap<RoundId, Judging>,
-    drafts: BTreeMap<LeadId, Box<Draft>>,
+    drafts: BTreeMap<WorkflowId, Box<Draft>>,
     rounds: Rounds,
     stepped_at: Micros,
 }
@@ -168,8 +168,8 @@ impl Requests {
     }
 
     /// The programs of a batch have run.
-    pub(crate) fn ran(&mut self, lead: LeadId) {
-        self.inputs.extend(self.drafts.remove(&lead).map(|draft| Input::Ran(lead, draft)));
+    pub(crate) fn ran(&mut self, workflow: WorkflowId) {
+        self.inputs.extend(self.drafts.remove(&workflow).map(|draft| Input::Ran(workflow, draft)));
     }
 
     /// Queues the result of programs that have run as a future.
@@ -376,20 +376,20 @@ impl Process {
             let delay = env.program_time(longest);
             self.wake_after(delay, Timer::Judged(round), env);
         }
-        for (lead, mut draft) in out.drafts {
+        for (workflow, mut draft) in out.drafts {
             if let Some(trees) = &env.trees {
-                self.upkeep.spawn(|shell| trees.run(shell, lead, draft));
+                self.upkeep.spawn(|shell| trees.run(shell, workflow, draft));
                 continue;
             }
             let run = if env.queues.is_some() { queues::run } else { transactions::run };
             run(&mut draft, env);
-            self.requests.drafts.insert(lead, draft);
+            self.requests.drafts.insert(workflow, draft);
             let longest = match env.plan.straggler() {
                 Some(Straggler::Program) => env.plan.lateness,
                 _ => env.rng.pick(&[1, 1, MS, 20 * MS, 300 * MS]),
             };
             let delay = env.program_time(longest);
-            self.wake_after(delay, Timer::Ran(lead), env);
+            self.wake_after(delay, Timer::Ran(workflow), env);
         }
         for need in out.needs {
             if !self.requests.needs.contains(&need) {

@@ -26,7 +26,7 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
 use std::fmt::Write as _;
 use std::sync::Arc;
 use thrifty_core::backup::Refused;
-use thrifty_core::coordinator::{LeadId, MemoryLimits, Need, Request, RoundId};
+use thrifty_core::coordinator::{MemoryLimits, Need, Request, RoundId, WorkflowId};
 use thrifty_core::record::wall::Sent;
 use thrifty_core::record::{Record, Version};
 use thrifty_core::replica::SnapshotPage;
@@ -146,7 +146,7 @@ pub(crate) enum Timer {
     /// The programs of a round have run.
     Judged(RoundId),
     /// The programs of a batch have run.
-    Ran(LeadId),
+    Ran(WorkflowId),
     /// A timer of pub/sub and Sentinel.
     Redis(RedisTimer),
     /// A timer of blocked consumers.

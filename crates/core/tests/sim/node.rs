@@ -243,7 +243,7 @@ impl Process {
             Timer::Barrier => self.serve_barred(env),
             Timer::Provide(need) => self.provide(need, env),
             Timer::Judged(round) => self.requests.judged(round),
-            Timer::Ran(lead) => self.requests.ran(lead),
+            Timer::Ran(workflow) => self.requests.ran(workflow),
             Timer::Redis(_) | Timer::Queue(_) => unreachable!("the cluster handles it"),
             Timer::Deadlines => {
                 self.deadline_check_due = false;

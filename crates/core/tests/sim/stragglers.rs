@@ -14,7 +14,7 @@ use thrifty_core::transaction::Step;
 /// What takes seconds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Straggler {
-    /// All that a leader forwards after it has sent a commit, and the results.
+    /// All that an orchestrator forwards after it has sent a commit, and the results.
     Commit,
     /// The record that replaces an intent, on its way to the other owners.
     Replacement,

@@ -133,7 +133,8 @@ impl Store {
         output
     }
 
-    /// Does what a leader does with the program of a transaction. Returns its output, and whether it had undeclared keys.
+    /// Does what an orchestrator does with the program of a transaction. Returns its output, and whether it had
+    /// undeclared keys.
     fn run_transaction(&mut self, mut transaction: Transaction) -> (Bytes, bool) {
         let keys = transaction.keys().iter();
         let program = Program {

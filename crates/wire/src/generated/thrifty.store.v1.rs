@@ -1507,7 +1507,7 @@ pub struct Turn {
     #[prost(fixed64, tag = "3")]
     pub client: u64,
 }
-/// What the leader of a transaction asks of the coordinator of a key. See crates/core/src/transaction/step.rs.
+/// What the orchestrator of a transaction asks of the coordinator of a key. See crates/core/src/transaction/step.rs.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Step {
     /// The id of the attempt: 16 bytes. Empty for `read`.

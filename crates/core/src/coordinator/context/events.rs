@@ -5,7 +5,7 @@
 //!
 //! What is [`Due`] waits for the end of the step, or for a tick. So the requests of one step share rounds and frames.
 
-use crate::coordinator::{Failure, LeadId, Reply, RequestId, RoundId};
+use crate::coordinator::{Failure, Reply, RequestId, RoundId, WorkflowId};
 use crate::record::Version;
 use crate::ring::token::Token;
 use bytes::Bytes;
@@ -69,8 +69,8 @@ pub(crate) enum Due {
     Latch(Token),
     /// A round can go on, because its decision was read.
     Decided(Box<Decision>),
-    /// This lead has got results.
-    Lead(LeadId),
+    /// This workflow has got results.
+    Workflow(WorkflowId),
 }
 
 /// The result of reading a decision, for a round that has found an intent.

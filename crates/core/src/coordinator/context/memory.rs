@@ -2,9 +2,10 @@
 //!
 //! What a transaction needs shows only while it reads its keys. So there are two limits, which apply as it grows:
 //!
-//! - The transactions that a node leads share a budget. One at a time may be *oversized*, and doesn't count for that. A
-//!   further one that doesn't fit aborts, and waits until it is the oversized one. So none waits for memory under locks.
-//! - A coordinator refuses a lock or an intent if its holds and its leads together have too much. The transaction
+//! - The transactions that a node orchestrates share a budget. One at a time may be *oversized*, and doesn't count for
+//!   that. A further one that doesn't fit aborts, and waits until it is the oversized one. So none waits for memory
+//!   under locks.
+//! - A coordinator refuses a lock or an intent if its holds and its workflows together have too much. The transaction
 //!   aborts, and that coordinator answers its abort only when the memory is free.
 //!
 //! Neither limit applies to a transaction with few bytes. So groups renew their leases beside the largest ones.
@@ -22,9 +23,9 @@ const FEW_PART: usize = 512;
 /// The limits for the values in progress on a node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct MemoryLimits {
-    /// The bytes that its leads share, apart from the oversized one.
+    /// The bytes that its workflows share, apart from the oversized one.
     pub budget: usize,
-    /// The bytes that its leads and its holds may have together.
+    /// The bytes that its workflows and its holds may have together.
     pub total: usize,
     /// How many values of unknown size one class of requests, or one pool of transactions, may read at once.
     pub reads: usize,

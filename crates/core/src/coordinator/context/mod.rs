@@ -1,4 +1,4 @@
-//! The context: the state that the router, the executor and the leader share.
+//! The context: the state that the router, the executor and the orchestrator share.
 //!
 //! | module | what it has |
 //! | --- | --- |
@@ -31,7 +31,7 @@ pub(crate) use stall::STALL;
 pub(crate) use wait_shares::MAX_WAITS;
 
 use super::{
-    Failure, Frame, LeadId, Limit, Now, Operation, Outputs, Reply, Request, RequestId, RoundId, Waiter,
+    Failure, Frame, Limit, Now, Operation, Outputs, Reply, Request, RequestId, RoundId, Waiter, WorkflowId,
 };
 use crate::mutants::{Mutant, planted};
 use crate::record::clock::at_ms;
@@ -81,10 +81,10 @@ pub(crate) struct Context<W> {
     pub(crate) stall: Stall,
     pub(crate) grace: GracePeriod,
     pub(crate) memory: MemoryLimits,
-    /// The bytes of the values that all leads have.
-    pub(crate) led_bytes: usize,
-    /// The part of each lead in these.
-    pub(crate) bytes_by_lead: SecondaryMap<LeadId, usize>,
+    /// The bytes of the values that all workflows have.
+    pub(crate) workflow_bytes: usize,
+    /// The part of each workflow in these.
+    pub(crate) bytes_by_workflow: SecondaryMap<WorkflowId, usize>,
     pub(crate) due: VecDeque<Due>,
     pub(crate) out: Outputs<W>,
     rankings: Rankings,
@@ -105,8 +105,8 @@ impl<W> Context<W> {
             stall: Stall::default(),
             grace: GracePeriod::default(),
             memory: MemoryLimits::default(),
-            led_bytes: 0,
-            bytes_by_lead: SecondaryMap::new(),
+            workflow_bytes: 0,
+            bytes_by_workflow: SecondaryMap::new(),
             due: VecDeque::new(),
             out: Outputs::default(),
             rankings: Rankings::default(),
@@ -289,13 +289,13 @@ impl<W> Context<W> {
 }
 
 impl<W: Waiter> Context<W> {
-    /// Whether the client, lead or round that has made a request is gone.
+    /// Whether the client, workflow or round that has made a request is gone.
     pub(crate) fn is_given_up(&self, id: RequestId) -> bool {
         let Pending { reply_to, window, .. } = &*self.requests[id];
         let is_cancelled = |window: Window| !window.is_repeat && self.cancelled.contains_key(&window.id);
         match reply_to {
             ReplyTo::Waiter(waiter) => waiter.is_gone() || window.is_some_and(is_cancelled),
-            ReplyTo::Lead { alive, .. } | ReplyTo::Round { alive, .. } => alive.strong_count() == 0,
+            ReplyTo::Workflow { alive, .. } | ReplyTo::Round { alive, .. } => alive.strong_count() == 0,
             ReplyTo::Queue | ReplyTo::Nobody => false,
         }
     }

@@ -1,9 +1,9 @@
 //! A request in progress. It is one allocation, with a part for each role that only that role can open.
 
 use crate::coordinator::executor::{ExecutorPlace, ExecutorState};
-use crate::coordinator::leader::{LeaderPlace, LeaderState};
+use crate::coordinator::orchestrator::{OrchestratorPlace, OrchestratorState};
 use crate::coordinator::router::{RouterPlace, RouterState};
-use crate::coordinator::{LeadId, Limit, Need, Operation, Request, RoundId, Waiter, Waits};
+use crate::coordinator::{Limit, Need, Operation, Request, RoundId, Waiter, Waits, WorkflowId};
 use crate::mutants::{Mutant, planted};
 use crate::record::Version;
 use crate::repeat::Window;
@@ -42,17 +42,17 @@ pub(crate) struct Pending<W> {
     pub(crate) waits: Option<Box<Waits>>,
     pub(crate) router: RouterState,
     pub(crate) executor: ExecutorState,
-    pub(crate) leader: LeaderState,
+    pub(crate) orchestrator: OrchestratorState,
 }
 
-/// The recipient of a request's result. `alive` has no owner any more once that lead or round has ended.
+/// The recipient of a request's result. `alive` has no owner any more once that workflow or round has ended.
 #[derive(Debug)]
 pub(crate) enum ReplyTo<W> {
     /// A client, or another node.
     Waiter(W),
-    /// A lead of this node, which knows the request by this number.
-    Lead {
-        lead: LeadId,
+    /// A workflow of this node, which knows the request by this number.
+    Workflow {
+        workflow: WorkflowId,
         number: usize,
         alive: Weak<()>,
     },
@@ -72,7 +72,7 @@ pub(crate) enum ReplyTo<W> {
 pub(crate) enum Place {
     Router(RouterPlace),
     Executor(ExecutorPlace),
-    Leader(LeaderPlace),
+    Orchestrator(OrchestratorPlace),
     /// An [event](super::Event) passes it on within this step.
     Event,
 }
@@ -81,7 +81,9 @@ impl Place {
     /// What the node has to provide before the request can go on.
     pub(crate) fn need(self) -> Option<Need> {
         match self {
-            Place::Executor(ExecutorPlace::Time) | Place::Leader(LeaderPlace::Time) => Some(Need::Time),
+            Place::Executor(ExecutorPlace::Time) | Place::Orchestrator(OrchestratorPlace::Time) => {
+                Some(Need::Time)
+            }
             Place::Router(RouterPlace::SavedTime(_)) => Some(Need::SavedTime),
             _ => None,
         }
@@ -121,7 +123,7 @@ impl<W> Pending<W> {
             waits: None,
             router: RouterState::default(),
             executor: ExecutorState::default(),
-            leader: LeaderState::default(),
+            orchestrator: OrchestratorState::default(),
         }
     }
 

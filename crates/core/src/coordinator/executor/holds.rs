@@ -1,11 +1,12 @@
-//! Holds: what the coordinator of a key does for the leader of a [transaction](crate::transaction).
+//! Holds: what the coordinator of a key does for the orchestrator of a [transaction](crate::transaction).
 //!
 //! A step that has locked its key keeps the key's latch. The later steps write under that lock, and the last one
 //! releases the latch. So other requests for the key wait here, and neither take over its lock nor find its intent.
 //!
 //! **Holds only save work.** The locks of the owners keep a transaction safe, so a hold may end at any time:
 //!
-//! - An attempt has a *lease* on this node, which each of its steps renews. If the leader falls silent, its holds end.
+//! - An attempt has a *lease* on this node, which each of its steps renews. If the orchestrator falls silent, its holds
+//!   end.
 //! - An attempt that still waits for locks gives up a key for which an older transaction waits. So transactions never
 //!   wait in a circle, and each becomes the oldest in the end.
 //! - Nothing is written under a lock that a [collection](crate::replica::collection) may have removed.
@@ -35,8 +36,8 @@ use foldhash::fast::FixedState;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
-/// How long a silent leader keeps the keys for which no other request waits. Ending such a hold early would only abort a
-/// transaction that is slow.
+/// How long a silent orchestrator keeps the keys for which no other request waits. Ending such a hold early would only
+/// abort a transaction that is slow.
 const UNCONTESTED_LEASE: Duration = Duration::from_secs(2);
 
 /// The intent of a delete has the old value. A larger one than this must not use up the reserve of a full disk.
@@ -75,7 +76,7 @@ struct Hold {
     /// The ring and the epoch at which the key was locked.
     ring: RingId,
     epoch: Epoch,
-    /// The time then. The leader has evaluated the transaction after it.
+    /// The time then. The orchestrator has evaluated the transaction after it.
     locked_at: TimeReading,
     writing: Option<Writing>,
 }
@@ -96,7 +97,7 @@ struct HeldWrite {
     writing: Writing,
     /// Whether a full disk refuses it.
     adds_value: bool,
-    /// Whether it has a new expiry, which this node has computed as the leader.
+    /// Whether it has a new expiry, which this node has computed as the orchestrator.
     starts_ttl: bool,
     /// The step that it carries out; `None` if this node ends the hold by itself.
     request: Option<RequestId>,
@@ -157,7 +158,7 @@ impl Holds {
 
     /// Whether the node has so many bytes free for transactions.
     pub(super) fn has_free<W>(&self, bytes: usize, cx: &Context<W>) -> bool {
-        self.bytes + cx.led_bytes + bytes <= cx.memory.total
+        self.bytes + cx.workflow_bytes + bytes <= cx.memory.total
     }
 
     /// Whether an attempt may hold so many bytes more for this step. If not, its lease remembers what it needed.
@@ -169,11 +170,11 @@ impl Holds {
         if cx.memory.are_few(lease.bytes + bytes) {
             return true;
         }
-        let led = match cx.requests[step].reply_to {
-            ReplyTo::Lead { lead, .. } => cx.bytes_by_lead.get(lead).copied().unwrap_or(0),
+        let in_workflow = match cx.requests[step].reply_to {
+            ReplyTo::Workflow { workflow, .. } => cx.bytes_by_workflow.get(workflow).copied().unwrap_or(0),
             _ => 0,
         };
-        (lease.needed, lease.lingers) = (lease.needed.max(Some(lease.bytes + led + bytes)), true);
+        (lease.needed, lease.lingers) = (lease.needed.max(Some(lease.bytes + in_workflow + bytes)), true);
         false
     }
 
@@ -265,7 +266,7 @@ impl Executor {
         }
     }
 
-    /// Whether a request would lock its key for an attempt that is aborted, or whose leader is silent.
+    /// Whether a request would lock its key for an attempt that is aborted, or whose orchestrator is silent.
     pub(super) fn is_lease_over<W>(&self, id: RequestId, cx: &Context<W>, now: Moment) -> bool {
         let pending = &cx.requests[id];
         let Some((attempt, _)) = pending.request.lock() else { return false };
@@ -368,7 +369,7 @@ impl Executor {
                 && !is_internal(key));
         let starts_ttl = match &**step {
             Step::Propose(new) | Step::Commit(new)
-                if matches!(cx.requests[id].reply_to, ReplyTo::Lead { .. }) =>
+                if matches!(cx.requests[id].reply_to, ReplyTo::Workflow { .. }) =>
             {
                 new.expires_at_ms.is_some() && new.expires_at_ms != self.holds.keys[&token].old.expires_at_ms
             }
@@ -490,7 +491,7 @@ impl Executor {
         self.give_up(token, cx, now);
     }
 
-    /// Ends a hold without a step of its leader, unless it is writing.
+    /// Ends a hold without a step of its orchestrator, unless it is writing.
     fn give_up(&mut self, token: Token, cx: &mut Context<impl Waiter>, now: &Now<'_>) {
         let Some(hold @ Hold { writing: None, .. }) = self.holds.keys.get(&token) else { return };
         let record = match hold.new {

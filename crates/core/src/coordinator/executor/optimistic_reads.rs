@@ -49,7 +49,7 @@ impl Executor {
         let is_plain_get = matches!(
             (&request.operation, &pending.reply_to),
             (Operation::Get | Operation::GetRecord { optimistic: true }, ReplyTo::Waiter(_))
-                | (Operation::Look(_), ReplyTo::Lead { .. })
+                | (Operation::Look(_), ReplyTo::Workflow { .. })
         ) && (request.consistency, request.fallback_to_one)
             == (Consistency::Quorum, false);
         if !(is_plain_get && cx.layout.next.is_none()) {

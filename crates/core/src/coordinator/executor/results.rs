@@ -39,7 +39,7 @@ pub(super) fn done<'a, T>(outcome: &'a Outcome<T>, full: &[NodeId]) -> Result<(&
     }
 }
 
-/// The reply to a request of a lead that has found this record at the time `now_ms`.
+/// The reply to a request of a workflow that has found this record at the time `now_ms`.
 pub(super) fn looked(record: Option<&Record>, needs_value: bool, reply: Reply, now_ms: u64) -> Reply {
     let value_bytes = record.map_or(0, Record::value_bytes);
     let record = record.map(|record| Record::as_read(Some(record.clone()), now_ms));

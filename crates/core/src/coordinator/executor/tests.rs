@@ -248,7 +248,7 @@ fn a_write_waits_for_a_held_key_until_the_transaction_releases_it() {
 }
 
 #[test]
-fn a_silent_leader_loses_a_key_for_which_a_write_waits() {
+fn a_silent_orchestrator_loses_a_key_for_which_a_write_waits() {
     let mut rig = Rig::new();
     let version = rig.hold();
     let write = rig.execute(put("v"));

@@ -4,8 +4,8 @@
 //! A write of a key with one owner gets none. So while its disk syncs, that owner asks another member, the *witness*,
 //! and the round ends only after a reply. The question has the epoch 0, which a replica refuses without a look.
 //!
-//! The leader of a transaction is in the same position if it is the only owner of the keys. So it asks while it writes an
-//! intent or a commit that starts a time to live.
+//! The orchestrator of a transaction is in the same position if it is the only owner of the keys. So it asks while it
+//! writes an intent or a commit that starts a time to live.
 //!
 //! If no other member is up, the node relies on the clocks that it has heard before. If it has heard none since its
 //! start, its own clock may be slow, and the outcome is unknown.

@@ -9,12 +9,12 @@
 //! 2. those that wait in a [sequence](super::sequences) only for its members. They come last, so that one connection
 //!    with a long pipeline takes no room from the others.
 //!
-//! The leader may put a member off, which then waits here again.
+//! The orchestrator may put a member off, which then waits here again.
 
 use super::contention::{Contention, tokens};
 use super::{GONE_BY, Local, Router, RouterPlace};
 use crate::coordinator::context::{Context, Pending, Place, PutOff};
-use crate::coordinator::leader::Batch;
+use crate::coordinator::orchestrator::Batch;
 use crate::coordinator::{Limit, Now, RequestId, Waiter};
 use crate::mutants::{Mutant, planted};
 use crate::ring::node::Moment;
@@ -121,13 +121,13 @@ impl<W: Waiter> Router<W> {
 
     /// Lets a transaction wait for its batch. One that only reads, or that no client has sent, is a batch at once.
     pub(super) fn route_transaction(&mut self, id: RequestId, local: &mut Local<'_, W>, now: &Now<'_>) {
-        if !local.leader.accepts(id, local.cx, now) {
+        if !local.orchestrator.accepts(id, local.cx, now) {
             return;
         }
         let pending = &mut local.cx.requests[id];
         pending.is_lone = pending.router.permit.as_ref().is_some_and(|permit| self.admission.is_lone(permit));
         if !pending.is_admitted_transaction() {
-            return local.leader.lead(Batch::of(id), local.cx);
+            return local.orchestrator.enqueue(Batch::of(id), local.cx);
         }
         let key = self.wait_for_key(pending);
         self.contention.queue(key).push_back(pending.client_id(), id);
@@ -202,15 +202,15 @@ impl<W: Waiter> Router<W> {
             }
         }
         if self.pauses.has_just_ended(now.moment) {
-            local.leader.lead_later(batch, now.moment + GONE_BY, local.cx);
+            local.orchestrator.enqueue_later(batch, now.moment + GONE_BY, local.cx);
         } else {
-            local.leader.lead(batch, local.cx);
+            local.orchestrator.enqueue(batch, local.cx);
         }
         true
     }
 
     fn form_batch(&mut self, token: Token, local: &Local<'_, W>, now: &Now<'_>) -> Forming {
-        let may_share = local.leader.may_share(now.moment) && !planted(Mutant::ContentionIgnored);
+        let may_share = local.orchestrator.may_share(now.moment) && !planted(Mutant::ContentionIgnored);
         let mut forming =
             Forming { max_members: if may_share { MAX_MEMBERS } else { 1 }, ..Forming::default() };
         forming.batch.slow_key = Some(token).filter(|token| self.contention.is_slow(*token));

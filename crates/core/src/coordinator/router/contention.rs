@@ -1,8 +1,8 @@
 //! Contention: transactions that would only wait for a busy key do so here, where that costs other clients nothing.
 //!
 //! The attempts for one key run one after the other. If hundreds of them began at once, they would fill the limit of the
-//! fair queue and the leader's pool, and keep out those on other keys. So a key is *busy* while a batch of this node
-//! uses it. Further transactions wait in its queue, without locks, and at no cost in the fair queue. When the key is
+//! fair queue and the orchestrator's pool, and keep out those on other keys. So a key is *busy* while a batch of this
+//! node uses it. Further transactions wait in its queue, without locks, and at no cost in the fair queue. When the key is
 //! free, its queue has its *turn*, and becomes the next [batch](super::batches).
 //!
 //! A transaction waits for one key. It then begins even if another of its keys is busy. Such transactions could keep that

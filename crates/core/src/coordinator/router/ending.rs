@@ -16,7 +16,7 @@ use super::admission::MARGIN;
 use super::routing::Route;
 use super::{Local, Router, RouterPlace, repeats};
 use crate::coordinator::context::{Context, Decision, Due, Event, Pending, Place, ReplyTo};
-use crate::coordinator::leader::EndedPart;
+use crate::coordinator::orchestrator::EndedPart;
 use crate::coordinator::{Ended, Failure, Limit, Need, Now, Operation, Reply, RequestId, Waiter, Waits};
 use crate::mutants::{Mutant, planted};
 
@@ -137,16 +137,16 @@ impl<W: Waiter> Router<W> {
                 let has_waited = router.permit.is_some_and(|permit| permit.has_waited);
                 local.cx.out.ended.push(Ended { request, waiter, result, took, waits, has_waited });
             }
-            ReplyTo::Lead { lead, number, .. } => {
+            ReplyTo::Workflow { workflow, number, .. } => {
                 // The members of a larger batch have their own parts in their replies.
-                if let ([only], Ok(reply)) = (local.leader.requests_of(lead), &result)
+                if let ([only], Ok(reply)) = (local.orchestrator.requests_of(workflow), &result)
                     && let Some(permit) = &mut local.cx.requests[*only].router.permit
                 {
                     permit.add_step(reply);
                 }
                 let from = other_node.unwrap_or(local.cx.me);
                 let part = EndedPart { number, request, from, result, has_only_waited };
-                local.leader.part_ended(lead, part, local.cx, now.moment);
+                local.orchestrator.part_ended(workflow, part, local.cx, now.moment);
             }
             ReplyTo::Round { round, lock, .. } => {
                 let decision = Decision { round, lock, key: request.key.clone(), result };
@@ -162,7 +162,7 @@ impl<W: Waiter> Router<W> {
     }
 
     /// Whether a request has failed only because it has waited for others or for this process, so that it can begin
-    /// again. The lead of a transaction decides that itself.
+    /// again. The workflow of a transaction decides that itself.
     fn has_only_waited(&self, Pending { request, since, .. }: &Pending<W>, why: &Failure) -> bool {
         let was_paused = self.pauses.has_ended_after(*since) && why.has_timed_out_undone(request);
         (why.is_of_load() || was_paused) && !matches!(request.operation, Operation::Transact(_))

@@ -1,6 +1,6 @@
 //! The router: when a request begins, which node gets it, and which result its client gets.
 //!
-//! Each request enters and leaves the node here, also one that another node has forwarded or that a lead has made. It
+//! Each request enters and leaves the node here, also one that another node has forwarded or that a workflow has made. It
 //! passes these stages:
 //!
 //! | module | what it decides |
@@ -36,7 +36,7 @@ pub(crate) use suspension::BEAT;
 
 use super::context::{Context, MOST_REQUESTS, Pending, Place, ReplyTo};
 use super::executor::Executor;
-use super::leader::Leader;
+use super::orchestrator::Orchestrator;
 use super::{
     Cause, Declined, Ended, Failure, Limit, Now, Operation, Reply, RequestId, Submitted, Waiter, Waits,
 };
@@ -78,7 +78,7 @@ pub(crate) struct Router<W> {
 pub(crate) struct Local<'a, W> {
     pub(crate) cx: &'a mut Context<W>,
     pub(crate) executor: &'a mut Executor,
-    pub(crate) leader: &'a mut Leader,
+    pub(crate) orchestrator: &'a mut Orchestrator,
 }
 
 /// The router's part of a request.

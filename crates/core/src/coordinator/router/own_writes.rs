@@ -111,7 +111,7 @@ impl OwnWrites {
 }
 
 impl<W> Router<W> {
-    /// Records a write of a transaction that this node leads.
+    /// Records a write of a transaction that this node orchestrates.
     pub(crate) fn wrote(&mut self, Written { token, version, may_be_absent }: Written) {
         self.own_writes.remember(token, version, may_be_absent);
     }

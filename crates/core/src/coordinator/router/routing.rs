@@ -78,7 +78,7 @@ impl<W: Waiter> Router<W> {
                 return self.end(id, Err(Failure::NoTransactions), local, now);
             }
             Operation::Transact(_) => return self.route_transaction(id, local, now),
-            Operation::Sweep => return local.leader.sweep(id, cx),
+            Operation::Sweep => return local.orchestrator.sweep(id, cx),
             Operation::Cancel if is_routed => return self.take_cancellation(id, local, now),
             _ => {}
         }
@@ -125,8 +125,8 @@ impl<W: Waiter> Router<W> {
 
     fn send(&mut self, id: RequestId, to: NodeId, local: &mut Local<'_, W>, now: &Now<'_>) {
         let pending = &local.cx.requests[id];
-        if let ReplyTo::Lead { lead, .. } = pending.reply_to {
-            local.leader.sent(lead, to);
+        if let ReplyTo::Workflow { workflow, .. } = pending.reply_to {
+            local.orchestrator.sent(workflow, to);
         }
         if to != local.cx.me {
             local.cx.open_window(id, pending.router.route.widenings, now);

@@ -96,7 +96,7 @@ impl Sequences {
                 "a request counts those before it in its sequence",
             )?;
             let is_in_batch =
-                matches!(pending.place, Place::Leader(_) | Place::Router(RouterPlace::SavedTime(_)))
+                matches!(pending.place, Place::Orchestrator(_) | Place::Router(RouterPlace::SavedTime(_)))
                     && pending.is_admitted_transaction();
             ensure(waits == (count > 0) || is_in_batch, "it begins when those have ended")?;
         }

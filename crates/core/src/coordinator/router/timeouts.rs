@@ -2,7 +2,7 @@
 
 use super::{Local, Router, RouterPlace};
 use crate::coordinator::context::{Context, LONGEST_SILENCE, PING_AFTER, Pending, ReplyTo};
-use crate::coordinator::leader::Leader;
+use crate::coordinator::orchestrator::Orchestrator;
 use crate::coordinator::{Declined, Failure, Now, Operation, RequestId, RoundId, Ticket, Waiter};
 use crate::repeat::upload_time;
 use crate::request::question::Ask;
@@ -38,7 +38,7 @@ impl RouterPlace {
     pub(crate) fn is_overdue<W>(
         self,
         pending: &Pending<W>,
-        leader: &Leader,
+        orchestrator: &Orchestrator,
         cx: &Context<W>,
         now: &Now<'_>,
     ) -> bool {
@@ -53,7 +53,7 @@ impl RouterPlace {
             RouterPlace::Layout => {
                 pending.is_early(cx.layout.epoch) && now.moment >= *since + cx.stall.time_to_fetch()
             }
-            RouterPlace::Away(node) => !pending.is_wait && leaves(pending, node, leader, cx, now),
+            RouterPlace::Away(node) => !pending.is_wait && leaves(pending, node, orchestrator, cx, now),
             RouterPlace::SavedTime(_) => {
                 let is_bound_here = matches!(
                     request.operation,
@@ -67,7 +67,13 @@ impl RouterPlace {
 }
 
 /// Whether a request stops waiting for a coordinator that hangs. A read needs less evidence than a write.
-fn leaves<W>(pending: &Pending<W>, node: NodeId, leader: &Leader, cx: &Context<W>, now: &Now<'_>) -> bool {
+fn leaves<W>(
+    pending: &Pending<W>,
+    node: NodeId,
+    orchestrator: &Orchestrator,
+    cx: &Context<W>,
+    now: &Now<'_>,
+) -> bool {
     let Pending { request, reply_to, router, window, .. } = pending;
     if window.is_none() && request.reads() {
         let hedge = HEDGE + 2 * now.distance(cx.me, node);
@@ -75,8 +81,10 @@ fn leaves<W>(pending: &Pending<W>, node: NodeId, leader: &Leader, cx: &Context<W
             && router.route.has_untried()
             && !cx.detector.has_heard(node, hedge, now.moment);
     }
-    let may_leave =
-        || window.is_some() || matches!(reply_to, ReplyTo::Lead { lead, .. } if leader.is_small(*lead));
+    let may_leave = || {
+        window.is_some()
+            || matches!(reply_to, ReplyTo::Workflow { workflow, .. } if orchestrator.is_small(*workflow))
+    };
     // The coordinator of a large write may fill its own link with the copies, so that its answers are late or dropped.
     let may_be_sending = || {
         let time = upload_time(request.bytes()).min(LONGEST_SILENCE);

@@ -17,11 +17,11 @@ impl Rig {
     fn finish(&mut self, mut run: impl FnMut(Program) -> Ran) -> usize {
         let mut trips = 0;
         while self.results.contains(&None) {
-            if let Some((lead, mut draft)) = self.drafts.pop() {
+            if let Some((workflow, mut draft)) = self.drafts.pop() {
                 while let Some(program) = draft.program() {
                     draft.ran(run(program));
                 }
-                self.step(Input::Ran(lead, draft));
+                self.step(Input::Ran(workflow, draft));
             } else if self.deliver() {
                 trips += 1;
             } else {
@@ -148,9 +148,9 @@ fn a_slow_program_runs_alone_after_the_others() {
     let mut rig = Rig::transacting(A);
     rig.crowd([open("slow"), transaction([("counter", increment(1))])]);
     rig.settle();
-    let (lead, mut draft) = rig.drafts.pop().unwrap();
+    let (workflow, mut draft) = rig.drafts.pop().unwrap();
     draft.skip();
-    rig.step(Input::Ran(lead, draft));
+    rig.step(Input::Ran(workflow, draft));
     rig.crowd([transaction([("counter", increment(1))])]);
     rig.pass(10);
     assert_eq!(rig.last_sum(1), 1);

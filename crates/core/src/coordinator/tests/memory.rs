@@ -60,7 +60,7 @@ fn transactions_beyond_the_budget_take_turns() {
         let peak = |budget| {
             let mut rig = Rig::with_values(8, VALUE_BYTES, with_budget(budget));
             rig.submit((0..8).map(|number| for_each_key(number, &item)));
-            let peak = rig.peak(|rig| rig.coordinator.context.led_bytes);
+            let peak = rig.peak(|rig| rig.coordinator.context.workflow_bytes);
             (0..8).for_each(|number| assert_eq!(rig.ok(number).replies.len(), KEYS));
             assert_eq!(rig.run(get("7/0")).unwrap().value.len(), VALUE_BYTES);
             peak
@@ -83,7 +83,7 @@ fn a_transaction_with_few_bytes_does_not_wait_for_memory() {
 }
 
 #[test]
-fn a_coordinator_counts_what_it_leads_and_holds_but_refuses_no_few_bytes() {
+fn a_coordinator_counts_what_it_orchestrates_and_holds_but_refuses_no_few_bytes() {
     let result = |total, request| {
         let mut rig = Rig::with_values(1, VALUE_BYTES, MemoryLimits { total, ..with_budget(BYTES) });
         rig.submit([transfer(), request]);
@@ -106,7 +106,7 @@ fn a_transaction_waits_for_memory_without_locks() {
         rig.submit_as([for_each_key(0, &edit(Edit::Touch(None)))], |it| it.limit = limit);
         rig.pass(20_000);
         assert!(rig.results[0].is_none());
-        assert_eq!((rig.coordinator.context.led_bytes, rig.coordinator.executor.held_bytes()), (0, 0));
+        assert_eq!((rig.coordinator.context.workflow_bytes, rig.coordinator.executor.held_bytes()), (0, 0));
         assert!(rig.run(get("0/0")).is_ok());
         rig.coordinator.context.memory.total = 4 * BYTES;
         rig.pass(100);

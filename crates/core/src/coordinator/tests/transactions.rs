@@ -10,7 +10,7 @@ use crate::ring::protocol::TRANSACTIONS;
 use crate::transaction::{Item, LockStep, Number, STEP_TIMEOUT, Step, Transaction};
 use std::collections::BTreeSet;
 
-/// An attempt of another leader.
+/// An attempt of another orchestrator.
 const OTHER: AttemptId = AttemptId(7);
 
 impl Rig {
@@ -45,7 +45,7 @@ impl Rig {
         nodes.iter().for_each(|node| _ = self.ask(*node, &batch));
     }
 
-    /// Carries out a step of another leader for the key "k".
+    /// Carries out a step of another orchestrator for the key "k".
     pub(super) fn step_of_other(&mut self, step: Step) -> Result<Reply, Failure> {
         let deferred_ms = if step == Step::Finish { 5 } else { 0 };
         let request = Request { operation: Operation::Step(OTHER, Box::new(step)), ..get("k") };
@@ -239,7 +239,7 @@ fn a_transaction_keeps_its_place_in_the_sequence_of_each_key() {
 }
 
 #[test]
-fn a_silent_leader_blocks_a_key_only_for_its_lease() {
+fn a_silent_orchestrator_blocks_a_key_only_for_its_lease() {
     let mut rig = Rig::transacting(A);
     rig.run(put("old")).unwrap();
     let version = rig.lock_for_other();
@@ -430,7 +430,7 @@ fn an_attempt_goes_on_after_a_node_has_passed_back_a_renewal_until_its_deadline(
 }
 
 #[test]
-fn a_leader_that_was_silent_for_a_while_hears_which_keys_it_has_lost() {
+fn an_orchestrator_that_was_silent_for_a_while_hears_which_keys_it_has_lost() {
     let mut rig = Rig::transacting(A);
     rig.lock_for_other();
     rig.submit([put("x")]);
@@ -521,7 +521,7 @@ fn a_read_leaves_the_lock_of_a_coordinator_alone_while_that_answers() {
 }
 
 #[test]
-fn a_leader_whose_decision_was_taken_over_begins_again() {
+fn an_orchestrator_whose_decision_was_taken_over_begins_again() {
     let mut rig = Rig::transacting(A);
     rig.submit([transfer()]);
     (0..3).for_each(|_| assert!(rig.deliver()));
@@ -552,7 +552,7 @@ fn is_unknown_after_a_sweep(decision: fn(Version) -> Record) -> bool {
 }
 
 #[test]
-fn a_leader_that_finds_no_decision_does_not_say_that_nothing_was_done() {
+fn an_orchestrator_that_finds_no_decision_does_not_say_that_nothing_was_done() {
     needs(Mutant::MissingDecisionTakenAsAbort, || is_unknown_after_a_sweep(Record::tombstone));
 }
 

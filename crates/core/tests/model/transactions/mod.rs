@@ -1,8 +1,8 @@
 //! A transaction that writes two keys, or a write that is repeated, beside a rival, while the owners of the keys change.
 //!
-//! Node A leads a transaction that adds 1 to `x` and `y`. The rival reads both keys, or adds 10 to `y`. In the end, new
-//! coordinators read both keys. These reads and the results of both clients must fit one order. In the scenarios of
-//! repeats, A adds 1 only to `y`, and its links may break.
+//! Node A orchestrates a transaction that adds 1 to `x` and `y`. The rival reads both keys, or adds 10 to `y`. In the
+//! end, new coordinators read both keys. These reads and the results of both clients must fit one order. In the
+//! scenarios of repeats, A adds 1 only to `y`, and its links may break.
 //!
 //! There are too many orders of events to try all. So there is a *default order*, and the search visits every schedule
 //! with a bounded number of *departures* from it. `world` defines both. `THRIFTY_MODEL_DEPTH=n` allows at
@@ -17,7 +17,7 @@
 //! - A vote is one step. New owners copy their segments in the step that decides the ReadNew. A collection is one step.
 //! - Time passes in coarse steps, and only for nodes that have work. Versions follow no wall clock.
 //! - Without a departure, no time passes while a message is on its way. Nothing disturbs the final reads.
-//! - Only the leader stops, and gossip reports that at once. Nothing sweeps decisions.
+//! - Only the orchestrator stops, and gossip reports that at once. Nothing sweeps decisions.
 
 mod node;
 mod world;
@@ -65,7 +65,7 @@ enum Rival {
     Writer,
 }
 
-/// Two owners swap the keys, and the leader owns nothing.
+/// Two owners swap the keys, and the orchestrator owns nothing.
 const SWAP: Scenario = Scenario {
     before: ["B", "C"],
     after: ["C", "B"],
@@ -78,7 +78,7 @@ const SWAP: Scenario = Scenario {
 /// Both keys move to another owner.
 const MOVE: Scenario = Scenario { before: ["B", "B"], after: ["C", "C"], rival: Rival::Writer, ..SWAP };
 
-/// Each key has three owners, and D replaces the leader.
+/// Each key has three owners, and D replaces the orchestrator.
 const REPLACE: Scenario =
     Scenario { before: ["ABC", "BCA"], after: ["DBC", "BCD"], rival_at: 2, departures: 1, ..SWAP };
 

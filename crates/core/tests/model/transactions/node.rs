@@ -28,7 +28,7 @@ use thrifty_core::ring::protocol::Protocols;
 use thrifty_core::ring::token::{Epoch, Segment, SegmentCount, Token};
 use thrifty_core::transaction::{Item, Transaction};
 
-pub(super) const LEADER: Node = 0;
+pub(super) const ORCHESTRATOR: Node = 0;
 
 /// They lie in the segments 1 and 0.
 const KEYS: [&str; 2] = ["x", "y"];
@@ -67,7 +67,7 @@ pub(super) enum Event {
     Receive(Id),
     Install(Epoch),
     Tick,
-    LeaderIsDown,
+    OrchestratorIsDown,
     /// The node sends a segment to a new owner.
     Give(Segment, Node),
     /// The node lists the tombstones of a segment that it confirms.
@@ -154,13 +154,15 @@ impl Nodes {
     }
 
     fn number(&mut self, before: Option<(Id, Event)>, running: Running) -> Id {
-        let Running { node, coordinator, replica, moment, is_leader_down } = &running;
+        let Running { node, coordinator, replica, moment, is_orchestrator_down } = &running;
         let pages = [Segment(0), Segment(1)].map(|segment| running.page(segment));
         let has_notes = self.scenario.ours != Ours::Both;
         let notes = has_notes
             .then(|| replica.notes().excerpt((KEYS[1].as_bytes(), Token::of(KEYS[1].as_bytes()).0), 0));
-        let text =
-            format!("{:?}", (coordinator, pages, notes, replica.clock().last(), moment, is_leader_down));
+        let text = format!(
+            "{:?}",
+            (coordinator, pages, notes, replica.clock().last(), moment, is_orchestrator_down)
+        );
         let next = self.states.len() as Id;
         let id = *self.numbers.entry(print(&text)).or_insert(next);
         let state =
@@ -201,7 +203,7 @@ struct Running {
     coordinator: Coordinator<Caller>,
     replica: Replica<MemoryEngine>,
     moment: Moment,
-    is_leader_down: bool,
+    is_orchestrator_down: bool,
 }
 
 impl Running {
@@ -210,7 +212,7 @@ impl Running {
         let replica =
             Replica::new(node_id(node), MemoryEngine::new(), layout, Clock::resume(0)).expect("memory");
         replica.clock().marked(u64::MAX);
-        Running { node, coordinator, replica, moment: Moment::ZERO, is_leader_down: false }
+        Running { node, coordinator, replica, moment: Moment::ZERO, is_orchestrator_down: false }
     }
 
     fn page(&self, segment: Segment) -> Option<SnapshotPage> {
@@ -252,7 +254,7 @@ impl Running {
                 }
                 inputs.push(Input::Tick);
             }
-            Event::LeaderIsDown => self.is_leader_down = true,
+            Event::OrchestratorIsDown => self.is_orchestrator_down = true,
             Event::Give(segment, to) => {
                 sent.push((to, Body::Page(segment, self.page(segment).expect("an owner"))))
             }
@@ -336,7 +338,7 @@ impl Running {
     }
 
     fn step(&mut self, inputs: Vec<Input<Caller>>) -> Outputs<Caller> {
-        let is_down = |id| self.is_leader_down && id == node_id(LEADER);
+        let is_down = |id| self.is_orchestrator_down && id == node_id(ORCHESTRATOR);
         let now = Now {
             layout: &self.replica.layout(),
             moment: self.moment,

@@ -1,6 +1,6 @@
 //! The state of the ring: its default order of events, the departures from that, and what must hold in the end.
 
-use super::node::{Body, Client, Event, Heard, LEADER, Message, Nodes, State, node_id, node_of};
+use super::node::{Body, Client, Event, Heard, Message, Nodes, ORCHESTRATOR, State, node_id, node_of};
 use super::{Ours, Rival, Scenario};
 use crate::parts::{Id, Node};
 use crate::steps::name;
@@ -16,7 +16,7 @@ const COLLECTING: Epoch = 5;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Step {
-    /// The leader gets the transaction.
+    /// The orchestrator gets the transaction.
     Begin,
     RivalBegins,
     /// This happens to the oldest message.
@@ -27,9 +27,9 @@ pub(super) enum Step {
     Tick(Option<Node>),
     /// The ring goes on to this epoch if it hasn't yet, and a node installs it. Others do only if the change needs it.
     Install(Node, Epoch),
-    /// All nodes install the last layouts. Unless the leader has stopped, the owners collect their tombstones.
+    /// All nodes install the last layouts. Unless the orchestrator has stopped, the owners collect their tombstones.
     ChangeEnds,
-    LeaderStops,
+    OrchestratorStops,
     FinalReads,
 }
 
@@ -55,7 +55,7 @@ pub(super) struct World {
     decided: Epoch,
     mail: Vec<Id>,
     late: Vec<Id>,
-    has_leader_stopped: bool,
+    has_orchestrator_stopped: bool,
     has_change_ended: bool,
     are_reads_final: bool,
     /// Once the rival has begun: whether the transaction had succeeded by then.
@@ -104,7 +104,7 @@ impl World {
         }
         steps.extend(self.rival_follows.is_none().then_some(Step::RivalBegins));
         steps.extend((!self.late.is_empty()).then_some(Step::LateMessagesGoOn));
-        steps.extend((!self.has_leader_stopped).then_some(Step::LeaderStops));
+        steps.extend((!self.has_orchestrator_stopped).then_some(Step::OrchestratorStops));
         steps.extend((!self.has_change_ended).then_some(Step::ChangeEnds));
         steps.extend(self.busy(nodes).map(|node| Step::Tick(Some(node))));
         for node in self.alive() {
@@ -117,7 +117,7 @@ impl World {
     pub(super) fn take(&mut self, nodes: &mut Nodes, step: Step) {
         let rival_at = nodes.scenario.rival_at;
         match step {
-            Step::Begin => self.feed(nodes, LEADER, Event::Submit(Client::Transaction)),
+            Step::Begin => self.feed(nodes, ORCHESTRATOR, Event::Submit(Client::Transaction)),
             Step::RivalBegins => {
                 self.rival_follows = Some(matches!(self.heard[0], Some(Heard::Done(..))));
                 self.feed(nodes, rival_at, Event::Submit(Client::Rival));
@@ -140,13 +140,13 @@ impl World {
             Step::ChangeEnds => {
                 self.has_change_ended = true;
                 self.alive().for_each(|node| self.install(nodes, node, STABLE));
-                if !self.has_leader_stopped {
+                if !self.has_orchestrator_stopped {
                     self.collect(nodes);
                 }
             }
-            Step::LeaderStops => {
-                (self.has_leader_stopped, self.states[usize::from(LEADER)]) = (true, Id::MAX);
-                self.alive().for_each(|node| self.feed(nodes, node, Event::LeaderIsDown));
+            Step::OrchestratorStops => {
+                (self.has_orchestrator_stopped, self.states[usize::from(ORCHESTRATOR)]) = (true, Id::MAX);
+                self.alive().for_each(|node| self.feed(nodes, node, Event::OrchestratorIsDown));
             }
             Step::FinalReads => {
                 self.are_reads_final = true;
@@ -155,7 +155,8 @@ impl World {
                 self.feed(nodes, rival_at, Event::Submit(Client::ReadY));
             }
         }
-        let may_arrive = |id: &Id| !self.has_leader_stopped || nodes.messages[*id as usize].to != LEADER;
+        let may_arrive =
+            |id: &Id| !self.has_orchestrator_stopped || nodes.messages[*id as usize].to != ORCHESTRATOR;
         self.mail.retain(may_arrive);
         self.late.retain(may_arrive);
     }
@@ -191,7 +192,7 @@ impl World {
     }
 
     fn alive(&self) -> std::ops::Range<Node> {
-        LEADER + Node::from(self.has_leader_stopped)..self.states.len() as Node
+        ORCHESTRATOR + Node::from(self.has_orchestrator_stopped)..self.states.len() as Node
     }
 
     fn busy(&self, nodes: &Nodes) -> impl Iterator<Item = Node> {
@@ -281,7 +282,7 @@ impl World {
         }
     }
 
-    /// Nodes install the ReadNew until no read at the old table can succeed. The leader comes last.
+    /// Nodes install the ReadNew until no read at the old table can succeed. The orchestrator comes last.
     fn end_old_reads(&mut self, nodes: &mut Nodes) {
         for node in self.alive().rev() {
             let installed = self.alive().filter(|it| self.state(nodes, *it).epoch == READ_NEW);

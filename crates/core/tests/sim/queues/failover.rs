@@ -16,8 +16,8 @@ use thrifty_core::ring::transition::Patience;
 /// hangs, all jobs together take longer.
 const LONGEST_GAP: Micros = 2_500 * MS;
 
-/// The numbers of nodes and segments. A leader usually coordinates its decisions itself. With one segment it can't, so
-/// the faulty node has these, too.
+/// The numbers of nodes and segments. An orchestrator usually coordinates its decisions itself. With one segment it
+/// can't, so the faulty node has these, too.
 const SHAPES: [(usize, u64); 4] = [(3, 1), (3, 8), (5, 1), (5, 8)];
 
 /// The time between two moments at which a trouble is tried. A packet takes longer, as a rule.
@@ -34,7 +34,7 @@ impl Stage {
     fn new(seed: u64) -> Result<Self, String> {
         let (nodes, segments) = SHAPES[seed as usize % SHAPES.len()];
         let mut ring = Cluster::for_queues(seed, nodes, |plan| {
-            // A collection sweeps decisions that a leader may still want to read.
+            // A collection sweeps decisions that an orchestrator may still want to read.
             let patience = Patience { collect_every: Duration::from_millis(300), ..plan.patience };
             Plan { segments, collects: seed % 3 == 2, patience, ..plan }
         });

@@ -14,7 +14,7 @@ use check::rng::Rng;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use std::sync::Arc;
-use thrifty_core::coordinator::{Draft, Failure, Input, LeadId, Operation, Request, RoundId};
+use thrifty_core::coordinator::{Draft, Failure, Input, Operation, Request, RoundId, WorkflowId};
 use thrifty_core::record::Record;
 use thrifty_core::record::structure::{Kind as Structure, Member};
 use thrifty_core::record::ttl::Ttl;
@@ -183,7 +183,7 @@ impl Trees {
     pub(crate) fn run(
         &self,
         shell: Arc<Shell>,
-        lead: LeadId,
+        workflow: WorkflowId,
         mut draft: Box<Draft>,
     ) -> BoxFuture<'static, ()> {
         let (node, working) = (Node::new(shell, self.clone()), self.ledger().work.clone());
@@ -191,7 +191,7 @@ impl Trees {
             while let Some(next) = draft.program() {
                 draft.ran(program(&node, &next.text, next.keys[0].1.clone()).await);
             }
-            node.hand_back(move || Input::Ran(lead, draft));
+            node.hand_back(move || Input::Ran(workflow, draft));
             drop(working);
         };
         run.boxed()

@@ -1,7 +1,7 @@
 //! The commands for lists.
 //!
-//! Each pop is a transaction. Its leader is the node that has the client, and knows the element before the commit. So no
-//! other node's death loses that.
+//! Each pop is a transaction. Its orchestrator is the node that has the client, and knows the element before the
+//! commit. So no other node's death loses that.
 
 use super::structures::{timeout_first, timeout_last};
 use crate::commands::{Arguments, Command, Keys, SYNTAX, Spec};

@@ -55,7 +55,8 @@ impl<T> IndexMut<Class> for [T; CLASSES] {
 }
 
 /// How many requests of each class fit into memory even if their estimates are wrong. A conditional write has an old and
-/// a new value. A plain write reads no value, a get has an allowance, and the leader limits the reads of transactions.
+/// a new value. A plain write reads no value, a get has an allowance, and the orchestrator limits the reads of
+/// transactions.
 pub(super) fn most_running(memory: &MemoryLimits) -> [usize; CLASSES] {
     let mut most = [MOST_RUNNING; CLASSES];
     most[Class::ConditionalWrite] = memory.reads.div_ceil(2).min(MOST_RUNNING);

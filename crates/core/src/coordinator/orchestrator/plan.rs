@@ -1,4 +1,4 @@
-//! What the state machines of leads have in common.
+//! What the state machines of workflows have in common.
 
 use super::draft::Draft;
 use crate::coordinator::context::{PutOff, Written};
@@ -13,7 +13,7 @@ use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The most requests of one lead that run at the same time.
+/// The most requests of one workflow that run at the same time.
 pub(super) const MOST_IN_FLIGHT: usize = 512;
 
 /// About the most bytes of values that these requests read or write.
@@ -29,7 +29,7 @@ pub(super) const FIRST_EXPECTED: usize = BYTES_IN_FLIGHT / FIRST_IN_FLIGHT;
 /// takes only a small part of its timeout. Between distant nodes, more run in proportion to the time that they travel.
 const PACE: Duration = Duration::from_millis(100);
 
-/// The state machine of a lead.
+/// The state machine of a workflow.
 pub(super) trait Plan: Debug + Send {
     /// Does what has become possible.
     fn advance(&mut self, times: Times, out: &mut Vec<Next>);
@@ -113,7 +113,7 @@ impl Exit {
     }
 }
 
-/// A request of a lead that has ended.
+/// A request of a workflow that has ended.
 #[derive(Debug)]
 pub(super) struct Part {
     pub(super) number: usize,

@@ -1,14 +1,14 @@
 //! What an attempt does between its locks and its writes.
 //!
-//! It judges its members in a [draft](crate::coordinator::leader::draft). If programs have met further keys, it keeps its
-//! locks, locks those keys, too, and judges all members again. It also does so if a member has left meanwhile. It still
-//! gives way to older attempts while it waits for further locks, so these cause no deadlock either.
+//! It judges its members in a [draft](crate::coordinator::orchestrator::draft). If programs have met further keys, it
+//! keeps its locks, locks those keys, too, and judges all members again. It also does so if a member has left
+//! meanwhile. It still gives way to older attempts while it waits for further locks, so these cause no deadlock either.
 
 use super::{Attempt, Locking, Stage};
 use crate::coordinator::context::PutOff;
-use crate::coordinator::leader::draft::{Draft, Finding, Search};
-use crate::coordinator::leader::found::Found;
-use crate::coordinator::leader::plan::{Exit, Next};
+use crate::coordinator::orchestrator::draft::{Draft, Finding, Search};
+use crate::coordinator::orchestrator::found::Found;
+use crate::coordinator::orchestrator::plan::{Exit, Next};
 use crate::mutants::{Mutant, planted};
 use crate::record::wall::Time;
 use crate::transaction::{KEY_BYTES, MAX_KEYS, MAX_RUNS, Transaction};

@@ -1,4 +1,4 @@
-//! One attempt to carry out a batch of [transactions](crate::transaction) under locks, as its leader drives it.
+//! One attempt to carry out a batch of [transactions](crate::transaction) under locks, as its orchestrator drives it.
 //!
 //! | module | what it decides |
 //! | --- | --- |
@@ -40,7 +40,7 @@ use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// How often the leader renews its leases.
+/// How often the orchestrator renews its leases.
 const KEEP_EVERY: Duration = LEASE.checked_div(4).unwrap();
 
 /// When it first does so, if it still waits for locks. Transactions that wait in a circle stand still until then.

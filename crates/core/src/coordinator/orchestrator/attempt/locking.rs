@@ -6,9 +6,9 @@
 
 use super::{Attempt, DECISION, Failed, Lock, Locking};
 use crate::coordinator::context::PutOff;
-use crate::coordinator::leader::draft::MAX_BYTES;
-use crate::coordinator::leader::members::Member;
-use crate::coordinator::leader::plan::{Exit, Next, Part, Times};
+use crate::coordinator::orchestrator::draft::MAX_BYTES;
+use crate::coordinator::orchestrator::members::Member;
+use crate::coordinator::orchestrator::plan::{Exit, Next, Part, Times};
 use crate::coordinator::{Excess, Failure, Reply, RequestId};
 use crate::mutants::{Mutant, planted};
 use crate::ring::node::NodeId;

@@ -1,10 +1,10 @@
-//! A lead: a plan, and the requests that wait for it.
+//! A workflow: a plan, and the requests that wait for it.
 
 use super::plan::{Exit, MOST_IN_FLIGHT, Plan};
 use super::pools::Weight;
 use super::{Batch, LONGEST, has_time_for_attempt};
 use crate::coordinator::context::{Context, Due, Event, Pending, PutOff, ReplyTo};
-use crate::coordinator::{Failure, LeadId, Limit, RequestId};
+use crate::coordinator::{Failure, Limit, RequestId, WorkflowId};
 use crate::record::intent::is_decision;
 use crate::request::question::TraceId;
 use crate::ring::node::Moment;
@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 /// See the module's documentation.
 #[derive(Debug)]
-pub(super) struct Lead {
+pub(super) struct Workflow {
     pub(super) plan: Box<dyn Plan>,
     /// The requests that still wait for their replies.
     pub(super) batch: Batch,
@@ -22,7 +22,7 @@ pub(super) struct Lead {
     /// When it has last begun the timeouts of those under backpressure again.
     pub(super) extended_at: Option<Moment>,
     pub(super) weight: Weight,
-    /// See [`Leader::is_small`](super::Leader::is_small).
+    /// See [`Orchestrator::is_small`](super::Orchestrator::is_small).
     pub(super) is_small: bool,
     /// Whether it is in the queue of what is due.
     pub(super) is_due: bool,
@@ -30,15 +30,15 @@ pub(super) struct Lead {
     pub(super) alive: Arc<()>,
 }
 
-impl Lead {
-    pub(super) fn reply_to<W>(&self, lead: LeadId, number: usize) -> ReplyTo<W> {
-        ReplyTo::Lead { lead, number, alive: Arc::downgrade(&self.alive) }
+impl Workflow {
+    pub(super) fn reply_to<W>(&self, workflow: WorkflowId, number: usize) -> ReplyTo<W> {
+        ReplyTo::Workflow { workflow, number, alive: Arc::downgrade(&self.alive) }
     }
 
-    /// Lets the lead advance later in this step.
-    pub(super) fn wake<W>(&mut self, id: LeadId, cx: &mut Context<W>) {
+    /// Lets the workflow advance later in this step.
+    pub(super) fn wake<W>(&mut self, id: WorkflowId, cx: &mut Context<W>) {
         if !std::mem::replace(&mut self.is_due, true) {
-            cx.due.push_back(Due::Lead(id));
+            cx.due.push_back(Due::Workflow(id));
         }
     }
 
@@ -84,7 +84,7 @@ impl Lead {
             Exit::Late(_) if has_time_for_attempt(pending, now) => Event::PutOff(id, PutOff::Next),
             Exit::Late(why) => Event::Ended { id, result: Err(why), expired_at_ms: None },
             Exit::PutOff(next) => {
-                if let Some(tries) = &mut pending.leader.tries {
+                if let Some(tries) = &mut pending.orchestrator.tries {
                     tries.count -= 1;
                 }
                 Event::PutOff(id, next)
@@ -94,8 +94,8 @@ impl Lead {
     }
 }
 
-/// Why a lead has failed for this request. If a large transaction runs out of time, the key at which that happens is not
-/// to blame.
+/// Why a workflow has failed for this request. If a large transaction runs out of time, the key at which that happens
+/// is not to blame.
 pub(super) fn blame<W>(pending: &Pending<W>, why: Failure, now: Moment) -> Failure {
     let Pending { request, since, deadline, .. } = pending;
     let is_late = now >= *deadline - deadline.saturating_sub(*since) / 10;

@@ -1,4 +1,5 @@
-//! Sweeping: finishes a transaction whose leader has committed it, and then has died. The leader may also be alive.
+//! Sweeping: finishes a transaction whose orchestrator has committed it, and then has died. The orchestrator may also
+//! be alive.
 //!
 //! A decision may be deleted only when each key of its transaction was settled. It is not enough that no owner shows
 //! the intent: a request that has found it earlier may still be about to read the decision, and must fail to write.

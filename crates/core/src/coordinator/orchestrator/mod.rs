@@ -1,16 +1,16 @@
-//! The leader: work on several keys, which this node carries out by requests of its own for the single keys.
+//! The orchestrator: work on several keys, which this node carries out by requests of its own for the single keys.
 //!
-//! Each piece of such work is a *lead*, and has a state machine, a [`Plan`]. The leader starts leads, makes the requests
-//! that they ask for, and gives them the results. These requests pass the router like any other.
+//! Each piece of such work is a *workflow*, and has a state machine, a [`Plan`]. The orchestrator starts workflows,
+//! makes the requests that they ask for, and gives them the results. These requests pass the router like any other.
 //!
 //! | module | what it does |
 //! | --- | --- |
-//! | `lead` | keeps the deadlines of the requests that wait for a plan |
+//! | `workflow` | keeps the deadlines of the requests that wait for a plan |
 //! | `attempt` | carries out a batch of [transactions](crate::transaction) under locks |
 //! | `snapshot` | carries out one that only reads, without locks |
 //! | `members`, `found` | have the keys of a batch, and their records |
 //! | `draft`, `items` | judge a batch, and each of its members |
-//! | `sweep` | finishes a transaction whose leader has died after its commit |
+//! | `sweep` | finishes a transaction whose orchestrator has died after its commit |
 //! | `page` | keeps intents and decisions out of scans |
 //! | `pools` | limits how many transactions run at once |
 //! | `memory_wait` | waits until a node has the memory that an attempt has lacked |
@@ -24,7 +24,6 @@ mod draft;
 mod drain;
 mod found;
 mod items;
-mod lead;
 mod members;
 mod memory_wait;
 mod page;
@@ -32,11 +31,14 @@ mod plan;
 mod pools;
 mod snapshot;
 mod sweep;
+mod workflow;
 
 pub use draft::Draft;
 
 use super::context::{Context, Due, Event, Pending, Place, PutOff, ReplyTo};
-use super::{Cause, Excess, Failure, LeadId, Limit, Need, Now, Operation, Reply, Request, RequestId, Waiter};
+use super::{
+    Cause, Excess, Failure, Limit, Need, Now, Operation, Reply, Request, RequestId, Waiter, WorkflowId,
+};
 use crate::mutants::{Mutant, planted};
 use crate::record::Version;
 use crate::record::intent::AttemptId;
@@ -46,7 +48,6 @@ use crate::ring::token::Token;
 use crate::transaction::{MAX_KEYS, STEP_TIMEOUT, Transaction};
 use attempt::Attempt;
 use drain::Drain;
-use lead::{Lead, blame, without_other_keys};
 use members::Member;
 use memory_wait::MemoryWait;
 use page::Page;
@@ -59,6 +60,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use sweep::Sweep;
+use workflow::{Workflow, blame, without_other_keys};
 
 /// The longest time of a transaction under [backpressure](Limit::Backpressure). Until then, its timeout begins again
 /// whenever one of its requests succeeds. Each of these has a timeout of its own.
@@ -79,8 +81,8 @@ const UNSHARED_TIME: Duration = Duration::from_secs(10);
 
 /// See the module's documentation.
 #[derive(Debug)]
-pub(crate) struct Leader {
-    leads: SlotMap<LeadId, Lead>,
+pub(crate) struct Orchestrator {
+    workflows: SlotMap<WorkflowId, Workflow>,
     pools: Pools,
     /// The batches that enter their pools at a later moment.
     delayed: Vec<(Moment, Batch)>,
@@ -90,7 +92,7 @@ pub(crate) struct Leader {
     seed: u128,
 }
 
-/// The requests that share a lead. Only transactions that write can be more than one.
+/// The requests that share a workflow. Only transactions that write can be more than one.
 #[derive(Debug, Default)]
 pub(crate) struct Batch {
     pub(crate) members: SmallVec<RequestId, 1>,
@@ -100,9 +102,9 @@ pub(crate) struct Batch {
     pub(crate) has_queued: bool,
 }
 
-/// The leader's part of a request.
+/// The orchestrator's part of a request.
 #[derive(Debug, Default)]
-pub(crate) struct LeaderState {
+pub(crate) struct OrchestratorState {
     tries: Option<Box<Tries>>,
 }
 
@@ -115,20 +117,20 @@ struct Tries {
     is_oversized: bool,
 }
 
-/// What a request waits for in the leader.
+/// What a request waits for in the orchestrator.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum LeaderPlace {
+pub(crate) enum OrchestratorPlace {
     /// The ring's time.
     Time,
-    /// The end of other transactions, because the node leads too many.
+    /// The end of other transactions, because the node orchestrates too many.
     Queue,
-    /// The reply of its lead, which watches the deadline.
-    Lead,
+    /// The reply of its workflow, which watches the deadline.
+    Workflow,
     /// The end of the pause before its next attempt.
     Backoff,
 }
 
-/// A request of a lead, as the router has ended it.
+/// A request of a workflow, as the router has ended it.
 #[derive(Debug)]
 pub(crate) struct EndedPart {
     pub(crate) number: usize,
@@ -146,28 +148,28 @@ impl Batch {
     }
 }
 
-impl LeaderPlace {
+impl OrchestratorPlace {
     pub(crate) fn cause(self) -> Cause {
         match self {
-            LeaderPlace::Time => Cause::Ring,
-            LeaderPlace::Queue => Cause::Queue,
-            LeaderPlace::Lead => Cause::Steps,
+            OrchestratorPlace::Time => Cause::Ring,
+            OrchestratorPlace::Queue => Cause::Queue,
+            OrchestratorPlace::Workflow => Cause::Steps,
             // An attempt has lost a key.
-            LeaderPlace::Backoff => Cause::Key,
+            OrchestratorPlace::Backoff => Cause::Key,
         }
     }
 
     /// Whether a request with this deadline has waited here for long enough.
     pub(crate) fn is_overdue(self, deadline: Moment, now: Moment) -> bool {
         match self {
-            LeaderPlace::Time | LeaderPlace::Queue => now >= deadline,
-            LeaderPlace::Lead | LeaderPlace::Backoff => false,
+            OrchestratorPlace::Time | OrchestratorPlace::Queue => now >= deadline,
+            OrchestratorPlace::Workflow | OrchestratorPlace::Backoff => false,
         }
     }
 
     /// Ends a request that is overdue.
     pub(crate) fn time_out<W>(self, id: RequestId, cx: &mut Context<W>) {
-        cx.end(id, Err(if self == LeaderPlace::Time { Failure::Late } else { Failure::Overloaded }));
+        cx.end(id, Err(if self == OrchestratorPlace::Time { Failure::Late } else { Failure::Overloaded }));
     }
 }
 
@@ -180,14 +182,14 @@ impl<W> Pending<W> {
     }
 
     fn attempts(&self) -> u32 {
-        self.leader.tries.as_ref().map_or(0, |tries| tries.count)
+        self.orchestrator.tries.as_ref().map_or(0, |tries| tries.count)
     }
 }
 
-impl Leader {
+impl Orchestrator {
     pub(crate) fn new(me: NodeId, secret: u64) -> Self {
-        Leader {
-            leads: SlotMap::with_key(),
+        Orchestrator {
+            workflows: SlotMap::with_key(),
             pools: Pools::default(),
             delayed: Vec::new(),
             unshared_until: Moment::ZERO,
@@ -196,22 +198,22 @@ impl Leader {
     }
 
     pub(crate) fn is_idle(&self) -> bool {
-        self.leads.is_empty()
+        self.workflows.is_empty()
     }
 
-    /// The requests that wait for the reply of a lead.
-    pub(crate) fn requests_of(&self, id: LeadId) -> &[RequestId] {
-        self.leads.get(id).map_or(&[], |lead| &lead.batch.members)
+    /// The requests that wait for the reply of a workflow.
+    pub(crate) fn requests_of(&self, id: WorkflowId) -> &[RequestId] {
+        self.workflows.get(id).map_or(&[], |workflow| &workflow.batch.members)
     }
 
-    /// Whether a lead loses little if it begins again.
-    pub(crate) fn is_small(&self, id: LeadId) -> bool {
-        self.leads.get(id).is_some_and(|lead| lead.is_small)
+    /// Whether a workflow loses little if it begins again.
+    pub(crate) fn is_small(&self, id: WorkflowId) -> bool {
+        self.workflows.get(id).is_some_and(|workflow| workflow.is_small)
     }
 
     /// The most keys of one attempt.
     pub(crate) fn most_keys(&self) -> usize {
-        self.leads.values().map(|lead| lead.plan.keys()).max().unwrap_or(0)
+        self.workflows.values().map(|workflow| workflow.plan.keys()).max().unwrap_or(0)
     }
 
     /// Whether a batch may have more than one member.
@@ -219,7 +221,7 @@ impl Leader {
         now >= self.unshared_until
     }
 
-    /// Whether a transaction can be led now. If not, it ends, or waits for the ring's time and is routed again.
+    /// Whether a transaction can begin now. If not, it ends, or waits for the ring's time and is routed again.
     pub(crate) fn accepts<W>(&self, id: RequestId, cx: &mut Context<W>, now: &Now<'_>) -> bool {
         let pending = &mut cx.requests[id];
         if pending.transaction().keys().len() > MAX_KEYS {
@@ -227,28 +229,28 @@ impl Leader {
             return false;
         }
         if !now.knows_time && !pending.has_asked_time {
-            pending.place = Place::Leader(LeaderPlace::Time);
+            pending.place = Place::Orchestrator(OrchestratorPlace::Time);
             cx.out.need(Need::Time);
             return false;
         }
         true
     }
 
-    /// Takes on a batch of transactions that it has [accepted](Leader::accepts), or begins that again.
-    pub(crate) fn lead(&mut self, batch: Batch, cx: &mut Context<impl Waiter>) {
+    /// Takes on a batch of transactions that it has [accepted](Orchestrator::accepts), or begins that again.
+    pub(crate) fn enqueue(&mut self, batch: Batch, cx: &mut Context<impl Waiter>) {
         for id in &batch.members {
             let pending = &mut cx.requests[*id];
             if matches!(pending.limit, Limit::Backpressure(_)) {
                 pending.deadline = Moment::MAX;
             }
-            pending.place = Place::Leader(LeaderPlace::Queue);
+            pending.place = Place::Orchestrator(OrchestratorPlace::Queue);
         }
         let first = &cx.requests[batch.members[0]];
         let weight = if batch.members.len() > 1 {
             Weight::of_shared(
                 batch.members.iter().map(|id| cx.requests[*id].transaction().keys().len()).sum(),
             )
-        } else if first.leader.tries.as_ref().is_some_and(|tries| tries.is_oversized) {
+        } else if first.orchestrator.tries.as_ref().is_some_and(|tries| tries.is_oversized) {
             Weight::OVERSIZED
         } else {
             Weight::of_transaction(first.transaction(), first.is_lone, &cx.memory)
@@ -257,9 +259,9 @@ impl Leader {
     }
 
     /// The same at a later moment.
-    pub(crate) fn lead_later<W>(&mut self, batch: Batch, at: Moment, cx: &mut Context<W>) {
+    pub(crate) fn enqueue_later<W>(&mut self, batch: Batch, at: Moment, cx: &mut Context<W>) {
         for id in &batch.members {
-            cx.requests[*id].place = Place::Leader(LeaderPlace::Backoff);
+            cx.requests[*id].place = Place::Orchestrator(OrchestratorPlace::Backoff);
         }
         self.delayed.push((at, batch));
     }
@@ -269,7 +271,8 @@ impl Leader {
         let Some((mut batch, weight)) = self.pools.pop(&cx.memory, now.moment) else { return false };
         batch.members.retain(|id| begin_attempt(*id, cx, now));
         sort_fairly(&mut batch, cx);
-        let ages = batch.members.iter().filter_map(|id| Some(cx.requests[*id].leader.tries.as_ref()?.age));
+        let ages =
+            batch.members.iter().filter_map(|id| Some(cx.requests[*id].orchestrator.tries.as_ref()?.age));
         let Some(age) = ages.min() else { return true };
         let first = &cx.requests[batch.members[0]];
         let plan: Box<dyn Plan> = if first.attempts() == 1 && first.request.reads() {
@@ -300,7 +303,7 @@ impl Leader {
         let pending = &cx.requests[id];
         let Operation::Scan(scan) = &pending.request.operation else { return cx.end(id, Ok(reply)) };
         // A sweep wants only the keys.
-        if matches!(pending.reply_to, ReplyTo::Lead { .. }) {
+        if matches!(pending.reply_to, ReplyTo::Workflow { .. }) {
             unconfirmed.clear();
         }
         let doubts = page::hide(&mut reply, scan, &unconfirmed);
@@ -311,38 +314,44 @@ impl Leader {
         self.begin(Batch::of(id), Box::new(page), Weight::default(), cx);
     }
 
-    /// Notes that a request of a lead is given to this node.
-    pub(crate) fn sent(&mut self, id: LeadId, to: NodeId) {
-        self.leads.get_mut(id).into_iter().for_each(|lead| lead.plan.sent(to));
+    /// Notes that a request of a workflow is given to this node.
+    pub(crate) fn sent(&mut self, id: WorkflowId, to: NodeId) {
+        self.workflows.get_mut(id).into_iter().for_each(|workflow| workflow.plan.sent(to));
     }
 
-    /// Gives a lead the result of one of its requests.
-    pub(crate) fn part_ended<W>(&mut self, id: LeadId, part: EndedPart, cx: &mut Context<W>, now: Moment) {
+    /// Gives a workflow the result of one of its requests.
+    pub(crate) fn part_ended<W>(
+        &mut self,
+        id: WorkflowId,
+        part: EndedPart,
+        cx: &mut Context<W>,
+        now: Moment,
+    ) {
         let EndedPart { number, request, from, result, has_only_waited } = part;
-        let Some(lead) = self.leads.get_mut(id) else { return };
+        let Some(workflow) = self.workflows.get_mut(id) else { return };
         if let Ok(reply) = &result
             && number != attempt::KEEP
         {
-            self.pools.observe(lead.weight, reply.value_bytes, now);
+            self.pools.observe(workflow.weight, reply.value_bytes, now);
         }
         // A later step has to go to the node that holds its key.
         let may_repeat = has_only_waited && !request.continues();
-        let is_extended = (result.is_ok() || may_repeat) && lead.extend_deadlines(cx, now);
+        let is_extended = (result.is_ok() || may_repeat) && workflow.extend_deadlines(cx, now);
         if may_repeat && is_extended {
-            return cx.ask(request, lead.reply_to(id, number), None, lead.deadline);
+            return cx.ask(request, workflow.reply_to(id, number), None, workflow.deadline);
         }
         let result = result
             .map(|reply| *reply)
             .map_err(|why| if why == Failure::PutOff { Failure::KeyBusy } else { why });
         let is_silent = matches!(result, Err(Failure::CoordinatorSilent(_))) && cx.detector.is_silent(from);
         let is_lock = request.lock().is_some();
-        lead.plan.ended(Part { number, key: request.key.clone(), is_lock, from, is_silent, result });
-        lead.wake(id, cx);
+        workflow.plan.ended(Part { number, key: request.key.clone(), is_lock, from, is_silent, result });
+        workflow.wake(id, cx);
     }
 
-    /// Gives a lead the draft whose programs have run.
-    pub(crate) fn ran(&mut self, id: LeadId, mut draft: Box<Draft>, cx: &mut Context<impl Waiter>) {
-        let Some(lead) = self.leads.get_mut(id) else { return };
+    /// Gives a workflow the draft whose programs have run.
+    pub(crate) fn ran(&mut self, id: WorkflowId, mut draft: Box<Draft>, cx: &mut Context<impl Waiter>) {
+        let Some(workflow) = self.workflows.get_mut(id) else { return };
         draft.check_missed(|id, extended| {
             let Some(Pending { reply_to: ReplyTo::Waiter(waiter), request, .. }) =
                 cx.requests.get(id).map(Box::as_ref)
@@ -354,55 +363,55 @@ impl Leader {
             }
             waiter.check(&with_transaction(request, extended.clone()))
         });
-        lead.plan.ran(draft);
-        lead.wake(id, cx);
+        workflow.plan.ran(draft);
+        workflow.wake(id, cx);
     }
 
     /// Ends the time of the transactions whose clients have gone. They abort, unless they have sent their commit.
     pub(crate) fn time_out_abandoned(&mut self, cx: &mut Context<impl Waiter>, now: Moment) {
-        for (id, lead) in &mut self.leads {
-            for member in lead.batch.members.clone() {
+        for (id, workflow) in &mut self.workflows {
+            for member in workflow.batch.members.clone() {
                 let pending = &mut cx.requests[member];
                 if pending.is_waiter_gone() {
                     // Under backpressure, each answer would extend the deadline again.
                     pending.limit = Limit::Deadline(now);
                     pending.deadline = now;
-                    lead.extended_at = None;
-                    lead.plan.interrupt();
-                    lead.wake(id, cx);
+                    workflow.extended_at = None;
+                    workflow.plan.interrupt();
+                    workflow.wake(id, cx);
                 }
             }
         }
     }
 
     pub(crate) fn tick(&mut self, cx: &mut Context<impl Waiter>, now: Moment) {
-        self.leads.iter_mut().for_each(|(id, lead)| lead.wake(id, cx));
+        self.workflows.iter_mut().for_each(|(id, workflow)| workflow.wake(id, cx));
         for (_, batch) in self.delayed.extract_if(.., |(at, _)| now >= *at).collect::<Vec<_>>() {
-            self.lead(batch, cx);
+            self.enqueue(batch, cx);
         }
     }
 
-    /// Lets a lead advance, and carries out what it asks for.
-    pub(crate) fn advance(&mut self, id: LeadId, cx: &mut Context<impl Waiter>, now: &Now<'_>) {
-        let Some(lead) = self.leads.get_mut(id) else { return };
+    /// Lets a workflow advance, and carries out what it asks for.
+    pub(crate) fn advance(&mut self, id: WorkflowId, cx: &mut Context<impl Waiter>, now: &Now<'_>) {
+        let Some(workflow) = self.workflows.get_mut(id) else { return };
         let mut all = Vec::new();
-        lead.is_due = false;
-        lead.watch_deadlines(cx, now.moment);
-        let bytes = lead.plan.bytes();
-        cx.led_bytes = cx.led_bytes + bytes - cx.bytes_by_lead.insert(id, bytes).unwrap_or(0);
-        self.pools.widen(&mut lead.weight, lead.plan.keys(), &cx.memory);
+        workflow.is_due = false;
+        workflow.watch_deadlines(cx, now.moment);
+        let bytes = workflow.plan.bytes();
+        cx.workflow_bytes = cx.workflow_bytes + bytes - cx.bytes_by_workflow.insert(id, bytes).unwrap_or(0);
+        self.pools.widen(&mut workflow.weight, workflow.plan.keys(), &cx.memory);
         let is_cancelled =
-            !self.pools.grow(&mut lead.weight, bytes, &cx.memory) && lead.plan.cancel(&mut all);
+            !self.pools.grow(&mut workflow.weight, bytes, &cx.memory) && workflow.plan.cancel(&mut all);
         if !is_cancelled {
             let times = Times {
                 now: now.moment,
                 ring: now.time,
-                deadline: lead.deadline,
+                deadline: workflow.deadline,
                 grace: cx.grace.at(now.moment),
-                max_in_flight: lead.weight.max_in_flight(&cx.memory),
+                max_in_flight: workflow.weight.max_in_flight(&cx.memory),
                 round_trip: now.round_trip(),
             };
-            lead.plan.advance(times, &mut all);
+            workflow.plan.advance(times, &mut all);
         }
         let mut has_ended = false;
         for next in all {
@@ -417,23 +426,28 @@ impl Leader {
         }
     }
 
-    fn carry_out<W>(&mut self, id: LeadId, next: Next, cx: &mut Context<W>, now: Moment) {
-        let lead = &mut self.leads[id];
+    fn carry_out<W>(&mut self, id: WorkflowId, next: Next, cx: &mut Context<W>, now: Moment) {
+        let workflow = &mut self.workflows[id];
         match next {
             Next::Ask { number, request, to, deadline } => {
-                cx.ask(Request { trace: lead.trace, ..request }, lead.reply_to(id, number), to, deadline);
+                cx.ask(
+                    Request { trace: workflow.trace, ..request },
+                    workflow.reply_to(id, number),
+                    to,
+                    deadline,
+                );
             }
             Next::Tell(to, request) => cx.ask(request, ReplyTo::Nobody, Some(to), now + STEP_TIMEOUT),
             Next::Run(draft) => cx.out.drafts.push((id, draft)),
             Next::Wrote(written) => cx.emit(Event::Wrote(written)),
             Next::Reply(result) => {
-                let members = lead.batch.members.clone();
+                let members = workflow.batch.members.clone();
                 let count = members.len();
                 for (member, result) in members.into_iter().zip(std::iter::repeat_n(result, count)) {
-                    lead.leave(member, Exit::Result { result, expired_at_ms: None }, cx, now);
+                    workflow.leave(member, Exit::Result { result, expired_at_ms: None }, cx, now);
                 }
             }
-            Next::Leave(member, exit) => lead.leave(member, exit, cx, now),
+            Next::Leave(member, exit) => workflow.leave(member, exit, cx, now),
             // The node has to know all keys that a request may have changed when that ends.
             Next::Extended(member, transaction) => {
                 if let Some(pending) = cx.requests.get_mut(member) {
@@ -442,10 +456,10 @@ impl Leader {
             }
             Next::NoStampsReserved => self.unshared_until = now + UNSHARED_TIME,
             Next::Again(why) => {
-                let batch = take_unlocked(lead, cx);
+                let batch = take_unlocked(workflow, cx);
                 self.back_off(batch, &why, cx, now);
             }
-            Next::AwaitMemory(node, abort) => match take_unlocked(lead, cx).members.first() {
+            Next::AwaitMemory(node, abort) => match take_unlocked(workflow, cx).members.first() {
                 Some(member) => self.await_memory(*member, node, abort, cx, now),
                 None => cx.ask(abort, ReplyTo::Nobody, Some(node), now + STEP_TIMEOUT),
             },
@@ -453,19 +467,19 @@ impl Leader {
         }
     }
 
-    /// The values of a lead don't fit into the budget. A single transaction begins again when no other one is oversized.
-    /// Several first try without each other.
-    fn queue_without_room(&mut self, id: LeadId, cx: &mut Context<impl Waiter>, now: Moment) {
-        let lead = &mut self.leads[id];
-        if let [only] = lead.batch.members[..] {
-            if let Some(tries) = &mut cx.requests[only].leader.tries {
+    /// The values of a workflow don't fit into the budget. A single transaction begins again when no other one is
+    /// oversized. Several first try without each other.
+    fn queue_without_room(&mut self, id: WorkflowId, cx: &mut Context<impl Waiter>, now: Moment) {
+        let workflow = &mut self.workflows[id];
+        if let [only] = workflow.batch.members[..] {
+            if let Some(tries) = &mut cx.requests[only].orchestrator.tries {
                 (tries.count, tries.is_oversized) = (0, true);
             }
-            let batch = take_unlocked(lead, cx);
-            return self.lead(batch, cx);
+            let batch = take_unlocked(workflow, cx);
+            return self.enqueue(batch, cx);
         }
-        for member in lead.batch.members.clone() {
-            lead.leave(member, Exit::PutOff(PutOff::Alone), cx, now);
+        for member in workflow.batch.members.clone() {
+            workflow.leave(member, Exit::PutOff(PutOff::Alone), cx, now);
         }
     }
 
@@ -480,7 +494,7 @@ impl Leader {
             has_time
         });
         if let Some(pause) = batch.members.iter().map(|id| pause_before_attempt(&cx.requests[*id])).min() {
-            self.lead_later(batch, now + pause, cx);
+            self.enqueue_later(batch, now + pause, cx);
         }
     }
 
@@ -496,7 +510,7 @@ impl Leader {
     ) {
         let pending = &mut cx.requests[id];
         // The limit on attempts and their pauses are for conflicts.
-        pending.leader.tries.iter_mut().for_each(|tries| tries.count = 1);
+        pending.orchestrator.tries.iter_mut().for_each(|tries| tries.count = 1);
         let end = match pending.limit {
             Limit::Deadline(deadline) => deadline,
             Limit::Backpressure(_) => pending.since + LONGEST,
@@ -509,35 +523,39 @@ impl Leader {
         self.begin(Batch::of(id), Box::new(MemoryWait::start(node, abort, now, time)), Weight::default(), cx);
     }
 
-    /// Removes a lead whose plan has ended, or lets it [drain] first.
-    fn end<W>(&mut self, id: LeadId, cx: &mut Context<W>, now: Moment) {
-        let lead = &mut self.leads[id];
-        let (bytes, running) = (cx.bytes_by_lead.remove(id).unwrap_or(0), Arc::weak_count(&lead.alive));
-        cx.led_bytes -= bytes;
+    /// Removes a workflow whose plan has ended, or lets it [drain] first.
+    fn end<W>(&mut self, id: WorkflowId, cx: &mut Context<W>, now: Moment) {
+        let workflow = &mut self.workflows[id];
+        let (bytes, running) =
+            (cx.bytes_by_workflow.remove(id).unwrap_or(0), Arc::weak_count(&workflow.alive));
+        cx.workflow_bytes -= bytes;
         if running == 0 || cx.memory.are_few(bytes) {
-            self.pools.release(lead.weight);
-            self.leads.remove(id);
+            self.pools.release(workflow.weight);
+            self.workflows.remove(id);
         } else {
-            self.pools.release_bytes(&mut lead.weight);
-            (lead.plan, lead.alive) = (Box::new(Drain::start(running, now)), Arc::new(()));
+            self.pools.release_bytes(&mut workflow.weight);
+            (workflow.plan, workflow.alive) = (Box::new(Drain::start(running, now)), Arc::new(()));
         }
     }
 
     #[cfg(any(test, feature = "testing"))]
     pub(crate) fn check<W>(&self, cx: &Context<W>) -> Result<(), &'static str> {
         use crate::testing::ensure;
-        ensure(self.pools.count(self.leads.values().map(|lead| lead.weight)), "the pools count the leads")?;
-        let bytes: usize = self.leads.keys().filter_map(|id| cx.bytes_by_lead.get(id)).sum();
-        ensure(cx.led_bytes == bytes, "the bytes of the leads are counted")
+        ensure(
+            self.pools.count(self.workflows.values().map(|workflow| workflow.weight)),
+            "the pools count the workflows",
+        )?;
+        let bytes: usize = self.workflows.keys().filter_map(|id| cx.bytes_by_workflow.get(id)).sum();
+        ensure(cx.workflow_bytes == bytes, "the bytes of the workflows are counted")
     }
 
     fn begin<W>(&mut self, batch: Batch, plan: Box<dyn Plan>, weight: Weight, cx: &mut Context<W>) {
         for id in &batch.members {
-            cx.requests[*id].place = Place::Leader(LeaderPlace::Lead);
+            cx.requests[*id].place = Place::Orchestrator(OrchestratorPlace::Workflow);
         }
         self.pools.take(weight);
         let mut members = batch.members.iter().map(|id| &cx.requests[*id]);
-        let lead = Lead {
+        let workflow = Workflow {
             plan,
             trace: members.clone().find_map(|pending| pending.request.trace),
             deadline: Moment::ZERO,
@@ -548,7 +566,7 @@ impl Leader {
             alive: Arc::new(()),
             batch,
         };
-        cx.due.push_back(Due::Lead(self.leads.insert(lead)));
+        cx.due.push_back(Due::Workflow(self.workflows.insert(workflow)));
     }
 
     fn member<W>(&mut self, id: RequestId, cx: &Context<W>) -> Member {
@@ -585,7 +603,11 @@ impl Leader {
 
 /// Counts an attempt for a transaction whose batch leaves its pool. Returns `false` if the transaction has ended.
 fn begin_attempt(id: RequestId, cx: &mut Context<impl Waiter>, now: &Now<'_>) -> bool {
-    if cx.requests.get(id).is_none_or(|pending| pending.place != Place::Leader(LeaderPlace::Queue)) {
+    if cx
+        .requests
+        .get(id)
+        .is_none_or(|pending| pending.place != Place::Orchestrator(OrchestratorPlace::Queue))
+    {
         return false;
     }
     if cx.is_given_up(id) {
@@ -595,7 +617,7 @@ fn begin_attempt(id: RequestId, cx: &mut Context<impl Waiter>, now: &Now<'_>) ->
     let pending = &mut cx.requests[id];
     let age = || Version { hlc: (now.clock)().tick(now.node_ms).unwrap_or_default(), node: cx.me.low() };
     let tries = pending
-        .leader
+        .orchestrator
         .tries
         .get_or_insert_with(|| Box::new(Tries { age: age(), count: 0, is_oversized: false }));
     if let Limit::Backpressure(timeout) = pending.limit {
@@ -614,16 +636,16 @@ fn sort_fairly(batch: &mut Batch, cx: &Context<impl Waiter>) {
         let pending = &cx.requests[*id];
         let count = counts.entry(pending.client_id()).or_default();
         *count += 1;
-        (*count, pending.leader.tries.as_ref().map(|tries| tries.age))
+        (*count, pending.orchestrator.tries.as_ref().map(|tries| tries.age))
     });
 }
 
-/// Takes the requests of a lead that has given up its locks.
-fn take_unlocked<W>(lead: &mut Lead, cx: &mut Context<W>) -> Batch {
-    for id in &lead.batch.members {
+/// Takes the requests of a workflow that has given up its locks.
+fn take_unlocked<W>(workflow: &mut Workflow, cx: &mut Context<W>) -> Batch {
+    for id in &workflow.batch.members {
         cx.emit(Event::Unlocked(*id));
     }
-    std::mem::take(&mut lead.batch)
+    std::mem::take(&mut workflow.batch)
 }
 
 fn with_transaction(request: &Request, transaction: Arc<Transaction>) -> Request {

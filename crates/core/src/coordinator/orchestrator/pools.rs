@@ -1,4 +1,4 @@
-//! Pools: how many transactions a node leads at once, and which one begins next.
+//! Pools: how many transactions a node orchestrates at once, and which one begins next.
 //!
 //! Each [`Class`] has a pool of its own, so quick transactions don't queue behind slow ones. A transaction asks for its
 //! first keys before it knows their sizes. So a pool lets only so many run that values like its recent ones would fit
@@ -55,7 +55,7 @@ enum Class {
     Oversized,
 }
 
-/// The room that a lead takes. A sweep and a page take none.
+/// The room that a workflow takes. A sweep and a page take none.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Weight {
     class: Class,
@@ -122,7 +122,7 @@ impl Weight {
         Weight { class: Class::Small, requests: FIRST_IN_FLIGHT.min(keys + 1), bytes: 0 }
     }
 
-    /// The most requests that its lead may have in progress.
+    /// The most requests that its workflow may have in progress.
     pub(super) fn max_in_flight(self, limits: &MemoryLimits) -> usize {
         self.requests.min(most_in_flight(limits))
     }
@@ -147,7 +147,7 @@ impl Pools {
             .find_map(|pool| pool.pop(limits, now))
     }
 
-    /// Notes that a request of a lead has read or written values of this size.
+    /// Notes that a request of a workflow has read or written values of this size.
     pub(super) fn observe(&mut self, weight: Weight, bytes: usize, now: Moment) {
         let pool = self.pool(weight);
         pool.average = (pool.average * (REPLIES - 1) + bytes) / REPLIES;
@@ -163,7 +163,7 @@ impl Pools {
         self.bytes -= weight.bytes;
     }
 
-    /// Gives a lead room for the requests of so many keys, as far as its pool stays half empty.
+    /// Gives a workflow room for the requests of so many keys, as far as its pool stays half empty.
     pub(super) fn widen(&mut self, weight: &mut Weight, keys: usize, limits: &MemoryLimits) {
         let pool = self.pool(*weight);
         let wanted = keys.min(most_in_flight(limits)).saturating_sub(weight.requests);
@@ -172,12 +172,12 @@ impl Pools {
         weight.requests += granted;
     }
 
-    /// Notes that a lead has dropped its values. Its requests still count.
+    /// Notes that a workflow has dropped its values. Its requests still count.
     pub(super) fn release_bytes(&mut self, weight: &mut Weight) {
         self.bytes -= std::mem::take(&mut weight.bytes);
     }
 
-    /// Notes that a lead has so many bytes. Returns whether there is room for them, if only as the oversized one.
+    /// Notes that a workflow has so many bytes. Returns whether there is room for them, if only as the oversized one.
     pub(super) fn grow(&mut self, weight: &mut Weight, bytes: usize, limits: &MemoryLimits) -> bool {
         if weight.class == Class::Oversized || bytes <= weight.bytes {
             return true;
