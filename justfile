@@ -102,6 +102,11 @@ simulate-groups seeds="100000" first="0":
     THRIFTY_GROUPS_SEEDS={{seeds}} THRIFTY_GROUPS_FIRST_SEED={{first}} \
         cargo test --release --package thrifty-core --test groups -- --nocapture --include-ignored
 
+# The same for the replicated log, with its model and its planted bugs: `just simulate-log 100000 0`.
+simulate-log seeds="100000" first="0":
+    THRIFTY_LOG_SEEDS={{seeds}} THRIFTY_LOG_FIRST_SEED={{first}} \
+        cargo test --profile simulation --package thrifty-core --test log -- --include-ignored
+
 # Run complete servers on a simulated network: `just turmoil 5000 0`.
 turmoil seeds="5000" first="0":
     THRIFTY_TURMOIL_SEEDS={{seeds}} THRIFTY_TURMOIL_FIRST_SEED={{first}} \

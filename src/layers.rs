@@ -114,6 +114,23 @@ fn no_role_of_the_coordinator_calls_back() {
     }
 }
 
+#[test]
+fn the_log_uses_nothing_of_the_core_but_two_names_and_planted_bugs() {
+    let mut files = Vec::new();
+    sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join("crates/core/src/log"), &mut files);
+    for file in files {
+        let source = fs::read_to_string(&file).unwrap();
+        for path in source.split("crate::").skip(1) {
+            let allowed = ["log::", "mutants::", "ring::node::Moment;", "ring::node::{Generation, Moment};"];
+            assert!(
+                allowed.iter().any(|start| path.starts_with(start)),
+                "{} uses {path:.30}",
+                file.display()
+            );
+        }
+    }
+}
+
 /// Filters of logs name the paths of `thrifty`. Without a target, an event would have the name of its own crate.
 #[test]
 fn events_of_the_other_crates_have_targets_below_thrifty() {

@@ -12,6 +12,7 @@
 //! | [`record`] | what is stored under a key, which of two records wins, and when a value has expired |
 //! | [`ring`] | who belongs to the ring, who owns which keys, and how that changes |
 //! | [`round_trips`] | how long an answer of another machine takes |
+//! | [`log`] | how the owners of a replica set agree on a sequence of commands, and which of them leads. No request uses it yet |
 //! | [`request`] | whom a read, a write or a scan asks, and when it has ended |
 //! | [`repeat`] | how a write is sent again without taking effect twice |
 //! | [`replica`] | what a node does with its own copies: serve, compare, hand over and forget them |
@@ -34,6 +35,7 @@ pub mod backup;
 pub mod coordinator;
 pub mod group;
 pub mod interruption;
+pub mod log;
 pub mod mutants;
 #[doc(hidden)]
 pub mod prefetch;

@@ -700,6 +700,83 @@ mutants! {
         /// A watch ends after its time without waiters, although one has come since.
         UsedWatchEnds,
     }
+    /// The bugs of the replicated log, which its simulator or one of its scenes has to find.
+    LOG {
+        /// A follower acknowledges entries that are not on its disk.
+        AckBeforeSync,
+        /// A follower applies entries as they arrive.
+        UncommittedApplied,
+        /// A follower takes the entries of a deposed leader.
+        LowerTermAccepted,
+        /// A follower keeps entries that the leader's history contradicts.
+        ContradictedEntriesKept,
+        /// A leader commits an entry of an earlier term because a majority has it.
+        EarlierTermCommitted,
+        /// A leader drops history that a lagging owner needs to judge its tail.
+        HistoryTrimmedEarly,
+        /// An entry counts as committed when a later term has committed its index.
+        ReplyOutlivesTerm,
+        /// A candidate adopts the longest log, whatever its last term is.
+        LongestLogAdopted,
+        /// An owner sends its promise before that is on disk.
+        PromiseBeforeSync,
+        /// A candidate leads before its own promise is on disk.
+        LeadsWithoutOwnPromise,
+        /// A candidate counts a promise that was made for the log that it had before a crash.
+        PromiseOfEarlierStart,
+        /// A new leader serves reads before it has committed an entry.
+        ServesBeforeFirstCommit,
+        /// A replica that skips drops the committed entries of its tail.
+        SkipDropsTail,
+        /// A replica that skips keeps its old head.
+        SkipKeepsHead,
+        /// A replica that skips keeps its old history.
+        SkipKeepsHistory,
+        /// A replica doesn't apply its tail for a proof.
+        ProofIgnored,
+        /// A replica applies its tail up to the index of a proof, without comparing the terms.
+        ProofUnchecked,
+        /// A replica drops the entries that a proof contradicts.
+        ProofDropsTail,
+        /// A replica follows a log that contradicts what it has committed.
+        OutdatedLogFollowed,
+        /// A read shares a round that was sent before it arrived.
+        EarlierRoundShared,
+        /// A replica numbers its rounds alike at each start.
+        RoundsBeginAgain,
+        /// A leader answers a follower's read without a round, also in a set of four or more.
+        TwoAreAlwaysMajority,
+        /// A follower reads before it has applied the leader's commit index.
+        ReadBeforeApply,
+        /// A follower reads before it has the leader's tail. A write with an unknown outcome may take effect afterwards.
+        ReadIgnoresTail,
+        /// The log of a replica that has lost the end of its journal counts in a takeover like any other.
+        LossTrusted,
+        /// A replica that has lost the end of its journal stays in its term.
+        LossKeepsTerm,
+        /// A leader accepts commands however many are uncommitted.
+        TailUnbounded,
+        /// A leader sends entries to a follower however many are unacknowledged.
+        InFlightUnbounded,
+        /// A read waits at a follower whose disk hangs, until that has caught up.
+        BehindFollowerKeepsReads,
+        /// A leader keeps probing a follower that is down.
+        UnreachableProbed,
+        /// A leader whose requests are stuck doesn't confirm its term.
+        DeposedLeaderWaits,
+        /// An owner agrees to a takeover although the leader is healthy.
+        EveryPreVoteGranted,
+        /// An owner that refuses a pre-vote doesn't find out whether the leader still runs.
+        VoterAsksNoLeader,
+        /// A leader whose disk is stalled doesn't hand over.
+        StalledLeaderStays,
+        /// A stalled leader always hands over to the first owner that seems healthier.
+        HandoverToFirstOwner,
+        /// A leader that reaches no majority doesn't hand over.
+        IsolatedLeaderStays,
+        /// A replica whose tail stays uncommitted doesn't wake its set.
+        TailWakesNobody,
+    }
     _ {
         /// A subscriber gets the result of a read that began before it joined.
         ReadFromBeforeJoining,

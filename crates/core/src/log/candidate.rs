@@ -1,0 +1,127 @@
+//! A takeover: the candidate collects promises for its term, and adopts the best log among them.
+
+use super::journal::{Journal, Outdated};
+use super::outbox::Outbox;
+use super::state::entry_bytes;
+use super::timer::Timer;
+use super::{Body, Config, Head, Index, Now, Owner, Position, Prepare, Promise, Suffix, SyncPoint};
+use crate::mutants::{Mutant, planted};
+
+/// The time between two requests to an owner doubles this often. A promise can be large, and each request gets one.
+const MAX_BACKOFF_DOUBLINGS: u32 = 4;
+
+#[derive(Clone, Debug)]
+pub(super) struct Candidate<H: Head> {
+    prepare: Prepare,
+    /// For each owner, this one included.
+    answers: Vec<Answer>,
+    /// The best log of the promises, if that is better than its own.
+    best: Option<(Position, Suffix<H>)>,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Answer {
+    Awaited { requests: u32, resend: Timer },
+    Promised { is_damaged: bool },
+}
+
+impl<H: Head> Candidate<H> {
+    /// Begins a takeover, for the term that the replica has just promised. Its own promise waits for the disk like those
+    /// of the others, and at the same time.
+    pub(super) fn begin(
+        config: &Config,
+        journal: &Journal<H>,
+        outbox: &mut Outbox<H>,
+        now: &Now<'_>,
+    ) -> Self {
+        let prepare = Prepare { commit: journal.state().commit().index, last: journal.state().last() };
+        let answers = vec![Answer::Awaited { requests: 0, resend: Timer::default() }; config.owners];
+        let mut candidate = Candidate { prepare, answers, best: None };
+        promise(prepare, config, journal, outbox);
+        candidate.ask(config, outbox, now);
+        candidate
+    }
+
+    /// Sends the request to the owners that have not answered in time.
+    pub(super) fn ask(&mut self, config: &Config, outbox: &mut Outbox<H>, now: &Now<'_>) {
+        for owner in config.others().filter(|owner| now.reaches(*owner)) {
+            let Answer::Awaited { requests, resend } = &mut self.answers[owner] else { continue };
+            if resend.fire(now.moment, config.resend_interval * (1 << MAX_BACKOFF_DOUBLINGS.min(*requests))) {
+                *requests += 1;
+                outbox.send(owner, Body::Prepare(self.prepare));
+            }
+        }
+    }
+
+    pub(super) fn add(&mut self, from: Owner, promise: Promise<H>) {
+        // A crash before its own promise was durable lets a replica use a term again, perhaps with a shorter log.
+        if promise.prepare != self.prepare && !planted(Mutant::PromiseOfEarlierStart) {
+            return;
+        }
+        self.answers[from] = Answer::Promised { is_damaged: promise.is_damaged };
+        if let Some((last, suffix)) = promise.better
+            && self.best.as_ref().is_none_or(|(best, _)| is_better(last, *best))
+        {
+            self.best = Some((last, suffix));
+        }
+    }
+
+    pub(super) fn has_won(&self, config: &Config) -> bool {
+        let is_promise = |answer: &&Answer| matches!(answer, Answer::Promised { .. });
+        let is_undamaged = |answer: &&Answer| matches!(answer, Answer::Promised { is_damaged: false });
+        let promises = self.answers.iter().filter(is_promise).count();
+        let undamaged = self.answers.iter().filter(is_undamaged).count();
+
+        // Without its own promise on disk, a replica could lead the same term again after a crash.
+        if !is_promise(&&self.answers[config.me]) && !planted(Mutant::LeadsWithoutOwnPromise) {
+            return false;
+        }
+        // Earlier leaders must no longer find a majority.
+        if promises < config.majority() {
+            return false;
+        }
+        // Each committed entry must be in one of the logs. If all owners have answered, there is no better one to wait for.
+        undamaged + config.majority() > config.owners || promises == config.owners
+    }
+
+    pub(super) fn adopt_best_log(&mut self, journal: &mut Journal<H>) -> Result<(), Outdated> {
+        if let Some((last, suffix)) = self.best.take() {
+            journal.follow(suffix)?;
+            assert_eq!(journal.state().last(), last, "a promise has all entries that the candidate lacks");
+        }
+        Ok(())
+    }
+}
+
+/// Answers the request of the term's candidate.
+pub(super) fn promise<H: Head>(
+    prepare: Prepare,
+    config: &Config,
+    journal: &Journal<H>,
+    outbox: &mut Outbox<H>,
+) {
+    let last = journal.state().last();
+    let better = is_better(last, prepare.last).then(|| (last, suffix_after(prepare.commit, config, journal)));
+    let promise = Promise { prepare, is_damaged: journal.state().is_damaged(), better };
+    let point = if planted(Mutant::PromiseBeforeSync) { SyncPoint::default() } else { journal.written() };
+    outbox.send_after_sync(point, Body::Promise(promise));
+}
+
+fn is_better(last: Position, other: Position) -> bool {
+    if planted(Mutant::LongestLogAdopted) {
+        return last.index > other.index;
+    }
+    last > other
+}
+
+/// All of the log after the candidate's commit index. The set serves nothing until that has arrived, so a candidate that
+/// lacks more committed entries than one append may carry skips them.
+fn suffix_after<H: Head>(committed: Index, config: &Config, journal: &Journal<H>) -> Suffix<H> {
+    let commit = journal.state().commit().index;
+    let missed = commit.saturating_sub(committed) as usize;
+    let missed_bytes = || journal.entries(committed + 1).take(missed).map(entry_bytes::<H>).sum::<usize>();
+    if committed + 1 < journal.first_available() || missed_bytes() > config.max_in_flight_bytes {
+        return Suffix { entries: journal.entries(commit + 1).cloned().collect(), ..journal.skip_suffix() };
+    }
+    Suffix { entries: journal.entries(committed + 1).cloned().collect(), ..journal.empty_suffix(committed) }
+}
