@@ -44,12 +44,16 @@ end() {
 
 # ignored_as SUITE CARGO_OPTION...: runs the tests that have `#[ignore = "SUITE"]`.
 ignored_as() {
-    local ignored chosen
+    local ignored reasons chosen namesakes
     ignored=$(cargo test "${@:2}" --quiet -- --list --ignored --format terse | sed -n 's/: test$//p')
     # The list has no reasons, but a run that leaves these tests out prints them.
     # shellcheck disable=SC2086
-    chosen=$(cargo test "${@:2}" -- --exact $ignored | sed -n "s/^test \([^ ]*\) .* ignored, $1$/\1/p")
+    reasons=$(cargo test "${@:2}" -- --exact $ignored | sed -n 's/^test \([^ ]*\) .* ignored, /\1 /p')
+    chosen=$(sed -n "s/^\([^ ]*\) $1$/\1/p" <<<"$reasons")
     [ -n "$chosen" ] || { echo "no test of ${*:2} is ignored as \"$1\"" >&2; return 1; }
+    # A name chooses its tests in all binaries.
+    namesakes=$(sed -n "/^[^ ]* $1$/!s/ .*//p" <<<"$reasons" | { grep -Fx "$chosen" || true; })
+    [ -z "$namesakes" ] || { echo "tests of two suites share a name: rename one of $namesakes" >&2; return 1; }
     # shellcheck disable=SC2086
     cargo test "${@:2}" -- --ignored --exact $chosen
 }

@@ -59,7 +59,7 @@ fn no_shard_has_two_holders_and_all_run_in_the_end() {
 
 #[test]
 #[ignore = "gate"]
-fn every_mutant_is_caught() {
+fn every_mutant_of_groups_is_caught() {
     for mutant in Mutant::GROUPS {
         plant(Some(mutant));
         let (seed, why) = first_failure(0..3_000).unwrap_or_else(|| panic!("{mutant:?} was not caught"));

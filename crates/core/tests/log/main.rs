@@ -74,7 +74,7 @@ fn catch_by_scene(mutant: Mutant) -> Option<String> {
 
 #[test]
 #[ignore = "gate"]
-fn every_mutant_is_caught() {
+fn every_mutant_of_the_log_is_caught() {
     for mutant in Mutant::LOG {
         // Seeds come first, because a scene about costs may fail before the bug has done any harm.
         let caught = catch_by_seed(mutant, 0..100)
