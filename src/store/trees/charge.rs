@@ -118,9 +118,15 @@ impl Charge {
         if self.held.grow(lacking).is_ok() {
             return true;
         }
+        // The node's memory may be full of requests that wait for this change, so small ones go on, one at a time.
+        let is_small_change = matches!(self.payer, Payer::Writer(_)) && total <= SMALL_CHANGE_BYTES;
+        if is_small_change && self.overdrawing.lock().is_some() {
+            self.held.grow_beyond(lacking);
+            return true;
+        }
         let may_exceed_account = match self.payer {
             // The commands of a large `MULTI` can by themselves take all that `may_overdraw` allows.
-            Payer::Writer(_) => total <= SMALL_CHANGE_BYTES || self.overdrawing.lock().is_some(),
+            Payer::Writer(_) => is_small_change || self.overdrawing.lock().is_some(),
             Payer::Reader(_) if total <= SMALL_READ_BYTES => self.held.may_overdraw(),
             _ => self.overdrawing.lock().is_some() && self.held.may_overdraw(),
         };
@@ -195,6 +201,20 @@ mod tests {
         assert!(change.reserve(MIB) && read.reserve(64 << 10) && !read.reserve(MIB));
         change.wait(MIB, 30 * MIB).await.unwrap();
         std::assert_matches!(read.wait(0, MIB).await, Err(StoreError::Exhausted(_)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn small_changes_go_on_one_at_a_time_while_waiting_requests_fill_the_node() {
+        let (node, [first, second]) = charges([1, 2].map(Payer::Writer));
+        let requests = node.nothing();
+        requests.grow_beyond(640 * MIB);
+        assert!(!first.reserve(MIB));
+        first.wait(0, MIB).await.unwrap();
+        let mut waiting = pin!(second.wait(0, MIB));
+        assert!((&mut waiting).now_or_never().is_none());
+        first.release();
+        waiting.await.unwrap();
+        assert_eq!(node.held(), 642 * MIB);
     }
 
     #[tokio::test(start_paused = true)]
