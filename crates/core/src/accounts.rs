@@ -17,8 +17,13 @@
 //! **Waiters** get their bytes as soon as these are free, in the order of their arrival. One holds up only the later
 //! large ones of its own account. Shares that hold something already are outside that order: they may have to grow to
 //! free what they hold.
+//!
+//! The share of a single command may also [overdraw](Overdraft) its account.
 
+mod overdraft;
 mod queues;
+
+pub use overdraft::Overdraft;
 
 use crate::mutants::{Mutant, planted};
 use crate::quick::QuickMap;
@@ -102,12 +107,16 @@ pub struct Accounts<W> {
     by_purpose: [usize; 3],
     /// The bytes of each account that has any.
     by_account: QuickMap<Account, usize>,
+    /// The bytes that accounts have for requests beyond their guarantees.
+    borrowed: usize,
+    /// The share that has the right to overdraw.
+    overdrawing: Option<ShareId>,
     shares: SlotMap<ShareId, Share>,
     waiters: BTreeMap<Ticket, Waiter<W>>,
     last_ticket: Ticket,
     queues: Queues,
     /// No waiter fits while the [levels](Accounts::levels) are at least these.
-    full_at: [usize; 4],
+    full_at: [usize; 5],
     served: Vec<W>,
     /// How often it has looked at a waiter.
     #[cfg(test)]
@@ -128,6 +137,7 @@ struct Share {
     payer: Payer,
     most: usize,
     held: usize,
+    overdraft: Option<Overdraft>,
 }
 
 impl<W> Accounts<W> {
@@ -138,11 +148,13 @@ impl<W> Accounts<W> {
             held: 0,
             by_purpose: [0; 3],
             by_account: QuickMap::default(),
+            borrowed: 0,
+            overdrawing: None,
             shares: SlotMap::with_key(),
             waiters: BTreeMap::new(),
             last_ticket: Ticket(0),
             queues: Queues::default(),
-            full_at: [0; 4],
+            full_at: [0; 5],
             served: Vec::new(),
             #[cfg(test)]
             visits: 0,
@@ -151,7 +163,7 @@ impl<W> Accounts<W> {
 
     /// Opens a share that may hold up to `most` bytes.
     pub fn open(&mut self, payer: Payer, most: usize) -> ShareId {
-        self.shares.insert(Share { payer, most, held: 0 })
+        self.shares.insert(Share { payer, most, held: 0, overdraft: None })
     }
 
     /// Closes a share that holds nothing.
@@ -173,6 +185,13 @@ impl<W> Accounts<W> {
 
     /// Checks that a share may have so many bytes more.
     pub fn check(&self, id: ShareId, bytes: usize) -> Result<(), Shortage> {
+        match self.check_limits(id, bytes) {
+            Err(_) if self.may_overdraw(id, bytes, self.overdrawing == Some(id)) => Ok(()),
+            result => result,
+        }
+    }
+
+    fn check_limits(&self, id: ShareId, bytes: usize) -> Result<(), Shortage> {
         let share = self.shares[id];
         if share.held.saturating_add(bytes) > share.most {
             return Err(Shortage::Share);
@@ -207,14 +226,6 @@ impl<W> Accounts<W> {
         }
     }
 
-    /// Whether a share may exceed the limit of its account for a while. Beside it, the account has to be near that limit or
-    /// below, and all requests have to leave enough for others to borrow. So unread replies can't add up.
-    pub fn may_overdraw(&self, id: ShareId) -> bool {
-        let share = self.shares[id];
-        self.held_by_payer(share).saturating_sub(share.held) <= self.total / 5
-            && self.held_for(Purpose::Requests).saturating_sub(share.held) <= self.total / 4
-    }
-
     /// Whether a share may have so many bytes more for something optional, such as reading ahead. Its account must then
     /// still be able to double what it holds, and have no waiters.
     pub fn has_plenty(&self, id: ShareId, bytes: usize) -> bool {
@@ -224,6 +235,9 @@ impl<W> Accounts<W> {
 
     /// Lets a share wait for `bytes` more. It may be [served](Accounts::take_served) at once.
     pub fn wait(&mut self, share: ShareId, bytes: usize, waker: W) -> Ticket {
+        if self.end_overdraft(share) {
+            self.serve();
+        }
         self.last_ticket.0 += 1;
         self.serve_or_queue(self.last_ticket, Waiter { share, bytes, position: None, waker });
         self.last_ticket
@@ -289,7 +303,8 @@ impl<W> Accounts<W> {
         let Share { payer, held, .. } = self.shares[waiter.share];
         let is_in_order = held == 0;
         let is_behind = is_in_order && waiter.bytes > SMALL && self.is_held_up(payer, ticket);
-        let fits = !is_behind && self.check(waiter.share, waiter.bytes).is_ok();
+        let fits = (!is_behind && self.check(waiter.share, waiter.bytes).is_ok())
+            || self.begin_overdraft(waiter.share, waiter.bytes);
         if fits {
             self.add(waiter.share, waiter.bytes);
         }
@@ -307,9 +322,9 @@ impl<W> Accounts<W> {
     }
 
     /// All that [`Accounts::check`] depends on, beside what the payer holds itself.
-    fn levels(&self) -> [usize; 4] {
+    fn levels(&self) -> [usize; 5] {
         let [requests, watches, waiting] = self.by_purpose;
-        [self.held, requests, watches, waiting]
+        [self.held, requests, watches, waiting, self.borrowed]
     }
 
     /// The bytes that count against the payer of a share.
@@ -328,19 +343,22 @@ impl<W> Accounts<W> {
         self.held += bytes;
         if let (Payer::Account(account), 1..) = (share.payer, bytes) {
             self.by_purpose[account.purpose as usize] += bytes;
-            *self.by_account.entry(account).or_default() += bytes;
+            let held = self.by_account.entry(account).or_default();
+            self.borrowed += borrowed_part(account, *held, bytes);
+            *held += bytes;
         }
     }
 
     /// Takes back bytes that a share holds, and serves the waiters that fit now.
     pub fn remove(&mut self, id: ShareId, bytes: usize) {
         self.subtract(id, bytes);
+        let is_right_free = self.shares[id].held == 0 && self.end_overdraft(id);
         if self.waiters.is_empty() {
             return;
         }
         // A client that only returns what it has just taken must not pay for a look at thousands of waiters.
         let has_fallen = self.levels().into_iter().zip(self.full_at).any(|(level, full)| level < full);
-        if has_fallen || self.queues.has_waiters(self.shares[id].payer) {
+        if is_right_free || has_fallen || self.queues.has_waiters(self.shares[id].payer) {
             self.serve();
         }
     }
@@ -354,6 +372,7 @@ impl<W> Accounts<W> {
         {
             self.by_purpose[account.purpose as usize] -= bytes;
             *entry.get_mut() -= bytes;
+            self.borrowed -= borrowed_part(account, *entry.get(), bytes);
             if *entry.get() == 0 {
                 entry.remove();
             }
@@ -379,6 +398,14 @@ impl<W> Accounts<W> {
     pub fn held_for(&self, purpose: Purpose) -> usize {
         self.by_purpose[purpose as usize]
     }
+}
+
+/// How many of these bytes count as borrowed for requests, in an account that has `beside` others.
+fn borrowed_part(account: Account, beside: usize, bytes: usize) -> usize {
+    if account.purpose != Purpose::Requests {
+        return 0;
+    }
+    bytes.min((beside + bytes).saturating_sub(GUARANTEED))
 }
 
 #[cfg(test)]

@@ -778,6 +778,8 @@ mutants! {
         TailWakesNobody,
     }
     _ {
+        /// A read may not overdraw while its own connection keeps replies back for it.
+        OwnRepliesBlockOverdraft,
         /// A subscriber gets the result of a read that began before it joined.
         ReadFromBeforeJoining,
         /// A watch skips a deleted key although only one owner has listed its tombstone.

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
-use thrifty_core::accounts::{self, Account, Payer, Purpose, ShareId, Shortage, Ticket};
+use thrifty_core::accounts::{self, Account, Overdraft, Payer, Purpose, ShareId, Shortage, Ticket};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tonic::Status;
@@ -252,9 +252,14 @@ impl Held {
         }
     }
 
-    /// See [`may_overdraw`](accounts::Accounts::may_overdraw).
-    pub fn may_overdraw(&self) -> bool {
-        self.budget.accounts.lock().may_overdraw(self.budget.id)
+    /// See [`allow_overdraft`](accounts::Accounts::allow_overdraft).
+    pub fn allow_overdraft(&self, overdraft: Overdraft) {
+        self.budget.accounts.lock().allow_overdraft(self.budget.id, overdraft);
+    }
+
+    /// The share of which it is a part.
+    pub fn share(&self) -> ShareId {
+        self.budget.id
     }
 
     /// See [`Budget::charge_to`].

@@ -244,7 +244,11 @@ impl Host {
     }
 
     fn reader(&self) -> Reader {
-        Reader { client: self.client_id, has_sent_all: self.has_sent_all.subscribe() }
+        Reader {
+            client: self.client_id,
+            connection: self.reservation.share(),
+            has_sent_all: self.has_sent_all.subscribe(),
+        }
     }
 
     fn access(&self) -> &Access {

@@ -110,7 +110,7 @@ impl Paging {
     fn requests(&mut self) -> Option<&PageRequests> {
         let payer = match self.client {
             Some(client) if self.is_locked => Payer::Writer(client),
-            Some(client) => Payer::Reader(client),
+            Some(client) => Payer::Reader { client, connection: None },
             None => Payer::Node,
         };
         let trees = self.trees.as_ref()?;

@@ -6,6 +6,7 @@
 
 use super::host::client_error;
 use super::{LONGEST_WORK, within};
+use crate::core::accounts::ShareId;
 use crate::core::tree::{self, Collection, Fetch, Pages};
 use crate::gateway::offload::{self, INLINE_WORK, SLICE, THREADS, processor_time};
 use crate::store::error::StoreError;
@@ -44,6 +45,8 @@ const CLOSED: &str = "this read has to wait for other large commands, and its cl
 /// For whom replies are made.
 pub(super) struct Reader {
     pub(super) client: u64,
+    /// The memory of its connection.
+    pub(super) connection: ShareId,
     /// Whether its connection has sent all.
     pub(super) has_sent_all: watch::Receiver<bool>,
 }
@@ -74,6 +77,10 @@ struct Fetching<'a> {
 }
 
 impl Reader {
+    fn payer(&self) -> Payer {
+        Payer::Reader { client: self.client, connection: Some(self.connection) }
+    }
+
     /// Does work that changes nothing, unless the client gives up meanwhile. One that shuts its sending side right after
     /// its commands still wants the replies.
     pub(super) async fn unless_given_up<T>(mut self, work: impl Future<Output = T>) -> Option<T> {
@@ -203,7 +210,7 @@ impl Making {
         if wanted.is_none() && !workspace.lacks_pages() {
             return Ok(());
         }
-        let requests = &*requests.get_or_insert_with(|| trees.requests(Payer::Reader(reader.client)));
+        let requests = &*requests.get_or_insert_with(|| trees.requests(reader.payer()));
         let fetching = Fetching { requests, reader };
         if let Some(bytes) = wanted.take() {
             return fetching.wait_for_memory(0, bytes).await.map_err(|why| client_error(&why));
@@ -282,8 +289,7 @@ impl Making {
         }
         let bytes = lacking.max(self.pages().map_or(0, |pages| pages.bytes()));
         let Making { requests, trees, reader, .. } = self;
-        if requests.get_or_insert_with(|| trees.requests(Payer::Reader(reader.client))).charge.reserve(bytes)
-        {
+        if requests.get_or_insert_with(|| trees.requests(reader.payer())).charge.reserve(bytes) {
             return true;
         }
         self.wanted = Some(bytes);

@@ -1,5 +1,6 @@
 //! The memory of one connection: that of its next command, its open `MULTI`, its pipeline and its unsent replies.
 
+use crate::core::accounts::ShareId;
 use crate::wire::budget::{Budget, Held, Wanted};
 use futures_util::FutureExt;
 use std::future::poll_fn;
@@ -24,6 +25,10 @@ pub(super) struct Reservation {
 impl Reservation {
     pub(super) fn new(budget: &Arc<Budget>) -> Self {
         Reservation { held: budget.nothing(), next: 0, wanted: None, beside: 0 }
+    }
+
+    pub(super) fn share(&self) -> ShareId {
+        self.held.share()
     }
 
     /// Notes what the session and the output use.

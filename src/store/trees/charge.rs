@@ -1,87 +1,61 @@
 //! The memory of one read or one program, which is charged to its client before it is used.
 //!
 //! Work that lacks memory waits in the queue of the [accounts](crate::core::accounts). It first gives back what it can,
-//! and then asks for all that it needs at once. So a thousand readers don't each get a part and wait for each other.
-//!
-//! One piece of work on a node may *overdraw* its account instead. So some work always ends and frees memory: also one that
-//! needs more than a client may have, and one whose own commands have used up that.
+//! and then asks for all that it needs at once. So a thousand readers don't each get a part and wait for each other. The
+//! accounts may let it [overdraw](Overdraft), so some work always ends and frees memory.
 
-use crate::core::accounts::{Account, Purpose};
+use crate::core::accounts::{Account, Overdraft, Purpose, ShareId};
 use crate::store::error::StoreError;
 use crate::wire::budget::{Budget, Held};
-use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 use thrifty_redis::structures::MAX_REPLY_BYTES;
-use tokio::sync::OwnedMutexGuard;
 
 /// How long work waits for memory. Other connections free that of their replies within this time.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Work that may not overdraw yet looks again after this time. The accounts don't say when that changes.
-const OVERDRAW_AGAIN: Duration = Duration::from_millis(250);
-
-/// A read of at most this size may exceed the limit of its account, because the later commands of its client may have
-/// used that up.
-const SMALL_READ_BYTES: usize = 256 << 10;
-
-/// The same for a change. It has room for the page of the largest element, and few changes run at once.
-const SMALL_CHANGE_BYTES: usize = 3 << 20;
-
 /// The memory of scripts and values is reserved in steps of this size, so that few commands ask the accounts.
 const STEP_BYTES: usize = 128 << 10;
-
-/// The right to overdraw, of which a node has one.
-pub(super) type Overdraft = Arc<tokio::sync::Mutex<()>>;
 
 /// Whose memory it is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Payer {
     /// The node's own.
     Node,
-    /// That of the client with this id, for a read.
-    Reader(u64),
+    /// That of the client with this id, for a read. See [`Overdraft::Read`] for the connection.
+    Reader { client: u64, connection: Option<ShareId> },
     /// The same for a change, whose keys are locked meanwhile.
     Writer(u64),
 }
 
 /// See the module's documentation.
 pub(crate) struct Charge {
-    node: Arc<Budget>,
     held: Held,
-    payer: Payer,
     /// The part that is not for pages.
     beside: AtomicUsize,
     /// The most that it has waited for. Asking for less would only lead to the same wait again.
     peak: AtomicUsize,
-    overdraft: Overdraft,
-    /// Set while it has that right.
-    overdrawing: Mutex<Option<OwnedMutexGuard<()>>>,
 }
 
 impl Charge {
-    pub(super) fn new(node: &Arc<Budget>, overdraft: Overdraft, payer: Payer) -> Self {
+    pub(super) fn new(node: &Arc<Budget>, payer: Payer) -> Self {
+        let of_client = |client, overdraft| {
+            let held = node.charged_to(Account { client, purpose: Purpose::Requests });
+            held.allow_overdraft(overdraft);
+            held
+        };
         let held = match payer {
             Payer::Node => node.nothing(),
-            Payer::Reader(client) | Payer::Writer(client) => {
-                node.charged_to(Account { client, purpose: Purpose::Requests })
-            }
+            Payer::Reader { client, connection } => of_client(client, Overdraft::Read { connection }),
+            Payer::Writer(client) => of_client(client, Overdraft::Change),
         };
-        Charge {
-            node: node.clone(),
-            held,
-            payer,
-            beside: AtomicUsize::new(0),
-            peak: AtomicUsize::new(0),
-            overdraft,
-            overdrawing: Mutex::default(),
-        }
+        Charge { held, beside: AtomicUsize::new(0), peak: AtomicUsize::new(0) }
     }
 
     /// Gets the memory for pages of `page_bytes`, if that is free now. Returns whether it has it.
     pub(crate) fn reserve(&self, page_bytes: usize) -> bool {
-        self.hold(self.total(page_bytes))
+        self.held.grow(self.total(page_bytes).saturating_sub(self.held.bytes())).is_ok()
     }
 
     /// Waits for the memory for pages of `page_bytes`. Meanwhile it has only that of those which are `kept`.
@@ -89,7 +63,7 @@ impl Charge {
         self.wait_for_total(self.total(kept), self.total(page_bytes)).await
     }
 
-    /// Notes that so many bytes are needed beside the pages. Returns whether it has them all.
+    /// Notes that `beside` bytes are needed beside the pages. Returns whether it has them all.
     pub(crate) fn reserve_beside(&self, page_bytes: usize, beside: usize) -> bool {
         self.beside.store(beside.next_multiple_of(STEP_BYTES), Relaxed);
         self.reserve(page_bytes)
@@ -105,7 +79,6 @@ impl Charge {
         self.beside.store(0, Relaxed);
         self.peak.store(0, Relaxed);
         self.held.resize(0);
-        *self.overdrawing.lock() = None;
     }
 
     /// Pages have a copy for a while: the message that carries them, or the reply that is made of them.
@@ -113,54 +86,10 @@ impl Charge {
         page_bytes + page_bytes.min(MAX_REPLY_BYTES) + self.beside.load(Relaxed)
     }
 
-    fn hold(&self, total: usize) -> bool {
-        let lacking = total.saturating_sub(self.held.bytes());
-        if self.held.grow(lacking).is_ok() {
-            return true;
-        }
-        // The node's memory may be full of requests that wait for this change, so small ones go on, one at a time.
-        let is_small_change = matches!(self.payer, Payer::Writer(_)) && total <= SMALL_CHANGE_BYTES;
-        if is_small_change && self.overdrawing.lock().is_some() {
-            self.held.grow_beyond(lacking);
-            return true;
-        }
-        let may_exceed_account = match self.payer {
-            // The commands of a large `MULTI` can by themselves take all that `may_overdraw` allows.
-            Payer::Writer(_) => is_small_change || self.overdrawing.lock().is_some(),
-            Payer::Reader(_) if total <= SMALL_READ_BYTES => self.held.may_overdraw(),
-            _ => self.overdrawing.lock().is_some() && self.held.may_overdraw(),
-        };
-        // The last quarter is for the guarantees of other clients.
-        let has_room = self.node.held() + lacking <= self.node.most() / 4 * 3;
-        if may_exceed_account && has_room {
-            self.held.grow_beyond(lacking);
-        }
-        may_exceed_account && has_room
-    }
-
     async fn wait_for_total(&self, kept: usize, total: usize) -> Result<(), StoreError> {
         let total = self.peak.fetch_max(total, Relaxed).max(total);
         self.held.resize(kept);
-        tokio::select! {
-            biased;
-            borrowed = self.held.grow_within(total.saturating_sub(kept), TIMEOUT) => Ok(borrowed?),
-            () = self.overdraw(total) => Ok(()),
-        }
-    }
-
-    /// Waits until it may overdraw, and takes the memory.
-    async fn overdraw(&self, total: usize) {
-        loop {
-            if self.overdrawing.lock().is_none() {
-                let right = self.overdraft.clone().lock_owned().await;
-                *self.overdrawing.lock() = Some(right);
-            }
-            if self.hold(total) {
-                return;
-            }
-            *self.overdrawing.lock() = None;
-            tokio::time::sleep(OVERDRAW_AGAIN).await;
-        }
+        Ok(self.held.grow_within(total.saturating_sub(kept), TIMEOUT).await?)
     }
 }
 
@@ -172,15 +101,19 @@ mod tests {
 
     const MIB: usize = 1 << 20;
 
+    fn reader(client: u64) -> Payer {
+        Payer::Reader { client, connection: None }
+    }
+
     /// Charges for these payers on a node with 1 GiB.
     fn charges<const N: usize>(payers: [Payer; N]) -> (Arc<Budget>, [Charge; N]) {
-        let (node, overdraft) = (Budget::new(640 * MIB), Overdraft::default());
-        (node.clone(), payers.map(|payer| Charge::new(&node, overdraft.clone(), payer)))
+        let node = Budget::new(640 * MIB);
+        (node.clone(), payers.map(|payer| Charge::new(&node, payer)))
     }
 
     #[tokio::test(start_paused = true)]
     async fn large_reads_of_one_client_take_turns_and_leave_memory_to_others() {
-        let (node, [first, second, third, fourth, other]) = charges([1, 1, 1, 1, 2].map(Payer::Reader));
+        let (node, [first, second, third, fourth, other]) = charges([1, 1, 1, 1, 2].map(reader));
         assert!(first.reserve(20 * MIB) && second.reserve(20 * MIB) && !third.reserve(20 * MIB));
         third.wait(0, 20 * MIB).await.unwrap();
         assert!(fourth.reserve(1 << 10) && !fourth.reserve(20 * MIB));
@@ -195,7 +128,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn work_goes_on_while_its_own_connections_have_all_memory_of_its_client() {
-        let (node, [change, read]) = charges([Payer::Writer(1), Payer::Reader(1)]);
+        let (node, [change, read]) = charges([Payer::Writer(1), reader(1)]);
         let connections = node.charged_to(Account { client: 1, purpose: Purpose::Requests });
         connections.grow_beyond(110 * MIB);
         assert!(change.reserve(MIB) && read.reserve(64 << 10) && !read.reserve(MIB));
@@ -219,7 +152,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn replies_that_are_not_read_do_not_add_up_beyond_one_overdraft() {
-        let (node, [read]) = charges([Payer::Reader(1)]);
+        let (node, [read]) = charges([reader(1)]);
         let unread = node.charged_to(Account { client: 1, purpose: Purpose::Requests });
         for bytes in [20 * MIB, 100 << 10] {
             while read.reserve(bytes) || read.wait(0, bytes).await.is_ok() {
@@ -232,7 +165,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_largest_commands_run_on_a_small_node_one_at_a_time() {
-        let (_node, [first, second]) = charges([1, 2].map(Payer::Reader));
+        let (_node, [first, second]) = charges([1, 2].map(reader));
         first.wait(0, 128 * MIB).await.unwrap();
         assert!(second.wait(0, 128 * MIB).await.is_err());
         first.release();

@@ -20,7 +20,7 @@ use crate::core::ring::protocol::COLLECTIONS;
 use crate::core::tree::{self, Absent, Collection, Pages, Sizes};
 use bytes::Bytes;
 use cache::PageCache;
-use charge::{Charge, Overdraft};
+use charge::Charge;
 use futures_util::future::BoxFuture;
 use std::sync::Arc;
 
@@ -29,13 +29,12 @@ pub(crate) struct Trees {
     ring: Arc<Ring>,
     requests: Arc<Requests>,
     cache: Arc<PageCache>,
-    overdraft: Overdraft,
 }
 
 impl Trees {
     pub(super) fn new(ring: Arc<Ring>, requests: Arc<Requests>) -> Self {
         let cache = Arc::new(PageCache::new(requests.budget.nothing()));
-        Trees { ring, requests, cache, overdraft: Overdraft::default() }
+        Trees { ring, requests, cache }
     }
 
     /// Whether all members know trees.
@@ -52,11 +51,7 @@ impl Trees {
 
     /// Fetches and stores pages. Their memory is charged to this payer until the result is dropped.
     pub(crate) fn requests(&self, payer: Payer) -> PageRequests {
-        PageRequests::new(
-            self.ring.clone(),
-            self.requests.clone(),
-            Charge::new(&self.requests.budget, self.overdraft.clone(), payer),
-        )
+        PageRequests::new(self.ring.clone(), self.requests.clone(), Charge::new(&self.requests.budget, payer))
     }
 
     /// Calls a function until it lacks no pages of this collection, which this client has read from this key.
@@ -67,7 +62,7 @@ impl Trees {
         collection: &Collection,
         function: impl FnMut(&mut Pages) -> Result<T, Absent>,
     ) -> Result<T, StoreError> {
-        let requests = self.requests(Payer::Reader(client));
+        let requests = self.requests(Payer::Reader { client, connection: None });
         match tree::read(&requests, &mut self.pages(), function).await {
             Ok(result) => Ok(result),
             Err(fault) => Err(requests.explain_read(fault, key, collection).await),

@@ -224,3 +224,74 @@ fn later_waiter_is_served_when_less_is_freed_than_the_first_one_needs() {
     accounts.remove(node, 2 * MIB);
     assert_eq!(accounts.take_served(), ["later"]);
 }
+
+/// The memory of a read with 20 MiB of pages, and of its reply.
+const READ: usize = 40 * MIB;
+const REPLY: usize = 20 * MIB;
+
+/// Lets a read of this connection wait for its memory.
+fn read(accounts: &mut Accounts, connection: ShareId, name: &'static str) -> ShareId {
+    let share = accounts.open(accounts.shares[connection].payer, usize::MAX);
+    accounts.allow_overdraft(share, Overdraft::Read { connection: Some(connection) });
+    accounts.wait(share, READ, name);
+    share
+}
+
+/// Ends a read that has got its memory. Its reply stays in its connection.
+fn reply(accounts: &mut Accounts, read: ShareId, connection: ShareId) {
+    accounts.add(connection, REPLY);
+    accounts.remove(read, READ);
+}
+
+#[test]
+fn connection_that_keeps_a_reply_back_gets_the_memory_for_its_next_one() {
+    let goes_on = || {
+        let mut accounts = Accounts::new(TOTAL);
+        let connections = Vec::from_iter((0..200).map(|_| connect(&mut accounts, 1)));
+        fill(&mut accounts, &connections);
+        for connection in &connections[..2] {
+            let first = read(&mut accounts, *connection, "first");
+            assert_eq!(accounts.take_served(), ["first"]);
+            reply(&mut accounts, first, *connection);
+        }
+        read(&mut accounts, connections[2], "of another connection");
+        read(&mut accounts, connections[1], "second");
+        accounts.take_served() == ["second"]
+    };
+    assert!(goes_on());
+    crate::mutants::plant(Some(Mutant::OwnRepliesBlockOverdraft));
+    assert!(!goes_on(), "this test would not notice the mistake");
+}
+
+#[test]
+fn reads_of_200_clients_that_have_used_their_guarantees_take_turns_until_replies_stay_unread() {
+    let mut accounts = Accounts::new(TOTAL);
+    let connections = Vec::from_iter((0..200).map(|client| connect(&mut accounts, client)));
+    for connection in &connections {
+        accounts.add(*connection, MIB);
+    }
+    let reads = Vec::from_iter(connections.iter().map(|connection| read(&mut accounts, *connection, "read")));
+    let mut ended = 0;
+    while accounts.take_served() == ["read"] {
+        reply(&mut accounts, reads[ended], connections[ended]);
+        ended += 1;
+    }
+    assert_eq!((ended, accounts.held()), (12, (200 + 12 * 20) * MIB));
+    accounts.remove(connections[0], REPLY);
+    assert_eq!(accounts.take_served(), ["read"]);
+    assert_eq!(accounts.held_by(reads[ended]), READ);
+}
+
+#[test]
+fn command_that_waits_again_passes_on_its_right_to_overdraw() {
+    let mut accounts = Accounts::new(TOTAL);
+    let [first, second] = [1, 2].map(|client| accounts.open(of(client, Purpose::Requests), usize::MAX));
+    for (share, name) in [(first, "first"), (second, "second")] {
+        accounts.allow_overdraft(share, Overdraft::Change);
+        accounts.wait(share, 150 * MIB, name);
+    }
+    assert_eq!(accounts.take_served(), ["first"]);
+    assert_eq!(accounts.check(first, 300 * MIB), Ok(()));
+    accounts.wait(first, 400 * MIB, "too much");
+    assert_eq!(accounts.take_served(), ["second"]);
+}
