@@ -191,6 +191,10 @@ impl Load {
                     let socket = TcpSocket::new_v4().unwrap();
                     socket.bind((from, 0).into()).unwrap();
                     let mut stream = socket.connect(node).await.unwrap();
+                    if work == Work::LongScripts {
+                        // After an orderly close, the node would still owe each script its five seconds.
+                        stream.set_zero_linger().unwrap();
+                    }
                     let flood = work.flood(size, &mut stream, &requests, &received);
                     let gives_up = matches!(
                         work,

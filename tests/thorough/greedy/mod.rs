@@ -7,6 +7,7 @@ mod loads;
 mod modest;
 
 use crate::rig::http::metrics;
+use crate::rig::redis::connect;
 use crate::rig::{Node, Rig, Signal, addresses, files, until};
 use futures_util::future::join_all;
 use loads::{Load, Origin, Size, Work, store_collections};
@@ -54,6 +55,11 @@ fn used(node: &Node<'_>) -> u64 {
 fn counted(node: &Node<'_>) -> u64 {
     let metrics = metrics(node);
     (metrics["thrifty_request_memory_bytes"] + metrics["thrifty_watch_memory_bytes"]) as u64 >> 20
+}
+
+/// The number of connections of Redis that a node has from the addresses of loads.
+fn greedy_connections(node: &Node<'_>) -> usize {
+    connect(node).say("CLIENT LIST").matches(" addr=127.0.1.").count()
 }
 
 /// Uses a feature for the time of a row. Returns the longest time that this took, or the first error.
@@ -112,6 +118,11 @@ fn run_row(rig: &Rig, nodes: &[Node<'_>], modest: &Modest, load: Load) -> Vec<St
         losses.extend(modest.losses());
     }
     let stopped = Instant::now();
+    // Their commands may run until the node notices that they have gone, and would count against the next row.
+    until(format!("the connections of {load:?} have ended"), || {
+        let open = greedy_connections(&nodes[0]);
+        (open == 0).ok_or(open)
+    });
     let cached = if load.uses_collections() { PAGE_CACHE_MIB } else { 0 };
     until(format!("the memory of {load:?} is free"), || {
         let now = Vec::from_iter(nodes.iter().map(|node| Peaks { used: used(node), counted: counted(node) }));

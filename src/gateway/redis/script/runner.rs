@@ -72,7 +72,8 @@ impl Runner {
         let mut result;
         (result, *contents) = self.quickly(paging.client(), first_run).await;
         if result.as_ref().is_err_and(Failure::needs_long_run) {
-            result = self.run_long(script, contents, paging, time).await;
+            let is_large = matches!(result, Err(Failure::TooLarge));
+            result = self.run_long(script, contents, paging, time, &MEMORIES[usize::from(is_large)..]).await;
         }
         match result {
             Err(Failure::Aborted(why)) => Ending::Aborted(why),
@@ -81,15 +82,17 @@ impl Runner {
         }
     }
 
+    /// Runs a script with each of these limits of memory, until one is enough.
     async fn run_long(
         &self,
         script: &Script,
         contents: &mut Contents,
         paging: &mut Paging,
         time: Duration,
+        memories: &[usize],
     ) -> Result<Reply, Failure> {
         let place = Arc::new(self.long_runs.take(paging.client()).await);
-        for memory in MEMORIES {
+        for &memory in memories {
             paging.charge_or_wait(contents, memory).await.map_err(Failure::Aborted)?;
             let (mut long_run, _presence) = LongRun::new(self.processors.clone(), paging.clone());
             let (script, mut moved, place) = (script.clone(), std::mem::take(contents), place.clone());
