@@ -778,6 +778,8 @@ mutants! {
         TailWakesNobody,
     }
     _ {
+        /// A transaction whose program runs for long keeps its room in its pool and in the fair queue.
+        LongProgramKeepsRoom,
         /// A read may not overdraw while its own connection keeps replies back for it.
         OwnRepliesBlockOverdraft,
         /// A subscriber gets the result of a read that began before it joined.

@@ -226,6 +226,7 @@ impl<W: Waiter> Coordinator<W> {
                 Event::Unlock(id) => router.route_unlock(id, local, now),
                 Event::PutOff(id, next) => router.put_off(id, next, local.cx),
                 Event::Unlocked(id) => router.release_keys(id),
+                Event::MovedAside(id) => router.move_aside(id, local.cx),
                 Event::Wrote(written) => router.wrote(written),
             }
         }

@@ -34,7 +34,17 @@ impl<T> RoundRobin<T> {
 
     /// Takes the next item if it `may_begin`. Otherwise its client keeps its turn.
     pub fn pop_if(&mut self, may_begin: impl FnOnce(&T) -> bool) -> Option<T> {
-        let (&client, queue) = self.queues.range(self.next_client..).chain(&self.queues).next()?;
+        self.pop_among(|_| true, may_begin)
+    }
+
+    /// The same, but a client that is not eligible loses its turn.
+    pub(super) fn pop_among(
+        &mut self,
+        is_eligible: impl Fn(u64) -> bool,
+        may_begin: impl FnOnce(&T) -> bool,
+    ) -> Option<T> {
+        let mut in_turn = self.queues.range(self.next_client..).chain(&self.queues);
+        let (&client, queue) = in_turn.find(|(client, _)| is_eligible(**client))?;
         self.next_client = client;
         if !may_begin(queue.front()?) {
             return None;

@@ -36,6 +36,8 @@ pub(crate) enum Event {
     PutOff(RequestId, PutOff),
     /// An attempt of this transaction has failed. It has no locks, so others need not wait for its next attempt.
     Unlocked(RequestId),
+    /// The program of this transaction runs for long, so the transaction should keep no other one out.
+    MovedAside(RequestId),
     /// A transaction has written a key.
     Wrote(Written),
 }

@@ -158,7 +158,7 @@ impl<W> Context<W> {
             | Event::AwaitLayout(id)
             | Event::PutOff(id, _)
             | Event::Unlock(id) => self.requests[id].place = Place::Event,
-            Event::Unlocked(_) | Event::Wrote(_) => {}
+            Event::Unlocked(_) | Event::MovedAside(_) | Event::Wrote(_) => {}
         }
         self.events.push_back(event);
     }

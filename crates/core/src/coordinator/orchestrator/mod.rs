@@ -72,6 +72,9 @@ const MOST_ATTEMPTS: u32 = 10;
 /// The pause before the second attempt, and the longest one. It doubles with each further attempt.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(4), Duration::from_millis(250));
 
+/// A transaction moves aside when its program has run for this long. The programs of a shared batch end much sooner.
+const ASIDE_AFTER: Duration = Duration::from_millis(250);
+
 /// How many ids a node tries to find a decision whose owners are up, and that it coordinates itself. That saves two hops,
 /// and no other node's death can hide the outcome. A larger ring needs the second number for each member.
 const IDS_TRIED: (usize, usize) = (32, 6);
@@ -363,6 +366,7 @@ impl Orchestrator {
             }
             waiter.check(&with_transaction(request, extended.clone()))
         });
+        workflow.aside_at = None;
         workflow.plan.ran(draft);
         workflow.wake(id, cx);
     }
@@ -397,6 +401,13 @@ impl Orchestrator {
         let mut all = Vec::new();
         workflow.is_due = false;
         workflow.watch_deadlines(cx, now.moment);
+        if workflow.aside_at.is_some_and(|at| now.moment >= at)
+            && !planted(Mutant::LongProgramKeepsRoom)
+            && let [only] = workflow.batch.members[..]
+            && self.pools.move_aside(&mut workflow.weight, cx.requests[only].client_id(), &cx.memory)
+        {
+            cx.emit(Event::MovedAside(only));
+        }
         let bytes = workflow.plan.bytes();
         cx.workflow_bytes = cx.workflow_bytes + bytes - cx.bytes_by_workflow.insert(id, bytes).unwrap_or(0);
         self.pools.widen(&mut workflow.weight, workflow.plan.keys(), &cx.memory);
@@ -438,7 +449,10 @@ impl Orchestrator {
                 );
             }
             Next::Tell(to, request) => cx.ask(request, ReplyTo::Nobody, Some(to), now + STEP_TIMEOUT),
-            Next::Run(draft) => cx.out.drafts.push((id, draft)),
+            Next::Run(draft) => {
+                workflow.aside_at = Some(now + ASIDE_AFTER);
+                cx.out.drafts.push((id, draft));
+            }
             Next::Wrote(written) => cx.emit(Event::Wrote(written)),
             Next::Reply(result) => {
                 let members = workflow.batch.members.clone();
@@ -557,6 +571,7 @@ impl Orchestrator {
         let mut members = batch.members.iter().map(|id| &cx.requests[*id]);
         let workflow = Workflow {
             plan,
+            aside_at: None,
             trace: members.clone().find_map(|pending| pending.request.trace),
             deadline: Moment::ZERO,
             extended_at: None,

@@ -8,6 +8,9 @@
 //! A batch of small transactions begins like one of them, and gets more room while its pool is half empty. So does a
 //! transaction whose program meets further keys.
 //!
+//! A transaction whose program runs for long reads nothing meanwhile. It *moves aside*, so that it keeps no other one out.
+//! A client that has its share of those begins no further transaction.
+//!
 //! The fair queue can't do this: it learns the size of values only from transactions that have ended.
 
 use super::Batch;
@@ -18,6 +21,8 @@ use crate::coordinator::round_robin::RoundRobin;
 use crate::mutants::{Mutant, planted};
 use crate::ring::node::Moment;
 use crate::transaction::Transaction;
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::time::Duration;
 
 /// The most requests of all transactions in a pool. Several nodes may send theirs to one coordinator.
@@ -32,12 +37,17 @@ const RECENT: Duration = Duration::from_secs(1);
 /// A transaction with at most this part of the budget may exceed it by half. So larger ones are cancelled first.
 const MODEST_PART: usize = 16;
 
+/// All clients together may have this many [shares](aside_share) of transactions aside.
+const ASIDE_SHARES: usize = 4;
+
 /// See the module's documentation.
 #[derive(Debug, Default)]
 pub(super) struct Pools {
-    by_class: [Pool; 5],
+    by_class: [Pool; 6],
     /// The bytes of all weights, out of [`MemoryLimits::budget`].
     bytes: usize,
+    /// How many transactions each client has aside, if any.
+    aside: BTreeMap<u64, usize>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -53,6 +63,8 @@ enum Class {
     /// Its values didn't fit into the [budget](MemoryLimits::budget). This pool prevents a deadlock: its one transaction
     /// may always grow, while those in the budget could each wait for the memory of the others.
     Oversized,
+    /// It has moved aside from one of the first four. Nothing waits for this pool.
+    Aside,
 }
 
 /// The room that a workflow takes. A sweep and a page take none.
@@ -62,6 +74,8 @@ pub(super) struct Weight {
     requests: usize,
     /// The most that it has had. Its coordinators hold the values that it has sent, so these still count.
     bytes: usize,
+    /// Its client, once it is aside.
+    client: u64,
 }
 
 #[derive(Debug, Default)]
@@ -80,10 +94,20 @@ pub(super) fn most_in_flight(limits: &MemoryLimits) -> usize {
     (limits.reads / 2).clamp(FIRST_IN_FLIGHT, MOST_IN_FLIGHT)
 }
 
+/// One client's share of the transactions that are aside: as many as fit into a pool.
+fn aside_share(limits: &MemoryLimits) -> usize {
+    POOL.min(limits.reads).div_ceil(2)
+}
+
 impl Pool {
-    fn pop(&mut self, limits: &MemoryLimits, now: Moment) -> Option<(Batch, Weight)> {
+    fn pop(
+        &mut self,
+        is_eligible: impl Fn(u64) -> bool,
+        limits: &MemoryLimits,
+        now: Moment,
+    ) -> Option<(Batch, Weight)> {
         self.age_average(now);
-        self.waiting.pop_if(|(_, weight)| {
+        self.waiting.pop_among(is_eligible, |(_, weight)| {
             let requests = self.taken + weight.requests;
             self.taken == 0
                 || planted(Mutant::PoolsIgnored)
@@ -103,7 +127,8 @@ impl Pool {
 
 impl Weight {
     /// It fills its pool.
-    pub(super) const OVERSIZED: Weight = Weight { class: Class::Oversized, requests: POOL, bytes: 0 };
+    pub(super) const OVERSIZED: Weight =
+        Weight { class: Class::Oversized, requests: POOL, bytes: 0, client: 0 };
 
     /// A transaction has a request for each key, and one for its decision.
     pub(super) fn of_transaction(transaction: &Transaction, is_lone: bool, limits: &MemoryLimits) -> Self {
@@ -114,12 +139,12 @@ impl Weight {
             (false, false) if is_lone => Class::Lone,
             (false, false) => Class::Small,
         };
-        Weight { class, requests: most_in_flight(limits).min(keys + 1), bytes: 0 }
+        Weight { class, requests: most_in_flight(limits).min(keys + 1), ..Weight::default() }
     }
 
     /// That of several small transactions with so many keys together.
     pub(super) fn of_shared(keys: usize) -> Self {
-        Weight { class: Class::Small, requests: FIRST_IN_FLIGHT.min(keys + 1), bytes: 0 }
+        Weight { class: Class::Small, requests: FIRST_IN_FLIGHT.min(keys + 1), ..Weight::default() }
     }
 
     /// The most requests that its workflow may have in progress.
@@ -141,10 +166,12 @@ impl Pools {
 
     /// Takes the next batch of a pool that has room for it.
     pub(super) fn pop(&mut self, limits: &MemoryLimits, now: Moment) -> Option<(Batch, Weight)> {
-        self.by_class
-            .iter_mut()
-            .filter(|pool| !pool.waiting.is_empty())
-            .find_map(|pool| pool.pop(limits, now))
+        let is_below_share =
+            |client| self.aside.get(&client).is_none_or(|count| *count < aside_share(limits));
+        let mut waiting = self.by_class.iter_mut().enumerate().filter(|(_, pool)| !pool.waiting.is_empty());
+        waiting.find_map(|(class, pool)| {
+            pool.pop(|client| class == Class::Internal as usize || is_below_share(client), limits, now)
+        })
     }
 
     /// Notes that a request of a workflow has read or written values of this size.
@@ -161,6 +188,14 @@ impl Pools {
     pub(super) fn release(&mut self, weight: Weight) {
         self.pool(weight).taken -= weight.requests;
         self.bytes -= weight.bytes;
+        if weight.class == Class::Aside
+            && let Entry::Occupied(mut count) = self.aside.entry(weight.client)
+        {
+            *count.get_mut() -= 1;
+            if *count.get() == 0 {
+                count.remove();
+            }
+        }
     }
 
     /// Gives a workflow room for the requests of so many keys, as far as its pool stays half empty.
@@ -170,6 +205,20 @@ impl Pools {
         let granted = wanted.min((POOL.min(limits.reads) / 2).saturating_sub(pool.taken));
         pool.taken += granted;
         weight.requests += granted;
+    }
+
+    /// Frees the room of this client's transaction in its pool, unless too many are aside. Returns whether it did. The
+    /// values still count, so the oversized one stays.
+    pub(super) fn move_aside(&mut self, weight: &mut Weight, client: u64, limits: &MemoryLimits) -> bool {
+        let has_room = self.aside.values().sum::<usize>() < ASIDE_SHARES * aside_share(limits);
+        if !has_room || matches!(weight.class, Class::Oversized | Class::Aside) {
+            return false;
+        }
+        self.pool(*weight).taken -= weight.requests;
+        *weight = Weight { class: Class::Aside, client, ..*weight };
+        self.take(*weight);
+        *self.aside.entry(client).or_default() += 1;
+        true
     }
 
     /// Notes that a workflow has dropped its values. Its requests still count.
@@ -198,9 +247,11 @@ impl Pools {
 
     /// Whether the pools count just these weights.
     #[cfg(any(test, feature = "testing"))]
-    pub(super) fn count(&self, weights: impl Iterator<Item = Weight>) -> bool {
+    pub(super) fn count(&self, weights: impl Iterator<Item = Weight> + Clone) -> bool {
+        let aside = weights.clone().filter(|weight| weight.class == Class::Aside).count();
         let (requests, bytes) = weights.fold((0, 0), |sum, it| (sum.0 + it.requests, sum.1 + it.bytes));
         (self.by_class.iter().map(|pool| pool.taken).sum(), self.bytes) == (requests, bytes)
+            && self.aside.values().sum::<usize>() == aside
     }
 
     fn pool(&mut self, weight: Weight) -> &mut Pool {

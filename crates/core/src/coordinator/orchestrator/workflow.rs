@@ -22,6 +22,8 @@ pub(super) struct Workflow {
     /// When it has last begun the timeouts of those under backpressure again.
     pub(super) extended_at: Option<Moment>,
     pub(super) weight: Weight,
+    /// While its programs run: from when on it may move aside.
+    pub(super) aside_at: Option<Moment>,
     /// See [`Orchestrator::is_small`](super::Orchestrator::is_small).
     pub(super) is_small: bool,
     /// Whether it is in the queue of what is due.

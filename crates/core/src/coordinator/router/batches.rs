@@ -155,6 +155,13 @@ impl<W: Waiter> Router<W> {
         }
     }
 
+    /// Stops charging a transaction whose program runs for long.
+    pub(crate) fn move_aside(&mut self, id: RequestId, cx: &mut Context<W>) {
+        if let Some(permit) = cx.requests.get_mut(id).and_then(|pending| pending.router.permit.as_mut()) {
+            self.admission.move_aside(permit);
+        }
+    }
+
     /// The keys of a transaction's batch are no longer busy because of it.
     pub(crate) fn release_keys(&mut self, id: RequestId) {
         self.contention.leave(id);

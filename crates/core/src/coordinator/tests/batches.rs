@@ -158,6 +158,42 @@ fn a_slow_program_runs_alone_after_the_others() {
     rig.finish(count_up);
 }
 
+/// Lets these clients each begin a transaction with a program that doesn't end, on a node whose pools hold four. Returns
+/// the number of programs that run after a while, and whether the transactions of another client then pass.
+fn beside_endless_programs(clients: impl IntoIterator<Item = u64>) -> (usize, bool) {
+    let mut rig = Rig::transacting(A);
+    rig.coordinator.limit_memory(MemoryLimits { reads: 8, ..MemoryLimits::default() });
+    for (number, client) in clients.into_iter().enumerate() {
+        let key = Bytes::from(number.to_string());
+        let transaction = Transaction::with_program(Vec::new(), "endless".into(), [(key, WRITTEN)]);
+        let request = Request { operation: Operation::Transact(Arc::new(transaction)), ..get("") };
+        rig.submit_as([request], |submitted| {
+            from(client, 0)(submitted);
+            submitted.limit = Limit::Backpressure(Duration::from_millis(TIMEOUT_MS));
+        });
+    }
+    rig.pass(1_500);
+    let running = rig.drafts.len();
+    let first = rig.results.len();
+    rig.submit_as(["x", "y"].map(|key| transaction([(key, increment(1))])), from(1_000, 0));
+    rig.submit_as([transaction([("z", increment(1))])], from(1_001, 0));
+    rig.pass(50);
+    let have_passed = rig.results[first..].iter().all(|result| matches!(result, Some(Ok(_))));
+    rig.finish(|_| Ran { output: Bytes::new(), edits: vec![None], missed: Default::default() });
+    (running, have_passed)
+}
+
+#[test]
+fn long_programs_of_many_clients_keep_no_other_transaction_out() {
+    needs(Mutant::LongProgramKeepsRoom, || beside_endless_programs(1..=12) == (12, true));
+}
+
+#[test]
+fn a_client_has_only_its_share_of_long_programs() {
+    let (running, have_others_passed) = beside_endless_programs([1; 30]);
+    assert!(running <= 8 && have_others_passed, "{running}");
+}
+
 #[test]
 fn no_batch_is_shared_with_a_coordinator_that_reserves_one_stamp() {
     let mut rig = Rig::transacting(OUTSIDER);

@@ -76,6 +76,8 @@ pub(super) struct Permit {
     /// The size of the values that its steps have read and written.
     stepped: u32,
     grant: Grant,
+    /// Whether its program has run for long. Its duration then says nothing about the speed of the ring.
+    is_long: bool,
     /// See [`Ended::has_waited`](crate::coordinator::Ended::has_waited).
     pub(super) has_waited: bool,
     /// Whether its transaction needs a [batch](super::batches) of its own.
@@ -161,7 +163,7 @@ impl<W> Admission<W> {
             let is_typical =
                 result.map_or(class == Class::Read, |reply| reply.consistency != Consistency::One);
             let took = now.moment.saturating_sub(Moment::from_micros(began_us));
-            let sample = is_typical.then_some(Sample { took, was_forwarded });
+            let sample = (is_typical && !permit.is_long).then_some(Sample { took, was_forwarded });
             let others_wait = self.queue.turns[class].heads.first().is_some()
                 || (class == Class::Read && !self.retries.is_empty());
             self.throttles[class].succeeded(cost.into(), sample, others_wait, now);
@@ -180,6 +182,12 @@ impl<W> Admission<W> {
     pub(super) fn suspend(&mut self, permit: &mut Permit) {
         self.charge(permit, 0, permit.grant);
         self.queue.recheck(permit.flow);
+    }
+
+    /// Stops charging a transaction whose program runs for long.
+    pub(super) fn move_aside(&mut self, permit: &mut Permit) {
+        permit.is_long = true;
+        self.suspend(permit);
     }
 
     /// Charges a request again. The time that it has waited says nothing about the speed of the ring.
@@ -244,6 +252,7 @@ impl<W> Admission<W> {
             charged: if grant == Grant::Extra { 0 } else { self.queue.flows[flow].cost_of(request) },
             stepped: 0,
             grant,
+            is_long: false,
             has_waited: now >= request.arrived + FIRST_LOOK,
             is_alone: false,
         };
