@@ -6,7 +6,7 @@
 
 use super::failure::Failure;
 use super::limits::{Budget, Limits, MEMORIES, QUICK};
-use super::long_run::LongRun;
+use super::long_run::{LongRun, Processors};
 use super::run;
 use crate::gateway::offload::{Permits, cores};
 use crate::gateway::redis::paging::Paging;
@@ -34,8 +34,7 @@ pub(in crate::gateway::redis) static RUNNER: LazyLock<Runner> = LazyLock::new(Ru
 pub(in crate::gateway::redis) struct Runner {
     quick: Permits,
     long_runs: Permits,
-    /// The turns of the long runs.
-    processors: Arc<Permits>,
+    processors: Arc<Processors>,
 }
 
 /// How a script has ended.
@@ -53,7 +52,7 @@ impl Default for Runner {
         Runner {
             quick: Permits::new(cores()),
             long_runs: Permits::with_share(MAX_LONG_RUNS, MAX_LONG_RUNS_OF_CLIENT),
-            processors: Arc::new(Permits::new(cores().div_ceil(CORES_PER_LONG_RUN))),
+            processors: Processors::new(cores().div_ceil(CORES_PER_LONG_RUN)),
         }
     }
 }
@@ -158,9 +157,9 @@ mod tests {
 
     #[tokio::test]
     async fn no_script_waits_for_the_end_of_a_long_one_and_that_stops_with_its_caller() {
-        let runner = Runner { processors: Arc::new(Permits::new(1)), ..Runner::default() };
+        let runner = Runner { processors: Processors::new(1), ..Runner::default() };
         let others = async {
-            while runner.processors.free.available_permits() > 0 {
+            while runner.processors.turns.free.available_permits() > 0 {
                 tokio::task::yield_now().await;
             }
             assert_eq!(run(&runner, "return 1", Duration::MAX).await, (number(1), None));
