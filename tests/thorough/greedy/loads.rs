@@ -178,6 +178,16 @@ impl Load {
         subscribers
     }
 
+    /// Waits for its scripts, which go on without their client, and keep their keys locked.
+    pub(super) fn wait_for_scripts(self, node: &Node<'_>) {
+        if self.0 == Work::LongScripts {
+            let mut redis = connect(node);
+            for number in 1..=MANY {
+                assert_eq!(redis.say(&format!("APPEND own/{number} x")).parse::<u64>().map(drop), Ok(()));
+            }
+        }
+    }
+
     /// Runs until the result is dropped. Adds the bytes that it gets to `received`.
     pub(super) fn start(self, node: SocketAddr, received: &Arc<AtomicU64>) -> JoinSet<()> {
         let (Load(work, origin, size), mut connections) = (self, JoinSet::new());

@@ -123,6 +123,7 @@ fn run_row(rig: &Rig, nodes: &[Node<'_>], modest: &Modest, load: Load) -> Vec<St
         let open = greedy_connections(&nodes[0]);
         (open == 0).ok_or(open)
     });
+    load.wait_for_scripts(&nodes[0]);
     let cached = if load.uses_collections() { PAGE_CACHE_MIB } else { 0 };
     until(format!("the memory of {load:?} is free"), || {
         let now = Vec::from_iter(nodes.iter().map(|node| Peaks { used: used(node), counted: counted(node) }));
