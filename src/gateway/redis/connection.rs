@@ -219,8 +219,10 @@ impl Connection {
     /// case, and some clients never wait for their replies.
     async fn finish_without_client(mut self: Box<Self>) {
         (self.subscriber, self.blocked) = (None, None);
-        // Its long reads end, as they do when it closes the connection in order.
-        self.pipeline.node.has_sent_all.send_replace(true);
+        if !self.pipeline.may_publish() {
+            // Its long reads end, as they do when it closes the connection in order.
+            self.pipeline.node.has_sent_all.send_replace(true);
+        }
         self.close();
         let had_waiting = self.pipeline.has_waiting();
         while self.pipeline.may_publish() || (had_waiting && !self.pipeline.is_idle()) {

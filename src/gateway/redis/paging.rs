@@ -64,6 +64,16 @@ impl Paging {
         Err(client_error(&why))
     }
 
+    /// Notes that a script of the present program gets a thread of its own.
+    pub(super) fn begin_long_run(&mut self) {
+        if self.is_locked
+            && self.client.is_some()
+            && let Some(requests) = self.requests()
+        {
+            requests.charge.become_long_change();
+        }
+    }
+
     /// Charges the client for what these contents have gained, and for the memory of a script or a command. Returns
     /// whether that was free.
     pub(super) fn charge(&mut self, contents: &mut Contents, further_bytes: usize) -> bool {

@@ -74,6 +74,11 @@ impl Charge {
         self.wait_for_total(kept.min(self.held.bytes()), self.total(page_bytes)).await
     }
 
+    /// Notes that it is for a [long change](Overdraft::LongChange).
+    pub(crate) fn become_long_change(&self) {
+        self.held.allow_overdraft(Overdraft::LongChange);
+    }
+
     /// Gives all of it back.
     pub(crate) fn release(&self) {
         self.beside.store(0, Relaxed);

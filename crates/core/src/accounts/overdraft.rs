@@ -23,6 +23,8 @@ pub enum Overdraft {
     },
     /// Its keys are locked meanwhile.
     Change,
+    /// A change whose script has a thread of its own. Hundreds of these may run at once, so none counts as small.
+    LongChange,
 }
 
 impl<W> Accounts<W> {
@@ -40,7 +42,7 @@ impl<W> Accounts<W> {
         match overdraft {
             // The node may be full of requests that wait for this change.
             Overdraft::Change if wanted <= SMALL_CHANGE_BYTES => has_room || has_right,
-            Overdraft::Change => has_room && has_right,
+            Overdraft::Change | Overdraft::LongChange => has_room && has_right,
             Overdraft::Read { connection } => {
                 has_room && (has_right || wanted <= SMALL_READ_BYTES) && self.are_replies_read(id, connection)
             }
@@ -49,7 +51,7 @@ impl<W> Accounts<W> {
 
     /// Gives a waiter the right, if that is free and gets it its bytes. Returns whether it did.
     pub(super) fn begin_overdraft(&mut self, id: ShareId, bytes: usize) -> bool {
-        let begins = self.overdrawing.is_none() && self.may_overdraw(id, bytes, true);
+        let begins = bytes > 0 && self.overdrawing.is_none() && self.may_overdraw(id, bytes, true);
         if begins {
             self.overdrawing = Some(id);
         }
@@ -61,8 +63,8 @@ impl<W> Accounts<W> {
         self.overdrawing.take_if(|holder| *holder == id).is_some()
     }
 
-    /// Whether the replies of earlier overdrafts are gone, so that unread ones can't add up. Borrowing alone reaches
-    /// neither of these limits.
+    /// Whether the replies of earlier overdrafts are gone, so that unread ones can't add up, and leave others
+    /// something to borrow.
     ///
     /// The read's own connection doesn't count. That may keep replies back until this read has ended, so two connections
     /// could wait for each other. This way, the one that has overdrawn last can always go on.
@@ -74,6 +76,6 @@ impl<W> Accounts<W> {
             own = share.held;
         }
         self.held_by_payer(share).saturating_sub(own) <= self.total / 5
-            && self.borrowed.saturating_sub(own) <= self.total / 3
+            && self.borrowed.saturating_sub(own) <= self.total / 4
     }
 }

@@ -276,7 +276,7 @@ fn reads_of_200_clients_that_have_used_their_guarantees_take_turns_until_replies
         reply(&mut accounts, reads[ended], connections[ended]);
         ended += 1;
     }
-    assert_eq!((ended, accounts.held()), (12, (200 + 12 * 20) * MIB));
+    assert_eq!((ended, accounts.held()), (9, (200 + 9 * 20) * MIB));
     accounts.remove(connections[0], REPLY);
     assert_eq!(accounts.take_served(), ["read"]);
     assert_eq!(accounts.held_by(reads[ended]), READ);

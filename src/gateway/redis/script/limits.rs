@@ -18,7 +18,7 @@ pub(super) const QUICK: Limits = Limits { time: Duration::from_millis(5), memory
 pub(in crate::gateway::redis) const MAX_TIME: Duration = Duration::from_secs(5);
 
 /// The memory of the further runs. Each is reserved before its run begins, so a script gets the next one only if it
-/// needs that. The first fits into the guarantee of a client, so scripts that only take long leave memory to others. The
+/// needs that. With the first, hundreds of scripts that only take long still leave memory to others. The
 /// largest reply fits into the last one twice.
 pub(super) const MEMORIES: [usize; 4] = [QUICK.memory, 4 << 20, 16 << 20, 64 << 20];
 

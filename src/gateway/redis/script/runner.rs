@@ -91,6 +91,7 @@ impl Runner {
         memories: &[usize],
     ) -> Result<Reply, Failure> {
         let place = Arc::new(self.long_runs.take(paging.client()).await);
+        paging.begin_long_run();
         for &memory in memories {
             paging.charge_or_wait(contents, memory).await.map_err(Failure::Aborted)?;
             let (mut long_run, _presence) = LongRun::new(self.processors.clone(), paging.clone());

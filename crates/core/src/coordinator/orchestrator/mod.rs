@@ -410,7 +410,9 @@ impl Orchestrator {
         }
         let bytes = workflow.plan.bytes();
         cx.workflow_bytes = cx.workflow_bytes + bytes - cx.bytes_by_workflow.insert(id, bytes).unwrap_or(0);
-        self.pools.widen(&mut workflow.weight, workflow.plan.keys(), &cx.memory);
+        if workflow.aside_at.is_none() {
+            self.pools.widen(&mut workflow.weight, workflow.plan.keys(), &cx.memory);
+        }
         let is_cancelled =
             !self.pools.grow(&mut workflow.weight, bytes, &cx.memory) && workflow.plan.cancel(&mut all);
         if !is_cancelled {

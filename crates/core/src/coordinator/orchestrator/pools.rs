@@ -9,7 +9,7 @@
 //! transaction whose program meets further keys.
 //!
 //! A transaction whose program runs for long reads nothing meanwhile. It *moves aside*, so that it keeps no other one out.
-//! A client that has its share of those begins no further transaction.
+//! Afterwards it gets room among those that are aside. A client that has its share of these begins no further transaction.
 //!
 //! The fair queue can't do this: it learns the size of values only from transactions that have ended.
 
@@ -200,25 +200,34 @@ impl Pools {
 
     /// Gives a workflow room for the requests of so many keys, as far as its pool stays half empty.
     pub(super) fn widen(&mut self, weight: &mut Weight, keys: usize, limits: &MemoryLimits) {
+        // Those that are aside keep one request each, which they don't use while their programs run.
+        let unused = if weight.class == Class::Aside { self.aside_count() } else { 0 };
         let pool = self.pool(*weight);
         let wanted = keys.min(most_in_flight(limits)).saturating_sub(weight.requests);
-        let granted = wanted.min((POOL.min(limits.reads) / 2).saturating_sub(pool.taken));
+        let granted = wanted.min((POOL.min(limits.reads) / 2).saturating_sub(pool.taken - unused));
         pool.taken += granted;
         weight.requests += granted;
     }
 
-    /// Frees the room of this client's transaction in its pool, unless too many are aside. Returns whether it did. The
-    /// values still count, so the oversized one stays.
+    /// Frees the room of this client's transaction in its pool, unless too many are aside. Returns whether it has moved
+    /// just now. The values still count, so the oversized one stays.
     pub(super) fn move_aside(&mut self, weight: &mut Weight, client: u64, limits: &MemoryLimits) -> bool {
-        let has_room = self.aside.values().sum::<usize>() < ASIDE_SHARES * aside_share(limits);
-        if !has_room || matches!(weight.class, Class::Oversized | Class::Aside) {
-            return false;
-        }
-        self.pool(*weight).taken -= weight.requests;
-        *weight = Weight { class: Class::Aside, client, ..*weight };
+        let moves = match weight.class {
+            Class::Oversized => return false,
+            Class::Aside => false,
+            _ if self.aside_count() >= ASIDE_SHARES * aside_share(limits) => return false,
+            _ => true,
+        };
+        self.release(*weight);
+        *weight = Weight { class: Class::Aside, requests: 1, client, ..*weight };
         self.take(*weight);
+        self.bytes += weight.bytes;
         *self.aside.entry(client).or_default() += 1;
-        true
+        moves
+    }
+
+    fn aside_count(&self) -> usize {
+        self.aside.values().sum()
     }
 
     /// Notes that a workflow has dropped its values. Its requests still count.
@@ -251,7 +260,7 @@ impl Pools {
         let aside = weights.clone().filter(|weight| weight.class == Class::Aside).count();
         let (requests, bytes) = weights.fold((0, 0), |sum, it| (sum.0 + it.requests, sum.1 + it.bytes));
         (self.by_class.iter().map(|pool| pool.taken).sum(), self.bytes) == (requests, bytes)
-            && self.aside.values().sum::<usize>() == aside
+            && self.aside_count() == aside
     }
 
     fn pool(&mut self, weight: Weight) -> &mut Pool {
