@@ -67,7 +67,7 @@ impl<W> Accounts<W> {
     /// something to borrow.
     ///
     /// The read's own connection doesn't count. That may keep replies back until this read has ended, so two connections
-    /// could wait for each other. This way, the one that has overdrawn last can always go on.
+    /// could wait for each other. This way, the one that has overdrawn last goes on, unless others have borrowed more since.
     fn are_replies_read(&self, id: ShareId, connection: Option<ShareId>) -> bool {
         let share = self.shares[id];
         let of_connection = connection.and_then(|connection| self.shares.get(connection));
