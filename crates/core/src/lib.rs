@@ -12,7 +12,8 @@
 //! | [`record`] | what is stored under a key, which of two records wins, and when a value has expired |
 //! | [`ring`] | who belongs to the ring, who owns which keys, and how that changes |
 //! | [`round_trips`] | how long an answer of another machine takes |
-//! | [`log`] | how the owners of a replica set agree on a sequence of commands, and which of them leads. No request uses it yet |
+//! | [`log`] | how the owners of a replica set agree on a sequence of commands, and which of them leads |
+//! | [`sets`] | how a node serves requests with these logs, copies what it has missed, and moves segments. No server uses it yet |
 //! | [`request`] | whom a read, a write or a scan asks, and when it has ended |
 //! | [`repeat`] | how a write is sent again without taking effect twice |
 //! | [`replica`] | what a node does with its own copies: serve, compare, hand over and forget them |
@@ -47,6 +48,7 @@ pub mod replica;
 pub mod request;
 pub mod ring;
 pub mod round_trips;
+pub mod sets;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 pub mod transaction;

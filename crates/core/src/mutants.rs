@@ -777,6 +777,149 @@ mutants! {
         /// A replica whose tail stays uncommitted doesn't wake its set.
         TailWakesNobody,
     }
+    /// The bugs that the simulator of the replica sets has to find.
+    SETS {
+        /// A leader evaluates by an incomplete copy, and fetches nothing.
+        IncompleteCopyTrusted,
+        /// A reply shows a record of the tail before that is committed.
+        TailShownUncommitted,
+        /// A read shows the committed record, although the tail has a newer one for its key.
+        ReadSkipsTail,
+        /// A leader replies without an entry and without a round.
+        TermUnconfirmed,
+        /// A reply shows that a value has expired, and no entry has that time.
+        ExpiryUnlogged,
+        /// A replica evaluates by its own clock, although the log has a later time.
+        TimeOfOwnClock,
+        /// A write is evaluated although its receipt may have been dropped.
+        HorizonIgnored,
+        /// A write gets a stamp that is not above its floor.
+        StampBelowFloor,
+        /// A repeat that changes nothing leaves no receipt.
+        UnmetRepeatUnlogged,
+        /// A first attempt never looks for the receipt of its repeat.
+        FirstAttemptUnchecked,
+        /// A leader looks for a receipt in an incomplete copy.
+        IncompleteReceiptsTrusted,
+        /// A repeat gets a receipt of the tail before that is committed.
+        UncommittedReceiptShown,
+        /// A leader keeps the index of receipts that it had in an earlier term.
+        IndexOutlivesTerm,
+        /// A repeat is sent on to the new set, which lacks its receipt.
+        RepeatFollowsMove,
+        /// A replica that skips still counts its segments as complete.
+        SkipStaysComplete,
+        /// A replica that skips still counts its receipts as complete.
+        SkipKeepsReceiptsComplete,
+        /// A copy goes on after a further skip, and doesn't begin again.
+        CopySurvivesSkip,
+        /// The first page of a source counts for the whole range that was asked.
+        PageEndsCopy,
+        /// A fetch ends with one answer too few.
+        FetchFromMinority,
+        /// A fetch ends only with the answer of a complete owner.
+        FetchNeedsCompleteOwner,
+        /// A page counts as far as its longest answer reaches.
+        FurthestAnswerCounts,
+        /// An owner answers as complete, although it is behind the asker.
+        LaggingSourceIsComplete,
+        /// A replica stores fetched records of entries that it has not applied.
+        FetchRunsAhead,
+        /// A restarted node takes the answers to the fetches of its earlier start.
+        FetchIdsBeginAgain,
+        /// A node handles messages of a layout that it has not installed.
+        NewerLayoutIgnored,
+        /// A set serves a segment that it has yet to adopt.
+        ServedBeforeAdopt,
+        /// A set adopts a segment before its release is committed.
+        UncommittedReleaseAdopted,
+        /// An adopt doesn't raise the clock to that of the old set.
+        AdoptedWithoutClock,
+        /// An adopt doesn't raise the time to that of the old set.
+        AdoptedWithoutTime,
+        /// A fetch doesn't make the old owners apply their tails.
+        AdoptedWithoutProof,
+        /// A fetch asks only the new set, before the layout is Stable.
+        NewSetAlone,
+        /// A copy stays complete at an adopt, although it has not followed the old log to its end.
+        CompleteWithoutRelease,
+        /// A copy counts as having followed the old log, although it has ignored some entries of that.
+        LateReleaseCounts,
+        /// A node applies the old set's records after the layout is Stable.
+        OldLogAfterStable,
+        /// A node reports a copy as complete before that is on disk.
+        CompleteBeforeSync,
+        /// A set without a leader isn't woken for its release.
+        OldSetSleeps,
+        /// A set without a leader isn't woken for its adopt.
+        NewSetSleeps,
+        /// The reports of a majority are enough to raise a floor.
+        FloorOfMajority,
+        /// A floor forgets expired values, and no entry has that time.
+        FloorAheadOfTime,
+        /// An owner reports an incomplete copy for a floor.
+        IncompleteCopyReported,
+        /// An owner reports a segment for a floor, although a new owner is copying it.
+        MovingSegmentReported,
+        /// An owner reports its copies for a floor before they are on disk.
+        CoverageBeforeSync,
+        /// A copy that damage has taken counts in fetches.
+        LostCopyAnswers,
+        /// A lost copy applies entries again that it had applied before the damage.
+        LostCopyReplays,
+        /// A lost copy heals at a commit index that is below entries which it had acknowledged.
+        HealsBeforeNewTerm,
+        /// A copy takes a damaged value from the first owner that answers.
+        DamagedValueCopied,
+        /// A copy also stores the records that are behind the end of its page.
+        StoredBeyondPage,
+        /// A leader takes damaged receipts for none.
+        DamagedReceiptsIgnored,
+        /// A lost copy heals while the old set's log may still bring entries from before the damage.
+        HealsBeforeOldSet,
+        /// A copy that was only made ahead counts as lost after damage.
+        PlannedCopyLost,
+        /// A fetch goes on although the asker's floor has risen.
+        FetchOutlivesFloor,
+        /// An owner answers a fetch although it has a higher floor than the asker.
+        PurgedSourceAnswers,
+        /// An owner redirects requests, and doesn't tell the leader of its term.
+        RedirectsCircle,
+        /// An owner acknowledges a deferred write before that is on disk.
+        DeferredBeforeSync,
+        /// A deferred write doesn't count the record in its owner's tail as an earlier one.
+        DeferredIgnoresTail,
+        /// A deferred write goes by the clock of a set that has yet to adopt its key.
+        DeferredBeforeAdopt,
+        /// An offer replaces any record with a lower version.
+        OfferTrustsClocks,
+        /// An offer is taken for a key without a record, although a later tombstone may be forgotten.
+        OfferIgnoresFloor,
+        /// An owner reports a segment for a floor before it has offered its deferred writes.
+        ReportedBeforeOffer,
+        /// A leader takes new values while it has free space itself.
+        LeaderCountsOwnSpace,
+        /// A full follower gets entries although the others are a majority.
+        FullOwnerGetsEntries,
+        /// A full follower gets no entries although the majority needs it.
+        FullOwnerNeverCounts,
+        /// A full node copies values.
+        FullOwnerCopies,
+        /// A follower shows tombstones that it has stored ahead of their entries.
+        ReclaimedShown,
+        /// A full node frees no expired values.
+        ExpiredValuesKept,
+        /// A full owner doesn't complete its copy of a segment that is moving.
+        FullOwnerBlocksMove,
+        /// An owner with hardly any space keeps the lead among full ones.
+        ExhaustedOwnerLeads,
+        /// A fetch without answers doesn't wake its set.
+        StuckFetchWakesNoLeader,
+        /// A leader's versions don't tell its terms apart.
+        VersionsRepeat,
+        /// An offer replaces an earlier offer, whatever write that has replaced.
+        OfferPassesThroughOffer,
+    }
     _ {
         /// A transaction whose program runs for long keeps its room in its pool and in the fair queue.
         LongProgramKeepsRoom,

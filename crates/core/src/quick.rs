@@ -8,6 +8,9 @@ use std::hash::{BuildHasher, RandomState};
 /// A hash table with a [`Quick`] hasher. No result may depend on its order.
 pub type QuickMap<K, V> = std::collections::HashMap<K, V, Quick>;
 
+/// The same for a set.
+pub type QuickSet<K> = std::collections::HashSet<K, Quick>;
+
 /// A fast hasher. Each one takes a secret from the standard library's maps.
 #[derive(Clone, Debug)]
 pub struct Quick(FixedState);

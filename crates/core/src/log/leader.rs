@@ -13,7 +13,7 @@ use super::outbox::Outbox;
 use super::rounds::{self, Rounds};
 use super::state::entry_bytes;
 use super::timer::Timer;
-use super::{Append, Body, Config, Head, Index, Now, Owner, ReadIndex, Round, State, Suffix};
+use super::{Append, Body, Config, Head, Health, Index, Now, Owner, ReadIndex, Round, State, Suffix};
 use crate::mutants::{Mutant, planted};
 use smallvec::SmallVec;
 use std::collections::VecDeque;
@@ -48,6 +48,8 @@ struct Progress {
     probe: Timer,
     /// Whether time has passed since the last flush.
     has_ticked: bool,
+    /// Whether it gets no entries, because it is [full](Health::Full).
+    is_spared: bool,
 
     reads: VecDeque<FollowerRead>,
 }
@@ -146,11 +148,16 @@ impl Leader {
         }
 
         let committed_by_all = self.committed_by_all();
+        let has_majority_with_space =
+            now.health.iter().filter(|health| **health > Health::Full).count() >= config.majority();
         for follower in config.others() {
             if !now.reaches(follower) && !planted(Mutant::UnreachableProbed) {
                 continue;
             }
             let progress = &mut self.progress[follower];
+            progress.is_spared = matches!(now.health[follower], Health::Exhausted | Health::Full)
+                && (has_majority_with_space || planted(Mutant::FullOwnerNeverCounts))
+                && !planted(Mutant::FullOwnerGetsEntries);
             if let Some(append) = progress.next_append(round, committed_by_all, config, journal, now) {
                 outbox.send(follower, Body::Append(append));
             }
@@ -218,7 +225,7 @@ impl Progress {
         let has_ticked = std::mem::take(&mut self.has_ticked);
         let has_window =
             self.in_flight_bytes < config.max_in_flight_bytes || planted(Mutant::InFlightUnbounded);
-        let has_entries = self.sent < journal.state().last().index && has_window;
+        let has_entries = self.sent < journal.state().last().index && has_window && !self.is_spared;
         let needs_probe = self.acknowledged < self.sent && self.probe.is_due(now.moment);
         let commit = journal.state().commit().index;
         let has_new_commit = has_ticked && self.sent_commit < commit.min(self.sent);

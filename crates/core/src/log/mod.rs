@@ -181,6 +181,10 @@ pub enum Health {
     /// Its disk hangs, or falls behind. The followers of such a leader go on committing, so only its handover bounds the
     /// writes that wait for its disk.
     Stalled,
+    /// It is [full](Health::Full), and has hardly any space left.
+    Exhausted,
+    /// Its disk has no free space for new data. A leader sends it no entries while a majority is healthier.
+    Full,
     /// It is far from the others.
     Distant,
     /// Nothing is known against it.
@@ -288,13 +292,19 @@ impl<H: Head> Log<H> {
 
     /// Appends a command at the leader. It is committed when its [status](Log::entry_status) is done.
     pub fn propose(&mut self, command: H::Command) -> Result<Position, ProposeError> {
+        self.next_position()?;
+        Ok(self.journal.append(Some(command)))
+    }
+
+    /// What [`propose`](Log::propose) would return now.
+    pub fn next_position(&self) -> Result<Position, ProposeError> {
         if !self.is_serving() {
             return Err(ProposeError::NotLeader);
         }
         if self.journal.tail_bytes() >= self.config.max_tail_bytes && !planted(Mutant::TailUnbounded) {
             return Err(ProposeError::TailFull);
         }
-        Ok(self.journal.append(Some(command)))
+        Ok(Position { term: self.term(), index: self.state().last().index + 1 })
     }
 
     /// Begins a read, at the leader or at a follower that reaches it. When its [status](Log::read_status) is done, this
@@ -360,12 +370,13 @@ impl<H: Head> Log<H> {
         CommitProof { index: self.state().commit().index, history: self.state().history().clone() }
     }
 
-    fn term(&self) -> Term {
-        self.state().promised()
+    /// Whether this replica leads, and has committed an entry of its term. It may have been deposed since.
+    pub fn is_serving(&self) -> bool {
+        matches!(&self.role, Role::Leader(leader) if leader.is_serving(self.state()))
     }
 
-    fn is_serving(&self) -> bool {
-        matches!(&self.role, Role::Leader(leader) if leader.is_serving(self.state()))
+    fn term(&self) -> Term {
+        self.state().promised()
     }
 
     /// Promises a higher term, and forgets all that belongs to the earlier one.

@@ -159,6 +159,11 @@ impl<H: Head> State<H> {
         &self.history
     }
 
+    /// The term of the last [loss](Write::Loss), if there was one.
+    pub fn loss(&self) -> Option<Term> {
+        self.loss
+    }
+
     /// Whether the log may end before an entry that the replica has acknowledged. An entry of a later term proves that
     /// it has the log of a leader again.
     pub fn is_damaged(&self) -> bool {

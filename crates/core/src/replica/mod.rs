@@ -180,7 +180,7 @@ pub struct Replica<E> {
 
 /// An exhausted replica on a disk deletes values of at least this size. The space of smaller ones comes back only when
 /// the engine rewrites its tables, and their tombstones would take the space that this needs.
-const WORTH_DELETING: usize = 1024;
+pub(crate) const WORTH_DELETING: usize = 1024;
 
 /// The merges that are not durable yet. Several threads merge and sync at the same time, and a sync covers only the
 /// merges that ended before it began.

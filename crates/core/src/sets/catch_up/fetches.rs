@@ -1,0 +1,364 @@
+//! Fetches: how a node gets the records that its copy lacks.
+//!
+//! Each committed entry is on a majority of its set, in a tail or applied. A fetch carries the asker's commit index, so
+//! each owner first applies its tail that far. The newest record among enough answers is then exact. One complete owner
+//! is enough by itself. A fetch takes no lock and no sync.
+//!
+//! Until the layout after a move is Stable, the records from before it may be only in the old set. So a fetch then
+//! needs enough answers of both sets, or one complete owner of the new one.
+//!
+//! An owner that is behind may answer with a value whose tombstone is forgotten before the fetch ends. So a fetch has
+//! the [floor](crate::sets::floors) at its beginning. An owner with a higher one doesn't answer, and the fetch begins
+//! again when the asker's own rises.
+//!
+//! A leader fetches single keys for its requests. A [copy](super::copies) fetches all keys of a partition, page by
+//! page.
+
+use super::source;
+use crate::log::{CommitProof, Health};
+use crate::mutants::{Mutant, planted};
+use crate::record::Record;
+use crate::record::clock::Stamp;
+use crate::ring::node::{Generation, Moment, NodeId};
+use crate::sets::data::Data;
+use crate::sets::outbox::Outbox;
+use crate::sets::replica::Replica;
+use crate::sets::{
+    Body, Config, Fetch, FetchId, Fetched, Key, Now, Partition, Reach, Scope, Set, SetId, Store, floors,
+};
+use bytes::Bytes;
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The time between two resends doubles this often. An answer can be large, and each request gets one.
+const MAX_BACKOFF_DOUBLINGS: u32 = 3;
+
+/// The most single keys that a node fetches at a time.
+const MAX_KEY_FETCHES: usize = 1_024;
+
+/// The fetches of this node that are in progress.
+#[derive(Debug)]
+pub(crate) struct Fetches {
+    me: NodeId,
+    generation: Generation,
+    resend_interval: Duration,
+    next_number: u64,
+    running: BTreeMap<FetchId, Running>,
+    /// Those that may be able to end.
+    answered: BTreeSet<FetchId>,
+    /// The single keys among them.
+    keys: BTreeSet<(Partition, Bytes)>,
+}
+
+#[derive(Debug)]
+struct Running {
+    partition: Partition,
+    scope: Scope,
+    floor: Stamp,
+    /// The set that serves the partition, and the one that has served it before, if that is still needed.
+    own: Asked,
+    old: Option<Asked>,
+    records: Vec<(Bytes, Record)>,
+    /// The highest stamp of these.
+    newest: Stamp,
+    resends: u32,
+    resend_at: Moment,
+}
+
+/// One set's part in a fetch.
+#[derive(Debug)]
+struct Asked {
+    set: Arc<Set>,
+    proof: Option<CommitProof>,
+    /// Those of owners that are not complete.
+    answers: BTreeMap<NodeId, Reach>,
+    complete: Option<(NodeId, Reach)>,
+    /// Whether an answer has a damaged value. All other owners then have to answer, because any may have the good one.
+    has_damage: bool,
+}
+
+/// The complete owners that have answered the last fetch of a partition. The next one goes only to these at first.
+#[derive(Clone, Copy, Default, Debug)]
+pub(crate) struct Sources {
+    own: Option<NodeId>,
+    old: Option<NodeId>,
+}
+
+/// A fetch of a page that has ended. Its records are stored.
+#[derive(Debug)]
+pub(crate) struct Page {
+    pub(crate) partition: Partition,
+    pub(crate) reach: Reach,
+    pub(crate) sources: Sources,
+}
+
+/// From whom a fetch gets its records.
+pub(crate) enum Target<'a> {
+    /// From the set of this replica, as of its commit index.
+    Own(&'a Replica),
+    /// From a set that this node is not in, as they are. The node will get the segment, and copies ahead.
+    Ahead(&'a Arc<Set>),
+}
+
+impl Fetches {
+    pub(crate) fn new(config: &Config) -> Self {
+        Fetches {
+            me: config.me,
+            generation: if planted(Mutant::FetchIdsBeginAgain) { 0 } else { config.generation },
+            resend_interval: config.resend_interval,
+            next_number: 0,
+            running: BTreeMap::new(),
+            answered: BTreeSet::new(),
+            keys: BTreeSet::new(),
+        }
+    }
+
+    /// Begins to fetch a key for a request, unless that is under way, or too many others are.
+    pub(crate) fn want_key<S: Store>(
+        &mut self,
+        replica: &Replica,
+        key: &Key,
+        data: &Data<S>,
+        outbox: &mut Outbox,
+        now: &Now<'_>,
+    ) {
+        let partition = Partition::Segment(key.segment);
+        if self.keys.len() < MAX_KEY_FETCHES && self.keys.insert((partition, key.name.clone())) {
+            let wanted = (partition, Scope::Key(key.name.clone()));
+            self.begin(Target::Own(replica), wanted, Sources::default(), data, outbox, now);
+        }
+    }
+
+    /// Begins a fetch. If there are any `sources`, it goes only to these at first.
+    pub(crate) fn begin<S: Store>(
+        &mut self,
+        target: Target<'_>,
+        (partition, scope): (Partition, Scope),
+        sources: Sources,
+        data: &Data<S>,
+        outbox: &mut Outbox,
+        now: &Now<'_>,
+    ) {
+        let (own, old, floor) = match target {
+            Target::Own(replica) => {
+                let own = Asked::new(&replica.set, Some(replica.log.commit_proof()));
+                (own, old_set(replica, partition, data), replica.committed.floor_clock(partition))
+            }
+            // A floor can rise in a Dual only by reports from before it.
+            Target::Ahead(set) => (Asked::new(set, None), None, Stamp::MAX),
+        };
+        let id = FetchId { generation: self.generation, number: self.next_number };
+        self.next_number += 1;
+        let resend_at = now.moment + self.resend_interval;
+        let running = Running {
+            partition,
+            scope,
+            floor,
+            own,
+            old,
+            records: Vec::new(),
+            newest: 0,
+            resends: 0,
+            resend_at,
+        };
+        running.send(id, sources, outbox, now);
+        self.running.insert(id, running);
+    }
+
+    pub(crate) fn add_answer(&mut self, from: NodeId, set: SetId, fetched: Fetched) {
+        let Some(running) = self.running.get_mut(&fetched.id) else { return };
+        let mut asked = std::iter::once(&mut running.own).chain(&mut running.old);
+        let Some(asked) = asked.find(|asked| asked.set.id() == set) else { return };
+        if asked.complete.is_some() || asked.answers.contains_key(&from) {
+            return;
+        }
+        asked.has_damage |= source::has_damaged_value(&fetched.records);
+        if fetched.is_complete {
+            asked.complete = Some((from, fetched.reach));
+        } else {
+            asked.answers.insert(from, fetched.reach);
+        }
+        running.newest =
+            fetched.records.iter().map(|(_, record)| record.version.hlc).fold(running.newest, Stamp::max);
+        running.records.extend(fetched.records);
+        self.answered.insert(fetched.id);
+    }
+
+    /// Ends the fetches of the partitions whose holdings have changed. They may have missed what was skipped.
+    pub(crate) fn cancel(&mut self, partitions: &BTreeSet<Partition>) {
+        self.running.retain(|_, running| !partitions.contains(&running.partition));
+        self.keys.retain(|(partition, _)| !partitions.contains(partition));
+    }
+
+    /// Ends all fetches. Answers of two layouts must not count together, because an old owner drops its copy.
+    pub(crate) fn cancel_all(&mut self) {
+        self.running.clear();
+        self.keys.clear();
+    }
+
+    /// Sends the fetches again that have had too few answers in time.
+    pub(crate) fn tick(&mut self, outbox: &mut Outbox, now: &Now<'_>) {
+        self.running.retain(|id, running| {
+            if now.moment < running.resend_at {
+                return true;
+            }
+            // A request that still waits for the key begins another fetch.
+            if let Scope::Key(key) = &running.scope
+                && running.resends == MAX_BACKOFF_DOUBLINGS
+            {
+                self.keys.remove(&(running.partition, key.clone()));
+                return false;
+            }
+            running.resends = (running.resends + 1).min(MAX_BACKOFF_DOUBLINGS);
+            running.resend_at = now.moment + self.resend_interval * (1 << running.resends);
+            if running.reach(self.me).is_none() {
+                running.send(*id, Sources::default(), outbox, now);
+            }
+            // The reason may be that the floor has risen.
+            self.answered.insert(*id);
+            true
+        });
+    }
+
+    /// Ends the fetches that have enough answers. Adds the sets that can go on to `active`, and returns the pages that
+    /// are done.
+    pub(crate) fn advance<S: Store>(
+        &mut self,
+        replicas: &mut BTreeMap<SetId, Replica>,
+        active: &mut BTreeSet<SetId>,
+        data: &mut Data<S>,
+        outbox: &mut Outbox,
+        now: &Now<'_>,
+    ) -> Vec<Page> {
+        let mut pages = Vec::new();
+        for id in std::mem::take(&mut self.answered) {
+            let Entry::Occupied(mut entry) = self.running.entry(id) else { continue };
+            let running = entry.get_mut();
+            let replica = replicas.get_mut(&running.own.set.id());
+            if let Some(replica) = &replica
+                && replica.committed.floor_clock(running.partition) > running.floor
+                && !planted(Mutant::FetchOutlivesFloor)
+            {
+                let Running { partition, scope, .. } = entry.remove();
+                self.begin(Target::Own(replica), (partition, scope), Sources::default(), data, outbox, now);
+                continue;
+            }
+            let Some(reach) = running.reach(self.me) else {
+                // The others may have a higher floor, and no leader may be there to bring it.
+                if let Some(replica) =
+                    replica.filter(|_| running.resends > 0 && !planted(Mutant::StuckFetchWakesNoLeader))
+                {
+                    active.insert(replica.set.id());
+                    replica.wake(now);
+                }
+                continue;
+            };
+            if let Some(replica) = replica {
+                active.insert(replica.set.id());
+                // The engine must never get ahead of the commit index, or a read could show a part of an entry.
+                if running.newest > replica.committed.clock && !planted(Mutant::FetchRunsAhead) {
+                    self.answered.insert(id);
+                    replica.wake(now);
+                    continue;
+                }
+                running.records.retain(|(_, record)| {
+                    !floors::is_forgotten(&replica.committed, running.partition, record)
+                });
+            }
+            let running = entry.remove();
+            pages.extend(self.end(running, reach, data));
+        }
+        pages
+    }
+
+    fn end<S: Store>(&mut self, running: Running, reach: Reach, data: &mut Data<S>) -> Option<Page> {
+        let Running { partition, scope, own, old, mut records, .. } = running;
+        let is_ahead = own.proof.is_none();
+        // A damaged value behind that would keep the good one from being sent, because both have one fingerprint.
+        records.retain(|(key, _)| reach.includes(key) || planted(Mutant::StoredBeyondPage));
+        // No other owner need have applied its entry yet. The copy after the move gets the good value.
+        records.retain(|(_, record)| !(is_ahead && record.is_lost()) || planted(Mutant::DamagedValueCopied));
+        data.store_fetched(partition, records);
+        if let Scope::Key(key) = scope {
+            self.keys.remove(&(partition, key.clone()));
+            data.note_fetched_key(partition, key);
+            return None;
+        }
+        let source = |asked: Asked| asked.complete.map(|(node, _)| node);
+        Some(Page { partition, reach, sources: Sources { own: source(own), old: old.and_then(source) } })
+    }
+}
+
+/// The set that a segment is leaving for that of this replica, with the proof of its release.
+fn old_set<S: Store>(replica: &Replica, partition: Partition, data: &Data<S>) -> Option<Asked> {
+    let Partition::Segment(segment) = partition else { return None };
+    let tenure = &replica.committed.tenures[&segment];
+    let current = data.placement().current(segment);
+    if tenure.since <= current.since || planted(Mutant::NewSetAlone) {
+        return None;
+    }
+    Some(Asked::new(&current.set, tenure.release.as_deref().cloned()))
+}
+
+impl Running {
+    /// How far the answers are enough, if they are.
+    fn reach(&self, me: NodeId) -> Option<Reach> {
+        // The only owner has skipped nothing. Its copy may be lost, but only from before the move.
+        let is_only_owner = self.old.is_some() && self.own.set.nodes() == [me];
+        let own = if is_only_owner { Reach::End } else { self.own.reach(me)? };
+        match &self.old {
+            Some(old) if self.own.complete.is_none() => Some(own.min(old.reach(me)?)),
+            _ => Some(own),
+        }
+    }
+
+    fn send(&self, id: FetchId, sources: Sources, outbox: &mut Outbox, now: &Now<'_>) {
+        let old = self.old.as_ref().filter(|_| sources.own.is_none());
+        for (asked, source) in
+            std::iter::once((&self.own, sources.own)).chain(old.map(|old| (old, sources.old)))
+        {
+            let is_due = |node: &&NodeId| {
+                source.is_none_or(|source| source == **node)
+                    && asked.complete.is_none()
+                    && !asked.answers.contains_key(node)
+                    && (now.health)(**node) != Health::Unreachable
+            };
+            for node in asked.set.nodes().iter().filter(is_due) {
+                let fetch = Fetch {
+                    id,
+                    proof: asked.proof.clone(),
+                    partition: self.partition,
+                    scope: self.scope.clone(),
+                    floor: self.floor,
+                };
+                outbox.send(*node, &asked.set, Body::Fetch(fetch));
+            }
+        }
+    }
+}
+
+impl Asked {
+    fn new(set: &Arc<Set>, proof: Option<CommitProof>) -> Self {
+        Asked { set: set.clone(), proof, answers: BTreeMap::new(), complete: None, has_damage: false }
+    }
+
+    fn reach(&self, me: NodeId) -> Option<Reach> {
+        if let Some((_, reach)) = &self.complete {
+            return Some(reach.clone());
+        }
+        if planted(Mutant::FetchNeedsCompleteOwner) {
+            return None;
+        }
+        let needed = self.set.overlap() - usize::from(planted(Mutant::FetchFromMinority));
+        let is_awaited = |node: &NodeId| *node != me && !self.answers.contains_key(node);
+        if self.answers.len() < needed || (self.has_damage && self.set.nodes().iter().any(is_awaited)) {
+            return None;
+        }
+        if planted(Mutant::FurthestAnswerCounts) {
+            return self.answers.values().max().cloned();
+        }
+        self.answers.values().min().cloned()
+    }
+}

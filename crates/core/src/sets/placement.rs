@@ -1,0 +1,223 @@
+//! Which replica set has each segment, and since when.
+
+use super::Now;
+use crate::log::{Health, Owner};
+use crate::ring::layout::{Layout, Phase};
+use crate::ring::node::{NodeId, RingId};
+use crate::ring::token::{Epoch, Segment, Token};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// The name of a set: a hash of its ring and its nodes.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub struct SetId(pub u128);
+
+/// The nodes that own some segments together. Other nodes are another set.
+#[derive(PartialEq, Eq, Debug)]
+pub struct Set {
+    id: SetId,
+    nodes: Vec<NodeId>,
+}
+
+impl Set {
+    /// The set of these nodes, in whatever order they come.
+    pub fn new(ring: RingId, nodes: impl IntoIterator<Item = NodeId>) -> Self {
+        let mut nodes = Vec::from_iter(nodes);
+        nodes.sort_unstable();
+        let ids = std::iter::once(ring.0).chain(nodes.iter().map(|node| node.0));
+        let bytes = Vec::from_iter(ids.flat_map(u128::to_be_bytes));
+        let id = SetId(Token::of(&bytes).0);
+        // The first owner leads at first. So each node leads an equal part of its sets.
+        let first = (id.0 % nodes.len() as u128) as usize;
+        nodes.rotate_left(first);
+        Set { id, nodes }
+    }
+
+    /// Its name.
+    pub fn id(&self) -> SetId {
+        self.id
+    }
+
+    /// Its nodes, in the same order everywhere. An [`Owner`] of its log is an index into these.
+    pub fn nodes(&self) -> &[NodeId] {
+        &self.nodes
+    }
+
+    /// The place of a node in this set, if it is in it.
+    pub fn owner(&self, node: NodeId) -> Option<Owner> {
+        self.nodes.iter().position(|own| *own == node)
+    }
+
+    pub(super) fn has_reachable_majority(&self, now: &Now<'_>) -> bool {
+        2 * self.nodes.iter().filter(|node| (now.health)(**node) != Health::Unreachable).count()
+            > self.nodes.len()
+    }
+
+    /// How many of its nodes it takes to include one of every majority.
+    pub(super) fn overlap(&self) -> usize {
+        self.nodes.len().div_ceil(2)
+    }
+}
+
+/// A segment's stay with one set. It may return to a set, and then has another assignment.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Assignment {
+    /// The set.
+    pub set: Arc<Set>,
+    /// The epoch of the layout that has planned this stay. It grows with each move of the segment.
+    pub since: Epoch,
+}
+
+/// A layout, with the assignments of its segments.
+///
+/// A layout alone doesn't show whether a segment has left a set and has come back. So each placement is made from the
+/// one before, and has to travel with its layout.
+#[derive(Clone, Debug)]
+pub struct Placement {
+    layout: Arc<Layout>,
+    rows: Vec<Row>,
+    /// The segments that are arriving.
+    moving: Vec<Segment>,
+}
+
+#[derive(Clone, Debug)]
+struct Row {
+    current: Assignment,
+    /// Only if the next table gives the segment to another set.
+    next: Option<Assignment>,
+}
+
+impl Placement {
+    /// The placement with which the logs of a ring begin. Its layout is Stable.
+    pub fn first(layout: Arc<Layout>) -> Self {
+        assert_eq!(layout.phase, Phase::Stable, "logs begin in a Stable layout");
+        Placement::after(&[], layout)
+    }
+
+    /// The placement of the layout that follows this one.
+    pub fn next(&self, layout: Arc<Layout>) -> Self {
+        assert_eq!(layout.epoch, self.epoch() + 1, "no move is left out");
+        Placement::after(&self.rows, layout)
+    }
+
+    fn after(before: &[Row], layout: Arc<Layout>) -> Self {
+        let mut sets = BTreeMap::new();
+        let mut rows = Vec::with_capacity(layout.segments.get());
+        for segment in layout.segments.all() {
+            let before = before.get(segment.index());
+            let mut assign = |set: Set| {
+                let known = before.into_iter().flat_map(|row| std::iter::once(&row.current).chain(&row.next));
+                known.into_iter().find(|known| *known.set == set).cloned().unwrap_or_else(|| {
+                    let set = Arc::clone(sets.entry(set.id).or_insert_with(|| Arc::new(set)));
+                    Assignment { set, since: layout.epoch }
+                })
+            };
+            let current = assign(Set::new(layout.ring, layout.current_owners(segment)));
+            let next = layout.next.as_ref().map(|_| Set::new(layout.ring, layout.next_owners(segment)));
+            let next = next.filter(|next| *next != *current.set).map(assign);
+            rows.push(Row { current, next });
+        }
+        let is_moving =
+            |segment: &Segment| layout.phase == Phase::ReadNew && rows[segment.index()].next.is_some();
+        let moving = layout.segments.all().filter(is_moving).collect();
+        Placement { layout, rows, moving }
+    }
+
+    /// Its layout.
+    pub fn layout(&self) -> &Arc<Layout> {
+        &self.layout
+    }
+
+    /// The epoch of its layout.
+    pub fn epoch(&self) -> Epoch {
+        self.layout.epoch
+    }
+
+    /// Where the requests for a segment go. In a ReadNew, that is the new set.
+    pub fn home(&self, segment: Segment) -> &Assignment {
+        self.arriving(segment).unwrap_or(self.current(segment))
+    }
+
+    /// The assignment in the current table. No node keeps the data of an earlier one.
+    pub fn current(&self, segment: Segment) -> &Assignment {
+        &self.rows[segment.index()].current
+    }
+
+    /// The assignment in the next table, if the segment changes its set.
+    pub fn planned(&self, segment: Segment) -> Option<&Assignment> {
+        self.rows[segment.index()].next.as_ref()
+    }
+
+    /// The same, once the move can no longer be aborted.
+    pub fn arriving(&self, segment: Segment) -> Option<&Assignment> {
+        self.planned(segment).filter(|_| self.layout.phase == Phase::ReadNew)
+    }
+
+    /// The assignment that has begun at this epoch, unless it is over for good.
+    pub(super) fn assignment(&self, segment: Segment, since: Epoch) -> Option<&Assignment> {
+        std::iter::once(self.current(segment))
+            .chain(self.planned(segment))
+            .find(|assignment| assignment.since == since)
+    }
+
+    /// The segments that move right now, each with the assignment that it leaves and the one that it gets.
+    pub(super) fn moves(&self) -> impl Iterator<Item = (Segment, &Assignment, &Assignment)> {
+        self.moving.iter().map(|segment| (*segment, self.current(*segment), self.home(*segment)))
+    }
+
+    /// Whether a later layout could still give a segment to this set. A node that has left never returns.
+    pub fn is_possible(&self, set: &Set) -> bool {
+        set.nodes.iter().all(|node| self.layout.is_member(*node))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{member, ring_of};
+    use std::collections::BTreeSet;
+
+    fn after_transition(placement: &Placement, dual: Layout) -> Placement {
+        let read_new = dual.read_new();
+        let settled = read_new.settled();
+        [dual, read_new, settled]
+            .into_iter()
+            .fold(placement.clone(), |before, layout| before.next(layout.into()))
+    }
+
+    #[test]
+    fn a_segment_that_returns_to_its_set_has_a_new_assignment() {
+        let first = Placement::first(ring_of(2, 3, 1).into());
+        let joined = after_transition(&first, first.layout.dual(&[member(3)], &BTreeSet::new()).unwrap());
+        let left = after_transition(&joined, joined.layout.dual(&[], &[NodeId(3)].into()).unwrap());
+        let [before, between, after] = [&first, &joined, &left].map(|placement| placement.home(Segment(0)));
+        assert_eq!(before.set, after.set);
+        assert!(before.since < between.since && between.since < after.since);
+        assert!(left.assignment(Segment(0), before.since).is_none() && !left.is_possible(&between.set));
+    }
+
+    #[test]
+    fn each_node_is_the_first_owner_of_about_a_third_of_its_segments() {
+        let placement = Placement::first(ring_of(10, 3, 1024).into());
+        for node in placement.layout.ids() {
+            let slots = placement.layout.slots(node);
+            let led = slots.iter().filter(|slot| placement.home(slot.segment).set.nodes()[0] == node).count();
+            assert!(
+                (slots.len() / 6..=slots.len() / 2).contains(&led),
+                "{node:?} leads {led} of {}",
+                slots.len()
+            );
+        }
+    }
+
+    #[test]
+    fn an_aborted_move_changes_no_assignment() {
+        let first = Placement::first(ring_of(4, 3, 16).into());
+        let dual = first.next(first.layout.dual(&[member(5)], &BTreeSet::new()).unwrap().into());
+        let aborted = dual.next(dual.layout.aborted().into());
+        assert!(first.layout.segments.all().any(|segment| dual.planned(segment).is_some()));
+        for segment in first.layout.segments.all() {
+            assert_eq!([dual.home(segment), aborted.home(segment)], [first.home(segment); 2]);
+        }
+    }
+}

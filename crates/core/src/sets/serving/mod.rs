@@ -1,0 +1,15 @@
+//! How a node serves requests.
+//!
+//! | file | contents |
+//! | --- | --- |
+//! | `request` | what a caller asks of a set, and what it gets back |
+//! | `receipts` | how a write is repeated without taking effect twice |
+//! | `deferred` | writes that one owner takes alone |
+//! | `draft` | how the waiting requests become one entry |
+//! | `queue` | where a request goes, and when it gets its reply |
+
+pub(super) mod deferred;
+mod draft;
+pub(super) mod queue;
+pub mod receipts;
+pub(super) mod request;

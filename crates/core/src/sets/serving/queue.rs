@@ -1,0 +1,257 @@
+//! The requests that a node has for one set, from their arrival to their replies.
+//!
+//! A leader evaluates a request at once, and confirms its term afterwards. The commit of a new entry does that, so only
+//! a reply without one needs a round. A follower does it the other way round: it first catches up with the leader. It
+//! passes on all writes, and each read for which it would have to wait.
+
+use super::draft::{Draft, Evaluation};
+use super::receipts::{self, Index, Sizes};
+use crate::log::{Log, Owner, ReadId, Route, Status};
+use crate::mutants::{Mutant, planted};
+use crate::replica::engine::StorageError;
+use crate::ring::node::Moment;
+use crate::sets::catch_up::fetches::Fetches;
+use crate::sets::data::Data;
+use crate::sets::outbox::Outbox;
+use crate::sets::replica::Replica;
+use crate::sets::{Action, Command, Config, FreeSpace, Now, Operation, Outcome, Partition, Request, Store};
+use std::mem::take;
+
+#[derive(Debug)]
+pub(crate) struct Queue<T> {
+    config: Config,
+    /// The calls that have done nothing yet.
+    waiting: Vec<Call<T>>,
+    /// A follower's reads, until it has caught up.
+    confirming: Vec<(Call<T>, ReadId)>,
+    /// The calls that are evaluated, each with the round that it waits for.
+    evaluated: Vec<(Call<T>, Evaluation, Option<ReadId>)>,
+    ended: Vec<(T, Outcome)>,
+    index: Option<Index>,
+    sizes: Sizes,
+}
+
+#[derive(Debug)]
+struct Call<T> {
+    caller: T,
+    request: Request,
+    arrived: Moment,
+}
+
+impl<T> Queue<T> {
+    pub(crate) fn new(config: Config) -> Self {
+        Queue {
+            config,
+            waiting: Vec::new(),
+            confirming: Vec::new(),
+            evaluated: Vec::new(),
+            ended: Vec::new(),
+            index: None,
+            sizes: Sizes::default(),
+        }
+    }
+
+    pub(crate) fn push(&mut self, caller: T, request: Request, now: &Now<'_>) {
+        self.waiting.push(Call { caller, request, arrived: now.moment });
+    }
+
+    /// Takes all calls as far as they can go, and adds those that have ended to `results`.
+    pub(crate) fn advance<S: Store>(
+        &mut self,
+        replica: &mut Replica,
+        fetches: &mut Fetches,
+        data: &mut Data<S>,
+        outbox: &mut Outbox,
+        results: &mut Vec<(T, Outcome)>,
+        now: &Now<'_>,
+    ) -> Result<(), StorageError> {
+        self.index.take_if(|index| {
+            (index.is_of_other_term(replica.term()) && !planted(Mutant::IndexOutlivesTerm))
+                || index.is_wasteful(replica.tip.horizon, now.moment)
+        });
+        self.reply(replica, now);
+        self.refuse_hopeless(data, now);
+        if let Some(arrived) = self.calls().map(|call| call.arrived).min() {
+            let route = replica.with_log(now, Log::route);
+            if let Route::Follow(_) = route {
+                self.follow(replica, fetches, data, outbox, now)?;
+            } else {
+                self.waiting.extend(self.confirming.drain(..).map(|(call, _)| call));
+            }
+            match route {
+                Route::Lead => self.lead(replica, fetches, data, outbox, now)?,
+                Route::Follow(next) | Route::Relay(next) => self.redirect(next, replica, now),
+                Route::Wait => {}
+            }
+            if now.moment >= arrived + self.config.resend_interval {
+                replica.wake(now);
+            }
+            replica.flush(data, outbox, now);
+            // In a set of one, that has confirmed the reads.
+            self.reply(replica, now);
+        }
+        results.append(&mut self.ended);
+        Ok(())
+    }
+
+    /// Ends all calls, because the set is gone for good.
+    pub(crate) fn close(mut self, results: &mut Vec<(T, Outcome)>) {
+        for (call, evaluation, _) in self.evaluated {
+            if evaluation.is_logged {
+                results.push((call.caller, Outcome::Unknown));
+            } else {
+                self.waiting.push(call);
+            }
+        }
+        let calls = self.waiting.into_iter().chain(self.confirming.into_iter().map(|(call, _)| call));
+        results.extend(calls.map(|call| (call.caller, call.request.outcome_without_set())));
+    }
+
+    fn calls(&self) -> impl Iterator<Item = &Call<T>> {
+        let confirming = self.confirming.iter().map(|(call, _)| call);
+        self.waiting.iter().chain(confirming).chain(self.evaluated.iter().map(|(call, ..)| call))
+    }
+
+    /// Ends the calls that have done nothing, and can't begin here any more. Only the set knows what came of a repeat.
+    fn refuse_hopeless<S: Store>(&mut self, data: &Data<S>, now: &Now<'_>) {
+        let refusal = |Call { request, .. }: &Call<T>| {
+            let needs_set = request.is_repeat() && !planted(Mutant::RepeatFollowsMove);
+            if !needs_set && request.is_outdated(data.placement()) {
+                return Some(Outcome::Moved);
+            }
+            (now.moment >= request.deadline).then_some(Outcome::Late)
+        };
+        let confirming =
+            self.confirming.extract_if(.., |(call, _)| refusal(call).is_some()).map(|(call, _)| call);
+        for call in self.waiting.extract_if(.., |call| refusal(call).is_some()).chain(confirming) {
+            self.ended.extend(refusal(&call).map(|outcome| (call.caller, outcome)));
+        }
+    }
+
+    fn lead<S: Store>(
+        &mut self,
+        replica: &mut Replica,
+        fetches: &mut Fetches,
+        data: &mut Data<S>,
+        outbox: &mut Outbox,
+        now: &Now<'_>,
+    ) -> Result<(), StorageError> {
+        let first = self.evaluated.len();
+        let calls = take(&mut self.waiting);
+        let command = self.evaluate(calls, replica, fetches, data, outbox, now)?;
+        let mut own_entry = None;
+        if let Some(mut command) = command {
+            let Action::Write(writes) = &command.action else { unreachable!("a draft has writes") };
+            let horizon = command.horizon.max(receipts::horizon_by_age(command.clock, &self.config, now));
+            command.horizon =
+                self.sizes.add(command.clock, writes.receipts.len(), horizon, self.config.max_receipt_bytes);
+            own_entry = Some(
+                replica.log.propose(command.into()).expect("a draft is only needed if it can be appended"),
+            );
+        }
+        for (_, evaluation, round) in &mut self.evaluated[first..] {
+            let is_confirmed_by_commit = own_entry.is_some() && evaluation.after == own_entry;
+            if !is_confirmed_by_commit && !planted(Mutant::TermUnconfirmed) {
+                *round = Some(replica.log.read());
+            }
+        }
+        Ok(())
+    }
+
+    /// Takes the reads on that this follower can serve. The other calls stay in `waiting`.
+    fn follow<S: Store>(
+        &mut self,
+        replica: &mut Replica,
+        fetches: &mut Fetches,
+        data: &mut Data<S>,
+        outbox: &mut Outbox,
+        now: &Now<'_>,
+    ) -> Result<(), StorageError> {
+        let mut passed_on = Vec::new();
+        let mut confirmed = Vec::new();
+        let has_parts_of_entries =
+            replica.reclaimed > replica.committed.clock && !planted(Mutant::ReclaimedShown);
+        for (call, read) in take(&mut self.confirming) {
+            match replica.log.read_status(read) {
+                Status::Pending => self.confirming.push((call, read)),
+                Status::Done if !has_parts_of_entries => confirmed.push(call),
+                Status::Done | Status::Behind => passed_on.push(call),
+                Status::Unknown => self.waiting.push(call),
+            }
+        }
+        for call in take(&mut self.waiting) {
+            let is_local = matches!(call.request.operation, Operation::Read)
+                && call
+                    .request
+                    .keys
+                    .iter()
+                    .all(|key| data.is_exact(Partition::Segment(key.segment), &key.name));
+            if is_local {
+                self.confirming.push((call, replica.log.read()));
+            } else {
+                passed_on.push(call);
+            }
+        }
+        self.evaluate(confirmed, replica, fetches, data, outbox, now)?;
+        self.waiting.append(&mut passed_on);
+        Ok(())
+    }
+
+    fn redirect(&mut self, next: Owner, replica: &mut Replica, now: &Now<'_>) {
+        // A redirect has no term. Two owners that take each other for the leader would never find out.
+        if !self.waiting.is_empty() && !planted(Mutant::RedirectsCircle) {
+            replica.wake(now);
+        }
+        let outcome = Outcome::Redirect(replica.set.nodes()[next]);
+        self.ended.extend(self.waiting.drain(..).map(|call| (call.caller, outcome.clone())));
+    }
+
+    /// Moves each of these calls to `evaluated` or to `waiting`. Returns the command that they need, if any.
+    fn evaluate<S: Store>(
+        &mut self,
+        calls: Vec<Call<T>>,
+        replica: &Replica,
+        fetches: &mut Fetches,
+        data: &mut Data<S>,
+        outbox: &mut Outbox,
+        now: &Now<'_>,
+    ) -> Result<Option<Command>, StorageError> {
+        if calls.is_empty() {
+            return Ok(None);
+        }
+        let mut draft = Draft::new(self.config.me, replica, data, &mut self.index, now);
+        for call in calls {
+            match draft.evaluate(&call.request)? {
+                Some(evaluation) => self.evaluated.push((call, evaluation, None)),
+                None => self.waiting.push(call),
+            }
+        }
+        let (command, missing) = draft.finish();
+        // A fetch stores values.
+        for key in missing.into_iter().filter(|_| (now.free_space)(self.config.me) != FreeSpace::Scarce) {
+            fetches.want_key(replica, &key, data, outbox, now);
+        }
+        Ok(command)
+    }
+
+    /// Ends the evaluated calls that have nothing more to wait for.
+    fn reply(&mut self, replica: &Replica, now: &Now<'_>) {
+        let status = |evaluation: &Evaluation, round: Option<ReadId>| match evaluation
+            .after
+            .map_or(Status::Done, |position| replica.log.entry_status(position))
+        {
+            Status::Done => round.map_or(Status::Done, |read| replica.log.read_status(read)),
+            status => status,
+        };
+        let is_over = |(call, evaluation, round): &mut (Call<T>, Evaluation, Option<ReadId>)| {
+            status(evaluation, *round) != Status::Pending || now.moment >= call.request.deadline
+        };
+        for (call, evaluation, round) in self.evaluated.extract_if(.., is_over) {
+            match status(&evaluation, round) {
+                Status::Done => self.ended.push((call.caller, evaluation.outcome)),
+                _ if evaluation.is_logged => self.ended.push((call.caller, Outcome::Unknown)),
+                _ => self.waiting.push(call),
+            }
+        }
+    }
+}

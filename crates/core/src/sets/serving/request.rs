@@ -1,0 +1,190 @@
+//! A request for keys of one set, and what comes of it.
+
+use crate::record::clock::Stamp;
+use crate::record::{Record, Version};
+use crate::repeat::WriteId;
+use crate::request::change::{Change, Edit, Unmet};
+use crate::ring::node::{Moment, NodeId};
+use crate::ring::token::{Epoch, Segment, Token};
+use crate::sets::{Deferred, Placement, Set};
+use bytes::Bytes;
+use std::sync::Arc;
+
+/// The most keys of a request. The receipts of an entry then fit into one record.
+pub const MAX_KEYS: usize = 100_000;
+
+/// The most bytes of values that a request may read, or change.
+pub const MAX_READ_BYTES: usize = 16 << 20;
+
+/// A request. All its keys are read or changed at one moment. The caller has checked the limits of its keys and values,
+/// because a replica can't refuse a committed record.
+#[derive(Clone, Debug)]
+pub struct Request {
+    /// The set that had the keys when the request was made. A repeat goes there, too, even if they have moved since.
+    pub set: Arc<Set>,
+    /// The epoch of the placement that had said so.
+    pub epoch: Epoch,
+    /// The keys. They differ from each other, and there are from 1 to [`MAX_KEYS`].
+    pub keys: Vec<Key>,
+    /// What to do with them.
+    pub operation: Operation,
+    /// It doesn't begin after this moment.
+    pub deadline: Moment,
+}
+
+/// A key of a request.
+#[derive(Clone, Debug)]
+pub struct Key {
+    /// The key.
+    pub name: Bytes,
+    /// [`Token::of`] it.
+    pub token: Token,
+    /// Its segment.
+    pub segment: Segment,
+    /// The beginning of that segment's stay with the request's set.
+    pub since: Epoch,
+}
+
+/// See [`Request::operation`].
+#[derive(Clone, Debug)]
+pub enum Operation {
+    /// Reads the keys.
+    Read,
+    /// Makes one change to each key. If one of them can't be made, none is.
+    Write {
+        /// The changes.
+        changes: Vec<Change>,
+        /// Which write and which attempt this is.
+        attempt: Attempt,
+    },
+    /// Offers a deferred write of the one key to the leader. It is unmet if the key may have a later one. The
+    /// caller has checked its version like a [floor](Attempt::floor).
+    Offer(Deferred, Attempt),
+    /// Reads the one key at this owner alone. The value may be stale.
+    ReadAlone,
+    /// Puts or deletes the one key at this owner alone, because the set has no majority. The write is lost if the key
+    /// has a record that this owner doesn't know of.
+    Defer(Edit),
+}
+
+impl Operation {
+    /// Which write and which attempt it is, if it goes into the log.
+    pub fn attempt_mut(&mut self) -> Option<&mut Attempt> {
+        match self {
+            Operation::Write { attempt, .. } | Operation::Offer(_, attempt) => Some(attempt),
+            Operation::Read | Operation::ReadAlone | Operation::Defer(_) => None,
+        }
+    }
+}
+
+/// What names a write in all its attempts.
+///
+/// Its origin sends the first attempt only once, unless that has [done nothing](Outcome::Redirect). After it has sent a
+/// repeat, it believes the first attempt only if that has succeeded.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Attempt {
+    /// A random number.
+    pub id: WriteId,
+    /// The write gets stamps above this one, so a repeat knows where its receipt can be. It should be about the time.
+    /// The caller has checked that it is not [too far ahead](crate::record::clock::latest_accepted).
+    pub floor: Stamp,
+    /// Whether an earlier attempt may have been carried out.
+    pub is_repeat: bool,
+}
+
+impl Request {
+    /// A request for the set that has these keys at this placement. `None` unless they are all in one set.
+    pub fn new(
+        placement: &Placement,
+        names: impl IntoIterator<Item = Bytes>,
+        operation: Operation,
+        deadline: Moment,
+    ) -> Option<Self> {
+        let mut set = None;
+        let mut keys = Vec::new();
+        for name in names {
+            let token = Token::of(&name);
+            let segment = placement.layout().segments.segment(token);
+            let home = placement.home(segment);
+            if *set.get_or_insert(&home.set) != &home.set {
+                return None;
+            }
+            keys.push(Key { name, token, segment, since: home.since });
+        }
+        let fits = match &operation {
+            Operation::Read => true,
+            Operation::Write { changes, .. } => changes.len() == keys.len(),
+            Operation::Offer(..) | Operation::ReadAlone => keys.len() == 1,
+            Operation::Defer(edit) => keys.len() == 1 && matches!(edit, Edit::Put { .. } | Edit::Delete),
+        };
+        assert!(fits, "an operation fits its keys");
+        assert!(keys.len() <= MAX_KEYS, "the caller has checked the number of keys");
+        Some(Request { set: set?.clone(), epoch: placement.epoch(), keys, operation, deadline })
+    }
+
+    pub(crate) fn is_repeat(&self) -> bool {
+        matches!(self.operation, Operation::Write { attempt, .. } | Operation::Offer(_, attempt) if attempt.is_repeat)
+    }
+
+    /// What comes of it if it has done nothing, and its set is gone for good.
+    pub(crate) fn outcome_without_set(&self) -> Outcome {
+        if self.is_repeat() { Outcome::Forgotten } else { Outcome::Moved }
+    }
+
+    /// Whether the requests for one of its keys go elsewhere by now.
+    pub(crate) fn is_outdated(&self, placement: &Placement) -> bool {
+        self.keys.iter().any(|key| placement.home(key.segment).since != key.since)
+    }
+}
+
+/// What comes of a request.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Outcome {
+    /// The record of each key, unless it has no value.
+    Read(Vec<Option<Record>>),
+    /// The write was evaluated, by this attempt or by an earlier one.
+    Evaluated(Verdict),
+    /// The write is on this owner's disk, with this version.
+    Deferred(Version),
+    /// This owner's copy of the value is damaged.
+    Damaged,
+    /// This attempt has done nothing. Send it to that node, which may be the same one.
+    Redirect(NodeId),
+    /// A key has left the set. This attempt has done nothing, and if it is a repeat, no attempt ever will. Make a new
+    /// request at a newer placement.
+    Moved,
+    /// This first attempt has done nothing, because a repeat with its floor might not find the receipt. Has a better
+    /// floor.
+    FloorTooLow(Stamp),
+    /// This attempt has done nothing, because the values of its keys have more than [`MAX_READ_BYTES`].
+    TooLarge,
+    /// This attempt has done nothing, because the owners' disks are too [full](crate::sets::FreeSpace) for it.
+    NoSpace,
+    /// This attempt has done nothing before its deadline.
+    Late,
+    /// The write may have taken effect, or may still do so. A repeat finds out, unless it was deferred.
+    Unknown,
+    /// This repeat has done nothing. The receipts of the earlier attempts may be gone, so no repeat can find out.
+    Forgotten,
+}
+
+/// The result of a write, which its receipt keeps.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Verdict {
+    /// All changes were made.
+    Written {
+        /// The version of all new records.
+        version: Version,
+        /// The result of each increment.
+        sums: Vec<i64>,
+    },
+    /// No change was made.
+    Unmet {
+        /// The first one that could not be.
+        at: usize,
+        /// The reason.
+        why: Unmet,
+        /// The version of that key's value, if it has one.
+        version: Option<Version>,
+    },
+}
