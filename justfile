@@ -107,6 +107,11 @@ simulate-log seeds="100000" first="0":
     THRIFTY_LOG_SEEDS={{seeds}} THRIFTY_LOG_FIRST_SEED={{first}} \
         cargo test --profile simulation --package thrifty-core --test log -- --include-ignored
 
+# The same for the replica sets on top of that log: `just simulate-sets 20000 0`.
+simulate-sets seeds="20000" first="0":
+    THRIFTY_SETS_SEEDS={{seeds}} THRIFTY_SETS_FIRST_SEED={{first}} \
+        cargo test --profile simulation --package thrifty-core --test sets -- --include-ignored
+
 # Run complete servers on a simulated network: `just turmoil 5000 0`.
 turmoil seeds="5000" first="0":
     THRIFTY_TURMOIL_SEEDS={{seeds}} THRIFTY_TURMOIL_FIRST_SEED={{first}} \

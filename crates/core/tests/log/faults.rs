@@ -125,7 +125,7 @@ fn break_links(cluster: &mut Cluster, rates: &Rates) {
         let belief = if one == other {
             Health::Stalled
         } else {
-            cluster.rng.pick(&[Health::Distant, Health::Stalled, Health::Unreachable])
+            cluster.rng.pick(&[Health::Distant, Health::Full, Health::Stalled, Health::Unreachable])
         };
         cluster.faults.beliefs.insert((one, other), belief);
     }

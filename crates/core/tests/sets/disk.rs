@@ -1,0 +1,160 @@
+//! A disk: a store with one journal, and a vault for the promised terms. A crash may lose whatever was not synced, from
+//! each by itself.
+
+use check::rng::Rng;
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::sync::Arc;
+use thrifty_core::log::Term;
+use thrifty_core::replica::engine::simulated::SimulatedEngine;
+use thrifty_core::replica::engine::{Engine, StorageError};
+use thrifty_core::sets::{Change, Damage, Placement, Recovered, Set, Store, Stored};
+
+/// A clone is the same disk.
+#[derive(Clone, Default)]
+pub(crate) struct Disk {
+    /// It is synced only at a start, because a sync of the disk covers only the operations before its beginning.
+    engine: Rc<SimulatedEngine>,
+    files: Rc<RefCell<Files>>,
+}
+
+#[derive(Default)]
+struct Files {
+    /// Each write, with the number of the engine's operations after it.
+    journal: Vec<(Vec<Change>, usize)>,
+    vault: Vec<(Arc<Set>, Term)>,
+    synced: Mark,
+    damage: Option<Damage>,
+    /// The result of the whole journal.
+    stored: Stored,
+    /// The changes that the simulator has not looked at.
+    fresh: Vec<Change>,
+}
+
+/// How much has been written to a disk.
+#[derive(Clone, Copy, Default, Debug)]
+pub(crate) struct Mark {
+    writes: usize,
+    operations: usize,
+    promises: usize,
+}
+
+impl Store for Disk {
+    type Engine = SimulatedEngine;
+
+    fn engine(&self) -> &SimulatedEngine {
+        &self.engine
+    }
+
+    fn write(&mut self, changes: Vec<Change>) -> Result<(), StorageError> {
+        let mut files = self.files.borrow_mut();
+        for change in &changes {
+            files.stored.apply(change);
+            if let Change::Apply(entries) | Change::Merge(entries) = change {
+                self.engine.merge(entries)?;
+            }
+        }
+        files.fresh.extend(changes.iter().cloned());
+        files.journal.push((changes, self.engine.unsynced()));
+        Ok(())
+    }
+}
+
+impl Disk {
+    pub(crate) fn promise(&self, promises: Vec<(Arc<Set>, Term)>) {
+        self.files.borrow_mut().vault.extend(promises);
+    }
+
+    pub(crate) fn mark(&self) -> Mark {
+        let files = self.files.borrow();
+        Mark { writes: files.journal.len(), operations: self.engine.unsynced(), promises: files.vault.len() }
+    }
+
+    pub(crate) fn sync(&self, mark: Mark) {
+        let mut files = self.files.borrow_mut();
+        files.synced = mark;
+        files.damage = None;
+    }
+
+    /// Cuts the power. Half of the time, that loses all that was not synced.
+    pub(crate) fn crash(&self, rng: &mut Rng) {
+        let written = self.mark();
+        let synced = self.files.borrow().synced;
+        let is_lucky = rng.chance(500);
+        let mut kept = |least: usize, most: usize| {
+            if is_lucky { rng.range(least as u64, most as u64 + 1) as usize } else { least }
+        };
+        self.truncate(kept(synced.writes, written.writes), kept(synced.promises, written.promises));
+    }
+
+    /// Cuts the power, and loses all that was not synced.
+    pub(crate) fn lose_unsynced(&self) {
+        let synced = self.files.borrow().synced;
+        self.truncate(synced.writes, synced.promises);
+    }
+
+    /// Loses records, and this many writes at the end of the journal. The node is down.
+    pub(crate) fn damage(&self, damage: Damage, writes: usize) {
+        let written = self.mark();
+        self.files.borrow_mut().damage = Some(damage);
+        self.truncate(written.writes.saturating_sub(writes), written.promises);
+    }
+
+    pub(crate) fn is_damaged(&self) -> bool {
+        self.files.borrow().damage.is_some()
+    }
+
+    /// What a start finds.
+    pub(crate) fn recover(&self, placement: Arc<Placement>) -> Recovered {
+        let files = self.files.borrow();
+        for (slot, _) in self.engine.slots() {
+            match &files.damage {
+                Some(Damage::Slots(slots)) if !slots.contains(&slot) => {}
+                Some(_) => self.engine.drop_slot(slot).unwrap(),
+                None => {}
+            }
+        }
+        self.engine.sync().unwrap();
+        Recovered {
+            placement,
+            stored: files.stored.clone(),
+            promises: files.vault.clone(),
+            damage: files.damage.clone(),
+        }
+    }
+
+    pub(crate) fn stored(&self) -> std::cell::Ref<'_, Stored> {
+        std::cell::Ref::map(self.files.borrow(), |files| &files.stored)
+    }
+
+    /// The result of the part of the journal that a crash would keep.
+    pub(crate) fn synced(&self) -> Stored {
+        let files = self.files.borrow();
+        replay(&files.journal[..files.synced.writes])
+    }
+
+    pub(crate) fn take_fresh(&self) -> Vec<Change> {
+        std::mem::take(&mut self.files.borrow_mut().fresh)
+    }
+
+    fn truncate(&self, writes: usize, promises: usize) {
+        let files = &mut *self.files.borrow_mut();
+        files.journal.truncate(writes);
+        files.vault.truncate(promises);
+        let operations = files.journal.last().map_or(0, |(_, operations)| *operations);
+        self.engine.crash(operations.max(files.synced.operations)).unwrap();
+        files.synced = Mark { writes, operations: 0, promises };
+        files.stored = replay(&files.journal);
+        for (_, operations) in &mut files.journal {
+            *operations = 0;
+        }
+    }
+}
+
+fn replay(journal: &[(Vec<Change>, usize)]) -> Stored {
+    let mut stored = Stored::default();
+    for change in journal.iter().flat_map(|(changes, _)| changes) {
+        stored.apply(change);
+    }
+    stored
+}
