@@ -889,7 +889,7 @@ mutants! {
         DeferredBeforeSync,
         /// A deferred write doesn't count the record in its owner's tail as an earlier one.
         DeferredIgnoresTail,
-        /// A deferred write goes by the clock of a set that has yet to adopt its key.
+        /// A deferred write uses the clock of a set that has yet to adopt its key.
         DeferredBeforeAdopt,
         /// An offer replaces any record with a lower version.
         OfferTrustsClocks,
@@ -919,6 +919,8 @@ mutants! {
         VersionsRepeat,
         /// An offer replaces an earlier offer, whatever write that has replaced.
         OfferPassesThroughOffer,
+        /// A store keeps the entries that its log has dropped.
+        TruncatedEntriesStored,
     }
     _ {
         /// A transaction whose program runs for long keeps its room in its pool and in the fair queue.

@@ -11,6 +11,11 @@ use smallvec::SmallVec;
 pub struct History(SmallVec<Position, 2>);
 
 impl History {
+    /// The history with these [starts](History::starts).
+    pub fn from_starts(starts: &[Position]) -> Self {
+        History(SmallVec::from(starts))
+    }
+
     /// Whether the log has this entry, or would get it from the leader of its last term.
     pub fn contains(&self, position: Position) -> bool {
         self.term_containing(position.index).is_some_and(|at| self.0[at].term == position.term)
@@ -28,7 +33,7 @@ impl History {
 
     /// The part that is needed for entries from this index on.
     pub(super) fn since(&self, index: Index) -> History {
-        History(SmallVec::from(&self.0[self.term_containing(index).unwrap_or(0)..]))
+        History::from_starts(&self.0[self.term_containing(index).unwrap_or(0)..])
     }
 
     /// Whether a whole term is before this index.

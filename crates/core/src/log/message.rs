@@ -126,7 +126,7 @@ pub struct Promise<H: Head> {
 
 /// The proof that a log is committed up to an index. It stays true for ever, so any replica of the set can
 /// [learn](super::Log::learn) from it, whatever its term is.
-#[derive(Clone, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CommitProof {
     /// The commit index.
     pub index: Index,

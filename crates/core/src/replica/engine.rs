@@ -32,6 +32,7 @@ use std::cmp::Ordering;
 use std::ops::{Bound, Deref, RangeBounds};
 use std::sync::Arc;
 
+pub mod batch;
 pub mod codec;
 #[cfg(any(test, feature = "testing"))]
 pub mod conformance;

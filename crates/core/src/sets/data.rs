@@ -8,6 +8,7 @@ use super::{
 use crate::mutants::{Mutant, planted};
 use crate::quick::QuickSet;
 use crate::record::Record;
+use crate::replica::engine::batch::METADATA_SLOT;
 use crate::replica::engine::{Engine, Entry, Sender, StorageError};
 use crate::ring::node::NodeId;
 use crate::ring::token::{Segment, Slot, Token};
@@ -286,7 +287,7 @@ impl<S: Store> Data<S> {
         &mut self,
         sets: impl Iterator<Item = SetId>,
     ) -> Result<Vec<Slot>, StorageError> {
-        let others = Vec::from_iter(sets.map(receipts_slot).chain([DEFERRED_SLOT]));
+        let others = Vec::from_iter(sets.map(receipts_slot).chain([DEFERRED_SLOT, METADATA_SLOT]));
         let mut slots = Vec::from_iter(self.engine()?.estimates().into_iter().map(|(slot, _)| slot));
         slots.retain(|slot| self.slots[slot.segment.index()] != Some(*slot) && !others.contains(slot));
         Ok(slots)

@@ -30,7 +30,7 @@ pub struct Head {
 }
 
 /// What a set's log says about a segment.
-#[derive(Clone, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Tenure {
     /// See [`Assignment::since`](super::Assignment::since).
     pub since: Epoch,

@@ -72,7 +72,7 @@ pub use serving::deferred::Deferred;
 pub use serving::receipts;
 pub use serving::request::{Attempt, Key, MAX_KEYS, MAX_READ_BYTES, Operation, Outcome, Request, Verdict};
 pub use space::FreeSpace;
-pub use store::{Change, Coverage, Holding, Partition, Store, Stored, founding};
+pub use store::{Change, Coverage, DurableStore, Holding, Partition, Store, Stored, founding};
 
 use crate::log::{Health, Term};
 use crate::record::Version;
@@ -124,9 +124,9 @@ pub struct Recovered {
 /// What a store has lost although it was synced.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Damage {
-    /// It has set the records of these slots aside. Its journal is whole.
+    /// It has set the records of these slots aside. Its logs are whole.
     Slots(BTreeSet<Slot>),
-    /// It has set all records aside, and its journal may end anywhere.
+    /// It has set all records aside, and its logs may end anywhere.
     Journal,
 }
 

@@ -182,7 +182,7 @@ impl Cluster {
 
     /// Takes a share of the slots of a node that is down, in thousandths.
     pub(crate) fn damage_slots(&mut self, id: NodeId, share: u64) {
-        let slots = self.nodes[&id].disk.engine().slots().into_iter().map(|(slot, _)| slot);
+        let slots = self.nodes[&id].disk.slots().into_iter();
         let slots = slots.filter(|_| self.rng.chance(share)).collect();
         self.damage(id, Damage::Slots(slots), 0);
     }
@@ -213,14 +213,14 @@ impl Cluster {
     /// The keys of all records of a node, with their slots.
     pub(crate) fn stored_keys(&self, id: NodeId) -> Vec<(Slot, Bytes)> {
         let engine = self.nodes[&id].disk.engine();
-        let keys = |(slot, _)| {
+        let keys = |slot| {
             engine
                 .scan(slot, Bound::Unbounded, usize::MAX)
                 .unwrap()
                 .into_iter()
                 .map(move |(key, _)| (slot, key))
         };
-        engine.slots().into_iter().flat_map(keys).collect()
+        self.nodes[&id].disk.slots().into_iter().flat_map(keys).collect()
     }
 
     /// The ring chooses its next layout. The nodes install that later, each by itself.

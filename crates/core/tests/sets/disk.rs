@@ -1,32 +1,32 @@
-//! A disk: a store with one journal, and a vault for the promised terms. A crash may lose whatever was not synced, from
-//! each by itself.
+//! A disk: the real store on a simulated engine, and a vault for the promised terms. A crash may lose whatever was not
+//! synced, from each by itself. It also keeps all changes as they are, to check what a start reads.
 
 use check::rng::Rng;
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
 use thrifty_core::log::Term;
+use thrifty_core::replica::engine::batch::METADATA_SLOT;
 use thrifty_core::replica::engine::simulated::SimulatedEngine;
 use thrifty_core::replica::engine::{Engine, StorageError};
-use thrifty_core::sets::{Change, Damage, Placement, Recovered, Set, Store, Stored};
+use thrifty_core::ring::token::Slot;
+use thrifty_core::sets::{Change, Damage, DurableStore, Placement, Recovered, Set, Store, Stored};
 
 /// A clone is the same disk.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub(crate) struct Disk {
     /// It is synced only at a start, because a sync of the disk covers only the operations before its beginning.
-    engine: Rc<SimulatedEngine>,
+    engine: Arc<SimulatedEngine>,
     files: Rc<RefCell<Files>>,
 }
 
-#[derive(Default)]
 struct Files {
+    store: DurableStore<SimulatedEngine>,
     /// Each write, with the number of the engine's operations after it.
     journal: Vec<(Vec<Change>, usize)>,
     vault: Vec<(Arc<Set>, Term)>,
     synced: Mark,
     damage: Option<Damage>,
-    /// The result of the whole journal.
-    stored: Stored,
     /// The changes that the simulator has not looked at.
     fresh: Vec<Change>,
 }
@@ -48,12 +48,7 @@ impl Store for Disk {
 
     fn write(&mut self, changes: Vec<Change>) -> Result<(), StorageError> {
         let mut files = self.files.borrow_mut();
-        for change in &changes {
-            files.stored.apply(change);
-            if let Change::Apply(entries) | Change::Merge(entries) = change {
-                self.engine.merge(entries)?;
-            }
-        }
+        files.store.write(changes.clone())?;
         files.fresh.extend(changes.iter().cloned());
         files.journal.push((changes, self.engine.unsynced()));
         Ok(())
@@ -61,6 +56,19 @@ impl Store for Disk {
 }
 
 impl Disk {
+    pub(crate) fn new() -> Self {
+        let engine = Arc::new(SimulatedEngine::new());
+        let files = Files {
+            store: DurableStore::open(engine.clone()).unwrap(),
+            journal: Vec::new(),
+            vault: Vec::new(),
+            synced: Mark::default(),
+            damage: None,
+            fresh: Vec::new(),
+        };
+        Disk { engine, files: Rc::new(files.into()) }
+    }
+
     pub(crate) fn promise(&self, promises: Vec<(Arc<Set>, Term)>) {
         self.files.borrow_mut().vault.extend(promises);
     }
@@ -93,11 +101,19 @@ impl Disk {
         self.truncate(synced.writes, synced.promises);
     }
 
-    /// Loses records, and this many writes at the end of the journal. The node is down.
+    /// Loses records, and this many writes at the end of the journal. The node has crashed.
     pub(crate) fn damage(&self, damage: Damage, writes: usize) {
-        let written = self.mark();
-        self.files.borrow_mut().damage = Some(damage);
-        self.truncate(written.writes.saturating_sub(writes), written.promises);
+        let files = &mut *self.files.borrow_mut();
+        if damage == Damage::Journal {
+            files.journal.truncate(files.journal.len().saturating_sub(writes));
+            files.synced.writes = files.journal.len();
+            self.engine.drop_slot(METADATA_SLOT).unwrap();
+            files.store = DurableStore::open(self.engine.clone()).unwrap();
+            for (changes, _) in &files.journal {
+                files.store.write(changes.clone()).unwrap();
+            }
+        }
+        files.damage = Some(damage);
     }
 
     pub(crate) fn is_damaged(&self) -> bool {
@@ -106,8 +122,8 @@ impl Disk {
 
     /// What a start finds.
     pub(crate) fn recover(&self, placement: Arc<Placement>) -> Recovered {
-        let files = self.files.borrow();
-        for (slot, _) in self.engine.slots() {
+        let files = &mut *self.files.borrow_mut();
+        for slot in self.slots() {
             match &files.damage {
                 Some(Damage::Slots(slots)) if !slots.contains(&slot) => {}
                 Some(_) => self.engine.drop_slot(slot).unwrap(),
@@ -115,22 +131,28 @@ impl Disk {
             }
         }
         self.engine.sync().unwrap();
+        files.note_all_synced();
         Recovered {
             placement,
-            stored: files.stored.clone(),
+            stored: files.store.stored().clone(),
             promises: files.vault.clone(),
             damage: files.damage.clone(),
         }
     }
 
     pub(crate) fn stored(&self) -> std::cell::Ref<'_, Stored> {
-        std::cell::Ref::map(self.files.borrow(), |files| &files.stored)
+        std::cell::Ref::map(self.files.borrow(), |files| files.store.stored())
     }
 
     /// The result of the part of the journal that a crash would keep.
     pub(crate) fn synced(&self) -> Stored {
         let files = self.files.borrow();
         replay(&files.journal[..files.synced.writes])
+    }
+
+    /// The slots that have records, apart from the logs.
+    pub(crate) fn slots(&self) -> Vec<Slot> {
+        self.engine.slots().into_iter().map(|(slot, _)| slot).filter(|slot| *slot != METADATA_SLOT).collect()
     }
 
     pub(crate) fn take_fresh(&self) -> Vec<Change> {
@@ -143,12 +165,33 @@ impl Disk {
         files.vault.truncate(promises);
         let operations = files.journal.last().map_or(0, |(_, operations)| *operations);
         self.engine.crash(operations.max(files.synced.operations)).unwrap();
-        files.synced = Mark { writes, operations: 0, promises };
-        files.stored = replay(&files.journal);
-        for (_, operations) in &mut files.journal {
+        files.note_all_synced();
+        files.store = DurableStore::open(self.engine.clone()).unwrap();
+        assert_eq!(
+            described(files.store.stored()),
+            described(&replay(&files.journal)),
+            "a start reads other logs"
+        );
+    }
+}
+
+impl Files {
+    /// The engine counts its operations from 0 again.
+    fn note_all_synced(&mut self) {
+        self.synced = Mark { writes: self.journal.len(), operations: 0, promises: self.vault.len() };
+        for (_, operations) in &mut self.journal {
             *operations = 0;
         }
     }
+}
+
+/// All that a store has to keep. The promised terms are in the vault.
+fn described(stored: &Stored) -> String {
+    let logs = stored
+        .logs
+        .values()
+        .map(|(set, state)| (set, state.checkpoint(), state.tail(), state.history(), state.loss()));
+    format!("{:?} {:?}", Vec::from_iter(logs), stored.holdings)
 }
 
 fn replay(journal: &[(Vec<Change>, usize)]) -> Stored {

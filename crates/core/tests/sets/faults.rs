@@ -15,6 +15,7 @@ use std::time::Duration;
 use thrifty_core::log::Health;
 use thrifty_core::record::ttl::Ttl;
 use thrifty_core::replica::engine::Engine;
+use thrifty_core::replica::engine::batch::MIN_SHARED_BYTES;
 use thrifty_core::request::change::{Change, Condition, Edit};
 use thrifty_core::ring::layout::{Layout, Phase};
 use thrifty_core::ring::node::{Moment, NodeId};
@@ -322,12 +323,17 @@ fn make_calls(cluster: &mut Cluster, rates: &Rates) {
 fn any_change(cluster: &mut Cluster, key: &Bytes) -> Change {
     let request = Request::new(cluster.placement(), [key.clone()], Operation::Read, Moment::ZERO).unwrap();
     let version = cluster.checker.value(&request.keys[0]).map(|record| Condition::Version(record.version));
+    let large = cluster.rng.chance(50).then(|| format!("{:>MIN_SHARED_BYTES$}", cluster.ms));
     let ends_at_ms = cluster.earliest_time_ms() + cluster.rng.pick(&[5, 30, 150]);
     let rng = &mut cluster.rng;
     // The checker can't know when the leader starts a time to live.
     let ttl = rng.chance(300).then(|| Ttl::from_ms(1).unwrap().ending_at(Some(ends_at_ms)));
     let edit = match rng.below(12) {
-        0..4 => Edit::Put { value: rng.below(1_000).to_string().into(), content_type: String::new(), ttl },
+        0..4 => Edit::Put {
+            value: large.unwrap_or_else(|| rng.below(1_000).to_string()).into(),
+            content_type: String::new(),
+            ttl,
+        },
         4..7 => Edit::Increment { by: 1, ttl },
         7..10 => Edit::Delete,
         10 => Edit::Touch(ttl),
@@ -445,7 +451,7 @@ fn check_tidy(cluster: &Cluster, id: NodeId) {
         assert!(node.sets.as_ref().unwrap().is_complete_on_disk(slot.segment), "a copy stays incomplete");
     }
     node.check_copies(&cluster.keys, &cluster.checker);
-    for (slot, _) in node.disk.engine().slots() {
+    for slot in node.disk.slots() {
         assert!(slots.contains(&slot), "a node keeps old receipts, or a segment that it has given away");
         for (key, record) in node.disk.engine().scan(slot, Bound::Unbounded, usize::MAX).unwrap() {
             assert!(record.visible(cluster.time(id).now_ms).is_some(), "{key:?} is never forgotten");

@@ -9,7 +9,7 @@
 //! | file | contents |
 //! | --- | --- |
 //! | `checker` | the true history, which all replies and all complete copies have to fit |
-//! | `disk` | a store that keeps only what was synced |
+//! | `disk` | the real store, on an engine that keeps only what was synced |
 //! | `node` | a node's sets with its disk, and what its copies must be like |
 //! | `network` | packets on their way, and what happens to them |
 //! | `clients` | calls, their repeats, and which replies a client believes |

@@ -30,7 +30,7 @@ pub(crate) struct Node {
 impl Node {
     /// A node that is down. It founds the ring, or joins it at this placement.
     pub(crate) fn new(config: Config, placement: Arc<Placement>, is_founder: bool) -> Self {
-        let mut disk = Disk::default();
+        let mut disk = Disk::new();
         if is_founder {
             disk.write(founding(config.me, &placement)).unwrap();
             disk.take_fresh();

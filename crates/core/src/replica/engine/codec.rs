@@ -56,6 +56,22 @@ pub fn paged_len(key: &[u8], encoded: &[u8]) -> usize {
 
 /// Appends a record to `out`. [`check`](super::check) must have checked the length of its content type.
 pub fn encode(record: &Record, out: &mut Vec<u8>) {
+    encode_start(record, out);
+    if let Some(value) = &record.value {
+        out.extend_from_slice(value);
+    }
+}
+
+/// The same with a pointer to where its value is kept.
+pub fn encode_with_pointer(record: &Record, pointer: &[u8], out: &mut Vec<u8>) {
+    let start = out.len();
+    encode_start(record, out);
+    add_pointer(start, record.value_bytes(), pointer, out);
+}
+
+/// Appends all that comes before the value.
+#[inline]
+pub(crate) fn encode_start(record: &Record, out: &mut Vec<u8>) {
     let mut flags = 0;
     if record.value.is_some() {
         flags |= HAS_VALUE;
@@ -88,9 +104,6 @@ pub fn encode(record: &Record, out: &mut Vec<u8>) {
         out.push(record.content_type.len() as u8);
         out.extend_from_slice(record.content_type.as_bytes());
     }
-    if let Some(value) = &record.value {
-        out.extend_from_slice(value);
-    }
 }
 
 /// Replaces the value at the end of an encoded record by a pointer to where it is kept.
@@ -98,10 +111,15 @@ pub fn without_value(encoded: &[u8], value: &[u8], pointer: &[u8]) -> Vec<u8> {
     assert!(encoded.ends_with(value), "the value is at the end of its record");
     let mut record = Vec::with_capacity(encoded.len() - value.len() + 4 + pointer.len());
     record.extend_from_slice(&encoded[..encoded.len() - value.len()]);
-    record[FLAGS_AT] ^= HAS_VALUE | VALUE_APART;
-    record.extend_from_slice(&(value.len() as u32).to_be_bytes());
-    record.extend_from_slice(pointer);
+    add_pointer(0, value.len(), pointer, &mut record);
     record
+}
+
+/// Ends the record that begins at `start` with a pointer instead of its value.
+fn add_pointer(start: usize, value_bytes: usize, pointer: &[u8], out: &mut Vec<u8>) {
+    out[start + FLAGS_AT] ^= HAS_VALUE | VALUE_APART;
+    out.extend_from_slice(&(value_bytes as u32).to_be_bytes());
+    out.extend_from_slice(pointer);
 }
 
 /// An encoded record with another lock, which is newer than the record. Its value may be kept apart.

@@ -11,7 +11,7 @@
 //!
 //! Invariants:
 //!
-//! - An operation is a `merge` that stored something, or a `drop_slot` or `forget` that removed something. It is kept
+//! - An operation is a `merge` or a `write` that changed something, or a `drop_slot` or `forget` that removed something. It is kept
 //!   or lost as a whole.
 //! - After a crash, everything is synced.
 //! - No result depends on a hash seed.
@@ -23,6 +23,7 @@
 use crate::record::Record;
 use crate::record::clock::Stamp;
 use crate::replica::digest::Digest;
+use crate::replica::engine::batch::{Batch, BatchEngine, METADATA_SLOT, metadata_record};
 use crate::replica::engine::memory::{SlotRecords, page_of};
 use crate::replica::engine::table::Hashed;
 use crate::replica::engine::{Dead, Engine, Entry, Merged, SlotStats, Snapshot, check};
@@ -58,6 +59,7 @@ struct State {
     lost: Lost,
     has_damaged_files: bool,
     is_full: bool,
+    shared_values: usize,
     /// The keys whose values have rotted, and that no read or scrub has met since then, or since the last crash.
     unnoticed: BTreeSet<(Slot, Bytes)>,
 }
@@ -73,15 +75,47 @@ impl State {
         lost
     }
 
+    fn merge(&mut self, entries: &[Entry], undo: &mut Vec<Replaced>) -> Result<Vec<Merged>, StorageError> {
+        let mut merged = Vec::with_capacity(entries.len());
+        for entry in entries {
+            let table = self.slots.entry(entry.slot).or_default();
+            let old = table.encoded(&entry.key).map(<[u8]>::to_vec);
+            let outcome = table.merge(Hashed::new(&entry.key), entry)?;
+            if outcome == Merged::Newer {
+                // The key is copied, like the value, so that the caller's buffer can be freed.
+                let key = Bytes::copy_from_slice(&entry.key);
+                undo.push(Replaced { slot: entry.slot, token: entry.token, key, old });
+            }
+            merged.push(outcome);
+        }
+        Ok(merged)
+    }
+
+    /// Replaces or removes an encoded record.
+    fn put(
+        &mut self,
+        slot: Slot,
+        token: Token,
+        key: &[u8],
+        record: Option<&[u8]>,
+    ) -> Result<(), StorageError> {
+        let table = self.slots.entry(slot).or_default();
+        table.put(token, key, record)?;
+        if table.stats.records == 0 {
+            self.slots.remove(&slot);
+        }
+        Ok(())
+    }
+
+    fn metadata(&self, key: &[u8]) -> Option<&[u8]> {
+        self.slots.get(&METADATA_SLOT)?.encoded(key)
+    }
+
     fn undo(&mut self, undo: Undo) -> Result<(), StorageError> {
         match undo {
             Undo::Restore(replaced) => {
                 for Replaced { slot, token, key, old } in replaced.into_iter().rev() {
-                    let table = self.slots.entry(slot).or_default();
-                    table.put(token, &key, old.as_deref())?;
-                    if table.stats.records == 0 {
-                        self.slots.remove(&slot);
-                    }
+                    self.put(slot, token, &key, old.as_deref())?;
                 }
             }
             Undo::Drop(slot, table) => {
@@ -127,6 +161,11 @@ impl SimulatedEngine {
     /// The number of operations that a crash could lose.
     pub fn unsynced(&self) -> usize {
         self.state().unsynced.len()
+    }
+
+    /// How many values of all batches a disk would not have written again.
+    pub fn shared_values(&self) -> usize {
+        self.state().shared_values
     }
 
     /// Simulates a crash and a restart. The first `keep` of the operations that were not synced are kept, as if they
@@ -202,19 +241,8 @@ impl Engine for SimulatedEngine {
     fn merge(&self, entries: &[Entry]) -> Result<Vec<Merged>, StorageError> {
         check(entries)?;
         let mut state = self.with_room()?;
-        let mut merged = Vec::with_capacity(entries.len());
         let mut undo = Vec::new();
-        for entry in entries {
-            let table = state.slots.entry(entry.slot).or_default();
-            let old = table.encoded(&entry.key).map(<[u8]>::to_vec);
-            let outcome = table.merge(Hashed::new(&entry.key), entry)?;
-            if outcome == Merged::Newer {
-                // The key is copied, like the value, so that the caller's buffer can be freed.
-                let key = Bytes::copy_from_slice(&entry.key);
-                undo.push(Replaced { slot: entry.slot, token: entry.token, key, old });
-            }
-            merged.push(outcome);
-        }
+        let merged = state.merge(entries, &mut undo)?;
         if !undo.is_empty() {
             state.unsynced.push(Undo::Restore(undo));
         }
@@ -315,6 +343,40 @@ impl Engine for SimulatedEngine {
 
     fn delete_damaged_files(&self) -> Result<bool, StorageError> {
         Ok(std::mem::take(&mut self.state().has_damaged_files))
+    }
+}
+
+impl BatchEngine for SimulatedEngine {
+    fn write(&self, batch: &Batch) -> Result<(), StorageError> {
+        check(&batch.entries)?;
+        let mut state = self.with_room()?;
+        for (at, shared) in &batch.shared {
+            let value = batch.entries[*at].record.value.as_deref().unwrap_or_default();
+            let has_value = |stored: &[u8]| stored[..stored.len() - shared.bytes_after].ends_with(value);
+            if let Some(is_there) = state.metadata(&shared.key).map(has_value) {
+                assert!(is_there, "a value is not where its batch says");
+                state.shared_values += 1;
+            }
+        }
+        let mut undo = Vec::new();
+        state.merge(&batch.entries, &mut undo)?;
+        for (key, value) in &batch.metadata {
+            let token = Token::of(key);
+            let old = state.metadata(key).map(<[u8]>::to_vec);
+            let encoded = value.clone().map(|value| {
+                let mut encoded = Vec::new();
+                codec::encode(&metadata_record(value), &mut encoded);
+                encoded
+            });
+            if old != encoded {
+                state.put(METADATA_SLOT, token, key, encoded.as_deref())?;
+                undo.push(Replaced { slot: METADATA_SLOT, token, key: key.clone(), old });
+            }
+        }
+        if !undo.is_empty() {
+            state.unsynced.push(Undo::Restore(undo));
+        }
+        Ok(())
     }
 }
 

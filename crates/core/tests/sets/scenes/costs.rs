@@ -5,6 +5,7 @@ use super::*;
 scenes! {
     writes_that_arrive_together_share_one_entry_and_one_round,
     reads_need_no_sync,
+    large_values_and_receipts_are_written_once,
     large_writes_are_divided_among_entries,
     owners_that_have_missed_much_serve_before_they_have_copied_it,
     a_copy_brings_only_what_is_missing,
@@ -33,6 +34,13 @@ fn reads_need_no_sync() {
             .cost([Event::Message, Event::Sync], |cluster| assert_eq!(cluster.read(node, 0).unwrap(), "x"));
         assert_eq!(cost, ([messages, 0], 3));
     }
+}
+
+fn large_values_and_receipts_are_written_once() {
+    let mut cluster = ring(GENEROUS, &[A, B, C], 50);
+    cluster.fill(A, 0..50, vec![7; 1 << 10]);
+    cluster.become_idle();
+    assert_eq!([A, B, C].map(|node| cluster.nodes[&node].disk.engine().shared_values()), [51; 3]);
 }
 
 fn large_writes_are_divided_among_entries() {

@@ -139,7 +139,7 @@ fn a_new_owner_counts_although_it_has_lost_what_it_had_copied_ahead() {
 fn the_only_owner_refuses_to_start_without_its_records() {
     let mut cluster = ring(GENEROUS, &[A], 1);
     cluster.write(A, 0, put("x"));
-    cluster.stop(A);
+    cluster.crash(A);
     cluster.damage_journal(A, 0);
     let disk = cluster.nodes[&A].disk.clone();
     let recovered = disk.recover(cluster.placement().clone());

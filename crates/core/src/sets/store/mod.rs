@@ -1,5 +1,10 @@
 //! What a node keeps on disk for its sets. One journal orders all of it, together with the records of its engine.
 
+mod durable;
+mod encoding;
+
+pub use durable::DurableStore;
+
 use super::{Assignment, Floor, Head, Placement, Set, SetId, Tenure};
 use crate::log::{Checkpoint, History, Position, State, Write};
 use crate::replica::engine::{Engine, Entry, StorageError};

@@ -1,0 +1,503 @@
+//! The encoding of the logs in the metadata of an engine.
+//!
+//! All numbers are big-endian. A stamp, a time, an epoch and an index have 8 bytes, a set 16, and a segment 2. A list
+//! begins with its length in 4 bytes, and an option with a byte that is 0 or 1.
+//!
+//! | key | value |
+//! | --- | --- |
+//! | `e`, set, position | an entry of the tail: a byte for its kind, from 0 to 4; unless that is 0, its clock, time, horizon and action |
+//! | `h`, and `r` with a set or `s` with a segment | a holding: its epoch, whether it is released, and 0 for complete, 1 for incomplete, or 2 and the lost slot |
+//! | `s`, set | its nodes, its commit position, its head's clock, time, horizon and highest repeated floor, the number of its tenures in 4 bytes, its loss, and its history |
+//! | `t`, set, segment | a tenure: its epoch, whether it is released, its floor, and the proof of its release by another set |
+//!
+//! | part | encoding |
+//! | --- | --- |
+//! | term, position | its number, and its leader in 2 bytes; its index, and its term |
+//! | history, proof | a list of positions; an index, and a history |
+//! | floor, slot | a stamp and a time; a segment and an epoch |
+//! | action 1, writes | the highest repeated floor; a list of records; the length of the receipts in 4 bytes; all values; the receipts |
+//! | a record in that list | its key and its [encoding](codec) up to its value, each as a list of bytes; the length of its value in 4 bytes |
+//! | action 2, a release | a list of segments |
+//! | action 3, an adopt | a proof; a list of segments, each with the epochs of its old and its new stay, and its floor |
+//! | action 4, floors | a list of segments, each with its floor |
+
+use super::{Coverage, Holding, Partition};
+use crate::log::{CommitProof, History, Position, State, Term};
+use crate::replica::engine::{StorageError, codec};
+use crate::ring::node::NodeId;
+use crate::ring::token::{Segment, Slot, Token};
+use crate::sets::{Action, Adopted, Command, Floor, Head, Set, SetId, Tenure, Writes, Written};
+use bytes::{Buf, BufMut, Bytes, TryGetError};
+use std::sync::Arc;
+
+/// The bytes are not what this module writes.
+#[derive(Debug)]
+pub(super) struct Malformed;
+
+impl From<TryGetError> for Malformed {
+    fn from(_: TryGetError) -> Self {
+        Malformed
+    }
+}
+
+impl From<Malformed> for StorageError {
+    fn from(Malformed: Malformed) -> Self {
+        StorageError::corrupt("the log of a replica set has a format that this program does not know")
+    }
+}
+
+/// What a value of the metadata is.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum MetadataKey {
+    /// The key has the term, too. So a value that is [shared](crate::replica::engine::batch::SharedValue) with it is
+    /// never taken from another entry.
+    Entry(SetId, Position),
+    Holding(Partition),
+    Summary(SetId),
+    Tenure(SetId, Segment),
+}
+
+/// The state of a log without its tail and its tenures.
+pub(super) struct Summary {
+    pub(super) set: Set,
+    pub(super) commit: Position,
+    pub(super) head: Head,
+    pub(super) tenure_count: usize,
+    pub(super) loss: Option<Term>,
+    pub(super) history: History,
+}
+
+impl MetadataKey {
+    pub(super) fn encode(self) -> Bytes {
+        match self {
+            MetadataKey::Entry(set, position) => encoded(&(b'e', set.0, position)),
+            MetadataKey::Holding(Partition::Receipts(set)) => encoded(&(b'h', b'r', set.0)),
+            MetadataKey::Holding(Partition::Segment(segment)) => encoded(&(b'h', b's', segment)),
+            MetadataKey::Summary(set) => encoded(&(b's', set.0)),
+            MetadataKey::Tenure(set, segment) => encoded(&(b't', set.0, segment)),
+        }
+        .into()
+    }
+
+    pub(super) fn decode(key: &[u8]) -> Result<Self, Malformed> {
+        whole(Bytes::copy_from_slice(key), |from| {
+            Ok(match get(from)? {
+                b'e' => MetadataKey::Entry(SetId(get(from)?), get(from)?),
+                b'h' => match get(from)? {
+                    b'r' => MetadataKey::Holding(Partition::Receipts(SetId(get(from)?))),
+                    b's' => MetadataKey::Holding(Partition::Segment(get(from)?)),
+                    _ => return Err(Malformed),
+                },
+                b's' => MetadataKey::Summary(SetId(get(from)?)),
+                b't' => MetadataKey::Tenure(SetId(get(from)?), get(from)?),
+                _ => return Err(Malformed),
+            })
+        })
+    }
+}
+
+pub(super) fn encode_holding(Holding { since, is_released, coverage }: Holding) -> Vec<u8> {
+    match coverage {
+        Coverage::Complete => encoded(&(since, is_released, 0_u8)),
+        Coverage::Incomplete => encoded(&(since, is_released, 1_u8)),
+        Coverage::Lost(slot) => encoded(&(since, is_released, (2_u8, slot.segment, slot.acquired))),
+    }
+}
+
+pub(super) fn decode_holding(value: Bytes) -> Result<Holding, Malformed> {
+    whole(value, |from| {
+        let (since, is_released) = get(from)?;
+        let coverage = match get(from)? {
+            0_u8 => Coverage::Complete,
+            1 => Coverage::Incomplete,
+            2 => Coverage::Lost(Slot { segment: get(from)?, acquired: get(from)? }),
+            _ => return Err(Malformed),
+        };
+        Ok(Holding { since, is_released, coverage })
+    })
+}
+
+pub(super) fn encode_summary(set: &Set, state: &State<Head>) -> Vec<u8> {
+    let head = &state.checkpoint().head;
+    let mut out = Vec::new();
+    put_list(set.nodes(), &mut out);
+    state.commit().put(&mut out);
+    for number in [head.clock, head.time_ms, head.horizon, head.repeated] {
+        number.put(&mut out);
+    }
+    put_length(head.tenures.len(), &mut out);
+    state.loss().put(&mut out);
+    state.history().put(&mut out);
+    out
+}
+
+pub(super) fn decode_summary(id: SetId, value: Bytes) -> Result<Summary, Malformed> {
+    whole(value, |from| {
+        Ok(Summary {
+            set: Set::from_parts(id, get(from)?),
+            commit: get(from)?,
+            head: Head {
+                clock: get(from)?,
+                time_ms: get(from)?,
+                horizon: get(from)?,
+                repeated: get(from)?,
+                tenures: Arc::default(),
+            },
+            tenure_count: get_length(from)?,
+            loss: get(from)?,
+            history: get(from)?,
+        })
+    })
+}
+
+pub(super) fn encode_tenure(tenure: &Tenure) -> Vec<u8> {
+    encoded(&((tenure.since, tenure.is_released), tenure.floor, tenure.release.clone()))
+}
+
+pub(super) fn decode_tenure(value: Bytes) -> Result<Tenure, Malformed> {
+    whole(value, |from| {
+        Ok(Tenure { since: get(from)?, is_released: get(from)?, floor: get(from)?, release: get(from)? })
+    })
+}
+
+pub(super) fn encode_command(command: Option<&Command>) -> Vec<u8> {
+    let Some(command) = command else { return vec![0] };
+    let start = |kind: u8| encoded(&(kind, (command.clock, command.time_ms, command.horizon)));
+    let mut out;
+    match &command.action {
+        Action::Write(writes) => {
+            out = start(1);
+            put_writes(writes, &mut out);
+        }
+        Action::Release(segments) => {
+            out = start(2);
+            segments.put(&mut out);
+        }
+        Action::Adopt { release, segments } => {
+            out = start(3);
+            release.put(&mut out);
+            segments.put(&mut out);
+        }
+        Action::Forget(floors) => {
+            out = start(4);
+            floors.put(&mut out);
+        }
+    }
+    out
+}
+
+pub(super) fn decode_command(value: Bytes) -> Result<Option<Command>, Malformed> {
+    whole(value, |from| {
+        let kind: u8 = get(from)?;
+        if kind == 0 {
+            return Ok(None);
+        }
+        let (clock, time_ms, horizon) = get(from)?;
+        let action = match kind {
+            1 => Action::Write(get_writes(from)?),
+            2 => Action::Release(get(from)?),
+            3 => Action::Adopt { release: get(from)?, segments: get(from)? },
+            4 => Action::Forget(get(from)?),
+            _ => return Err(Malformed),
+        };
+        Ok(Some(Command { clock, time_ms, horizon, action }))
+    })
+}
+
+/// The key of each record, with the number of bytes that follow its value in the encoded entry.
+pub(super) fn value_ends(writes: &Writes) -> impl Iterator<Item = (&Bytes, usize)> {
+    let mut bytes_after = writes.receipts.len()
+        + writes.records.iter().map(|written| written.record.value_bytes()).sum::<usize>();
+    writes.records.iter().map(move |written| {
+        bytes_after -= written.record.value_bytes();
+        (&written.key, bytes_after)
+    })
+}
+
+fn put_writes(writes: &Writes, out: &mut Vec<u8>) {
+    const LENGTHS_BYTES: usize = 12;
+    out.reserve(
+        16 + writes.receipts.len()
+            + writes.records.iter().map(|written| LENGTHS_BYTES + written.bytes()).sum::<usize>(),
+    );
+    writes.repeated.put(out);
+    put_length(writes.records.len(), out);
+    for Written { key, record, .. } in &writes.records {
+        put_length(key.len(), out);
+        out.put_slice(key);
+        put_length(codec::encoded_len(record) - record.value_bytes(), out);
+        codec::encode_start(record, out);
+        put_length(record.value_bytes(), out);
+    }
+    put_length(writes.receipts.len(), out);
+    for value in writes.records.iter().filter_map(|written| written.record.value.as_ref()) {
+        out.put_slice(value);
+    }
+    out.put_slice(&writes.receipts);
+}
+
+fn get_writes(from: &mut Bytes) -> Result<Writes, Malformed> {
+    let repeated = get(from)?;
+    let mut starts = Vec::new();
+    for _ in 0..get_length(from)? {
+        let key = get_length(from).and_then(|bytes| take(bytes, from))?;
+        let start = get_length(from).and_then(|bytes| take(bytes, from))?;
+        starts.push((key, start, get_length(from)?));
+    }
+    let receipt_bytes = get_length(from)?;
+    let mut records = Vec::with_capacity(starts.len());
+    for (key, start, value_bytes) in starts {
+        let value = take(value_bytes, from)?;
+        let record = codec::parse(&start).and_then(|parts| parts.to_record_with(|_| value));
+        records.push(Written { token: Token::of(&key), key, record: record.map_err(|_error| Malformed)? });
+    }
+    Ok(Writes { records, receipts: take(receipt_bytes, from)?, repeated })
+}
+
+/// A part of a key or a value.
+trait Part: Sized {
+    fn put(&self, out: &mut Vec<u8>);
+    fn get(from: &mut Bytes) -> Result<Self, Malformed>;
+}
+
+fn encoded(part: &impl Part) -> Vec<u8> {
+    let mut out = Vec::new();
+    part.put(&mut out);
+    out
+}
+
+fn get<T: Part>(from: &mut Bytes) -> Result<T, Malformed> {
+    T::get(from)
+}
+
+/// Decodes something that has to take all bytes.
+fn whole<T>(
+    mut from: Bytes,
+    decode: impl FnOnce(&mut Bytes) -> Result<T, Malformed>,
+) -> Result<T, Malformed> {
+    let decoded = decode(&mut from)?;
+    if from.is_empty() { Ok(decoded) } else { Err(Malformed) }
+}
+
+fn take(bytes: usize, from: &mut Bytes) -> Result<Bytes, Malformed> {
+    if bytes <= from.len() { Ok(from.split_to(bytes)) } else { Err(Malformed) }
+}
+
+fn put_length(length: usize, out: &mut Vec<u8>) {
+    out.put_u32(length as u32);
+}
+
+fn get_length(from: &mut Bytes) -> Result<usize, Malformed> {
+    Ok(from.try_get_u32()? as usize)
+}
+
+fn put_list(parts: &[impl Part], out: &mut Vec<u8>) {
+    put_length(parts.len(), out);
+    for part in parts {
+        part.put(out);
+    }
+}
+
+macro_rules! numbers {
+    ($($number:ty, $put:ident, $get:ident;)*) => {$(
+        impl Part for $number {
+            fn put(&self, out: &mut Vec<u8>) {
+                out.$put(*self);
+            }
+
+            fn get(from: &mut Bytes) -> Result<Self, Malformed> {
+                Ok(from.$get()?)
+            }
+        }
+    )*};
+}
+
+numbers! {
+    u8, put_u8, try_get_u8;
+    u16, put_u16, try_get_u16;
+    u64, put_u64, try_get_u64;
+    u128, put_u128, try_get_u128;
+}
+
+/// Encodes each of these types as its fields, in the given order.
+macro_rules! structs {
+    ($($name:ident { $($field:tt),* })*) => {$(
+        impl Part for $name {
+            fn put(&self, out: &mut Vec<u8>) {
+                $(self.$field.put(out);)*
+            }
+
+            fn get(from: &mut Bytes) -> Result<Self, Malformed> {
+                Ok($name { $($field: get(from)?),* })
+            }
+        }
+    )*};
+}
+
+structs! {
+    NodeId { 0 }
+    Segment { 0 }
+    Position { index, term }
+    CommitProof { index, history }
+    Floor { clock, time_ms }
+    Adopted { segment, released_since, since, floor }
+}
+
+impl Part for bool {
+    fn put(&self, out: &mut Vec<u8>) {
+        out.put_u8((*self).into());
+    }
+
+    fn get(from: &mut Bytes) -> Result<Self, Malformed> {
+        match from.try_get_u8()? {
+            0 => Ok(false),
+            1 => Ok(true),
+            _ => Err(Malformed),
+        }
+    }
+}
+
+impl Part for Term {
+    fn put(&self, out: &mut Vec<u8>) {
+        (self.number, self.leader as u16).put(out);
+    }
+
+    fn get(from: &mut Bytes) -> Result<Self, Malformed> {
+        Ok(Term { number: get(from)?, leader: get::<u16>(from)?.into() })
+    }
+}
+
+impl Part for History {
+    fn put(&self, out: &mut Vec<u8>) {
+        put_list(self.starts(), out);
+    }
+
+    fn get(from: &mut Bytes) -> Result<Self, Malformed> {
+        Ok(History::from_starts(&get::<Vec<_>>(from)?))
+    }
+}
+
+impl<T: Part> Part for Vec<T> {
+    fn put(&self, out: &mut Vec<u8>) {
+        put_list(self, out);
+    }
+
+    fn get(from: &mut Bytes) -> Result<Self, Malformed> {
+        (0..get_length(from)?).map(|_| get(from)).collect()
+    }
+}
+
+impl<T: Part> Part for Option<T> {
+    fn put(&self, out: &mut Vec<u8>) {
+        self.is_some().put(out);
+        if let Some(part) = self {
+            part.put(out);
+        }
+    }
+
+    fn get(from: &mut Bytes) -> Result<Self, Malformed> {
+        get::<bool>(from)?.then(|| get(from)).transpose()
+    }
+}
+
+impl<T: Part> Part for Arc<T> {
+    fn put(&self, out: &mut Vec<u8>) {
+        T::put(self, out);
+    }
+
+    fn get(from: &mut Bytes) -> Result<Self, Malformed> {
+        get(from).map(Arc::new)
+    }
+}
+
+impl<A: Part, B: Part> Part for (A, B) {
+    fn put(&self, out: &mut Vec<u8>) {
+        self.0.put(out);
+        self.1.put(out);
+    }
+
+    fn get(from: &mut Bytes) -> Result<Self, Malformed> {
+        Ok((get(from)?, get(from)?))
+    }
+}
+
+impl<A: Part, B: Part, C: Part> Part for (A, B, C) {
+    fn put(&self, out: &mut Vec<u8>) {
+        self.0.put(out);
+        self.1.put(out);
+        self.2.put(out);
+    }
+
+    fn get(from: &mut Bytes) -> Result<Self, Malformed> {
+        Ok((get(from)?, get(from)?, get(from)?))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::record::{Record, Version};
+
+    fn written(key: &'static str, record: Record) -> Written {
+        Written { token: Token::of(key.as_bytes()), key: key.into(), record }
+    }
+
+    fn writes() -> Writes {
+        let version = Version { hlc: 5, node: 6 };
+        let typed =
+            Record { content_type: "a/b".into(), expires_at_ms: Some(7), ..Record::value(version, "first") };
+        let records = vec![
+            written("a", typed),
+            written("b", Record::tombstone(version)),
+            written("c", Record::value(version, "")),
+            written("d", Record::value(version, "last")),
+        ];
+        Writes { records, receipts: "receipts".into(), repeated: 4 }
+    }
+
+    fn command(action: Action) -> Command {
+        Command { clock: 1, time_ms: 2, horizon: 3, action }
+    }
+
+    #[test]
+    fn commands_survive_their_encoding_and_a_shorter_or_longer_one_is_refused() {
+        let history = History::from_starts(&[Position { term: Term { number: 8, leader: 2 }, index: 9 }]);
+        let floor = Floor { clock: 10, time_ms: 11 };
+        let adopted = Adopted { segment: Segment(12), released_since: 13, since: 14, floor };
+        for action in [
+            Action::Write(writes()),
+            Action::Release(vec![Segment(1), Segment(65_535)]),
+            Action::Adopt { release: Arc::new(CommitProof { index: 15, history }), segments: vec![adopted] },
+            Action::Forget(vec![(Segment(16), floor)]),
+        ] {
+            let command = Some(command(action));
+            let encoded = Bytes::from(encode_command(command.as_ref()));
+            assert_eq!(format!("{:?}", decode_command(encoded.clone()).unwrap()), format!("{command:?}"));
+            assert!((0..encoded.len()).all(|bytes| decode_command(encoded.slice(..bytes)).is_err()));
+            assert!(decode_command([&encoded[..], &[0]].concat().into()).is_err());
+        }
+    }
+
+    #[test]
+    fn each_value_is_where_its_end_says() {
+        let encoded = encode_command(Some(&command(Action::Write(writes()))));
+        let writes = writes();
+        for (written, (key, bytes_after)) in writes.records.iter().zip(value_ends(&writes)) {
+            let value = written.record.value.clone().unwrap_or_default();
+            assert!(
+                *key == written.key && encoded[..encoded.len() - bytes_after].ends_with(&value),
+                "{key:?}"
+            );
+        }
+        assert!(encoded.ends_with(b"receipts"));
+    }
+
+    #[test]
+    fn the_entries_of_a_set_are_in_the_order_of_their_indexes() {
+        let key = |index, number| {
+            MetadataKey::Entry(SetId(1), Position { term: Term { number, leader: 0 }, index })
+        };
+        assert!(key(255, 9).encode() < key(256, 1).encode());
+        assert_eq!(MetadataKey::decode(&key(255, 9).encode()).unwrap(), key(255, 9));
+    }
+}
