@@ -19,6 +19,7 @@ mod full;
 mod healing;
 mod mount;
 mod records;
+mod sets;
 
 use disk::Limit;
 use mount::Mount;
@@ -200,6 +201,11 @@ fn damaged_block_costs_only_its_segments_wherever_the_power_is_cut() {
 #[test]
 fn accepted_writes_survive_a_power_cut() {
     holds(records::committer, 60);
+}
+
+#[test]
+fn writes_that_a_set_has_acknowledged_survive_kills_and_power_cuts() {
+    holds(sets::only_owner, 40);
 }
 
 /// Skips each sync in turn, and counts the seeds until a check fails.

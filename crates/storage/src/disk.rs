@@ -14,6 +14,9 @@
 //! kilobyte or more is written once, into the journal, and the record says where it is. So a compaction moves only the
 //! places of large values.
 //!
+//! The logs of the replica sets are values in a slot of their own. A large value is written once with its entry, and its
+//! record then points into that, see `disk/batches.rs`.
+//!
 //! The latest records are in a *memtable*, a hash table for each slot. When it is full, it is *sealed*, and a thread
 //! sorts it and *flushes* it into the tree. A snapshot keeps the tables after such a flush, see `disk/snapshot.rs`.
 //!
@@ -60,6 +63,7 @@
     reason = "its threads work in real time, and a real disk has no simulation"
 )]
 
+mod batches;
 mod cache;
 mod checkpoint;
 mod cleaner;
@@ -93,7 +97,7 @@ use crate::engine::{Within, codec};
 use crate::{Batches, StorageError};
 use bytes::Bytes;
 use counts::Known;
-use data::{Data, KeyChange};
+use data::{Data, KeyChange, SharedValues};
 use lost::LostSlots;
 use records::Before;
 pub use records::{split_stored_key, stored_key};
@@ -235,10 +239,72 @@ impl DiskEngine {
         Ok(if mends { (Merged::Newer, Some(NewRecord::Owned(stored.into()))) } else { (merged, record) })
     }
 
+    /// Decides about entries in their order. Returns the result of each, and the change of each key that has one.
+    fn decide_all<'a>(
+        &self,
+        writer: &data::Turn<'_>,
+        entries: &'a [Entry],
+    ) -> Result<(Vec<Merged>, Vec<KeyChange<'a>>), StorageError> {
+        let existing = self.existing(entries)?;
+        // An empty tree costs nothing to read.
+        let in_tree = Some(writer.newest_sealed).filter(|newest| *newest > 0);
+        let mut merged = Vec::with_capacity(entries.len());
+        let mut changes = Vec::<KeyChange<'_>>::with_capacity(entries.len());
+        // Where the change of each key is.
+        let mut positions = QuickMap::<_, usize>::with_capacity_and_hasher(entries.len(), Default::default());
+        let keys = Vec::from_iter(entries.iter().map(|entry| (entry.slot, Hashed::new(&entry.key))));
+        for (at, (entry, &(slot, key))) in entries.iter().zip(&keys).enumerate() {
+            if at % WARMED == 0 && at + 1 < entries.len() {
+                self.data.records.warm_active(keys[at..].iter().take(WARMED).copied());
+            }
+            let position = positions.entry((slot, key));
+            let (before, changed) = match &position {
+                hash_map::Entry::Occupied(at) => {
+                    (changes[*at.get()].before, changes[*at.get()].record.as_deref())
+                }
+                _ if existing.as_ref().is_some_and(|existing| !existing.contains(&entry.key)) => {
+                    (Before::Read(None), None)
+                }
+                _ if in_tree
+                    .is_some_and(|newest| entry.wins_over_all(newest) || planted(Mutant::LoserDeferred)) =>
+                {
+                    (self.data.records.before_winner(slot, key)?, None)
+                }
+                _ => (Before::Read(self.data.records.known(slot, key)?), None),
+            };
+            let head = changed.map(codec::Head::from).or(before.known().map(|before| before.head));
+            let (outcome, record) = match head.map(|head| decide_by_head(head, entry)) {
+                None => decide(None, entry)?,
+                Some(Some(decided)) => decided,
+                Some(None) => self.decide_by_value(changed, entry)?,
+            };
+            merged.push(outcome);
+            if record.is_some() {
+                let at = *position.or_insert(changes.len());
+                match changes.get_mut(at) {
+                    Some(change) => change.record = record,
+                    None => changes.push(KeyChange { slot, token: entry.token, key, before, record }),
+                }
+            }
+        }
+        Ok((merged, changes))
+    }
+
     /// Writes the changes of a batch.
     fn commit(&self, writer: &mut data::Turn<'_>, changes: &[KeyChange<'_>]) -> Result<(), StorageError> {
         let deletes = |change: &KeyChange<'_>| change.record.as_ref().is_none_or(|it| it.value.is_none());
-        self.data.commit(writer, changes, changes.iter().all(deletes))?;
+        self.commit_with(writer, changes, &SharedValues::new(), changes.iter().all(deletes))
+    }
+
+    /// See [`Data::commit`].
+    fn commit_with(
+        &self,
+        writer: &mut data::Turn<'_>,
+        changes: &[KeyChange<'_>],
+        shared: &SharedValues,
+        frees: bool,
+    ) -> Result<(), StorageError> {
+        self.data.commit(writer, changes, shared, frees)?;
         if !changes.is_empty() {
             self.garbage.store(true, Ordering::Release);
         }
@@ -290,48 +356,7 @@ impl Engine for DiskEngine {
     fn merge(&self, entries: &[Entry]) -> Result<Vec<Merged>, StorageError> {
         check(entries)?;
         let mut writer = self.data.turn()?;
-        let existing = self.existing(entries)?;
-        // An empty tree costs nothing to read.
-        let in_tree = Some(writer.newest_sealed).filter(|newest| *newest > 0);
-        let mut merged = Vec::with_capacity(entries.len());
-        let mut changes = Vec::<KeyChange<'_>>::with_capacity(entries.len());
-        // Where the change of each key is.
-        let mut positions = QuickMap::<_, usize>::with_capacity_and_hasher(entries.len(), Default::default());
-        let keys = Vec::from_iter(entries.iter().map(|entry| (entry.slot, Hashed::new(&entry.key))));
-        for (at, (entry, &(slot, key))) in entries.iter().zip(&keys).enumerate() {
-            if at % WARMED == 0 && at + 1 < entries.len() {
-                self.data.records.warm_active(keys[at..].iter().take(WARMED).copied());
-            }
-            let position = positions.entry((slot, key));
-            let (before, changed) = match &position {
-                hash_map::Entry::Occupied(at) => {
-                    (changes[*at.get()].before, changes[*at.get()].record.as_deref())
-                }
-                _ if existing.as_ref().is_some_and(|existing| !existing.contains(&entry.key)) => {
-                    (Before::Read(None), None)
-                }
-                _ if in_tree
-                    .is_some_and(|newest| entry.wins_over_all(newest) || planted(Mutant::LoserDeferred)) =>
-                {
-                    (self.data.records.before_winner(slot, key)?, None)
-                }
-                _ => (Before::Read(self.data.records.known(slot, key)?), None),
-            };
-            let head = changed.map(codec::Head::from).or(before.known().map(|before| before.head));
-            let (outcome, record) = match head.map(|head| decide_by_head(head, entry)) {
-                None => decide(None, entry)?,
-                Some(Some(decided)) => decided,
-                Some(None) => self.decide_by_value(changed, entry)?,
-            };
-            merged.push(outcome);
-            if record.is_some() {
-                let at = *position.or_insert(changes.len());
-                match changes.get_mut(at) {
-                    Some(change) => change.record = record,
-                    None => changes.push(KeyChange { slot, token: entry.token, key, before, record }),
-                }
-            }
-        }
+        let (merged, changes) = self.decide_all(&writer, entries)?;
         self.commit(&mut writer, &changes)?;
         Ok(merged)
     }

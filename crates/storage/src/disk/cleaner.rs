@@ -5,8 +5,8 @@
 //! disk is nearly full, it does so for less garbage, too. A file that a snapshot needs stays as it is.
 
 use super::counts::Known;
-use super::data::{Data, KeyChange};
-use super::journal::{Position, Usage};
+use super::data::{Data, KeyChange, SharedValues};
+use super::journal::{self, Position, Usage, ValuePointer};
 use super::records::{Before, split_stored_key};
 use crate::StorageError;
 use crate::engine::table::Hashed;
@@ -24,7 +24,7 @@ const GARBAGE_IF_SHORT: u64 = 16;
 /// The cleaner writes about this many bytes at once. Other writes wait meanwhile.
 const BATCH_BYTES: usize = 1 << 20;
 
-/// A stored key and its record that were found in the journal, and where the record ends there.
+/// A stored key and its record that were found in the journal, and where its value ends there.
 type Found = (Vec<u8>, Record, Position);
 
 /// Moves the values of one file and deletes it, if that is worth it.
@@ -45,11 +45,9 @@ pub(super) fn clean(data: &Data) -> Result<bool, StorageError> {
     {
         for change in changes {
             let change = change?;
-            if current(data, change.key, change.end)?.is_none() {
-                continue;
-            }
-            bytes += change.record.len();
-            batch.push((change.key.to_owned(), codec::parse(change.record)?.to_record()?, change.end));
+            let Some((record, end)) = needed(data, &change)? else { continue };
+            bytes += codec::encoded_len(&record);
+            batch.push((change.key.to_owned(), record, end));
             if bytes >= BATCH_BYTES {
                 write_again(data, &std::mem::take(&mut batch))?;
                 bytes = 0;
@@ -72,6 +70,25 @@ pub(super) fn clean(data: &Data) -> Result<bool, StorageError> {
         writer.damaged.insert(file);
     }
     Ok(true)
+}
+
+/// The record of a change with its value, and where that ends. `None` unless the value is still needed, and can be read.
+fn needed(data: &Data, change: &journal::Found<'_>) -> Result<Option<(Record, Position)>, StorageError> {
+    if change.record.is_empty() {
+        return Ok(None);
+    }
+    let parts = codec::parse(change.record)?;
+    let pointer = parts.apart.map(ValuePointer::parse).transpose()?;
+    let end = pointer.map_or(change.end, ValuePointer::end);
+    if current(data, change.key, end)?.is_none() {
+        return Ok(None);
+    }
+    let record = match pointer.map(|pointer| data.journal.read(change.key, pointer)) {
+        None => parts.to_record()?,
+        Some(Ok(value)) => parts.with_value(&value).to_record()?,
+        Some(Err(_unreadable)) => return Ok(None),
+    };
+    Ok(Some((record, end)))
 }
 
 /// What is known of a record, if its value is still the one that ends here.
@@ -98,7 +115,7 @@ fn write_again(data: &Data, batch: &[Found]) -> Result<(), StorageError> {
             });
         }
     }
-    data.commit(&mut turn, &changes, true)?;
+    data.commit(&mut turn, &changes, &SharedValues::new(), true)?;
     drop(turn);
     // Otherwise the next sync of a client's write would have to wait for all of it.
     data.journaled("syncing the journal in", data.journal.sync())

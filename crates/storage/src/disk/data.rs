@@ -3,7 +3,7 @@
 use super::TREE;
 use super::folder::Locked;
 use super::full::Shortage;
-use super::journal::{self, Frame, Journal, Position};
+use super::journal::{self, Frame, Journal, Position, ValuePointer};
 use super::records::{Before, Records, Writer};
 use super::snapshot::DiskSnapshot;
 use super::values::MOST_DAMAGED;
@@ -11,7 +11,7 @@ use crate::StorageError;
 use crate::engine::NewRecord;
 use crate::engine::table::{Hashed, WARMED};
 use parking_lot::{Condvar, Mutex, MutexGuard};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::{Deref, DerefMut};
 use std::path::{Path, PathBuf};
@@ -52,6 +52,9 @@ pub(super) struct KeyChange<'a> {
     /// The new record; `None` removes the key.
     pub(super) record: Option<NewRecord<'a>>,
 }
+
+/// The values of a batch that are in the last file of the journal already, by the indexes of their changes.
+pub(super) type SharedValues = BTreeMap<usize, ValuePointer>;
 
 /// See the module's documentation.
 pub(super) struct Data {
@@ -246,15 +249,20 @@ impl Data {
         &self,
         writer: &mut Turn<'_>,
         changes: &[KeyChange<'_>],
+        shared: &SharedValues,
         frees: bool,
     ) -> Result<(), StorageError> {
         if changes.is_empty() {
             return Ok(());
         }
-        let written =
-            changes.iter().map(|change| (change.slot, change.key.bytes(), change.record.as_deref()));
+        let written = changes.iter().enumerate().map(|(at, change)| journal::Written {
+            slot: change.slot,
+            key: change.key.bytes(),
+            record: change.record.as_deref(),
+            pointer: shared.get(&at),
+        });
         let frame = Frame::new(writer.batches + 1, written);
-        let mut append = || self.append(writer, &frame);
+        let mut append = || self.append(writer, &frame, shared.is_empty());
         let start = if frees { self.with_spare(frame.bytes().into(), append) } else { append() };
         let start = start.inspect_err(|_| self.note_refusal())?;
         writer.batches += 1;
@@ -296,9 +304,14 @@ impl Data {
     }
 
     /// Appends a frame to the journal. Returns where it starts.
-    fn append(&self, writer: &mut Turn<'_>, frame: &Frame) -> Result<Position, StorageError> {
+    fn append(
+        &self,
+        writer: &mut Turn<'_>,
+        frame: &Frame,
+        may_begin_file: bool,
+    ) -> Result<Position, StorageError> {
         let end = self.journal.end();
-        if end.at > 0 && end.at.saturating_add(frame.bytes()) > self.sizes().journal_file {
+        if may_begin_file && end.at > 0 && end.at.saturating_add(frame.bytes()) > self.sizes().journal_file {
             self.begin_journal_file(writer)?;
         }
         let start = self.journal.append(frame).map_err(|error| journal::failed(WRITING, &self.folder, error));

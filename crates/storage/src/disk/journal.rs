@@ -10,7 +10,8 @@
 //! | 8 | the number of the batch |
 //! | for each change | the length of the key (2 bytes), the length of the record (4 bytes), the key, the record |
 //!
-//! A change without a record removes the key. All numbers are big-endian.
+//! A change without a record removes the key. A record may point to its value in an earlier frame of the same file.
+//! All numbers are big-endian.
 //!
 //! Disk space is reserved in steps ahead of the frames, because a sync is faster if the file doesn't grow. So the last
 //! frame of a file is followed by zeros. The next file is prepared in advance, because creating it may take long.
@@ -52,6 +53,9 @@ const FRAME_HEADER: usize = 16;
 /// The bytes of a change before its key.
 const CHANGE_HEADER: usize = 6;
 
+/// The bytes that a record has instead of a value that is kept apart: its length, and the pointer.
+const APART_BYTES: usize = 4 + 16;
+
 /// A position in the journal.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct Position {
@@ -89,6 +93,15 @@ impl ValuePointer {
     pub(super) fn new(key: &[u8], record: &[u8], value: &[u8], end: Position) -> Self {
         let position = Position { at: end.at - value.len() as u32, ..end };
         let change_bytes = (CHANGE_HEADER + key.len() + record.len()) as u32;
+        ValuePointer { position, bytes: value.len(), change_bytes, check: check(key, value) }
+    }
+
+    /// The pointer for a record whose value is a part of this one, with `bytes_after` behind it.
+    pub(super) fn part(self, bytes_after: usize, key: &[u8], record: &Record) -> Self {
+        let value = record.value.as_deref().unwrap_or_default();
+        assert!(value.len() + bytes_after <= self.bytes, "a part is within its whole");
+        let position = Position { at: self.end().at - (bytes_after + value.len()) as u32, ..self.position };
+        let change_bytes = (CHANGE_HEADER + key.len() + codec::encoded_len(record)) as u32;
         ValuePointer { position, bytes: value.len(), change_bytes, check: check(key, value) }
     }
 
@@ -137,30 +150,54 @@ fn check(key: &[u8], value: &[u8]) -> u32 {
     hasher.finalize()
 }
 
+/// A change for a frame.
+#[derive(Clone, Copy)]
+pub(super) struct Written<'a> {
+    pub(super) slot: Slot,
+    pub(super) key: &'a [u8],
+    /// `None` removes the key.
+    pub(super) record: Option<&'a Record>,
+    /// Where the record's value is, if an earlier frame of the file has it.
+    pub(super) pointer: Option<&'a ValuePointer>,
+}
+
+impl Written<'_> {
+    #[inline]
+    fn key_bytes(self) -> usize {
+        SLOT_BYTES + self.key.len()
+    }
+
+    #[inline]
+    fn record_bytes(self) -> usize {
+        let bytes = self.record.map_or(0, codec::encoded_len);
+        self.pointer.map_or(bytes, |pointer| bytes - pointer.bytes + APART_BYTES)
+    }
+}
+
 /// A frame that is ready to be written.
 pub(super) struct Frame(Vec<u8>);
 
 impl Frame {
-    /// A frame for the batch with this number, with a change for each key. A key without a record is removed.
-    pub(super) fn new<'a>(
-        number: u64,
-        changes: impl Iterator<Item = (Slot, &'a [u8], Option<&'a Record>)> + Clone,
-    ) -> Self {
-        let lengths =
-            |key: &[u8], record: Option<_>| (SLOT_BYTES + key.len(), record.map_or(0, codec::encoded_len));
-        let all = changes.clone().map(|(_, key, record)| lengths(key, record));
-        let bytes: usize = all.map(|(key, record)| CHANGE_HEADER + key + record).sum();
+    /// A frame for the batch with this number, with a change for each key.
+    pub(super) fn new<'a>(number: u64, changes: impl Iterator<Item = Written<'a>> + Clone) -> Self {
+        let bytes: usize =
+            changes.clone().map(|change| CHANGE_HEADER + change.key_bytes() + change.record_bytes()).sum();
         let mut frame = Vec::with_capacity(FRAME_HEADER + bytes);
         frame.put_u32((FRAME_HEADER + bytes) as u32);
         frame.put_u32(0);
         frame.put_u64(number);
-        for (slot, key, record) in changes {
-            let (key_bytes, record_bytes) = lengths(key, record);
-            frame.extend_from_slice(&(key_bytes as u16).to_be_bytes());
-            frame.extend_from_slice(&(record_bytes as u32).to_be_bytes());
-            frame.extend_from_slice(&prefix(slot));
-            frame.extend_from_slice(key);
-            record.into_iter().for_each(|record| codec::encode(record, &mut frame));
+        for change in changes {
+            frame.extend_from_slice(&(change.key_bytes() as u16).to_be_bytes());
+            frame.extend_from_slice(&(change.record_bytes() as u32).to_be_bytes());
+            frame.extend_from_slice(&prefix(change.slot));
+            frame.extend_from_slice(change.key);
+            match (change.record, change.pointer) {
+                (Some(record), Some(pointer)) => {
+                    codec::encode_with_pointer(record, &pointer.to_bytes(), &mut frame)
+                }
+                (Some(record), None) => codec::encode(record, &mut frame),
+                (None, _) => {}
+            }
         }
         let check = crc32fast::hash(&frame[8..]).to_be_bytes();
         frame[4..8].copy_from_slice(&check);

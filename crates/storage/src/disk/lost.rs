@@ -11,6 +11,7 @@ use super::folder::unreadable;
 use super::synced::Synced;
 use super::{DiskEngine, TREE, open};
 use crate::StorageError;
+use crate::engine::batch::METADATA_SLOT;
 use crate::spare::Spare;
 use crate::vault::{DirVault, Vault, sync_folder};
 use bytes::{Buf, BufMut};
@@ -23,6 +24,7 @@ use std::sync::atomic::Ordering;
 use std::time::{SystemTime, UNIX_EPOCH};
 use thrifty_core::replica::healing::Lost;
 use thrifty_core::ring::token::{Segment, Slot};
+use thrifty_core::sets::DurableStore;
 
 /// The folder of the list.
 pub(super) const LOST: &str = "lost";
@@ -211,6 +213,13 @@ fn keep_the_rest(folder: &Path, all: Option<&Lost>) -> Result<(), StorageError> 
     }
     // The journal may be damaged as well.
     drop(open::open(&new, true, None)?);
+    if all.is_some_and(|all| all.slots.contains(&METADATA_SLOT)) {
+        // A log with holes could make the node count for entries that it no longer has.
+        if segments.contains(&METADATA_SLOT.segment) {
+            return Err(StorageError::corrupt("the logs are in a damaged block"));
+        }
+        DurableStore::open(DiskEngine::reopen(&new)?.into())?;
+    }
     save(&new, &lost)?;
     sync_folder(&new)
 }
@@ -223,7 +232,8 @@ fn lacks_resources(error: &StorageError) -> bool {
 
 impl DiskEngine {
     /// Sets the damaged engine in `folder` aside, and opens one that has lost the slots concerned, if any. Unless the
-    /// damage is in tables, these are `all` slots of the node.
+    /// damage is in tables, these are `all` slots of the node. The same holds if it hits the logs of a node that has
+    /// the [slot of these](METADATA_SLOT).
     ///
     /// A node that can't get its slots back passes `None`. If it would lose a record, it gets `None`, and its engine
     /// stays as it is.

@@ -395,6 +395,7 @@ impl Records {
                 without_value = Some(codec::without_value(record, value, &pointer.to_bytes()));
                 pointer
             });
+            let pointer = parts.apart.map(ValuePointer::parse).transpose()?.or(pointer);
             writer.newest = writer.newest.max(parts.head().newest_stamp());
             after = Some(Known { head: parts.head(), pointer });
             if parts.is_lost()

@@ -17,6 +17,7 @@ use super::tree::TABLES;
 use super::values::decode;
 use super::{DiskEngine, JOURNAL, TREE, upgrade};
 use crate::StorageError;
+use crate::engine::batch::METADATA_SLOT;
 use crate::engine::{Dead, Engine, Entry, Sender};
 use blocks::Blocks;
 use bytes::Bytes;
@@ -25,7 +26,6 @@ use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::path::{Path, PathBuf};
-use thrifty_core::record::Record;
 use thrifty_core::ring::token::{Slot, Token};
 
 /// Records are written in batches of about this size.
@@ -86,7 +86,8 @@ struct Copying<'a> {
 
 impl Copying<'_> {
     fn wants(&self, slot: Slot) -> bool {
-        self.wanted.as_ref().is_none_or(|wanted| wanted.contains(&slot))
+        // A log that may have holes is worse than none.
+        slot != METADATA_SLOT && self.wanted.as_ref().is_none_or(|wanted| wanted.contains(&slot))
     }
 
     fn engine_in(&mut self, folder: &Path) -> Result<(), StorageError> {
@@ -111,17 +112,8 @@ impl Copying<'_> {
                 checkpoint = Checkpoint::parse(&item.value).ok();
                 continue;
             }
-            let (mut record, pointer) = decode(&item.value)?;
             records += 1;
-            if let Some(pointer) = pointer {
-                let file = File::open(journal::path(&folder.join(JOURNAL), pointer.position.file));
-                let Ok(value) = file.and_then(|file| pointer.read(&file, key)) else {
-                    self.lose(key);
-                    continue;
-                };
-                record.value = Some(value.into());
-            }
-            self.put(key, record)?;
+            self.put(folder, key, &item.value)?;
         }
         let counted = checkpoint.iter().flat_map(|it| it.counts.stats.values()).map(|stats| stats.records);
         self.said.lost_records += counted.sum::<u64>().saturating_sub(records);
@@ -142,7 +134,10 @@ impl Copying<'_> {
                     Some(frame) if frame.is_whole() => {
                         self.said.lost_batches += last.map_or(0, |last| frame.number() - last - 1);
                         (last, at) = (Some(frame.number()), at + frame.bytes.len());
-                        frame.changes().flatten().try_for_each(|it| self.change(it.key, it.record))?;
+                        frame
+                            .changes()
+                            .flatten()
+                            .try_for_each(|it| self.change(folder, it.key, it.record))?;
                         continue;
                     }
                     Some(frame) if last == Some(frame.number() - 1) => {
@@ -165,11 +160,11 @@ impl Copying<'_> {
     }
 
     /// Repeats a change of the journal.
-    fn change(&mut self, stored_key: &[u8], record: &[u8]) -> Result<(), StorageError> {
+    fn change(&mut self, folder: &Path, stored_key: &[u8], record: &[u8]) -> Result<(), StorageError> {
         let (slot, key) = split_stored_key(stored_key)?;
         self.said.lost_keys.remove(key);
         if !record.is_empty() {
-            return self.put(stored_key, decode(record)?.0);
+            return self.put(folder, stored_key, record);
         }
         self.write()?;
         let Some(head) = self.engine.head(slot, key)?.filter(|_| self.wanted.is_none()) else {
@@ -179,13 +174,24 @@ impl Copying<'_> {
         self.engine.forget(&[Dead { slot, token: Token::of(&key), key, version: head.version }])
     }
 
-    fn put(&mut self, stored_key: &[u8], record: Record) -> Result<(), StorageError> {
+    /// Copies an encoded record of the engine in `folder`, unless its value can't be read.
+    fn put(&mut self, folder: &Path, stored_key: &[u8], record: &[u8]) -> Result<(), StorageError> {
         let (slot, key) = split_stored_key(stored_key)?;
-        if self.wants(slot) {
-            self.bytes += stored_key.len() + record.value.as_ref().map_or(0, Bytes::len);
-            let key = Bytes::copy_from_slice(key);
-            self.batch.push(Entry { slot, token: Token::of(&key), key, record, sender: Sender::Owner });
+        if !self.wants(slot) {
+            return Ok(());
         }
+        let (mut record, pointer) = decode(record)?;
+        if let Some(pointer) = pointer {
+            let file = File::open(journal::path(&folder.join(JOURNAL), pointer.position.file));
+            let Ok(value) = file.and_then(|file| pointer.read(&file, stored_key)) else {
+                self.lose(stored_key);
+                return Ok(());
+            };
+            record.value = Some(value.into());
+        }
+        self.bytes += stored_key.len() + record.value_bytes();
+        let key = Bytes::copy_from_slice(key);
+        self.batch.push(Entry { slot, token: Token::of(&key), key, record, sender: Sender::Owner });
         if self.bytes < BATCH_BYTES { Ok(()) } else { self.write() }
     }
 

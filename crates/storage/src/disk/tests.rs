@@ -1,5 +1,6 @@
 //! The disk engine against the conformance suite, a restart and damaged folders.
 
+mod batches;
 mod blocks;
 mod damage;
 mod format_1;
