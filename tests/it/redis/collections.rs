@@ -5,7 +5,7 @@ use crate::rig::http::metrics;
 use crate::rig::redis::{Connection, connect};
 use crate::rig::{Node, Rig, until};
 use redis::{Commands, cmd, pipe};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 fn player(number: usize) -> String {
@@ -80,40 +80,6 @@ fn a_scan_goes_on_at_any_node_and_finds_each_field_that_stays() {
     }
     seen.sort();
     assert!(seen == fields && steps > 20, "{} in {steps} steps", seen.len());
-}
-
-#[test]
-fn callers_at_all_nodes_lose_no_change() {
-    let rig = Rig::new();
-    let nodes = rig.ring_in_memory(&["--tiny-pages"]);
-    let work = |caller: usize, mut redis: Connection| {
-        let mut popped = Vec::new();
-        for turn in 0..30 {
-            let name = format!("{caller}/{turn}");
-            pipe().zadd("jobs", &name, turn).hincr("counts", turn % 7, 1).exec(&mut redis).unwrap();
-            pipe()
-                .atomic()
-                .sadd("seen", &name)
-                .zadd("jobs", format!("{name}+"), turn)
-                .exec(&mut redis)
-                .unwrap();
-            popped.extend(
-                redis.zpopmin::<_, Vec<(String, f64)>>("jobs", 1).unwrap().into_iter().map(|it| it.0),
-            );
-        }
-        popped
-    };
-    let popped: Vec<String> = std::thread::scope(|scope| {
-        let connections = (0..6).map(|caller| (caller, connect(&nodes[caller % 3])));
-        let callers =
-            Vec::from_iter(connections.map(|(caller, redis)| scope.spawn(move || work(caller, redis))));
-        callers.into_iter().flat_map(|caller| caller.join().unwrap()).collect()
-    });
-    let mut redis = connect(&nodes[0]);
-    let left: Vec<String> = redis.zrange("jobs", 0, -1).unwrap();
-    assert_eq!((popped.len(), BTreeSet::from_iter(popped.iter().chain(&left)).len()), (180, 360));
-    assert_eq!(redis.hvals::<_, Vec<u64>>("counts").unwrap().iter().sum::<u64>(), 180);
-    assert_eq!(redis.smembers::<_, Vec<String>>("seen").unwrap().len(), 180);
 }
 
 #[test]

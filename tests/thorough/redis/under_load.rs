@@ -3,6 +3,7 @@
 use crate::rig::redis::{Connection, at_once, connect};
 use crate::rig::{Rig, Signal, until};
 use redis::{Commands, pipe};
+use std::collections::BTreeSet;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
@@ -160,4 +161,39 @@ fn readers_see_two_keys_equal_while_clients_set_both() {
         is_over.store(true, Ordering::Relaxed);
         assert!(ended.iter().all(|ended| matches!(ended, Ok(Ok(())))), "{ended:?}");
     });
+}
+
+#[test]
+#[ignore = "long"]
+fn callers_at_all_nodes_lose_no_change_of_large_collections() {
+    let rig = Rig::new();
+    let nodes = rig.ring_in_memory(&["--tiny-pages"]);
+    let work = |caller: usize, mut redis: Connection| {
+        let mut popped = Vec::new();
+        for turn in 0..30 {
+            let name = format!("{caller}/{turn}");
+            pipe().zadd("jobs", &name, turn).hincr("counts", turn % 7, 1).exec(&mut redis).unwrap();
+            pipe()
+                .atomic()
+                .sadd("seen", &name)
+                .zadd("jobs", format!("{name}+"), turn)
+                .exec(&mut redis)
+                .unwrap();
+            popped.extend(
+                redis.zpopmin::<_, Vec<(String, f64)>>("jobs", 1).unwrap().into_iter().map(|it| it.0),
+            );
+        }
+        popped
+    };
+    let popped: Vec<String> = std::thread::scope(|scope| {
+        let connections = (0..6).map(|caller| (caller, connect(&nodes[caller % 3])));
+        let callers =
+            Vec::from_iter(connections.map(|(caller, redis)| scope.spawn(move || work(caller, redis))));
+        callers.into_iter().flat_map(|caller| caller.join().unwrap()).collect()
+    });
+    let mut redis = connect(&nodes[0]);
+    let left: Vec<String> = redis.zrange("jobs", 0, -1).unwrap();
+    assert_eq!((popped.len(), BTreeSet::from_iter(popped.iter().chain(&left)).len()), (180, 360));
+    assert_eq!(redis.hvals::<_, Vec<u64>>("counts").unwrap().iter().sum::<u64>(), 180);
+    assert_eq!(redis.smembers::<_, Vec<String>>("seen").unwrap().len(), 180);
 }
