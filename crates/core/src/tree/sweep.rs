@@ -195,7 +195,12 @@ impl Sweeper {
         }
         self.cycle += 1;
         let searched = self.search_if_due(driver, pace).await;
-        self.work.add_clues(driver.take_clues(), self.cycle, pace);
+        let clues = driver.take_clues();
+        // Another node has found the same dead tree earlier.
+        for tree in clues.swept() {
+            self.garbage.remove(&tree);
+        }
+        self.work.add_clues(clues, self.cycle, pace);
         self.search.is_wanted |= self.work.take_overflow();
         let mut result = searched.and(self.delete_garbage(driver, pace, ring).await);
         // A visit would find the garbage again that is waiting. That is worth it only if the whole tree may be garbage now.

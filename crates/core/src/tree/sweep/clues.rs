@@ -25,6 +25,13 @@ pub struct Clues {
     pub(super) has_overflowed: bool,
 }
 
+impl Clues {
+    /// The trees whose anchors were deleted, which a sweep does last.
+    pub(super) fn swept(&self) -> impl Iterator<Item = TreeId> {
+        self.list.iter().filter(|clue| clue.event == Event::Unanchored).map(|clue| clue.tree)
+    }
+}
+
 /// A reason to look at a tree.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Clue {

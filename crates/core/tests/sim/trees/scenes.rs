@@ -11,7 +11,7 @@ use futures_channel::oneshot;
 use thrifty_core::mutants::{Mutant, plant};
 use thrifty_core::record::Record;
 use thrifty_core::ring::node::RingId;
-use thrifty_core::tree::sweep::{self, Sweeper};
+use thrifty_core::tree::sweep::{self, Pace, Sweeper};
 use thrifty_core::tree::{Anchor, Collection, PageId};
 
 /// So many changed fields flush the root.
@@ -23,7 +23,7 @@ const LONG: Micros = 50 * SECOND;
 type Scene = fn(&mut Cluster) -> Result<(), String>;
 
 /// Each scene, with the planted bugs that it finds.
-const SCENES: [(Scene, &[Mutant]); 22] = [
+const SCENES: [(Scene, &[Mutant]); 23] = [
     (pages_are_refused, &[Mutant::RootWithoutPages]),
     (sweeps_meet_a_new_tree, &[Mutant::TreeUnanchored]),
     (sweeps_follow_a_rename, &[Mutant::RenameUnanchored]),
@@ -45,6 +45,7 @@ const SCENES: [(Scene, &[Mutant]); 22] = [
     (busy_key_does_not_keep_its_dead_tree, &[]),
     (idle_trees_cost_no_requests, &[]),
     (search_finds_the_work_of_a_lost_list, &[]),
+    (tree_that_another_sweep_has_deleted_leaves_the_backlog, &[]),
     (audit_reports_a_missing_page, &[]),
 ];
 
@@ -382,6 +383,37 @@ fn search_finds_the_work_of_a_lost_list(ring: &mut Cluster) -> Result<(), String
     }
     ring.pass(SECOND / 10)?;
     ring.garbage().map_or(Ok(()), |key| Err(format!("{key:?} stays")))
+}
+
+fn tree_that_another_sweep_has_deleted_leaves_the_backlog(ring: &mut Cluster) -> Result<(), String> {
+    let cycle = |ring: &mut Cluster, index, mut sweeper: Sweeper, grace| {
+        ring.pass(SECOND / 10)?;
+        let ended = ring.spawn(index, |node| async move {
+            sweeper.cycle(&node, &Pace { grace, ..BY_CLUES }).await.expect("the ring is calm");
+            let trees = sweeper.backlog(&node).trees;
+            (sweeper, trees)
+        });
+        ring.join_future(ended)
+    };
+    ring.command(Command::Change(0, MANY))?;
+    ring.command(Command::Overwrite(0, false))?;
+    let mut slow = Vec::new();
+    for index in ring.running() {
+        slow.push((index, cycle(ring, index, Sweeper::default(), 100)?));
+    }
+    slow.retain(|(_, (_, trees))| *trees > 0);
+    assert!(!slow.is_empty(), "no sweep finds the dead tree");
+    for index in ring.running() {
+        let (quick, _) = cycle(ring, index, Sweeper::default(), 1)?;
+        cycle(ring, index, quick, 1)?;
+        if ring.garbage().is_none() {
+            break;
+        }
+    }
+    for (index, (sweeper, _)) in slow {
+        assert_eq!(cycle(ring, index, sweeper, 100)?.1, 0, "the backlog has a tree that is gone");
+    }
+    Ok(())
 }
 
 fn audit_reports_a_missing_page(ring: &mut Cluster) -> Result<(), String> {
