@@ -344,9 +344,3 @@ fn a_hundred_waiters_get_their_turns_when_their_coordinator_is_killed_hangs_or_l
         assert_eq!(turns_after(100, fault), 100);
     }
 }
-
-#[test]
-#[ignore = "gate"]
-fn thousands_of_waiters_of_one_client_leave_it_room_to_release() {
-    assert_eq!(turns_after(3_000, |_| {}), 3_000);
-}

@@ -4,9 +4,11 @@ use crate::rig::http::metrics;
 use crate::rig::redis::connect;
 use crate::rig::{Node, Rig, addresses, until};
 use bytes::Bytes;
+use futures_util::future::join_all;
 use redis::Commands;
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use thrifty::core::record::ttl::Ttl;
 
 /// Three nodes whose disks write 5 MB a second.
@@ -58,4 +60,34 @@ fn pipeline_that_rewrites_large_values_is_slowed_down_and_nothing_fails() {
     keys.clone().for_each(|key| _ = all.set(key, &value).ignore());
     keys.clone().for_each(|key| _ = all.append(key, "x"));
     assert_eq!(all.query(&mut redis), Ok(vec![value.len() + 1; keys.len()]));
+}
+
+#[test]
+#[ignore = "long"]
+fn thousands_of_waiters_of_one_client_leave_it_room_to_release() {
+    const WAITERS: u32 = 3_000;
+    let rig = Rig::new();
+    let nodes = rig.ring_of(4);
+    let client = Arc::new(rig.client(&addresses(&nodes)));
+    let lock = rig.wait(client.lock("job", "1h".parse().unwrap())).unwrap();
+    let is_held = Arc::new(AtomicBool::new(false));
+    let waiters = Vec::from_iter((0..WAITERS).map(|_| {
+        let client = client.clone();
+        let is_held = is_held.clone();
+        rig.runtime().spawn(async move {
+            let lock = client.lock("job", "10s".parse().unwrap()).await.unwrap();
+            assert!(!is_held.swap(true, SeqCst), "two hold the lock");
+            tokio::task::yield_now().await;
+            is_held.store(false, SeqCst);
+            lock.release().await;
+        })
+    }));
+    until("all wait for the lock", || {
+        let found = rig.wait(client.inspect_lock("job".into()));
+        found.ok().flatten().filter(|(_, waiters)| *waiters == Some(WAITERS))
+    });
+    rig.wait(lock.release());
+    for waiter in rig.wait(join_all(waiters)) {
+        waiter.unwrap();
+    }
 }
