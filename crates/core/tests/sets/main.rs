@@ -75,7 +75,7 @@ fn catch_by_scene(mutant: Mutant) -> Option<String> {
 }
 
 #[test]
-#[ignore = "gate"]
+#[ignore = "long"]
 fn every_mutant_of_the_sets_is_caught() {
     for mutant in Mutant::SETS {
         let caught = catch_by_scene(mutant).or_else(|| catch_by_seed(mutant, 0..3_000));
