@@ -291,7 +291,7 @@ fn sweep_problem(&Sweeps { backlog, failing }: &Sweeps) -> Option<String> {
     let left = format!("the unused pages of {} take space", counted(backlog, "large collection"));
     if failing > 0 {
         return Some(format!(
-            "{} failed three times in a row, and {left}: start all owners, or free some space; its log has the reason",
+            "{} failed three times in a row, and {left}: first fix any node that is down or full; its log has the reason",
             counted(failing, "sweep")
         ));
     }
