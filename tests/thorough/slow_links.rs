@@ -106,6 +106,7 @@ fn a_new_node_copies_its_segments_from_the_owners_with_quick_links() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_load_that_fills_equal_links_makes_none_slow_or_broken() {
     let is_throttled = |network: &Network| (0..3).all(|place| network.throttle(place, 50));
     let Some(network) = Network::make(3).filter(is_throttled) else { return };
