@@ -14,8 +14,8 @@
 //! kilobyte or more is written once, into the journal, and the record says where it is. So a compaction moves only the
 //! places of large values.
 //!
-//! The logs of the replica sets are values in a slot of their own. A large value is written once with its entry, and its
-//! record then points into that, see `disk/batches.rs`.
+//! The logs of the replica sets are values in a slot of their own. A large value is written once with its entry, and
+//! its record then points into that, see `disk/batches.rs`.
 //!
 //! The latest records are in a *memtable*, a hash table for each slot. When it is full, it is *sealed*, and a thread
 //! sorts it and *flushes* it into the tree. A snapshot keeps the tables after such a flush, see `disk/snapshot.rs`.

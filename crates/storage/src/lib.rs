@@ -22,8 +22,8 @@
 //! All calls may block. Async code makes them on blocking threads, except reads of a single key and writes to memory,
 //! which are usually fast.
 //!
-//! Left out on purpose: transactions across records and snapshots, because the store offers neither; and a write cache,
-//! because the engine's memtable and the kernel's page cache are two already.
+//! Left out on purpose: transactions that span several calls, and snapshots, because the store offers neither; and a
+//! write cache, because the engine's memtable and the kernel's page cache are two already.
 
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 

@@ -212,6 +212,16 @@ mod tests {
     }
 
     #[test]
+    fn each_of_three_nodes_is_the_first_owner_in_about_a_third_of_all_rings() {
+        let nodes = [1, 2, 3].map(NodeId);
+        let firsts = Vec::from_iter((0..3000).map(|ring| Set::new(RingId(ring), nodes).nodes()[0]));
+        for node in nodes {
+            let led = firsts.iter().filter(|first| **first == node).count();
+            assert!((900..1100).contains(&led), "{node:?} is first in {led} of {}", firsts.len());
+        }
+    }
+
+    #[test]
     fn an_aborted_move_changes_no_assignment() {
         let first = Placement::first(ring_of(4, 3, 16).into());
         let dual = first.next(first.layout.dual(&[member(5)], &BTreeSet::new()).unwrap().into());

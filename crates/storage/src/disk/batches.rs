@@ -58,18 +58,16 @@ impl DiskEngine {
             changes.iter().enumerate().map(|(at, change)| ((change.slot, change.key), at)).collect();
         for (entry, shared) in batch.shared.iter().map(|(at, shared)| (&batch.entries[*at], shared)) {
             let Some(&at) = indexes.get(&(entry.slot, Hashed::new(&entry.key))) else { continue };
+            let Some(NewRecord::Borrowed(winner)) = changes[at].record else { continue };
             // Another record of the key may have won.
-            let has_won = matches!(changes[at].record, Some(NewRecord::Borrowed(record)) if std::ptr::eq(record, &entry.record));
-            let whole = self
-                .data
-                .records
-                .known(METADATA_SLOT, Hashed::new(&shared.key))?
-                .and_then(|known| known.pointer);
-            if let Some(whole) = whole.filter(|whole| has_won && whole.position.file == end.file) {
-                pointers.insert(
-                    at,
-                    whole.part(shared.bytes_after, &stored_key(entry.slot, &entry.key), &entry.record),
-                );
+            if !std::ptr::eq(winner, &entry.record) {
+                continue;
+            }
+            let logged = self.data.records.known(METADATA_SLOT, Hashed::new(&shared.key))?;
+            let Some(whole) = logged.and_then(|known| known.pointer) else { continue };
+            if whole.position.file == end.file {
+                let key = stored_key(entry.slot, &entry.key);
+                pointers.insert(at, whole.part(shared.bytes_after, &key, winner));
             }
         }
         Ok(pointers)

@@ -72,7 +72,7 @@ pub(super) fn clean(data: &Data) -> Result<bool, StorageError> {
     Ok(true)
 }
 
-/// The record of a change with its value, and where that ends. `None` unless the value is still needed, and can be read.
+/// The record of a change with its value, and where that ends. `None` unless the value is needed and can be read.
 fn needed(data: &Data, change: &journal::Found<'_>) -> Result<Option<(Record, Position)>, StorageError> {
     if change.record.is_empty() {
         return Ok(None);

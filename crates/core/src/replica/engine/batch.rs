@@ -1,8 +1,8 @@
 //! Batches: how the [logs](crate::sets) keep their state in the journal of an engine.
 //!
-//! That state is **metadata**: values in a slot of their own, which are replaced and removed without regard to versions.
-//! So a checkpoint, the cleaner and a scrub treat them like other values. A batch changes metadata and merges records at
-//! one moment.
+//! That state is **metadata**: values in a slot of their own, which are replaced and removed without regard to
+//! versions. So a checkpoint, the cleaner and a scrub treat them like other values. A batch changes metadata and merges
+//! records at one moment.
 //!
 //! A record is in an entry of the log before it is merged. The batch says where its value is in that entry, so that an
 //! engine needn't write a large one twice.
@@ -28,8 +28,8 @@ pub struct Batch {
     pub shared: BTreeMap<usize, SharedValue>,
     /// The new metadata; `None` removes a key. Its values have no limit.
     pub metadata: BTreeMap<Bytes, Option<Bytes>>,
-    /// Whether it may use the last space of a disk. It then has no values of users but those of entries that it commits,
-    /// which can't be refused any more.
+    /// Whether it may use the last space of a disk. It then has no values of users but those of entries that it
+    /// commits, which can't be refused any more.
     pub may_use_spare: bool,
 }
 

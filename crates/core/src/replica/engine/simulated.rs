@@ -11,8 +11,8 @@
 //!
 //! Invariants:
 //!
-//! - An operation is a `merge` or a `write` that changed something, or a `drop_slot` or `forget` that removed something. It is kept
-//!   or lost as a whole.
+//! - An operation is a `merge` or a `write` that changed something, or a `drop_slot` or `forget` that removed
+//!   something. It is kept or lost as a whole.
 //! - After a crash, everything is synced.
 //! - No result depends on a hash seed.
 //!

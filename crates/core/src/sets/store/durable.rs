@@ -9,8 +9,7 @@ use crate::record::Record;
 use crate::replica::engine::batch::{Batch, BatchEngine, METADATA_SLOT, MIN_SHARED_BYTES, SharedValue};
 use crate::replica::engine::{self, StorageError};
 use crate::ring::token::Segment;
-use crate::sets::{Action, Command, Head, SetId, Tenure};
-
+use crate::sets::{Action, Command, Head, SetId, Tenure, Writes};
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
 use std::ops::Bound;
@@ -185,12 +184,10 @@ impl Pending {
         }
     }
 
-    /// Says where the large values of the next records are in their entry. They are some of its records, in their order,
-    /// and then its receipts.
+    /// Says where the large values of the next records are in their entry. They are some of its records, in their
+    /// order, and then its receipts.
     fn share_values(&mut self, set: SetId, entry: &LogEntry, records: &[engine::Entry]) {
-        let Some(Action::Write(writes)) = entry.command.as_ref().map(|command| &command.action) else {
-            return;
-        };
+        let Some(writes) = writes_of(entry) else { return };
         let mut stored = encoding::value_ends(writes);
         for (at, record) in records.iter().enumerate() {
             if record.record.value_bytes() < MIN_SHARED_BYTES {
@@ -207,11 +204,13 @@ impl Pending {
     }
 }
 
+fn writes_of(entry: &LogEntry) -> Option<&Writes> {
+    let Action::Write(writes) = &entry.command.as_ref()?.action else { return None };
+    Some(writes)
+}
+
 fn writes_values(entry: &LogEntry) -> bool {
-    let Some(Action::Write(writes)) = entry.command.as_ref().map(|command| &command.action) else {
-        return false;
-    };
-    writes.records.iter().any(|written| written.record.value.is_some())
+    writes_of(entry).is_some_and(|writes| writes.records.iter().any(|written| written.record.value.is_some()))
 }
 
 /// The metadata that a start has read.

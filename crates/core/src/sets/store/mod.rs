@@ -2,6 +2,7 @@
 
 mod durable;
 mod encoding;
+mod parts;
 
 pub use durable::DurableStore;
 
