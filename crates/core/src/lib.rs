@@ -55,3 +55,7 @@ pub mod transaction;
 pub mod tree;
 pub mod upkeep;
 pub mod watch;
+
+/// Whether the [sets] execute requests, instead of one Paxos register for each key. The Cargo feature `log` selects that.
+/// Both branches are compiled and linted, but a program keeps only one.
+pub const USES_LOG: bool = cfg!(feature = "log");
