@@ -61,14 +61,19 @@ impl Bitmap {
 
 impl Bitmaps {
     /// Notes entries that are about to be merged. Each costs one binary search, however many prefixes there are.
-    pub(super) fn note(&self, entries: &[Entry]) {
+    pub(super) fn note<'a>(&self, entries: impl IntoIterator<Item = &'a Entry>) {
         for Entry { key, slot, sender, .. } in entries {
             if planted(Mutant::BitmapMissesCopies) && *sender == Sender::Owner {
                 continue;
             }
-            for at in self.prefixes_of(key, self.0.partition_point(|it| *it.prefix <= **key)) {
-                self.0[at].bitmap.empty().remove(slot.segment);
-            }
+            self.note_key(slot.segment, key);
+        }
+    }
+
+    /// The same for one key.
+    pub(super) fn note_key(&self, segment: Segment, key: &[u8]) {
+        for at in self.prefixes_of(key, self.0.partition_point(|it| *it.prefix <= *key)) {
+            self.0[at].bitmap.empty().remove(segment);
         }
     }
 

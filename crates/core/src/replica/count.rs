@@ -76,10 +76,10 @@ impl Expiries {
     }
 
     /// Notes entries that were merged already.
-    pub(super) fn note(&self, entries: &[Entry]) {
+    pub(super) fn note<'a>(&self, entries: impl IntoIterator<Item = &'a Entry>) {
         let mut first_ms = None;
         for (slot, at_ms) in
-            entries.iter().filter_map(|entry| Some((entry.slot, expiry(&entry.key, &entry.record)?)))
+            entries.into_iter().filter_map(|entry| Some((entry.slot, expiry(&entry.key, &entry.record)?)))
         {
             first_ms
                 .get_or_insert_with(|| self.first_ms())

@@ -453,8 +453,7 @@ macro_rules! forward {
     (@call $this:ident, $run:expr) => { $run };
     (@call $this:ident, $run:expr, $call:expr) => { $this.hook.around($call, || $run) };
 }
-#[cfg(any(test, feature = "testing"))]
-use forward;
+pub(super) use forward;
 
 /// Lets the program choose the kind of engine when it starts.
 #[deny(clippy::missing_trait_methods)]

@@ -127,7 +127,7 @@ impl<E: Engine> Replica<E> {
         let stamp = self.clock().last();
         self.notes().raise_horizon(stamp);
         self.engine.healed(slots)?;
-        self.lost.store(Arc::new(self.engine.lost()));
+        self.update_lost();
         self.bitmaps().clear();
         Ok(())
     }

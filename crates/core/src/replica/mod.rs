@@ -34,6 +34,9 @@
 //! [`snapshots`] serves backups. [`backlog`] decides which writes share a commit. [`bitmaps`] tell scans and watches
 //! which segments to skip. `trees` tells sweeps where to look for garbage.
 //!
+//! With [replica sets](crate::sets), all changes come through the [`store`] instead, and the replica only serves scans,
+//! counts, watches, sweeps and backups. `tails` has the records that the sets have yet to commit.
+//!
 //! This code is synchronous, and both a server and the simulator drive it. Queues, threads and group commit are in
 //! `store::commit`. A replica knows nothing about other nodes.
 
@@ -52,6 +55,8 @@ pub mod leftovers;
 mod pages;
 pub mod repair;
 pub mod snapshots;
+pub mod store;
+mod tails;
 mod trees;
 
 use crate::mutants::{Mutant, planted};
@@ -77,7 +82,7 @@ use change_log::ChangeLog;
 use healing::Lost;
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard};
 
 /// The result of a question.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -172,6 +177,8 @@ pub struct Replica<E> {
     /// The epoch at which the [leftovers] were compared, and that of their slots.
     kept: Mutex<Option<(Epoch, Epoch)>>,
     shelf: snapshots::Shelf,
+    /// Set once a [`store`] is opened on it.
+    logs: OnceLock<store::Logs>,
     /// See [`Replica::set_full`].
     full: AtomicBool,
     /// See [`Replica::set_exhausted`].
@@ -242,6 +249,7 @@ impl<E: Engine> Replica<E> {
             roots: Mutex::default(),
             kept: Mutex::default(),
             shelf: snapshots::Shelf::default(),
+            logs: OnceLock::new(),
             full: AtomicBool::new(false),
             exhausted: AtomicBool::new(false),
         })
@@ -344,6 +352,9 @@ impl<E: Engine> Replica<E> {
             self.shelf.count_change();
             self.drop_bitmaps_for(&installed, &layout);
             self.installed.store(layout.clone());
+            if self.has_logs() {
+                self.update_lost();
+            }
             // Watches notice by themselves if an owner gets new slots, but not if it gets old ones.
             let is_old = |slot: &Slot| {
                 slot.acquired <= installed.epoch && installed.slot(self.me, slot.segment) != Some(*slot)
@@ -356,6 +367,10 @@ impl<E: Engine> Replica<E> {
 
     /// The change that this node has to propose itself, and the last epoch at which that helps.
     pub fn needs_layout(&self) -> Option<(Epoch, RingChange)> {
+        // The sets heal at any layout.
+        if self.has_logs() {
+            return None;
+        }
         let (layout, kept) = (self.layout(), *self.kept.lock().unwrap_or_else(PoisonError::into_inner));
         match kept.filter(|(epoch, _)| *epoch == layout.epoch) {
             Some((epoch, acquired)) => Some((epoch, RingChange::Resume(self.me, acquired))),
@@ -373,6 +388,10 @@ impl<E: Engine> Replica<E> {
 
     /// The slots that [`Replica::tidy`] would delete.
     pub fn unneeded(&self, layout: &Layout) -> Vec<Slot> {
+        // The sets delete their own slots. They answer fetches from them until they have the layout, too.
+        if self.has_logs() {
+            return Vec::new();
+        }
         let early = planted(Mutant::DroppedBeforeStable) && layout.phase == Phase::Dual;
         let keeps: BTreeSet<Slot> = match layout.phase {
             // Its join was aborted, and it will compare its leftovers in the next attempt.
@@ -609,7 +628,7 @@ impl<E: Engine> Replica<E> {
             self.unsynced().merging.remove(&number);
         }
         if let Ok(merged) = &merged {
-            self.note_roots(entries, merged);
+            self.note_roots(entries.iter().zip(merged));
         }
         let stored =
             entries.iter().zip(merged.iter().flatten()).filter(|(_, merged)| **merged == Merged::Newer);

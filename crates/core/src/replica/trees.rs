@@ -42,9 +42,9 @@ impl<E: Engine> Replica<E> {
     }
 
     /// Notes entries that were merged.
-    pub(super) fn note_roots(&self, entries: &[Entry], merged: &[Merged]) {
+    pub(super) fn note_roots<'a>(&self, merged: impl Iterator<Item = (&'a Entry, &'a Merged)>) {
         let mut roots = self.roots();
-        for (Entry { key, token, record, .. }, merged) in entries.iter().zip(merged) {
+        for (Entry { key, token, record, .. }, merged) in merged {
             // A lock or an intent doesn't say yet what becomes of the key.
             if *merged == Merged::Newer && record.version != Version::ABSENT && !record.is_intent() {
                 roots.stored(key, *token, record);

@@ -72,6 +72,7 @@ pub use serving::deferred::Deferred;
 pub use serving::receipts;
 pub use serving::request::{Attempt, Key, MAX_KEYS, MAX_READ_BYTES, Operation, Outcome, Request, Verdict};
 pub use space::FreeSpace;
+pub(crate) use store::is_segment_slot;
 pub use store::{Change, Coverage, DurableStore, Holding, Partition, Store, Stored, founding};
 
 use crate::log::{Health, Term};

@@ -11,15 +11,15 @@ use super::records::{Before, stored_key};
 use crate::StorageError;
 use crate::engine::batch::{Batch, BatchEngine, METADATA_SLOT, metadata_record};
 use crate::engine::table::Hashed;
-use crate::engine::{NewRecord, check};
+use crate::engine::{Merged, NewRecord, check};
 use thrifty_core::quick::QuickMap;
 use thrifty_core::ring::token::Token;
 
 impl BatchEngine for DiskEngine {
-    fn write(&self, batch: &Batch) -> Result<(), StorageError> {
+    fn write(&self, batch: &Batch) -> Result<Vec<Merged>, StorageError> {
         check(&batch.entries)?;
         let mut writer = self.data.turn()?;
-        let (_, mut changes) = self.decide_all(&writer, &batch.entries)?;
+        let (merged, mut changes) = self.decide_all(&writer, &batch.entries)?;
         let shared = self.shared_values(&writer, batch, &changes)?;
         for (name, value) in &batch.metadata {
             let key = Hashed::new(name);
@@ -36,7 +36,8 @@ impl BatchEngine for DiskEngine {
                 });
             }
         }
-        self.commit_with(&mut writer, &changes, &shared, batch.may_use_spare)
+        self.commit_with(&mut writer, &changes, &shared, batch.may_use_spare)?;
+        Ok(merged)
     }
 }
 

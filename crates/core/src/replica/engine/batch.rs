@@ -7,11 +7,12 @@
 //! A record is in an entry of the log before it is merged. The batch says where its value is in that entry, so that an
 //! engine needn't write a large one twice.
 
-use super::{Engine, Entry, StorageError};
+use super::{Engine, Entry, Merged, StorageError};
 use crate::record::{Record, Version};
 use crate::ring::token::{Segment, Slot};
 use bytes::Bytes;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 /// The slot of the metadata. No layout reaches its epoch. An engine that loses it has to give up all other slots, too.
 pub const METADATA_SLOT: Slot = Slot { segment: Segment(0), acquired: (1 << 63) - 2 };
@@ -45,7 +46,14 @@ pub struct SharedValue {
 /// An engine that takes batches.
 pub trait BatchEngine: Engine {
     /// Writes a batch. It is visible on return, and durable after [`Engine::sync`]. On an error, nothing is stored.
-    fn write(&self, batch: &Batch) -> Result<(), StorageError>;
+    /// Returns the result for each of its entries.
+    fn write(&self, batch: &Batch) -> Result<Vec<Merged>, StorageError>;
+}
+
+impl<E: BatchEngine + ?Sized> BatchEngine for Arc<E> {
+    fn write(&self, batch: &Batch) -> Result<Vec<Merged>, StorageError> {
+        self.as_ref().write(batch)
+    }
 }
 
 /// The record in which an engine keeps a value of the metadata.

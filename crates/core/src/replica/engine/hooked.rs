@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, missing_docs, reason = "only tests use it")]
 
+use super::batch::{Batch, BatchEngine};
 use super::codec::Head;
 use super::simulated::SimulatedEngine;
 use super::{Batches, Dead, Engine, Entry, Merged, SlotStats, Snapshot, StorageError, forward};
@@ -26,6 +27,7 @@ pub enum Call<'a> {
     /// Any scan, with its limit of bytes.
     Scan(usize),
     Check,
+    /// A merge or a batch.
     Merge,
     Sync,
     DropSlot,
@@ -92,6 +94,12 @@ impl<E: Engine, H: Hook> Engine for Hooked<E, H> {
         delete_damaged_files() -> Done<bool>;
         delete_unneeded_files(free: u64) -> Done<()>;
         reclaim(free: u64) -> Done<()>;
+    }
+}
+
+impl<E: BatchEngine, H: Hook> BatchEngine for Hooked<E, H> {
+    fn write(&self, batch: &Batch) -> Done<Vec<Merged>> {
+        self.hook.around(Call::Merge, || self.engine.write(batch))
     }
 }
 

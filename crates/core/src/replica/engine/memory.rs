@@ -19,6 +19,7 @@ mod snapshot;
 
 use crate::record::Record;
 use crate::record::clock::Stamp;
+use crate::replica::engine::batch::{Batch, BatchEngine, METADATA_SLOT, metadata_record};
 use crate::replica::engine::table::{Hashed, Table, WARMED};
 use crate::replica::engine::{Dead, Engine, Entry, Merged, SlotStats, Snapshot, check, decide};
 use crate::replica::engine::{StorageError, codec};
@@ -205,6 +206,24 @@ impl MemoryEngine {
             self.shards.used.fetch_add(after.wrapping_sub(before), Relaxed);
         }
         changed
+    }
+}
+
+impl BatchEngine for MemoryEngine {
+    fn write(&self, batch: &Batch) -> Result<Vec<Merged>, StorageError> {
+        let merged = self.merge(&batch.entries)?;
+        for (key, value) in &batch.metadata {
+            let encoded = value.clone().map(|value| {
+                let mut encoded = Vec::new();
+                codec::encode(&metadata_record(value), &mut encoded);
+                encoded
+            });
+            self.change(METADATA_SLOT, |records| {
+                self.shards.keep(METADATA_SLOT, records, || once(&**key));
+                records.put(Token::of(key), key, encoded.as_deref())
+            })?;
+        }
+        Ok(merged)
     }
 }
 

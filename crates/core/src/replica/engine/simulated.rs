@@ -347,7 +347,7 @@ impl Engine for SimulatedEngine {
 }
 
 impl BatchEngine for SimulatedEngine {
-    fn write(&self, batch: &Batch) -> Result<(), StorageError> {
+    fn write(&self, batch: &Batch) -> Result<Vec<Merged>, StorageError> {
         check(&batch.entries)?;
         let mut state = self.with_room()?;
         for (at, shared) in &batch.shared {
@@ -359,7 +359,7 @@ impl BatchEngine for SimulatedEngine {
             }
         }
         let mut undo = Vec::new();
-        state.merge(&batch.entries, &mut undo)?;
+        let merged = state.merge(&batch.entries, &mut undo)?;
         for (key, value) in &batch.metadata {
             let token = Token::of(key);
             let old = state.metadata(key).map(<[u8]>::to_vec);
@@ -376,7 +376,7 @@ impl BatchEngine for SimulatedEngine {
         if !undo.is_empty() {
             state.unsynced.push(Undo::Restore(undo));
         }
-        Ok(())
+        Ok(merged)
     }
 }
 

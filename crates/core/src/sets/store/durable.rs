@@ -7,7 +7,7 @@ use crate::log::{Checkpoint, Entry, Position, State, Write};
 use crate::mutants::{Mutant, planted};
 use crate::record::Record;
 use crate::replica::engine::batch::{Batch, BatchEngine, METADATA_SLOT, MIN_SHARED_BYTES, SharedValue};
-use crate::replica::engine::{self, StorageError};
+use crate::replica::engine::{self, Engine, StorageError};
 use crate::ring::token::Segment;
 use crate::sets::{Action, Command, Head, SetId, Tenure, Writes};
 use std::collections::{BTreeMap, BTreeSet};
@@ -42,7 +42,7 @@ struct Pending {
     has_values: bool,
 }
 
-impl<E: BatchEngine> DurableStore<E> {
+impl<E: Engine> DurableStore<E> {
     /// Reads the logs of an engine. If they are damaged, it fails with [`StorageError::Corrupt`].
     pub fn open(engine: Arc<E>) -> Result<Self, StorageError> {
         // A log takes its state for durable, and an earlier store may have used this engine.
@@ -61,6 +61,30 @@ impl<E: BatchEngine> DurableStore<E> {
     /// The result of all its changes.
     pub fn stored(&self) -> &Stored {
         &self.stored
+    }
+
+    /// Like [`Store::write`], but `write` gives the batch to the engine. The batch has the records of the changes in
+    /// their order.
+    pub(crate) fn write_with(
+        &mut self,
+        changes: Vec<Change>,
+        write: impl FnOnce(&E, &Batch) -> Result<(), StorageError>,
+    ) -> Result<(), StorageError> {
+        assert!(!self.has_failed, "a store is opened again after an error");
+        let mut pending = Pending::default();
+        for change in changes {
+            self.add(change, &mut pending);
+        }
+        for ((set, position), entry) in take(&mut pending.appended) {
+            pending
+                .put(MetadataKey::Entry(set, position), encoding::encode_command(entry.command.as_deref()));
+        }
+        for id in take(&mut pending.summaries) {
+            let (set, state) = &self.stored.logs[&id];
+            pending.put(MetadataKey::Summary(id), encoding::encode_summary(set, state));
+        }
+        let batch = Batch { may_use_spare: !pending.has_values, ..pending.batch };
+        write(&self.engine, &batch).inspect_err(|_| self.has_failed = true)
     }
 
     /// Adds a change to a batch, and to `stored`.
@@ -141,21 +165,7 @@ impl<E: BatchEngine> Store for DurableStore<E> {
     }
 
     fn write(&mut self, changes: Vec<Change>) -> Result<(), StorageError> {
-        assert!(!self.has_failed, "a store is opened again after an error");
-        let mut pending = Pending::default();
-        for change in changes {
-            self.add(change, &mut pending);
-        }
-        for ((set, position), entry) in take(&mut pending.appended) {
-            pending
-                .put(MetadataKey::Entry(set, position), encoding::encode_command(entry.command.as_deref()));
-        }
-        for id in take(&mut pending.summaries) {
-            let (set, state) = &self.stored.logs[&id];
-            pending.put(MetadataKey::Summary(id), encoding::encode_summary(set, state));
-        }
-        let batch = Batch { may_use_spare: !pending.has_values, ..pending.batch };
-        self.engine.write(&batch).inspect_err(|_| self.has_failed = true)
+        self.write_with(changes, |engine, batch| engine.write(batch).map(drop))
     }
 }
 

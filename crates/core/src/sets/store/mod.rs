@@ -8,6 +8,7 @@ pub use durable::DurableStore;
 
 use super::{Assignment, Floor, Head, Placement, Set, SetId, Tenure};
 use crate::log::{Checkpoint, History, Position, State, Write};
+use crate::replica::engine::batch::METADATA_SLOT;
 use crate::replica::engine::{Engine, Entry, StorageError};
 use crate::ring::node::NodeId;
 use crate::ring::token::{Epoch, Segment, Slot};
@@ -77,6 +78,11 @@ pub(super) const DEFERRED_SLOT: Slot = Slot { segment: Segment(0), acquired: (1 
 /// The same for a set's receipts.
 pub(super) fn receipts_slot(set: SetId) -> Slot {
     Slot { segment: Segment(0), acquired: set.0 as u64 | 1 << 63 }
+}
+
+/// Whether a slot has the keys of a segment, and no metadata, deferred writes or receipts.
+pub(crate) fn is_segment_slot(slot: Slot) -> bool {
+    slot.acquired < METADATA_SLOT.acquired
 }
 
 /// The state of a node's copy of a partition.

@@ -1,0 +1,329 @@
+//! The store that puts the [replica sets](crate::sets) on top of a replica.
+//!
+//! The sets make all changes. The replica reads the same engine for scans, counts, watches, sweeps and backups. So the
+//! store tells it of each change:
+//!
+//! | change | what the replica does |
+//! | --- | --- |
+//! | An entry is appended | It adds the records to its tails, takes their segments out of its bitmaps, and logs hints |
+//! | An entry is committed | It notes expiries and roots, and removes the records from its tails |
+//! | Records are copied | It updates its bitmaps, notes expiries and roots, and logs hints |
+//! | Records are forgotten | It logs them as collected |
+//! | A copy is lost or has healed | It stops or begins to answer for the segment |
+//!
+//! A hint can't wait for the commit. The leader may reply and die before another owner learns of that.
+//!
+//! The logs, the receipts and the deferred writes are in slots of their own, which the replica never reads.
+//!
+//! The caller [installs](Replica::install) each layout in the replica before it gives the sets that placement. So a
+//! replica that answers at an epoch has acknowledged no entry of a later one.
+
+use super::Replica;
+use super::change_log::ChangeLog;
+use super::digest::Parts;
+use super::engine::batch::BatchEngine;
+use super::engine::{
+    Batches, Dead, Engine, Entry, Merged, SlotStats, Snapshot, StorageError, Within, codec, forward,
+};
+use super::healing::Lost;
+use super::tails::{TailChange, Tails};
+use crate::record::Record;
+use crate::record::clock::Stamp;
+use crate::request::question::{ScanPage, Stretch};
+use crate::ring::token::{Segment, Slot};
+use crate::sets::{
+    Change, Coverage, DurableStore, Partition, SetId, Store, Stored, Written, is_segment_slot,
+};
+use crate::watch::hint::{Hint, HintKind};
+use bytes::Bytes;
+use std::collections::BTreeMap;
+use std::ops::{Bound, Range};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+/// See the module's documentation.
+pub struct ReplicaStore<E> {
+    engine: Arc<ReplicaEngine<E>>,
+    medium: Medium<E>,
+}
+
+/// Where a store keeps the logs.
+enum Medium<E> {
+    Durable(DurableStore<ReplicaEngine<E>>),
+    /// A node in memory never returns with its id, so its engine gets only the records.
+    Memory(Stored),
+}
+
+/// The engine of a replica, as the sets use it. The replica learns of all that it merges or forgets.
+pub struct ReplicaEngine<E>(Arc<Replica<E>>);
+
+/// What a replica knows of the sets.
+#[derive(Debug, Default)]
+pub(super) struct Logs {
+    tails: Mutex<Tails>,
+    /// The slots of the copies that are [lost](Coverage::Lost).
+    lost: Mutex<BTreeMap<Segment, Slot>>,
+}
+
+/// What one write changes, apart from the engine.
+#[derive(Default)]
+struct Effects {
+    tails: Vec<(SetId, TailChange)>,
+    /// Which of the write's records are copies. The others were in a tail.
+    copied: Vec<Range<usize>>,
+    coverages: Vec<(Segment, Coverage)>,
+}
+
+impl<E: BatchEngine> ReplicaStore<E> {
+    /// Reads the logs of the replica's engine. The replica must answer nothing before that, because it doesn't know its
+    /// tails. If the logs are damaged, this fails with [`StorageError::Corrupt`].
+    pub fn open(replica: Arc<Replica<E>>) -> Result<Self, StorageError> {
+        let engine = Arc::new(ReplicaEngine(replica));
+        let medium = if engine.needs_sync() {
+            Medium::Durable(DurableStore::open(engine.clone())?)
+        } else {
+            Medium::Memory(Stored::default())
+        };
+        let store = ReplicaStore { engine, medium };
+        store.engine.0.open_logs(store.stored());
+        Ok(store)
+    }
+
+    /// The result of all its changes.
+    pub fn stored(&self) -> &Stored {
+        match &self.medium {
+            Medium::Durable(store) => store.stored(),
+            Medium::Memory(stored) => stored,
+        }
+    }
+}
+
+impl<E: BatchEngine> Store for ReplicaStore<E> {
+    type Engine = ReplicaEngine<E>;
+
+    fn engine(&self) -> &ReplicaEngine<E> {
+        &self.engine
+    }
+
+    fn write(&mut self, changes: Vec<Change>) -> Result<(), StorageError> {
+        let effects = Effects::of(&changes);
+        let replica = &self.engine.0;
+        match &mut self.medium {
+            Medium::Durable(store) => store.write_with(changes, |_, batch| {
+                replica.write_for_sets(effects, &batch.entries, || replica.engine.write(batch)).map(drop)
+            }),
+            Medium::Memory(stored) => {
+                let mut entries = Vec::new();
+                for change in changes {
+                    match change {
+                        Change::Apply(more) | Change::Merge(more) if entries.is_empty() => entries = more,
+                        Change::Apply(more) | Change::Merge(more) => entries.extend(more),
+                        change => stored.apply(&change),
+                    }
+                }
+                replica.write_for_sets(effects, &entries, || replica.engine.merge(&entries)).map(drop)
+            }
+        }
+    }
+}
+
+impl Effects {
+    fn of(changes: &[Change]) -> Self {
+        let mut effects = Effects::default();
+        let mut records = 0;
+        for change in changes {
+            match change {
+                Change::Apply(entries) => records += entries.len(),
+                Change::Merge(entries) => {
+                    effects.copied.push(records..records + entries.len());
+                    records += entries.len();
+                }
+                Change::Hold(Partition::Segment(segment), holding) => {
+                    effects.coverages.push((*segment, holding.coverage));
+                }
+                Change::Hold(Partition::Receipts(_), _) => {}
+                Change::Log(..) | Change::Close(_) => effects.tails.extend(TailChange::of(change)),
+            }
+        }
+        effects
+    }
+
+    fn appended(&self) -> impl Iterator<Item = &Written> {
+        self.tails.iter().flat_map(|(_, change)| change.records())
+    }
+}
+
+impl Logs {
+    pub(super) fn tails(&self) -> MutexGuard<'_, Tails> {
+        self.tails.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn lost(&self) -> MutexGuard<'_, BTreeMap<Segment, Slot>> {
+        self.lost.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns whether a copy has become lost, or has healed.
+    fn note_coverage(&self, segment: Segment, coverage: Coverage) -> bool {
+        match coverage {
+            Coverage::Lost(slot) => self.lost().insert(segment, slot) != Some(slot),
+            Coverage::Complete | Coverage::Incomplete => self.lost().remove(&segment).is_some(),
+        }
+    }
+}
+
+impl<E: Engine> Replica<E> {
+    /// Whether replica sets make its changes.
+    pub(super) fn has_logs(&self) -> bool {
+        self.logs.get().is_some()
+    }
+
+    /// Finds out which slots are lost: those that the engine names, and those that the sets have yet to heal.
+    pub(super) fn update_lost(&self) {
+        let Some(logs) = self.logs.get() else { return self.lost.store(Arc::new(self.engine.lost())) };
+        // The lock keeps an older result from replacing a newer one.
+        let of_sets = logs.lost();
+        let layout = self.layout();
+        let mut lost = self.engine.lost();
+        lost.slots.extend(of_sets.values());
+        lost.slots.retain(|slot| layout.slot(self.me, slot.segment) == Some(*slot));
+        self.lost.store(Arc::new(lost));
+    }
+
+    fn open_logs(&self, stored: &Stored) {
+        let _no_writes = self.writing.write().unwrap_or_else(PoisonError::into_inner);
+        let logs = self.logs.get_or_init(Logs::default);
+        *logs.tails() = Tails::of(stored);
+        for (partition, holding) in &stored.holdings {
+            if let Partition::Segment(segment) = partition {
+                logs.note_coverage(*segment, holding.coverage);
+            }
+        }
+        self.update_lost();
+        // An earlier store may have failed in the middle of a write.
+        self.shelf.count_change();
+        self.bitmaps().clear();
+        self.change_log().iter_mut().for_each(ChangeLog::skip);
+    }
+
+    /// Notes one write of the sets. `write` gives its `entries` to the engine.
+    fn write_for_sets(
+        &self,
+        effects: Effects,
+        entries: &[Entry],
+        write: impl FnOnce() -> Result<Vec<Merged>, StorageError>,
+    ) -> Result<Vec<Merged>, StorageError> {
+        let logs = self.logs.get().expect("the store has opened them");
+        let _writing = self.writing.read().unwrap_or_else(PoisonError::into_inner);
+        let of_segments = || entries.iter().filter(|entry| is_segment_slot(entry.slot));
+        self.shelf.count_change();
+        self.note_before_write(&effects, entries);
+
+        let noting = self.noting.read().unwrap_or_else(PoisonError::into_inner);
+        let merged = write();
+        self.expiries.note(of_segments());
+        drop(noting);
+        let merged = merged?;
+
+        self.note_roots(entries.iter().zip(&merged).filter(|(entry, _)| is_segment_slot(entry.slot)));
+        let mut tails = logs.tails();
+        for (set, change) in &effects.tails {
+            tails.apply(*set, change.clone());
+        }
+        drop(tails);
+        self.log_write(&effects, entries, &merged);
+        for (segment, coverage) in effects.coverages {
+            if logs.note_coverage(segment, coverage) {
+                self.update_lost();
+                self.bitmaps().clear();
+            }
+        }
+        Ok(merged)
+    }
+
+    /// Does what has to be done before a reader can see the records of a write.
+    fn note_before_write(&self, effects: &Effects, entries: &[Entry]) {
+        let segments = self.installed.load().segments;
+        let stored = entries.iter().map(|entry| &entry.record);
+        let records = stored.chain(effects.appended().map(|written| &written.record));
+        let Some(newest) = records.map(|record| record.version.hlc).max() else { return };
+        self.clock().observe(newest);
+
+        let bitmaps = self.bitmaps();
+        bitmaps.note(entries.iter().filter(|entry| is_segment_slot(entry.slot)));
+        for written in effects.appended() {
+            bitmaps.note_key(segments.segment(written.token), &written.key);
+        }
+    }
+
+    /// Logs the records that a write has appended or copied.
+    fn log_write(&self, effects: &Effects, entries: &[Entry], merged: &[Merged]) {
+        let appended = effects.appended().map(|written| Hint::of(written.key.clone(), &written.record));
+        let is_new = |at: &usize| merged[*at] == Merged::Newer && is_segment_slot(entries[*at].slot);
+        let copied = effects.copied.iter().cloned().flatten().filter(is_new);
+        let copied = copied.map(|at| Hint::of(entries[at].key.clone(), &entries[at].record));
+        self.log(appended.chain(copied));
+    }
+}
+
+impl<E> ReplicaEngine<E> {
+    fn inner(&self) -> &E {
+        &self.0.engine
+    }
+}
+
+#[deny(clippy::missing_trait_methods)]
+impl<E: Engine> Engine for ReplicaEngine<E> {
+    fn merge(&self, entries: &[Entry]) -> Result<Vec<Merged>, StorageError> {
+        let mut effects = Effects::default();
+        effects.copied.push(0..entries.len());
+        self.0.write_for_sets(effects, entries, || self.inner().merge(entries))
+    }
+
+    fn forget(&self, dead: &[Dead]) -> Result<(), StorageError> {
+        let _writing = self.0.writing.read().unwrap_or_else(PoisonError::into_inner);
+        self.inner().forget(dead)?;
+        let collected =
+            |dead: &Dead| Hint { key: dead.key.clone(), version: dead.version, kind: HintKind::Collected };
+        self.0.log(dead.iter().filter(|dead| is_segment_slot(dead.slot)).map(collected));
+        Ok(())
+    }
+
+    fn healed(&self, slots: &[Slot]) -> Result<(), StorageError> {
+        self.inner().healed(slots)?;
+        self.0.update_lost();
+        Ok(())
+    }
+
+    // The sets drop only slots that the replica's layout lacks, so no reader needs to know.
+    forward! {
+        inner:
+        drop_slot(slot: Slot) -> Result<(), StorageError>;
+        get(slot: Slot, key: &[u8]) -> Result<Option<Record>, StorageError>;
+        get_within(slot: Slot, key: &[u8], most: usize) -> Result<Within<Option<Record>>, StorageError>;
+        head(slot: Slot, key: &[u8]) -> Result<Option<codec::Head>, StorageError>;
+        warm(keys: &[(Slot, &[u8])]) -> ();
+        sync() -> Result<(), StorageError>;
+        batches() -> Batches;
+        scan(slot: Slot, from: Bound<&[u8]>, bytes: usize) -> Result<Vec<(Bytes, Record)>, StorageError>;
+        outline(slot: Slot, from: Bound<&[u8]>, bytes: usize) -> Result<Vec<(Bytes, Record)>, StorageError>;
+        outline_backward(slot: Slot, from: Bound<&[u8]>, bytes: usize) -> Result<Vec<(Bytes, Record)>, StorageError>;
+        page(slot: Slot, stretch: &Stretch) -> Result<ScanPage, StorageError>;
+        page_within(slot: Slot, stretch: &Stretch, most: usize) -> Result<Within<ScanPage>, StorageError>;
+        slots() -> Vec<(Slot, SlotStats)>;
+        estimates() -> Vec<(Slot, SlotStats)>;
+        stats(slot: Slot) -> SlotStats;
+        digests(slot: Slot) -> Result<Parts, StorageError>;
+        snapshot() -> Result<Arc<dyn Snapshot>, StorageError>;
+        newest_at_open() -> Stamp;
+        needs_sync() -> bool;
+        check() -> Result<(), StorageError>;
+        damaged() -> Vec<(Slot, Bytes)>;
+        may_recover() -> bool;
+        scrub(segment: Segment, goes_on: &mut dyn FnMut(u64) -> bool) -> Result<(), StorageError>;
+        mend_files() -> Result<u64, StorageError>;
+        misses_values() -> bool;
+        lost() -> Lost;
+        delete_damaged_files() -> Result<bool, StorageError>;
+        delete_unneeded_files(free: u64) -> Result<(), StorageError>;
+        reclaim(free: u64) -> Result<(), StorageError>;
+    }
+}
