@@ -785,6 +785,32 @@ mutants! {
         TailShownUncommitted,
         /// A read shows the committed record, although the tail has a newer one for its key.
         ReadSkipsTail,
+        /// A page of a scan doesn't show which keys have a record in a tail.
+        PageIgnoresTail,
+        /// A replica that has restarted doesn't know what its tails have.
+        TailsEmptyAtStart,
+        /// A scan shows an intent, although a tail has a newer record of its key.
+        ReplacedIntentShown,
+        /// A segment stays empty in a bitmap when its first record is appended.
+        BitmapMissesAppends,
+        /// A new bitmap calls a segment empty that has a record in a tail.
+        BitmapIgnoresTail,
+        /// A replica counts the keys of a segment that has a record in a tail.
+        CountIgnoresTail,
+        /// A copy that the sets have lost answers scans, counts, watches and backups.
+        LostCopyScanned,
+        /// A replica tells watches nothing of the records that it appends.
+        AppendGivesNoHint,
+        /// The same for those that it copies.
+        CopyGivesNoHint,
+        /// The same for those that it forgets.
+        PurgeGivesNoHint,
+        /// A listing for a watch lacks the records in the tails.
+        ListingIgnoresTail,
+        /// A snapshot counts for a segment that had a record in a tail.
+        SnapshotIgnoresTail,
+        /// A snapshot counts for a segment that the sets have changed behind the barrier.
+        ChangeBehindBarrierCounted,
         /// A leader replies without an entry and without a round.
         TermUnconfirmed,
         /// A reply shows that a value has expired, and no entry has that time.
@@ -931,6 +957,8 @@ mutants! {
         ReadFromBeforeJoining,
         /// A watch skips a deleted key although only one owner has listed its tombstone.
         TombstoneOfOneTrusted,
+        /// In a ReadNew, a watch needs only the new owners, which may lack the writes of the old set's log.
+        WatchIgnoresOldSet,
         /// The last request of a flow begins first.
         QueueReorders,
         /// A node never finds that it is cut off, so it carries out what its clients have given up meanwhile.

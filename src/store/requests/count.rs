@@ -4,6 +4,7 @@
 use super::Requests;
 use crate::core::replica::count::{Count, agreed};
 use crate::core::request::quorum::{Consistency, all_meet};
+use crate::core::request::sources;
 use crate::core::ring::layout::Layout;
 use crate::core::ring::node::{Liveness, NodeId};
 use crate::location::access::Access;
@@ -64,7 +65,7 @@ impl Requests {
             }
             answered.push(node);
             let has_quorum = |segment| {
-                all_meet(&layout.owner_sets(segment), Consistency::Quorum, |id| answered.contains(&id))
+                all_meet(&sources::sets(layout, segment), Consistency::Quorum, |id| answered.contains(&id))
             };
             if layout.segments.all().all(has_quorum) {
                 break;

@@ -26,6 +26,12 @@
 //! 9. The pages of a [tree](crate::tree) are read from the same snapshots as its root. Only its members are saved, as one
 //!    value or as [`pieces`]. If a page is lost, so is the value of its key. Pages never change, so rule 6 holds for it.
 //!
+//! With [replica sets](crate::sets), the tails of the logs drain behind the barriers. A snapshot doesn't count for a
+//! segment that was still in a tail, or has changed before the barrier was lifted. So each majority has exactly the
+//! entries that were committed at that moment, and all agree on each decision. One that a settler has aborted is a
+//! tombstone. In a Dual, rule 3 needs only [the current owners](crate::request::sources). A write that is deferred at
+//! one owner is in no backup until a leader has taken it.
+//!
 //! [`restore`] brings a backup into a ring, and [`LastBackup`] is what the nodes remember of it. An [`export`] reads a
 //! [`Selection`] of the keys by rules 1 to 6, and 9.
 //!

@@ -9,6 +9,7 @@ use crate::replica::digest::Digest;
 use crate::replica::snapshots::{KEPT_FOR, SnapshotAnswer, SnapshotAsk};
 use crate::request::question::{Direction, ScanPage, Stretch};
 use crate::request::quorum::{Consistency, all_meet, everyone};
+use crate::request::sources;
 use crate::ring::node::{Moment, NodeId};
 use crate::ring::token::Segment;
 use crate::tree::Fetch;
@@ -32,7 +33,7 @@ pub(super) struct Reader<'a, D> {
     driver: &'a D,
     snapshots: Snapshots,
     wanted: &'a Wanted,
-    /// What each snapshot has. A segment that its node had lost is missing.
+    /// What each snapshot has. A segment that is lost or spoiled there is missing.
     digests: BTreeMap<(NodeId, Segment), Digest>,
     /// Locked while a decision is read.
     deciding: futures_util::lock::Mutex<()>,
@@ -117,7 +118,8 @@ impl<'a, D: Nodes> Reader<'a, D> {
     /// The digest of a segment on which a majority of each owner set agrees.
     pub(super) fn agreed(&self, segment: Segment) -> Option<Digest> {
         let digest = |node| self.digests.get(&(node, segment)).copied();
-        let mut all = everyone(&self.snapshots.layout.owner_sets(segment)).into_iter().filter_map(digest);
+        let mut all =
+            everyone(&sources::sets(&self.snapshots.layout, segment)).into_iter().filter_map(digest);
         all.find(|one| {
             self.is_majority(segment, |node| digest(node) == Some(*one)) || planted(Mutant::DigestOfOneOwner)
         })
@@ -226,7 +228,7 @@ impl<'a, D: Nodes> Reader<'a, D> {
     /// The owners that may still have a snapshot of a segment, the best first. The order spreads the load.
     fn sources(&self, segment: Segment, agrees: impl Fn(NodeId) -> bool) -> Vec<NodeId> {
         let (mut owners, state) =
-            (everyone(&self.snapshots.layout.owner_sets(segment)).to_vec(), self.state());
+            (everyone(&sources::sets(&self.snapshots.layout, segment)).to_vec(), self.state());
         owners.retain(|node| self.has(*node, segment));
         owners.retain(|node| !matches!(state.failures.get(node), Some(Refused::ForGood(_))));
         owners.sort_by_key(|node| (!agrees(*node), state.failures.contains_key(node)));
@@ -240,7 +242,7 @@ impl<'a, D: Nodes> Reader<'a, D> {
     fn is_majority(&self, segment: Segment, counts: impl Fn(NodeId) -> bool) -> bool {
         let need =
             if planted(Mutant::SnapshotOfOneOwner) { Consistency::One } else { self.wanted.consistency };
-        all_meet(&self.snapshots.layout.owner_sets(segment), need, counts)
+        all_meet(&sources::sets(&self.snapshots.layout, segment), need, counts)
     }
 
     fn failed(&self, node: NodeId, answer: Result<SnapshotAnswer, Refused>) {
@@ -251,7 +253,7 @@ impl<'a, D: Nodes> Reader<'a, D> {
 
     /// New snapshots may help, whatever has happened to these.
     fn too_few(&self, segment: Segment) -> Refused {
-        let (owners, state) = (everyone(&self.snapshots.layout.owner_sets(segment)), self.state());
+        let (owners, state) = (everyone(&sources::sets(&self.snapshots.layout, segment)), self.state());
         let failure = state.failures.iter().find(|(node, _)| owners.contains(node));
         let cause = failure.map(|(node, why)| format!(" (node {node:.8}: {why})")).unwrap_or_default();
         Refused::ForNow(format!("too few owners have a snapshot of segment {segment}{cause}"))

@@ -4,6 +4,7 @@ use super::{Driver, Refused, drop_all};
 use crate::mutants::{Mutant, planted};
 use crate::replica::snapshots::{BARRIER, Priority, SnapshotAnswer, SnapshotAsk, SnapshotId};
 use crate::request::quorum::{Consistency, OwnerSet, Owners, all_meet};
+use crate::request::sources;
 use crate::ring::layout::Layout;
 use crate::ring::node::NodeId;
 use futures_util::future::{Either, select};
@@ -14,6 +15,12 @@ use std::time::Duration;
 
 /// How long the slowest members are waited for, if a majority has answered and no barrier is in the way.
 const PATIENCE: Duration = Duration::from_millis(200);
+
+/// The pause before the nodes are asked again whether their tails have drained. All writes wait meanwhile.
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// How often they are asked at most. That takes longer than a node waits for its tails.
+const MAX_DRAIN_POLLS: u32 = 500;
 
 /// Makes one attempt. Returns the snapshots that count, which cover all segments.
 pub async fn take(
@@ -27,9 +34,7 @@ pub async fn take(
     check(&sets, &ready)?;
 
     let raise = SnapshotAsk::Raise(layout.ring, layout.epoch, priority);
-    let asks = agreeing(&ready).map(|node| (node, raise.clone()));
-    // The other half of a barrier's time is for the request to lift it.
-    let raised = ask_all(driver, &sets, asks, BARRIER / 2).await;
+    let raised = raise_all(driver, &sets, &ready, &raise).await;
     let mut ids = BTreeMap::from_iter(raised.iter().filter_map(|(node, answer)| match answer {
         Ok(SnapshotAnswer::Raised(id)) => Some((*node, *id)),
         _ => None,
@@ -53,9 +58,36 @@ pub async fn take(
     Ok(ids)
 }
 
+/// Raises the barriers of the nodes that are `ready`. Leaves out the answers of those whose tails have not drained.
+///
+/// Each round asks all nodes. That renews their barriers, and lets them replace a snapshot that a late entry has spoiled.
+async fn raise_all(driver: &impl Driver, sets: &[OwnerSet], ready: &Answers, raise: &SnapshotAsk) -> Answers {
+    let is_draining = |answer: &Result<_, _>| matches!(answer, Ok(SnapshotAnswer::Done));
+    let mut polls = 0;
+    let mut enough_since = None;
+    loop {
+        let asks = agreeing(ready).map(|node| (node, raise.clone()));
+        // The other half of a barrier's time is for the next request.
+        let mut answers = ask_all(driver, sets, asks, BARRIER / 2).await;
+        let may_succeed = check(sets, &answers).is_ok();
+        let draining = answers.extract_if(.., |_, answer| is_draining(answer)).count();
+        if draining == 0 || !may_succeed || polls == MAX_DRAIN_POLLS {
+            return answers;
+        }
+        // A node that is cut off from its leader never drains.
+        let now = driver.now();
+        enough_since = check(sets, &answers).is_ok().then(|| enough_since.unwrap_or(now));
+        if enough_since.is_some_and(|since| now >= since + BARRIER / 2) {
+            return answers;
+        }
+        polls += 1;
+        driver.sleep_until(now + DRAIN_POLL_INTERVAL).await;
+    }
+}
+
 /// The different owner sets of all segments. There are few, so checking them takes no time from a barrier.
 fn owner_sets(layout: &Layout) -> Vec<OwnerSet> {
-    let all = layout.segments.all().flat_map(|segment| layout.owner_sets(segment));
+    let all = layout.segments.all().flat_map(|segment| sources::sets(layout, segment));
     let different = BTreeSet::from_iter(all.map(|set| Owners::from(set.owners())));
     different.into_iter().map(OwnerSet::new).collect()
 }

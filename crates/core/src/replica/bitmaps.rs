@@ -1,7 +1,7 @@
 //! Which segments of a replica are *empty* for a prefix: they have no record with it. Scans and watches skip those.
 //!
-//! Tombstones, locks, intents and lost values count as records. A segment that the replica doesn't have whole is never
-//! empty.
+//! Tombstones, locks, intents and lost values count as records, and so does all in the tail of a log. A segment that the
+//! replica doesn't have whole is never empty.
 //!
 //! Finding the empty segments costs a seek in each. So the replica keeps a bitmap of them for the prefixes that were
 //! listed lately. A bitmap may lack an empty segment, which only costs a read. It must never have one with a record:
@@ -154,10 +154,14 @@ impl<E: Engine> Replica<E> {
     fn build(&self, bitmap: &Bitmap, prefix: &[u8]) {
         // This also waits for a layout that is being installed.
         drop(self.writing.write());
+        let mut in_tails = self.segments_in_tails(prefix);
+        if planted(Mutant::BitmapIgnoresTail) {
+            in_tails = SegmentSet::default();
+        }
         let (layout, mut in_a_row) = (self.layout(), 0);
         for segment in layout.segments.all() {
             match self.whole_slot(&layout, segment).filter(|_| in_a_row < DENSE) {
-                Some(slot) if self.lacks(slot, prefix) => in_a_row = 0,
+                Some(slot) if !in_tails.contains(segment) && self.lacks(slot, prefix) => in_a_row = 0,
                 sought => {
                     in_a_row += usize::from(sought.is_some());
                     bitmap.empty().remove(segment);

@@ -11,11 +11,14 @@
 use super::digest::Digest;
 use super::engine::{Engine, Entry};
 use super::{Refusal, Replica};
+use crate::mutants::{Mutant, planted};
 use crate::record::database::{is_tree_part, tree_part_prefix};
 use crate::record::{RESERVED_KEY, Record, is_reserved};
 use crate::request::quorum::{Consistency, all_meet};
+use crate::request::sources;
 use crate::ring::layout::Layout;
 use crate::ring::node::NodeId;
+use crate::ring::segment_set::SegmentSet;
 use crate::ring::token::{Epoch, Segment, Slot};
 use bytes::Bytes;
 use std::collections::{BTreeMap, HashMap};
@@ -36,7 +39,7 @@ pub struct Count {
 
 /// The number of keys in a segment, if enough of these owners agree.
 pub fn agreed(layout: &Layout, segment: Segment, told: &BTreeMap<NodeId, Count>) -> Option<u64> {
-    let (sets, readers) = (layout.owner_sets(segment), layout.read_owners(segment));
+    let (sets, readers) = (sources::sets(layout, segment), layout.read_owners(segment));
     let has_quorum = |count: &&Count| {
         all_meet(&sets, Consistency::Quorum, |id| told.get(&id).is_some_and(|it| it.digest == count.digest))
     };
@@ -91,16 +94,20 @@ impl Expiries {
 
 impl<E: Engine> Replica<E> {
     /// Counts the keys of these segments that have a value at the time `now_ms`. Leaves out those that it has lost,
-    /// and those with intents.
+    /// those with intents, and those with a record in the tail of a log. A digest lacks such a record.
     pub fn count(
         &self,
         epoch: Epoch,
         segments: &[Segment],
         now_ms: u64,
     ) -> Result<Vec<(Segment, Count)>, Refusal> {
+        let mut in_tails = self.segments_in_tails(&[]);
+        if planted(Mutant::CountIgnoresTail) {
+            in_tails = SegmentSet::default();
+        }
         // All owners take their digests at about the same moment, so that few writes come between.
         let mut digests = Vec::with_capacity(segments.len());
-        for &segment in segments {
+        for &segment in segments.iter().filter(|segment| !in_tails.contains(**segment)) {
             match self.digest(epoch, segment) {
                 Err(Refusal::Lost(_)) => {}
                 digest => digests.push((segment, digest?)),

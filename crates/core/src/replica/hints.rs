@@ -2,6 +2,7 @@
 
 use super::change_log::ChangeLog;
 use super::{Refusal, Replica};
+use crate::mutants::{Mutant, planted};
 use crate::record::Version;
 use crate::replica::engine::Engine;
 use crate::request::question::{Direction, Stretch};
@@ -34,8 +35,12 @@ impl<E: Engine> Replica<E> {
         let Some(from) = poll.from.or_else(|| self.change_log().as_ref().map(ChangeLog::end)) else {
             return Ok(None);
         };
-        let listed =
-            poll.list_after.as_ref().map(|after| self.list(&poll.scope, after, max_bytes)).transpose()?;
+        let mut uncommitted = Vec::new();
+        let list = |after| self.list(&poll.scope, after, max_bytes, &mut uncommitted);
+        let listed = poll.list_after.as_ref().map(list).transpose()?;
+        if planted(Mutant::ListingIgnoresTail) {
+            uncommitted.clear();
+        }
         if listed.is_some() {
             // A write in progress may be in the listing, and not yet in the log.
             drop(self.writing.write());
@@ -49,11 +54,20 @@ impl<E: Engine> Replica<E> {
         Ok(self.change_log().as_ref().map(|log| {
             let (mut changed, next, extent) = log.read(&poll.scope, from, max_bytes);
             changed.extend(unsynced);
+            changed.extend(uncommitted);
             Hints { epoch, changed, next, extent, listed: listed.filter(|_| extent == Extent::All) }
         }))
     }
 
-    fn list(&self, scope: &Scope, (first, after): &RingKey, max_bytes: usize) -> Result<Listed, Refusal> {
+    /// Lists the records of the engine. Those in the tails of logs go to `uncommitted`. They count as changes, because a
+    /// watch takes some listed records as final.
+    fn list(
+        &self,
+        scope: &Scope,
+        (first, after): &RingKey,
+        max_bytes: usize,
+        uncommitted: &mut Vec<Hint>,
+    ) -> Result<Listed, Refusal> {
         let (layout, empty) = self.read_at_one_layout(|_| match scope {
             Scope::Key(_) => (self.layout(), SegmentSet::default()),
             Scope::Prefix(prefix) => (self.layout(), self.find_empty(prefix)),
@@ -83,10 +97,18 @@ impl<E: Engine> Replica<E> {
             )?;
             let next =
                 page.records.last().filter(|_| !page.last && !is_key).map(|(key, _)| (segment, key.clone()));
-            let found = page.records.into_iter().map(|(key, record)| Hint::of(key, &record));
-            for hint in found.filter(|hint| hint.version != Version::ABSENT && scope.contains(&hint.key)) {
-                bytes += hint.bytes();
-                hints.push(hint);
+            for (key, record) in page.records.into_iter().filter(|(key, _)| scope.contains(key)) {
+                if let Some(version) = record.promised {
+                    // A read of a tombstone with this version ends this hint, too.
+                    let hint = Hint { key: key.clone(), version, kind: HintKind::Value(None) };
+                    bytes += hint.bytes();
+                    uncommitted.push(hint);
+                }
+                if record.version != Version::ABSENT {
+                    let hint = Hint::of(key, &record);
+                    bytes += hint.bytes();
+                    hints.push(hint);
+                }
             }
             if next.is_some() {
                 return Ok(Listed { hints, next });

@@ -16,15 +16,16 @@ use std::ops::Bound;
 const SAMPLE: usize = 128;
 
 impl<E: Engine> Replica<E> {
-    /// Reads a page of a part of a segment.
+    /// Reads a page of a part of a segment. Only the keys that have a record in a [tail](super::tails) are locked in it.
     pub(super) fn page(
         &self,
         slot: Slot,
         stretch: &Stretch,
         allowance: usize,
     ) -> Result<Handled, StorageError> {
+        let in_tails = self.keys_in_tails(stretch);
         let page = match self.engine.page_within(slot, stretch, allowance)? {
-            Ok(page) => self.for_scan(slot, stretch, page)?,
+            Ok(page) => in_tails.mark(self.for_scan(slot, stretch, page)?, stretch),
             Err(size) => return Ok(Handled::Now(Answer::OverAllowance(size as u32))),
         };
         let durable = {
@@ -40,7 +41,8 @@ impl<E: Engine> Replica<E> {
 
     /// Reads such a page whatever its size, and whether or not its records are durable.
     pub(super) fn scan_page(&self, slot: Slot, stretch: &Stretch) -> Result<ScanPage, StorageError> {
-        self.for_scan(slot, stretch, self.engine.page(slot, stretch)?)
+        let in_tails = self.keys_in_tails(stretch);
+        Ok(in_tails.mark(self.for_scan(slot, stretch, self.engine.page(slot, stretch)?)?, stretch))
     }
 
     /// Turns a page of the engine into what a scan may see.

@@ -4,8 +4,14 @@
 //! on that: the replica counts all changes of its records and its layout, and drops the snapshot if there was one before
 //! the barrier is lifted. So a driver that is late or forgets a kind of write only makes an attempt fail.
 //!
+//! With [replica sets](crate::sets), the tails of the logs have to drain first. `draining` has that part.
+//!
 //! A barrier delays the writes of all clients, and a snapshot takes space. So those of users have a lower [`Priority`]:
 //! their rate is limited, they never replace an administrator's, and they are dropped first when space is short.
+
+mod draining;
+
+pub use draining::waits_for_barrier;
 
 use super::digest::Digest;
 use super::engine::{Engine, Snapshot, StorageError};
@@ -17,6 +23,8 @@ use crate::ring::layout::Layout;
 use crate::ring::node::{Moment, NodeId, RingId};
 use crate::ring::token::{Epoch, Segment, Slot};
 use bytes::Bytes;
+use draining::Drain;
+use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
@@ -71,7 +79,8 @@ pub struct SnapshotId(pub u64);
 pub enum SnapshotAsk {
     /// Only answer.
     Ping,
-    /// Raise a barrier and take a snapshot, if this layout is installed.
+    /// Raise a barrier and take a snapshot, if this layout is installed. A replica with logs answers
+    /// [`SnapshotAnswer::Done`] until its tails have drained, and has to be asked again with the same id.
     Raise(RingId, Epoch, Priority),
     /// Lift the barrier. If anything has changed behind it, this fails and drops the snapshot.
     Lift(SnapshotId),
@@ -90,7 +99,7 @@ pub enum SnapshotAnswer {
     Done,
     /// The barrier is raised, and this is its snapshot.
     Raised(SnapshotId),
-    /// The digests of all segments that the node had and had not lost.
+    /// The digests of all segments that the node had, apart from those that are lost or spoiled.
     Digests(Vec<(Segment, Digest)>),
     /// The records, without their locks.
     Page(ScanPage),
@@ -105,6 +114,8 @@ pub(super) struct Shelf {
     barrier_until: AtomicU64,
     /// The snapshot behind the last barrier, and the number of changes before it. Locked while one is taken.
     raised: Mutex<Option<(Kept, u64)>>,
+    /// What has happened behind the last barrier, in a replica with logs. Locked after `raised`, and never for long.
+    drain: Mutex<Option<Drain>>,
     kept: Mutex<Vec<Kept>>,
     /// When users will have their whole burst of barriers again, in microseconds of the steady clock.
     burst_restored_at: AtomicU64,
@@ -117,12 +128,17 @@ struct Kept {
     snapshot: Arc<dyn Snapshot>,
     layout: Arc<Layout>,
     lost: Arc<Lost>,
+    /// The segments that had a record in the tail of a log, or have changed behind the barrier.
+    spoiled: Arc<BTreeSet<Segment>>,
     used_at: Moment,
 }
 
 impl Kept {
-    /// The slot of a segment that the node had, and had not lost.
+    /// The slot of a segment that the node had, unless it is lost or spoiled.
     fn slot(&self, me: NodeId, segment: Segment) -> Option<Slot> {
+        if self.spoiled.contains(&segment) {
+            return None;
+        }
         let is_whole = |slot: &Slot| !self.lost.slots.contains(slot) || planted(Mutant::LostSegmentSaved);
         self.layout.slot(me, segment).filter(is_whole)
     }
@@ -189,9 +205,12 @@ impl Shelf {
     }
 
     fn lift(&self, id: SnapshotId, now: Moment) -> Result<(), Refusal> {
-        let raised = self.raised()?.take_if(|(kept, _)| kept.id == id);
-        let (kept, changes) =
-            raised.ok_or_else(|| no_snapshot("another backup has replaced its snapshot"))?;
+        let mut raised = self.raised()?;
+        let (kept, changes) = raised
+            .take_if(|(kept, _)| kept.id == id)
+            .ok_or_else(|| no_snapshot("another backup has replaced its snapshot"))?;
+        let spoiled = Arc::new(self.end_drain());
+        drop(raised);
         let has_lasted = self.changes.load(Ordering::SeqCst) == changes;
         self.barrier_until.store(0, Ordering::SeqCst);
         if !has_lasted && !planted(Mutant::BrokenBarrierCounted) {
@@ -199,7 +218,7 @@ impl Shelf {
         }
         let mut all = self.kept();
         let _freed_without_the_lock = next_replaced(&all, kept.priority).map(|at| all.remove(at));
-        all.push(Kept { used_at: now, ..kept });
+        all.push(Kept { used_at: now, spoiled, ..kept });
         drop(all);
         Ok(())
     }
@@ -252,6 +271,9 @@ impl<E: Engine> Replica<E> {
     ) -> Result<SnapshotAnswer, Refusal> {
         match ask {
             SnapshotAsk::Ping => Ok(SnapshotAnswer::Done),
+            SnapshotAsk::Raise(ring, epoch, priority) if self.has_logs() => {
+                self.drain((*ring, *epoch), fresh, *priority, round_trip, now)
+            }
             SnapshotAsk::Raise(ring, epoch, priority) => {
                 let until = now + BARRIER + 2 * round_trip;
                 self.raise((*ring, *epoch), fresh, *priority, now, until)?;
@@ -290,6 +312,12 @@ impl<E: Engine> Replica<E> {
         {
             self.shelf.barrier_until.store(0, Ordering::SeqCst);
         }
+        if let Ok(raised) = self.shelf.raised()
+            && raised.is_none()
+            && !self.pauses_writes(now)
+        {
+            self.shelf.end_drain();
+        }
     }
 
     /// Drops the snapshots that take space, because it is short: those of users, or else those of administrators.
@@ -319,20 +347,28 @@ impl<E: Engine> Replica<E> {
         until: Moment,
     ) -> Result<(), Refusal> {
         let mut raised = self.shelf.raised()?;
+        self.admit_barrier(priority, raised.as_ref().map(|(kept, _)| kept), now)?;
+        self.shelf.barrier_until.store(until.as_micros() as u64, Ordering::SeqCst);
+        let no_writes = self.writing.write().unwrap_or_else(PoisonError::into_inner);
+        let taken = self.take_snapshot(at, id, priority, now);
+        drop(no_writes);
+        *raised = Some(taken.inspect_err(|_| self.shelf.barrier_until.store(0, Ordering::SeqCst))?);
+        Ok(())
+    }
+
+    /// Fails if a new barrier has to wait. The caller has locked `raised`, which is the `unlifted` snapshot.
+    fn admit_barrier(&self, priority: Priority, unlifted: Option<&Kept>, now: Moment) -> Result<(), Refusal> {
         // One barrier must not prolong another, or writes could wait for ever.
-        if self.barrier_until().is_some_and(|until| now < until) {
+        if self.pauses_writes(now) {
             return Err(no_snapshot("it is taking a snapshot for another backup"));
         }
         if self.is_exhausted() {
             return Err(no_snapshot("its disk is full"));
         }
-        self.shelf.admit(priority, raised.as_ref().map(|(kept, _)| kept), now)?;
-        self.shelf.barrier_until.store(until.as_micros() as u64, Ordering::SeqCst);
-        let taken = self.take_snapshot(at, id, priority, now);
-        *raised = Some(taken.inspect_err(|_| self.shelf.barrier_until.store(0, Ordering::SeqCst))?);
-        Ok(())
+        self.shelf.admit(priority, unlifted, now)
     }
 
+    /// The caller keeps writes out.
     fn take_snapshot(
         &self,
         at: (RingId, Epoch),
@@ -340,7 +376,6 @@ impl<E: Engine> Replica<E> {
         priority: Priority,
         now: Moment,
     ) -> Result<(Kept, u64), Refusal> {
-        let _no_writes = self.writing.write().unwrap_or_else(PoisonError::into_inner);
         let layout = self.layout();
         if (layout.ring, layout.epoch) != at && !planted(Mutant::SnapshotAtAnyEpoch) {
             return Err(no_snapshot("the ring has just changed"));
@@ -350,6 +385,7 @@ impl<E: Engine> Replica<E> {
             priority,
             layout,
             lost: self.lost.load_full(),
+            spoiled: Arc::default(),
             snapshot: self.engine.snapshot()?,
             used_at: now,
         };

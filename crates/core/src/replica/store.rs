@@ -11,6 +11,8 @@
 //! | Records are forgotten | It logs them as collected |
 //! | A copy is lost or has healed | It stops or begins to answer for the segment |
 //!
+//! Each of the first three also spoils its segments in a [snapshot](super::snapshots) whose barrier is raised.
+//!
 //! A hint can't wait for the commit. The leader may reply and die before another owner learns of that.
 //!
 //! The logs, the receipts and the deferred writes are in slots of their own, which the replica never reads.
@@ -27,6 +29,7 @@ use super::engine::{
 };
 use super::healing::Lost;
 use super::tails::{TailChange, Tails};
+use crate::mutants::{Mutant, planted};
 use crate::record::Record;
 use crate::record::clock::Stamp;
 use crate::request::question::{ScanPage, Stretch};
@@ -163,6 +166,9 @@ impl Logs {
 
     /// Returns whether a copy has become lost, or has healed.
     fn note_coverage(&self, segment: Segment, coverage: Coverage) -> bool {
+        if planted(Mutant::LostCopyScanned) {
+            return false;
+        }
         match coverage {
             Coverage::Lost(slot) => self.lost().insert(segment, slot) != Some(slot),
             Coverage::Complete | Coverage::Incomplete => self.lost().remove(&segment).is_some(),
@@ -214,7 +220,6 @@ impl<E: Engine> Replica<E> {
         let logs = self.logs.get().expect("the store has opened them");
         let _writing = self.writing.read().unwrap_or_else(PoisonError::into_inner);
         let of_segments = || entries.iter().filter(|entry| is_segment_slot(entry.slot));
-        self.shelf.count_change();
         self.note_before_write(&effects, entries);
 
         let noting = self.noting.read().unwrap_or_else(PoisonError::into_inner);
@@ -247,8 +252,15 @@ impl<E: Engine> Replica<E> {
         let Some(newest) = records.map(|record| record.version.hlc).max() else { return };
         self.clock().observe(newest);
 
+        let of_segments = entries.iter().filter(|entry| is_segment_slot(entry.slot));
+        let appended = effects.appended().map(|written| segments.segment(written.token));
+        self.shelf.note_changes(appended.chain(of_segments.clone().map(|entry| entry.slot.segment)));
+
         let bitmaps = self.bitmaps();
-        bitmaps.note(entries.iter().filter(|entry| is_segment_slot(entry.slot)));
+        bitmaps.note(of_segments);
+        if planted(Mutant::BitmapMissesAppends) {
+            return;
+        }
         for written in effects.appended() {
             bitmaps.note_key(segments.segment(written.token), &written.key);
         }
@@ -260,6 +272,12 @@ impl<E: Engine> Replica<E> {
         let is_new = |at: &usize| merged[*at] == Merged::Newer && is_segment_slot(entries[*at].slot);
         let copied = effects.copied.iter().cloned().flatten().filter(is_new);
         let copied = copied.map(|at| Hint::of(entries[at].key.clone(), &entries[at].record));
+        if planted(Mutant::AppendGivesNoHint) {
+            return self.log(copied);
+        }
+        if planted(Mutant::CopyGivesNoHint) {
+            return self.log(appended);
+        }
         self.log(appended.chain(copied));
     }
 }
@@ -278,9 +296,14 @@ impl<E: Engine> Engine for ReplicaEngine<E> {
         self.0.write_for_sets(effects, entries, || self.inner().merge(entries))
     }
 
+    /// This spoils no snapshot, so a purge can go on behind a barrier. All owners have stored a tombstone before any
+    /// forgets it. So no snapshot that counts has an older value.
     fn forget(&self, dead: &[Dead]) -> Result<(), StorageError> {
         let _writing = self.0.writing.read().unwrap_or_else(PoisonError::into_inner);
         self.inner().forget(dead)?;
+        if planted(Mutant::PurgeGivesNoHint) {
+            return Ok(());
+        }
         let collected =
             |dead: &Dead| Hint { key: dead.key.clone(), version: dead.version, kind: HintKind::Collected };
         self.0.log(dead.iter().filter(|dead| is_segment_slot(dead.slot)).map(collected));

@@ -1,12 +1,20 @@
 //! The records in the tails of a node's [logs](crate::log). The engine gets them only when they are committed.
 //!
 //! An acknowledged write may be only in the tails of a majority. But a tail may also have records that are never
-//! committed. So a replica shows none of them. It only says which keys have one.
+//! committed. So a replica shows none of them. It only says which keys or segments have one, and the asker reads these
+//! keys through the log.
 //!
 //! A record leaves its tail after the engine has got it. So a reader that looks at the tails *first* misses no record.
 
+use super::Replica;
+use super::engine::{Engine, codec};
 use crate::log::{Entry, Index, Write};
+use crate::mutants::{Mutant, planted};
+use crate::record::{Record, Version};
+use crate::request::question::{Direction, ScanPage, Stretch};
+use crate::ring::segment_set::SegmentSet;
 use crate::sets::{Action, Change, Command, SetId, Stored, Written};
+use bytes::Bytes;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
@@ -24,10 +32,86 @@ pub(super) enum TailChange {
     Truncate(Index),
 }
 
+/// The keys of a stretch that have a record in a tail, each with the newest version there.
+pub(super) struct TailKeys(BTreeMap<Bytes, Version>);
+
+impl<E: Engine> Replica<E> {
+    /// The segments in which a tail has a key with this prefix.
+    pub(super) fn segments_in_tails(&self, prefix: &[u8]) -> SegmentSet {
+        let commands = self.uncommitted();
+        let segments = self.installed.load().segments;
+        let records = commands.iter().flat_map(|command| records_of(command));
+        records
+            .filter(|written| written.key.starts_with(prefix))
+            .map(|written| segments.segment(written.token))
+            .collect()
+    }
+
+    pub(super) fn keys_in_tails(&self, stretch: &Stretch) -> TailKeys {
+        let mut keys = BTreeMap::new();
+        for command in self.uncommitted() {
+            let segments = self.installed.load().segments;
+            for Written { token, key, record } in records_of(&command) {
+                if segments.segment(*token) == stretch.segment
+                    && key.starts_with(&stretch.prefix)
+                    && stretch.direction.compare(key, &stretch.after).is_gt()
+                {
+                    let newest = keys.entry(key.clone()).or_insert(record.version);
+                    *newest = record.version.max(*newest);
+                }
+            }
+        }
+        TailKeys(keys)
+    }
+
+    /// The commands of all tails. The caller reads them without the lock, which each write needs.
+    fn uncommitted(&self) -> Vec<Arc<Command>> {
+        let Some(logs) = self.logs.get() else { return Vec::new() };
+        logs.tails().0.values().flatten().map(|(_, command)| command.clone()).collect()
+    }
+}
+
+impl TailKeys {
+    /// Shows these keys in a page of the engine as [locked](Record::is_locked) for their versions. The page may end
+    /// earlier then, so that it stays within the size of its stretch.
+    pub(super) fn mark(self, page: ScanPage, stretch: &Stretch) -> ScanPage {
+        if self.0.is_empty() {
+            return page;
+        }
+        if planted(Mutant::PageIgnoresTail) {
+            return page;
+        }
+        let end = page.records.last().filter(|_| !page.last).map(|(key, _)| key.clone());
+        let mut all = BTreeMap::from_iter(page.records);
+        for (key, version) in self.0 {
+            if end.as_ref().is_none_or(|end| stretch.direction.compare(&key, end).is_le()) {
+                let record = all.remove(&key).unwrap_or(Record::tombstone(Version::ABSENT));
+                all.insert(key, record.with_lock(Some(version)));
+            }
+        }
+        let mut records = Vec::from_iter(all);
+        if stretch.direction == Direction::Backward {
+            records.reverse();
+        }
+        let mut bytes = 0;
+        let fitting = records.iter().take_while(|(key, record)| {
+            bytes += codec::paged_len(key, &[]) + codec::encoded_len(record);
+            bytes <= stretch.max_bytes
+        });
+        let count = fitting.count().max(1);
+        let last = page.last && count >= records.len();
+        records.truncate(count);
+        ScanPage { records, last }
+    }
+}
+
 impl Tails {
     /// The tails that a start finds.
     pub(super) fn of(stored: &Stored) -> Self {
         let mut tails = Tails::default();
+        if planted(Mutant::TailsEmptyAtStart) {
+            return tails;
+        }
         for (set, (_, state)) in &stored.logs {
             for change in state.tail().iter().filter_map(TailChange::append) {
                 tails.apply(*set, change);

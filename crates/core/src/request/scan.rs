@@ -12,6 +12,11 @@
 //! the coordinator asks the other owners as well. It [names](Scan::unconfirmed) the records that no quorum of the read
 //! set has even then, and their keys are read like any other.
 //!
+//! With [replica sets](crate::sets), pages have only committed records, and an acknowledged write may be only in the
+//! tails of the logs. So an owner shows each key that has a record in its tail as [locked](Record::is_locked) for that
+//! version. Unless another owner has committed that version, the key is unconfirmed, too. A committed record still
+//! needs a quorum, because another owner may have forgotten its tombstone since. [`sources`] says whom the scan asks.
+//!
 //! Writes that were acknowledged before the scan are always included. The read set alone would be enough for that, if
 //! there were no forced removals. The members that a forced removal drops may still have a majority and continue up to
 //! a ReadNew. Reads fail there, because they need owners that have moved to the other ring. Scans have to fail there
@@ -24,6 +29,7 @@ use crate::request::machine::{Action, Machine, Outcome, Terms};
 use crate::request::question::{Answer, Ask, Direction, ScanPage, Stretch};
 use crate::request::quorum::Consistency;
 use crate::request::quorum::Owners;
+use crate::request::sources;
 use crate::ring::layout::Layout;
 use crate::ring::node::{Liveness, Moment, NodeId};
 use crate::ring::token::Epoch;
@@ -59,7 +65,7 @@ impl Scan {
         out: &mut Vec<Action>,
     ) -> Self {
         let mut scan = Scan::new(me, layout, stretch, terms);
-        scan.pages.list(scan.stretch.segment, Whom::Everyone, now);
+        scan.pages.list(scan.stretch.segment, quorum_owners(scan.pages.layout()), now);
         scan.pages.observe(liveness);
         let are_enough_up =
             |consistency| scan.pages.has(consistency, Of::read_at(consistency), Owner::may_answer);
@@ -126,7 +132,7 @@ impl Scan {
         let whom = match self.consistency {
             _ if self.local => Whom::Only(self.me),
             Consistency::One => Whom::Readers,
-            Consistency::Quorum | Consistency::All => Whom::Everyone,
+            Consistency::Quorum | Consistency::All => quorum_owners(&layout),
         };
         let keeps = |_: &_| planted(Mutant::PagesOfTwoEpochs);
         self.pages.begin_again(layout, (self.stretch.segment, whom), self.terms.hedge_at(now), keeps);
@@ -160,9 +166,9 @@ impl Scan {
             if !self.unconfirmed.is_empty() && self.awaits_others(now) {
                 return self.pages.widen(now);
             }
-            self.outcome = Some(Outcome::Done(page, self.consistency));
+            self.outcome = Some(Outcome::Done(self.without_locks(page), self.consistency));
         } else if fallback {
-            self.outcome = Some(Outcome::Done(self.merged(), Consistency::One));
+            self.outcome = Some(Outcome::Done(self.without_locks(self.merged()), Consistency::One));
         } else if now >= self.terms.deadline {
             self.outcome = Some(Outcome::TimedOut);
         }
@@ -178,7 +184,10 @@ impl Scan {
 
     /// The positions of the records of the merged page that no quorum has.
     fn find_unconfirmed(&self, merged: &ScanPage) -> Vec<usize> {
-        if self.consistency == Consistency::One || self.do_pages_agree() {
+        if self.consistency == Consistency::One {
+            return Vec::new();
+        }
+        if self.do_pages_agree() && !merged.records.iter().any(|(_, record)| record.is_locked()) {
             return Vec::new();
         }
         if planted(Mutant::UnconfirmedRecordListed) {
@@ -186,6 +195,9 @@ impl Scan {
         }
         let direction = self.stretch.direction;
         let is_unconfirmed = |(key, newest): &(Bytes, Record)| {
+            if newest.is_locked() {
+                return true;
+            }
             // If no owner has a value, it doesn't matter which of their tombstones counts.
             let mut copies = self.pages.all().filter_map(|page| page.find(key, direction));
             if newest.is_lost() || copies.all(|copy| copy.value.is_none()) {
@@ -200,6 +212,21 @@ impl Scan {
         (0..merged.records.len()).filter(|at| is_unconfirmed(&merged.records[*at])).collect()
     }
 
+    /// Removes the locks from the merged page.
+    fn without_locks(&self, mut page: ScanPage) -> ScanPage {
+        for (at, (_, record)) in page.records.iter_mut().enumerate() {
+            let Some(version) = record.promised.take() else { continue };
+            if planted(Mutant::ReplacedIntentShown) {
+                continue;
+            }
+            // The caller would look up the decision of an intent instead of reading its key, and miss the newer record.
+            if record.is_intent() && self.unconfirmed.binary_search(&at).is_ok() {
+                *record = Record::tombstone(version);
+            }
+        }
+        page
+    }
+
     /// Whether all pages have the same versions of the same keys, as they mostly do.
     fn do_pages_agree(&self) -> bool {
         let mut pages = self.pages.all();
@@ -210,6 +237,11 @@ impl Scan {
     fn merged(&self) -> ScanPage {
         ScanPage::merge(self.pages.all().cloned().collect(), self.stretch.direction)
     }
+}
+
+/// The owners that a scan at QUORUM or ALL may ask.
+fn quorum_owners(layout: &Layout) -> Whom {
+    if sources::are_current_owners(layout) { Whom::Readers } else { Whom::Everyone }
 }
 
 impl ScanPage {

@@ -7,6 +7,7 @@
 //! A survey can't fail. Without enough answers, the scan reads the segment.
 
 use super::quorum::{Consistency, OwnerSet, OwnerSets};
+use super::sources;
 use crate::mutants::{Mutant, planted};
 use crate::ring::layout::Layout;
 use crate::ring::node::{Liveness, NodeId};
@@ -125,7 +126,7 @@ impl Survey {
     fn sets(&self, segment: Segment, consistency: Consistency) -> OwnerSets {
         match consistency {
             Consistency::One => [OwnerSet::new(self.layout.read_owners(segment))].into(),
-            Consistency::Quorum | Consistency::All => self.layout.owner_sets(segment),
+            Consistency::Quorum | Consistency::All => sources::sets(&self.layout, segment),
         }
     }
 

@@ -8,6 +8,11 @@
 //! reported, or a newer one. An acknowledged write is on a majority of its owners. So any majority of each segment is
 //! *enough*: one of them has a hint of that write.
 //!
+//! With [replica sets](crate::sets), an owner names a record when it appends or copies it, and the read waits until
+//! that is committed. A write reaches only one set, and the new owners of a segment may have yet to copy it. So in a
+//! ReadNew, the watch needs a majority of the old owners, too. An owner that skips entries has not acknowledged them.
+//! No tombstone is forgotten before all owners have stored it, and so have named it.
+//!
 //! A key that the client doesn't have needs no read if all its owners list the same tombstone. No read can then return
 //! an older value. So a long listing puts off the reads of tombstones until the other owners have listed them.
 //!
@@ -173,7 +178,7 @@ pub struct Watch {
 impl Watch {
     /// A watch for one client. It continues from a marker if it can, and otherwise begins with the current values.
     pub fn start(subscriber: SubscriberId, scope: Scope, marker: Marker, layout: Arc<Layout>) -> Self {
-        let (read_sets, acquired) = owners(&scope, &layout);
+        let (read_sets, acquired) = owners(&scope, &layout, crate::USES_LOG);
         let feed = |(id, acquired)| {
             let holds = marker.ring == layout.ring.0 as u32 && acquired <= marker.epoch;
             (id, Feed::new(marker.position_of(id).filter(|_| holds)))
@@ -324,7 +329,7 @@ impl Watch {
         if old.epoch == self.layout.epoch {
             return;
         }
-        let (read_sets, acquired) = owners(&self.scope, &self.layout);
+        let (read_sets, acquired) = owners(&self.scope, &self.layout, crate::USES_LOG);
         let feed = |(id, acquired)| {
             let mut feed =
                 self.feeds.remove(&id).filter(|_| acquired <= old.epoch).unwrap_or_else(|| Feed::new(None));
@@ -540,18 +545,24 @@ impl Watch {
 }
 
 /// The read sets of a scope's segments. Also all their owners, old and new, each with the last epoch at which it
-/// acquired one of them.
-fn owners(scope: &Scope, layout: &Layout) -> (BTreeSet<Owners>, BTreeMap<NodeId, Epoch>) {
+/// acquired one of them. With logs, the old owners remain a read set until the layout is Stable.
+fn owners(scope: &Scope, layout: &Layout, uses_log: bool) -> (BTreeSet<Owners>, BTreeMap<NodeId, Epoch>) {
     let readable = layout.next.as_ref().filter(|_| layout.reads_next()).unwrap_or(&layout.current);
+    let mut old = (uses_log && layout.reads_next()).then_some(&layout.current);
+    if planted(Mutant::WatchIgnoresOldSet) {
+        old = None;
+    }
     // Each start of a watch runs this for all segments, so it works with the positions of the members.
     let (mut read_sets, mut read_set, mut acquired) =
         (BTreeSet::new(), Vec::new(), vec![None; layout.members.len()]);
     for segment in scope.segments(layout) {
-        read_set.clear();
-        read_set.extend(readable.row(segment).iter().map(|cell| usize::from(cell.member)));
-        read_set.sort_unstable();
-        if !read_sets.contains(&read_set) {
-            read_sets.insert(read_set.clone());
+        for table in std::iter::once(readable).chain(old) {
+            read_set.clear();
+            read_set.extend(table.row(segment).iter().map(|cell| usize::from(cell.member)));
+            read_set.sort_unstable();
+            if !read_sets.contains(&read_set) {
+                read_sets.insert(read_set.clone());
+            }
         }
         for cell in
             layout.current.row(segment).iter().chain(layout.next.iter().flat_map(|it| it.row(segment)))

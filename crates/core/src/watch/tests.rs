@@ -272,3 +272,18 @@ fn key_that_one_owner_has_deleted_is_read() {
     assert!(!is_reported(), "this test would not notice the mistake");
     crate::mutants::plant(None);
 }
+
+#[test]
+fn with_logs_a_watch_needs_the_old_owners_until_the_move_has_ended() {
+    let dual = ring_of(1, 3, 1).dual(&[2, 3].map(crate::testing::member), &BTreeSet::new()).unwrap();
+    let sizes = |layout: &Layout, uses_log| {
+        let (read_sets, _) = owners(&Scope::Prefix("".into()), layout, uses_log);
+        Vec::from_iter(read_sets.iter().map(|owners| owners.len()))
+    };
+    assert_eq!(sizes(&dual, true), [1]);
+    assert_eq!(sizes(&dual.read_new(), true), [1, 3]);
+    assert_eq!(sizes(&dual.read_new().settled(), true), [3]);
+    assert_eq!(sizes(&dual.read_new(), false), [3]);
+    crate::mutants::plant(Some(Mutant::WatchIgnoresOldSet));
+    assert_eq!(sizes(&dual.read_new(), true), [3], "this test would not notice the mistake");
+}
