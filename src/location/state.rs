@@ -107,9 +107,11 @@ fn load_layout(vault: &dyn Vault, name: &str) -> Result<Option<Arc<Layout>>, Loc
     Ok(Some(Arc::new(convert::layout_from_bytes(&bytes)?)))
 }
 
-/// Fails if this program doesn't speak the version of the protocol that this ring uses.
+/// Fails if this program doesn't speak the version of the protocol that this ring uses. A store must also have logs if
+/// this program uses them, and only then.
 pub(super) fn check_version(layout: &Layout) -> Result<(), LocationError> {
-    match layout.understands(Protocols::OWN) {
+    let needs_logs = crate::core::USES_LOG && layout.kind == Kind::Store;
+    match layout.understands(Protocols::OWN) && layout.has_logs() == needs_logs {
         true => Ok(()),
         false => Err(LocationError::OtherVersion(layout.name.clone())),
     }

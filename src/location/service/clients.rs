@@ -267,10 +267,11 @@ impl Service {
         member
     }
 
-    /// The layout with the current addresses of its members, and without the users.
+    /// The layout with the current addresses of its members, and without what only nodes need.
     fn for_clients(&self, layout: &Layout) -> pb::Layout {
         let mut layout = convert::layout_to(layout);
         layout.users = None;
+        layout.stays = None;
         layout.members = layout.members.into_iter().map(|member| self.whereabouts(member)).collect();
         layout
     }

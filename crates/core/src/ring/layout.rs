@@ -23,7 +23,10 @@
 mod change;
 mod forced;
 mod replicas;
+mod stays;
 mod valid;
+
+pub use stays::{Stay, Stays};
 
 use crate::mutants::{Mutant, planted};
 use crate::request::quorum::{OwnerSet, OwnerSets, Owners, majority};
@@ -229,6 +232,8 @@ pub struct Layout {
     pub keeps_data: bool,
     /// The users and their rights.
     pub users: Arc<Users>,
+    /// Since when each segment has its replica set. Only a ring that [has logs](Layout::has_logs) says that.
+    pub stays: Option<Stays>,
 }
 
 /// Why a layout that was received or read is invalid.
@@ -258,7 +263,7 @@ impl Layout {
         member: Member,
     ) -> Self {
         let row = vec![Cell { member: 0, acquired: 1 }];
-        Layout {
+        let first = Layout {
             ring,
             former: Vec::new(),
             name,
@@ -273,7 +278,9 @@ impl Layout {
             collected: 0,
             keeps_data: true,
             users: Arc::default(),
-        }
+            stays: None,
+        };
+        if crate::USES_LOG && kind == Kind::Store { first.beginning_logs() } else { first }
     }
 
     /// Whether a segment can change its owners only while enough of the old ones are up.

@@ -73,10 +73,7 @@ pub struct Assignment {
     pub since: Epoch,
 }
 
-/// A layout, with the assignments of its segments.
-///
-/// A layout alone doesn't show whether a segment has left a set and has come back. So each placement is made from the
-/// one before, and has to travel with its layout.
+/// A layout, with the assignments of its segments. They follow from its tables and its [stays](Layout::stays).
 #[derive(Clone, Debug)]
 pub struct Placement {
     layout: Arc<Layout>,
@@ -88,39 +85,28 @@ pub struct Placement {
 #[derive(Clone, Debug)]
 struct Row {
     current: Assignment,
+    /// The epoch from which on requests have gone to `current`.
+    home_since: Epoch,
     /// Only if the next table gives the segment to another set.
     next: Option<Assignment>,
 }
 
 impl Placement {
-    /// The placement with which the logs of a ring begin. Its layout is Stable.
-    pub fn first(layout: Arc<Layout>) -> Self {
-        assert_eq!(layout.phase, Phase::Stable, "logs begin in a Stable layout");
-        Placement::after(&[], layout)
-    }
-
-    /// The placement of the layout that follows this one.
-    pub fn next(&self, layout: Arc<Layout>) -> Self {
-        assert_eq!(layout.epoch, self.epoch() + 1, "no move is left out");
-        Placement::after(&self.rows, layout)
-    }
-
-    fn after(before: &[Row], layout: Arc<Layout>) -> Self {
+    /// The placement of a valid layout. Panics unless that [has logs](Layout::has_logs).
+    pub fn new(layout: Arc<Layout>) -> Self {
+        let stays = layout.stays.as_ref().expect("only a ring with logs has a placement");
         let mut sets = BTreeMap::new();
+        let mut assign = |mut nodes: Vec<NodeId>, since| {
+            nodes.sort_unstable();
+            let new_set = |nodes: &Vec<NodeId>| Arc::new(Set::new(layout.ring, nodes.iter().copied()));
+            Assignment { set: Arc::clone(sets.entry(nodes).or_insert_with_key(new_set)), since }
+        };
         let mut rows = Vec::with_capacity(layout.segments.get());
-        for segment in layout.segments.all() {
-            let before = before.get(segment.index());
-            let mut assign = |set: Set| {
-                let known = before.into_iter().flat_map(|row| std::iter::once(&row.current).chain(&row.next));
-                known.into_iter().find(|known| *known.set == set).cloned().unwrap_or_else(|| {
-                    let set = Arc::clone(sets.entry(set.id).or_insert_with(|| Arc::new(set)));
-                    Assignment { set, since: layout.epoch }
-                })
-            };
-            let current = assign(Set::new(layout.ring, layout.current_owners(segment)));
-            let next = layout.next.as_ref().map(|_| Set::new(layout.ring, layout.next_owners(segment)));
-            let next = next.filter(|next| *next != *current.set).map(assign);
-            rows.push(Row { current, next });
+        for (segment, stay) in layout.segments.all().zip(stays.current.iter()) {
+            let current = assign(layout.current_owners(segment).collect(), stay.since);
+            let next_since = stays.next_since.filter(|_| layout.changes_set(segment));
+            let next = next_since.map(|since| assign(layout.next_owners(segment).collect(), since));
+            rows.push(Row { current, home_since: stay.home_since, next });
         }
         let is_moving =
             |segment: &Segment| layout.phase == Phase::ReadNew && rows[segment.index()].next.is_some();
@@ -141,6 +127,18 @@ impl Placement {
     /// Where the requests for a segment go. In a ReadNew, that is the new set.
     pub fn home(&self, segment: Segment) -> &Assignment {
         self.arriving(segment).unwrap_or(self.current(segment))
+    }
+
+    /// The [home](Placement::home) of a segment at an earlier epoch, or at this one. `None` if that assignment is over
+    /// for good, or if the epoch is a later one.
+    pub fn home_at(&self, segment: Segment, epoch: Epoch) -> Option<&Assignment> {
+        let row = &self.rows[segment.index()];
+        if !(row.home_since..=self.epoch()).contains(&epoch) {
+            return None;
+        }
+        let read_new = self.layout.stays.as_ref()?.next_home_since;
+        let had_moved = read_new.is_some_and(|first| first <= epoch);
+        Some(if had_moved { self.home(segment) } else { &row.current })
     }
 
     /// The assignment in the current table. No node keeps the data of an earlier one.
@@ -182,19 +180,51 @@ mod tests {
     use crate::testing::{member, ring_of};
     use std::collections::BTreeSet;
 
-    fn after_transition(placement: &Placement, dual: Layout) -> Placement {
-        let read_new = dual.read_new();
-        let settled = read_new.settled();
-        [dual, read_new, settled]
-            .into_iter()
-            .fold(placement.clone(), |before, layout| before.next(layout.into()))
+    fn first(layout: Layout) -> Placement {
+        Placement::new(layout.beginning_logs().into())
+    }
+
+    fn after_transition(dual: Layout) -> Placement {
+        Placement::new(dual.read_new().settled().into())
+    }
+
+    #[test]
+    fn the_home_at_an_earlier_epoch_is_known_until_the_segment_has_settled_elsewhere() {
+        let renewed = |layout: &Layout| Layout { epoch: layout.epoch + 1, ..layout.clone() };
+        let mut layouts = vec![ring_of(4, 3, 16).beginning_logs()];
+        let join = |layout: &Layout| layout.dual(&[member(5)], &BTreeSet::new()).unwrap();
+        let changes: [&dyn Fn(&Layout) -> Layout; _] = [
+            &join,
+            &Layout::aborted,
+            &join,
+            &renewed,
+            &Layout::read_new,
+            &renewed,
+            &Layout::settled,
+            &renewed,
+        ];
+        for change in changes {
+            layouts.push(change(layouts.last().unwrap()));
+        }
+        let placements = Vec::from_iter(layouts.into_iter().map(|layout| Placement::new(layout.into())));
+        for now in &placements {
+            for segment in now.layout.segments.all() {
+                assert_eq!(now.home_at(segment, placements[0].epoch() - 1), None);
+                for then in &placements {
+                    let home = then.home(segment);
+                    let is_kept = [now.current(segment), now.home(segment)].contains(&home);
+                    let expected = (then.epoch() <= now.epoch() && is_kept).then_some(home);
+                    assert_eq!(now.home_at(segment, then.epoch()), expected);
+                }
+            }
+        }
     }
 
     #[test]
     fn a_segment_that_returns_to_its_set_has_a_new_assignment() {
-        let first = Placement::first(ring_of(2, 3, 1).into());
-        let joined = after_transition(&first, first.layout.dual(&[member(3)], &BTreeSet::new()).unwrap());
-        let left = after_transition(&joined, joined.layout.dual(&[], &[NodeId(3)].into()).unwrap());
+        let first = first(ring_of(2, 3, 1));
+        let joined = after_transition(first.layout.dual(&[member(3)], &BTreeSet::new()).unwrap());
+        let left = after_transition(joined.layout.dual(&[], &[NodeId(3)].into()).unwrap());
         let [before, between, after] = [&first, &joined, &left].map(|placement| placement.home(Segment(0)));
         assert_eq!(before.set, after.set);
         assert!(before.since < between.since && between.since < after.since);
@@ -203,7 +233,7 @@ mod tests {
 
     #[test]
     fn each_node_is_the_first_owner_of_some_of_its_sets_and_not_of_all() {
-        let placement = Placement::first(ring_of(10, 3, 1024).into());
+        let placement = first(ring_of(10, 3, 1024));
         for node in placement.layout.ids() {
             let slots = placement.layout.slots(node);
             let led = slots.iter().filter(|slot| placement.home(slot.segment).set.nodes()[0] == node).count();
@@ -223,9 +253,9 @@ mod tests {
 
     #[test]
     fn an_aborted_move_changes_no_assignment() {
-        let first = Placement::first(ring_of(4, 3, 16).into());
-        let dual = first.next(first.layout.dual(&[member(5)], &BTreeSet::new()).unwrap().into());
-        let aborted = dual.next(dual.layout.aborted().into());
+        let first = first(ring_of(4, 3, 16));
+        let dual = Placement::new(first.layout.dual(&[member(5)], &BTreeSet::new()).unwrap().into());
+        let aborted = Placement::new(dual.layout.aborted().into());
         assert!(first.layout.segments.all().any(|segment| dual.planned(segment).is_some()));
         for segment in first.layout.segments.all() {
             assert_eq!([dual.home(segment), aborted.home(segment)], [first.home(segment); 2]);

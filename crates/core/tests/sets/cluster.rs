@@ -91,7 +91,8 @@ pub(crate) fn reassigned(layout: &Layout, mut owners: impl FnMut(Segment) -> Vec
         owners(segment).into_iter().map(cell).collect()
     };
     let next = Some(Table::new(layout.segments.all().map(row).collect()));
-    Layout { epoch, phase: Phase::Dual, next, ..layout.clone() }
+    let stays = layout.stays.as_ref().map(|stays| stays.in_dual(epoch));
+    Layout { epoch, phase: Phase::Dual, next, stays, ..layout.clone() }
 }
 
 pub(crate) struct Cluster {
@@ -113,7 +114,7 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     pub(crate) fn new(config: Config, layout: Layout, keys: usize, rng: Rng) -> Self {
-        let placement = Arc::new(Placement::first(layout.into()));
+        let placement = Arc::new(Placement::new(layout.beginning_logs().into()));
         let mut cluster = Cluster {
             config,
             ms: 0,
@@ -225,7 +226,7 @@ impl Cluster {
 
     /// The ring chooses its next layout. The nodes install that later, each by itself.
     pub(crate) fn choose(&mut self, layout: Layout) {
-        self.placement = Arc::new(self.placement.next(layout.into()));
+        self.placement = Arc::new(Placement::new(layout.into()));
         self.reports.clear();
         self.add_members(false);
     }
@@ -257,18 +258,18 @@ impl Cluster {
     /// Whether the running nodes have done what the present phase waits for.
     pub(crate) fn may_end_phase(&self) -> bool {
         let placement = &self.placement;
+        if placement.layout().phase == Phase::ReadNew {
+            return placement
+                .layout()
+                .moves_are_complete(|segment, node| self.reports.contains(&(segment, node)));
+        }
         let mut moves = placement
             .layout()
             .segments
             .all()
             .filter_map(|segment| Some((segment, placement.planned(segment)?)));
         moves.all(|(segment, planned)| {
-            let mut owners = planned.set.nodes().iter();
-            if placement.layout().phase == Phase::ReadNew {
-                let complete = owners.filter(|node| self.reports.contains(&(segment, **node)));
-                return 2 * complete.count() > planned.set.nodes().len();
-            }
-            owners.all(|node| {
+            planned.set.nodes().iter().all(|node| {
                 placement.current(segment).set.owner(*node).is_some()
                     || self.nodes[node].sets.as_ref().is_none_or(|sets| sets.has_copied_ahead(segment))
             })

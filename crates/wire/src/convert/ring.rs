@@ -10,7 +10,7 @@ use thrifty_core::ring::announcement::{Announcement, RedisAddresses};
 use thrifty_core::ring::ballot::{Ballot, Vote};
 use thrifty_core::ring::discovery::{Probed, Stage};
 use thrifty_core::ring::layout::{
-    Cell, Kind, Layout, MAX_NAME_BYTES, MAX_WEIGHT, Member, Phase, Replicas, Standing, Table,
+    Cell, Kind, Layout, MAX_NAME_BYTES, MAX_WEIGHT, Member, Phase, Replicas, Standing, Stay, Stays, Table,
 };
 use thrifty_core::ring::node::{Address, NodeId};
 use thrifty_core::ring::protocol::Protocols;
@@ -212,6 +212,33 @@ fn rows(table: &pb::Table, members: usize) -> Result<Vec<Vec<Cell>>, Malformed> 
     owners.map(row).collect()
 }
 
+fn stays(stays: pb::Stays) -> Result<Stays, Malformed> {
+    let stay = |index: &u32| match stays.distinct.get(*index as usize) {
+        Some(&pb::Stay { since, home_since }) => Ok(Stay { since, home_since }),
+        None => Err(Malformed::Range("a stay's index")),
+    };
+    Ok(Stays {
+        current: stays.current.iter().map(stay).collect::<Result<_, _>>()?,
+        next_since: stays.next.map(|next| next.since),
+        next_home_since: stays.next.map(|next| next.home_since).filter(|epoch| *epoch != 0),
+    })
+}
+
+/// Many segments move together, so each distinct stay is sent only once.
+fn stays_to(stays: &Stays) -> pb::Stays {
+    let mut indexes = BTreeMap::new();
+    let mut distinct = Vec::new();
+    let mut current = Vec::with_capacity(stays.current.len());
+    for stay in stays.current.iter() {
+        current.push(*indexes.entry(stay).or_insert_with(|| {
+            distinct.push(pb::Stay { since: stay.since, home_since: stay.home_since });
+            distinct.len() as u32 - 1
+        }));
+    }
+    let home_since = stays.next_home_since.unwrap_or(0);
+    pb::Stays { distinct, current, next: stays.next_since.map(|since| pb::Stay { since, home_since }) }
+}
+
 /// A layout. This checks everything on which the rest of the program relies.
 pub fn layout(layout: pb::Layout) -> Result<Layout, Malformed> {
     let count = layout.members.len();
@@ -250,6 +277,7 @@ pub fn layout(layout: pb::Layout) -> Result<Layout, Malformed> {
         collected: layout.collected,
         keeps_data: !layout.keeps_no_data,
         users: Arc::new(users(layout.users.unwrap_or_default())?),
+        stays: layout.stays.map(stays).transpose()?,
     };
     layout.validate()?;
     Ok(layout)
@@ -283,6 +311,7 @@ pub fn layout_to(layout: &Layout) -> pb::Layout {
         // There are none yet in most rings.
         users: (*layout.users != Users::default()).then(|| users_to(&layout.users)),
         keeps_no_data: !layout.keeps_data,
+        stays: layout.stays.as_ref().map(stays_to),
     }
 }
 
@@ -435,7 +464,11 @@ mod tests {
     use thrifty_core::testing::{member as some_member, ring_of};
 
     fn every_phase() -> Vec<Layout> {
-        let ring = ring_of(5, 3, 64);
+        let ring = Layout { stays: None, ..ring_of(5, 3, 64) };
+        [phases_after(ring.clone().beginning_logs()), phases_after(ring)].concat()
+    }
+
+    fn phases_after(ring: Layout) -> Vec<Layout> {
         let dual = ring.dual(&[some_member(9)], &BTreeSet::from([NodeId(2)])).unwrap();
         let forced = ring.forced(RingId(7), &BTreeSet::from([NodeId(1), NodeId(2)])).unwrap();
         let rights = [Right { level: Level::Write, prefix: "jobs/".into() }].into();

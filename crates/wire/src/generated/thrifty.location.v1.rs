@@ -121,6 +121,32 @@ pub struct Layout {
     /// A node that joins has to say so before the DUAL layout ends.
     #[prost(bool, tag = "14")]
     pub keeps_no_data: bool,
+    /// Since when each segment has its owners. Only a store whose replica sets have logs says that, and only to nodes.
+    #[prost(message, optional, tag = "15")]
+    pub stays: ::core::option::Option<Stays>,
+}
+/// Since when the segments have their replica sets. All segments that have the same owners form one set.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Stays {
+    /// The distinct stays in the current table.
+    #[prost(message, repeated, tag = "1")]
+    pub distinct: ::prost::alloc::vec::Vec<Stay>,
+    /// For each segment, the index of its stay in `distinct`.
+    #[prost(uint32, repeated, tag = "2")]
+    pub current: ::prost::alloc::vec::Vec<u32>,
+    /// The stay of all segments that get other owners in the next table. It is absent in STABLE.
+    #[prost(message, optional, tag = "3")]
+    pub next: ::core::option::Option<Stay>,
+}
+/// The beginning of a segment's stay with one replica set.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Stay {
+    /// The epoch of the layout that has planned it.
+    #[prost(uint64, tag = "1")]
+    pub since: u64,
+    /// The epoch from which on requests go to this set; 0 = not yet.
+    #[prost(uint64, tag = "2")]
+    pub home_since: u64,
 }
 /// The right to do something with all keys that have a prefix.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

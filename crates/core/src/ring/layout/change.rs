@@ -1,6 +1,6 @@
 //! The steps of a change: each function returns the layout that follows this one.
 
-use super::{Cell, Layout, MAX_MEMBERS, Member, Phase, Replicas, Standing, Table};
+use super::{Cell, Layout, MAX_MEMBERS, Member, Phase, Replicas, Standing, Stays, Table};
 use crate::ring::node::NodeId;
 use crate::ring::placement::{self, GONE, Seat};
 use crate::ring::token::{Epoch, Segment};
@@ -46,6 +46,7 @@ impl Layout {
             name: self.name.clone(),
             former: self.former.clone(),
             users: self.users.clone(),
+            stays: self.stays.as_ref().map(|stays| stays.in_dual(epoch)),
             ..*self
         })
     }
@@ -110,20 +111,23 @@ impl Layout {
     /// The ReadNew that follows this Dual.
     pub fn read_new(&self) -> Layout {
         assert_eq!(self.phase, Phase::Dual, "a ReadNew follows a Dual");
-        Layout { epoch: self.epoch + 1, phase: Phase::ReadNew, ..self.clone() }
+        let epoch = self.epoch + 1;
+        let stays = self.stays.as_ref().map(|stays| stays.in_read_new(epoch));
+        Layout { epoch, phase: Phase::ReadNew, stays, ..self.clone() }
     }
 
     /// The Stable layout with the next table, which completes this transition.
     pub fn settled(&self) -> Layout {
-        self.ended(self.next.as_ref().unwrap_or(&self.current), Standing::Leaving)
+        let stays = self.stays.as_ref().map(|stays| stays.settled(self));
+        self.ended(self.next.as_ref().unwrap_or(&self.current), stays, Standing::Leaving)
     }
 
     /// The Stable layout with the current table, which aborts this transition.
     pub fn aborted(&self) -> Layout {
-        self.ended(&self.current, Standing::Joining)
+        self.ended(&self.current, self.stays.as_ref().map(Stays::aborted), Standing::Joining)
     }
 
-    fn ended(&self, table: &Table, gone: Standing) -> Layout {
+    fn ended(&self, table: &Table, stays: Option<Stays>, gone: Standing) -> Layout {
         let stay = self.members.iter().filter(|member| member.standing != gone);
         let members: Vec<Member> =
             stay.map(|member| Member { standing: Standing::Staying, ..member.clone() }).collect();
@@ -136,6 +140,7 @@ impl Layout {
             name: self.name.clone(),
             former: self.former.clone(),
             users: self.users.clone(),
+            stays,
             ..*self
         }
     }

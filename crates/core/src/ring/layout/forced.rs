@@ -60,7 +60,9 @@ impl Layout {
         layout.former.push(self.ring);
         let surplus = layout.former.len().saturating_sub(MAX_FORMER);
         layout.former.drain(..surplus);
-        Some(Layout { ring, epoch, ..layout.settled() })
+        let forced = Layout { ring, epoch, ..layout.settled() };
+        // A set is named by its ring, too. So each segment has a new one.
+        Some(if self.has_logs() { forced.beginning_logs() } else { forced })
     }
 
     fn forced_epoch(&self, ring: RingId) -> Epoch {

@@ -30,6 +30,9 @@ impl Layout {
         )?;
         let staying = self.members.iter().all(|m| m.standing == Standing::Staying);
         check(self.phase != Phase::Stable || staying, "members join or leave in a stable layout")?;
+        if let Some(stays) = &self.stays {
+            stays.validate(self)?;
+        }
         self.validate_table(&self.current, Standing::Joining)?;
         self.next.as_ref().map_or(Ok(()), |next| self.validate_table(next, Standing::Leaving))
     }

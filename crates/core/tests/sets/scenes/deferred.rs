@@ -65,7 +65,7 @@ fn a_deferred_write_before_an_adopt_replaces_no_later_one() {
     cluster.faults.skews_ms.insert(C, 1_000);
     cluster.write(C, staying, put("x"));
     cluster.network.cuts.extend([A, B].into_iter().flat_map(|old| [C, D, E].map(|new| [old, new])));
-    cluster.choose(reassigned(&layout, |_| vec![C, D, E]));
+    cluster.choose(reassigned(cluster.placement().layout(), |_| vec![C, D, E]));
     cluster.choose(cluster.placement().layout().read_new());
     for node in [C, D, E] {
         cluster.inform(node);

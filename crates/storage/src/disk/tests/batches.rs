@@ -162,7 +162,7 @@ fn a_salvage_copies_shared_values_and_no_metadata() {
 fn lost_after(damage: impl FnOnce(&Path)) -> Vec<Slot> {
     let folder = tempfile::tempdir().unwrap();
     let engine = Arc::new(without_threads(folder.path()));
-    let placement = Placement::first(ring_of(3, 3, 256).into());
+    let placement = Placement::new(ring_of(3, 3, 256).beginning_logs().into());
     let action = Action::Release((0..1_000).map(Segment).collect());
     let command = Some(Command { clock: 0, time_ms: 0, horizon: 0, action }.into());
     let entry = LogEntry { position: Position { index: 2, ..Position::default() }, command };
