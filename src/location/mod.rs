@@ -337,6 +337,9 @@ pub trait SegmentHost: Send + Sync + 'static {
     /// Does this node's part of the handoff in a Dual layout. A new owner copies its segments from the old owners and
     /// makes them durable. A leaving node offers the other owners what they lack. Returns whether it succeeded.
     /// The future is dropped when another layout is installed.
+    ///
+    /// A store with logs is also called in a ReadNew, for its [arrivals](Layout::arrivals). A ReadNew can't be aborted
+    /// and the call is not repeated, so the future ends only when it has succeeded.
     fn gather(&self, location: Location, layout: Arc<Layout>, progress: Arc<Progress>) -> Boxed<bool>;
 
     /// How much data this node holds, for its status.

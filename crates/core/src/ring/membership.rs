@@ -293,10 +293,12 @@ impl Membership {
         }
     }
 
-    /// This node has finished its part in the Dual of `epoch`: all segments are durable if `complete`, or else it
-    /// failed.
+    /// This node has finished its part in the Dual or the ReadNew of `epoch`: all segments are durable if `complete`,
+    /// or else it failed. It reports that until the next layout.
     pub fn pull_ended(&mut self, epoch: Epoch, complete: bool) {
-        if complete && !self.has_last_disk {
+        // A ReadNew can't be aborted, so the last disk must not hold it up.
+        let objects = self.has_last_disk && self.layout.phase != Phase::ReadNew;
+        if complete && !objects {
             self.report.synced = epoch;
         } else {
             self.report.failed = epoch;
@@ -321,7 +323,9 @@ impl Membership {
     /// Sets the change that this node needs until it has a layout after some epoch. It proposes that change even if it
     /// is not the claimant.
     pub fn needs_layout(&mut self, needed: Option<(Epoch, RingChange)>) {
-        self.needed = needed;
+        // A replica set trusts no copy of an aborted Dual.
+        let is_useless = self.layout.has_logs() && matches!(needed, Some((_, RingChange::Resume(..))));
+        self.needed = if is_useless { None } else { needed };
     }
 
     /// An operator asks to remove a member. This node reports the wish until the member is removed or is up again.

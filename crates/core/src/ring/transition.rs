@@ -25,6 +25,7 @@
 //! | Dual | All pullers have synced *this* epoch. | ReadNew |
 //! | Dual | A puller or a leaving node has failed or makes no progress, or a puller is down. | Stable, with the old table |
 //! | ReadNew | No read at the old table can succeed, as enough of its owners have installed this layout. | Stable |
+//! | ReadNew, with [logs](Layout::has_logs) | Instead: a majority of each new set has synced *this* epoch. | Stable |
 //! | any | An operator asks for other [users](crate::ring::users). | the same |
 //! | any | All members of a store report that they speak [`protocol::COLLECTIONS`], and the layout doesn't list it. | the same |
 //! | Stable | All members report that they [keep no data](Layout::keeps_data). | Stable |
@@ -158,6 +159,7 @@ pub struct Report {
     /// The epoch of the layout that it has installed durably.
     pub installed: Epoch,
     /// The epoch of the Dual for which it has gathered all its segments, or offered them if it is leaving; 0 = none.
+    /// It may also be that of a ReadNew whose [arrivals](Layout::arrivals) it has complete on disk.
     pub synced: Epoch,
     /// The epoch of the Dual for which this failed; 0 = none.
     pub failed: Epoch,
@@ -542,10 +544,7 @@ impl ChangePlanner {
             Phase::Stable => self.next_of_stable(layout, now, liveness),
             Phase::Dual => self.next_of_dual(layout, now, liveness),
             Phase::ReadNew => {
-                let installed =
-                    |id: &NodeId| self.reports.get(id).is_some_and(|r| r.what.installed == layout.epoch);
-                let installed: BTreeSet<_> = layout.ids().filter(installed).collect();
-                if layout.old_reads_are_over(&installed) {
+                if self.may_settle(layout) {
                     return Some(RingChange::Settle);
                 }
                 let due = now.saturating_sub(self.phase_since.max(self.learned)) >= LEARN_EVERY;
@@ -555,6 +554,17 @@ impl ChangePlanner {
                 })
             }
         }
+    }
+
+    /// Whether this ReadNew may end, so that the old owners delete their copies.
+    fn may_settle(&self, layout: &Layout) -> bool {
+        let report = |id: NodeId| self.reports.get(&id).map(|heard| &heard.what);
+        if layout.has_logs() && layout.keeps_data {
+            return layout
+                .moves_are_complete(|_, id| report(id).is_some_and(|said| said.synced == layout.epoch));
+        }
+        let has_installed = |id: &NodeId| report(*id).is_some_and(|said| said.installed == layout.epoch);
+        layout.old_reads_are_over(&layout.ids().filter(has_installed).collect())
     }
 
     /// Whether the programs of all members speak this version now, also of those that join or leave. A member that is
@@ -679,6 +689,10 @@ impl ChangePlanner {
     /// Whether to collect now: there are tombstones to collect, the last collection is long enough ago, and all members
     /// are up. A collection has to wait for every member.
     fn collects(&self, layout: &Layout, now: Moment, liveness: &dyn Fn(NodeId) -> Liveness) -> bool {
+        // Logs forget their tombstones without a layout.
+        if layout.has_logs() {
+            return false;
+        }
         let report = |id| self.report(id, now).filter(|report| report.installed == layout.epoch);
         let found = |what| layout.ids().any(|id| report(id).is_some_and(|report| report.found == what));
         let every = self.patience.collect_every;

@@ -18,11 +18,15 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 impl Layout {
-    /// Whether the ring waits until this node has [gathered](gather).
+    /// Whether the ring waits until this node has [gathered](gather). A ring with logs also waits in a ReadNew, until
+    /// the node has its [arrivals](Layout::arrivals) complete on disk.
     pub fn awaits_gathering(&self, me: NodeId) -> bool {
         let gives = || self.is_leaving(me) || self.offers_any(me);
-        self.phase == Phase::Dual
-            && (gives() || self.checks(me).next().is_some() || self.all_pullers().contains(&me))
+        match self.phase {
+            Phase::Stable => false,
+            Phase::Dual => gives() || self.checks(me).next().is_some() || self.all_pullers().contains(&me),
+            Phase::ReadNew => self.arrivals(me).next().is_some(),
+        }
     }
 
     fn is_leaving(&self, me: NodeId) -> bool {

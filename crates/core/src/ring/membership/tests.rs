@@ -384,3 +384,23 @@ fn a_replacement_joins_only_if_a_majority_considers_its_predecessor_down() {
     };
     assert_eq!([true, false].map(members_after), [Some(vec![1, 2, 9]), None]);
 }
+
+#[test]
+fn a_new_owner_reports_its_arrivals_until_the_next_layout() {
+    let dual = ring_of(3, 3, 8).beginning_logs().dual(&[member(4)], &BTreeSet::new()).unwrap();
+    let read_new = Arc::new(dual.read_new());
+    let mut node = Membership::new(NodeId(4), read_new.clone(), Vote::default(), Patience::default());
+    node.pull_ended(read_new.epoch, true);
+    for seconds in 0..10 {
+        let sent = node.tick(Duration::from_secs(seconds), &|_| Liveness::Up);
+        std::assert_matches!(&sent[..], [Output::Send(_, Message::Report(said))] if said.synced == read_new.epoch);
+    }
+}
+
+#[test]
+fn a_joiner_of_a_ring_with_logs_does_not_resume_an_earlier_attempt() {
+    let dual = Arc::new(ring_of(3, 3, 8).beginning_logs().dual(&[member(4)], &BTreeSet::new()).unwrap());
+    let mut node = Membership::new(NodeId(4), dual.clone(), Vote::default(), Patience::default());
+    node.needs_layout(Some((dual.epoch, RingChange::Resume(NodeId(4), 1))));
+    assert_eq!(node.own_change(Moment::ZERO), None);
+}

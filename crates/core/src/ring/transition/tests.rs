@@ -526,3 +526,30 @@ fn a_restarted_process_joins_a_ring_without_data_only_in_place_of_its_former_sel
     assert_eq!(members_after(UP), None, "gossip has not noticed the crash yet");
     assert_eq!(members_after(&down(&[3])), Some(vec![1, 2, 4]));
 }
+
+#[test]
+fn a_read_new_with_logs_ends_when_a_majority_of_each_new_set_has_synced_it() {
+    let ring = ring_of(3, 3, 8).beginning_logs();
+    let read_new = ring.dual(&[member(4)], &[NodeId(1)].into()).unwrap().read_new();
+    let settles = |synced: [Epoch; 4]| {
+        let mut planner = ChangePlanner::new(Patience::default());
+        for (id, synced) in (1..).map(NodeId).zip(synced) {
+            planner.hear_report(id, report(read_new.epoch, synced), secs(0.0));
+        }
+        planner.next(&read_new, secs(0.0), UP) == Some(RingChange::Settle)
+    };
+    let [dual, now] = [read_new.epoch - 1, read_new.epoch];
+    assert!(settles([0, now, 0, now]) && settles([0, now, now, 0]));
+    assert!(!settles([dual; 4]), "the Dual's copies may be incomplete");
+    assert!(!settles([now, 0, 0, now]), "the node that leaves is in no new set");
+    assert_eq!([1, 2, 3, 4].map(|id| read_new.awaits_gathering(NodeId(id))), [false, true, true, true]);
+    assert!(!Layout { stays: None, ..read_new }.awaits_gathering(NodeId(4)));
+}
+
+#[test]
+fn a_ring_with_logs_needs_no_collecting_layout() {
+    let ring = ring_of(1, 3, 8).beginning_logs();
+    let mut planner = ChangePlanner::new(Patience::default());
+    planner.hear_report(NodeId(1), Report { found: Found::Full, ..report(ring.epoch, 0) }, secs(3600.0));
+    assert_eq!(planner.next(&ring, secs(3600.0), UP), None);
+}
