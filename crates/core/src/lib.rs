@@ -13,12 +13,13 @@
 //! | [`ring`] | who belongs to the ring, who owns which keys, and how that changes |
 //! | [`round_trips`] | how long an answer of another machine takes |
 //! | [`log`] | how the owners of a replica set agree on a sequence of commands, and which of them leads |
-//! | [`sets`] | how a node serves requests with these logs, copies what it has missed, and moves segments. No server uses it yet |
+//! | [`sets`] | how a node serves requests with these logs, copies what it has missed, and moves segments |
 //! | [`request`] | whom a read, a write or a scan asks, and when it has ended |
 //! | [`repeat`] | how a write is sent again without taking effect twice |
 //! | [`replica`] | what a node does with its own copies: serve, compare, hand over and forget them |
 //! | [`transaction`] | what a request for several keys consists of, and why it takes effect at one moment |
 //! | [`coordinator`] | where and when a client's request runs, and which result it returns |
+//! | [`executor`] | what an owner does with a request, if the sets are [in use](USES_LOG) |
 //! | [`interruption`] | whether a node was paused or cut off for so long that its clients may have gone elsewhere |
 //! | [`accounts`] | how much of a node's memory each client may have |
 //! | [`upkeep`] | when and in which order a node copies, mends and collects records in the background |
@@ -34,6 +35,7 @@
 pub mod accounts;
 pub mod backup;
 pub mod coordinator;
+pub mod executor;
 pub mod group;
 pub mod interruption;
 pub mod log;

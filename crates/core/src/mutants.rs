@@ -23,6 +23,11 @@ macro_rules! mutants {
 }
 
 mutants! {
+    /// The bugs that the simulator has to find with the Cargo feature `log`.
+    EXECUTOR {
+        /// A transaction doesn't confirm that its intents were all there at one moment.
+        IntentsUnconfirmed,
+    }
     /// The bugs that the simulator has to find.
     SIMULATED {
         /// A read takes an owner whose value exceeds the allowance for one without a record.
@@ -781,6 +786,18 @@ mutants! {
     SETS {
         /// A leader evaluates by an incomplete copy, and fetches nothing.
         IncompleteCopyTrusted,
+        /// A replacement counts although its peek was in an earlier term.
+        BasisOutlivesTerm,
+        /// A replacement counts although its key has got another record.
+        BasisOutlivesRecord,
+        /// A replacement counts although the value has expired since its peek.
+        BasisOutlivesValue,
+        /// A replacement counts although its key may have been written, deleted and forgotten.
+        BasisIgnoresFloor,
+        /// A replacement is made although one of its writes has a receipt.
+        ReplacementIgnoresReceipts,
+        /// A peek doesn't wait for an earlier replacement of its key.
+        PeekOvertakesReplacement,
         /// A reply shows a record of the tail before that is committed.
         TailShownUncommitted,
         /// A read shows the committed record, although the tail has a newer one for its key.

@@ -29,6 +29,10 @@ slotmap::new_key_type! {
     pub struct WorkflowId;
 }
 
+/// Names a request that the [executor](crate::executor) has made.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct AskId(pub(crate) u64);
+
 /// The client or node that waits for the result of a request.
 pub trait Waiter {
     /// Whether it has stopped waiting. Its request then doesn't begin any more.
@@ -104,6 +108,10 @@ pub enum Input<W> {
     Answers(NodeId, Vec<(Ticket, Answer)>),
     /// This node has ended requests that were forwarded to it. Each of them gets at most one result.
     Results(NodeId, Vec<(RequestId, Result<Box<Reply>, Failure>)>),
+    /// The executor needs this request, which has this deadline. Its result is in [`Outputs::answers`].
+    Ask(AskId, Box<Request>, Moment),
+    /// The sets have sent messages to these nodes, and have got none back.
+    Awaited(Vec<NodeId>),
     /// What [`Outputs::judgings`] asked for.
     Judged(RoundId, Judged),
     /// What [`Outputs::drafts`] asked for.
@@ -166,6 +174,10 @@ pub enum Need {
 pub struct Outputs<W> {
     /// What to send, with one frame for each node. Questions for this node go to its own replica.
     pub frames: Vec<Frame>,
+    /// The calls for this node's [executor](crate::executor). Its results come as [`Input::Results`] of this node.
+    pub calls: Vec<(RequestId, Call)>,
+    /// The results of the executor's [own requests](Input::Ask).
+    pub answers: Vec<(AskId, Result<Box<Reply>, Failure>)>,
     /// The requests that have ended.
     pub ended: Vec<Ended<W>>,
     /// Mutations with programs to run. The result is [`Input::Judged`].
@@ -212,6 +224,21 @@ impl Forwarded {
     pub fn arrived(&self) -> Request {
         Request { window: self.window, allowance: self.allowance, ..Request::clone(&self.request) }
     }
+}
+
+/// A request for this node's [executor](crate::executor).
+#[derive(Clone, Debug)]
+pub struct Call {
+    /// The request.
+    pub request: Arc<Request>,
+    /// The window that counts instead of the request's own.
+    pub window: Option<Window>,
+    /// The same for the allowance.
+    pub allowance: Option<u32>,
+    /// See [`Submitted::is_routed`].
+    pub is_routed: bool,
+    /// When it has to end.
+    pub deadline: Moment,
 }
 
 /// A request that has ended.
@@ -266,8 +293,18 @@ pub enum Traced {
 
 impl<W> Default for Outputs<W> {
     fn default() -> Self {
-        let (frames, ended, judgings, drafts) = Default::default();
-        Outputs { frames, ended, judgings, drafts, needs: Vec::new(), fetch: None, traced: Vec::new() }
+        let (frames, calls, answers, ended, judgings, drafts) = Default::default();
+        Outputs {
+            frames,
+            calls,
+            answers,
+            ended,
+            judgings,
+            drafts,
+            needs: Vec::new(),
+            fetch: None,
+            traced: Vec::new(),
+        }
     }
 }
 

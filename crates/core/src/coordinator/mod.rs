@@ -42,10 +42,11 @@ mod router;
 mod waits;
 
 pub use crate::request::question::TraceId;
+pub(crate) use context::GracePeriod;
 pub use context::{LEAST_ALLOWANCE, MemoryLimits};
 pub use messages::{
-    Client, Ended, Forwarded, Frame, Input, Limit, Need, Now, Outputs, RequestId, RoundId, Submitted, Ticket,
-    Traced, Waiter, WorkflowId,
+    AskId, Call, Client, Ended, Forwarded, Frame, Input, Limit, Need, Now, Outputs, RequestId, RoundId,
+    Submitted, Ticket, Traced, Waiter, WorkflowId,
 };
 pub use orchestrator::Draft;
 pub use request::{
@@ -54,11 +55,12 @@ pub use request::{
 };
 pub use waits::{Cause, SLOW, Waits};
 
+use crate::USES_LOG;
 use crate::request::question::Answer;
 use crate::ring::layout::Layout;
 use crate::ring::node::{Moment, NodeId};
 use crate::ring::token::Token;
-use context::{Context, Due, Event, Pending, Place};
+use context::{Context, Due, Event, Pending, Place, ReplyTo};
 use executor::{Executor, ExecutorPlace};
 use foldhash::fast::FixedState;
 use orchestrator::{Orchestrator, OrchestratorPlace};
@@ -144,11 +146,17 @@ impl<W: Waiter> Coordinator<W> {
         self.in_flight() > self.context.waits.total()
             || !self.executor.is_idle()
             || !self.orchestrator.is_idle()
+            || (USES_LOG && self.context.detector.is_waiting())
     }
 
     /// How many requests have been submitted and have not ended.
     pub fn in_flight(&self) -> usize {
         self.context.requests.len() + self.router.queued()
+    }
+
+    /// The nodes that don't answer this one.
+    pub fn silent(&self) -> impl Iterator<Item = NodeId> {
+        self.context.detector.silent()
     }
 
     /// Whether a write of this key may have a version. Garbage collection relies on this, see
@@ -196,6 +204,12 @@ impl<W: Waiter> Coordinator<W> {
                     router.forward_ended(id, from, result, local, now);
                     self.handle_events(now);
                 }
+            }
+            Input::Ask(id, request, deadline) => {
+                self.context.ask(request, ReplyTo::Executor(id), None, deadline)
+            }
+            Input::Awaited(nodes) => {
+                nodes.into_iter().for_each(|node| self.context.detector.awaits(node, now.moment))
             }
             Input::Judged(round, judged) => self.executor.judged(round, judged, &mut self.context, now),
             Input::Ran(workflow, draft) => self.orchestrator.ran(workflow, draft, &mut self.context),
@@ -277,7 +291,9 @@ impl<W: Waiter> Coordinator<W> {
             pending.has_asked_time |= need == Need::Time;
             match pending.place {
                 Place::Executor(ExecutorPlace::Time) => local.executor.execute(id, local.cx, now),
-                Place::Orchestrator(OrchestratorPlace::Time) => router.route(id, local, now),
+                Place::Orchestrator(OrchestratorPlace::Time) | Place::Router(RouterPlace::Time) => {
+                    router.route(id, local, now)
+                }
                 Place::Router(RouterPlace::SavedTime(at_ms)) => router.time_saved(id, at_ms, local, now),
                 _ => {}
             }

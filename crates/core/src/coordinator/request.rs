@@ -19,6 +19,7 @@ use crate::request::quorum::Consistency;
 use crate::ring::node::NodeId;
 use crate::ring::token::{Epoch, Token};
 use crate::ring::users::Level;
+use crate::sets::Deferred;
 use crate::transaction::{LockStep, Step, Transaction};
 use bytes::Bytes;
 use std::sync::Arc;
@@ -46,7 +47,8 @@ pub enum Operation {
     Unlock,
     /// Carry out a transaction. The request has no key.
     Transact(Arc<Transaction>),
-    /// Read its record for a transaction or a scan, with the epoch. Says whether the value is needed.
+    /// Read its record for a transaction or a scan, with the epoch. Says whether the value is needed. The version of
+    /// the reply has the stamp of the key's [floor](crate::sets::Floor).
     Look(bool),
     /// Carry out a step of a transaction.
     Step(AttemptId, Box<Step>),
@@ -57,6 +59,8 @@ pub enum Operation {
     /// Don't begin the write with the same [window](Request::window), or drop this [ticket](Request::wait), because its
     /// client has gone.
     Cancel,
+    /// [Offer](crate::sets::Operation::Offer) a write that this node has taken alone.
+    Offer(Box<Deferred>),
     /// Read a part of a segment. The request has no key.
     Scan(Box<Scanning>),
 }
@@ -190,6 +194,8 @@ pub struct Request {
     pub fallback_to_one: bool,
     /// Whether this node should coordinate the request if it owns the key, even if another owner would come first.
     pub coordinate_here: bool,
+    /// Whether its sender doesn't reach the leader, so that the owner which gets it should send it on.
+    pub may_relay: bool,
     /// Set if the request is to be followed through the logs.
     pub trace: Option<TraceId>,
     /// Set if its sender may [repeat](crate::repeat) it, or does so now.
@@ -220,6 +226,7 @@ impl Request {
             consistency,
             fallback_to_one,
             coordinate_here,
+            may_relay: false,
             trace: None,
             window: None,
             allowance: None,
@@ -248,7 +255,7 @@ impl Request {
     pub fn kind(&self) -> RequestKind {
         match &self.operation {
             Operation::Change(change) => RequestKind::of(&change.edit),
-            Operation::Run(_) => RequestKind::Put,
+            Operation::Run(_) | Operation::Offer(_) => RequestKind::Put,
             Operation::Transact(_) => RequestKind::Transaction,
             Operation::Look(_) | Operation::Step(..) => RequestKind::Step,
             _ => RequestKind::Get,
@@ -278,14 +285,14 @@ impl Request {
 
     /// The attempt for which it locks and holds its key, if it is such a step.
     #[inline]
-    pub(super) fn lock(&self) -> Option<(AttemptId, &LockStep)> {
+    pub(crate) fn lock(&self) -> Option<(AttemptId, &LockStep)> {
         let Operation::Step(attempt, step) = &self.operation else { return None };
         if let Step::Lock(lock) = &**step { Some((*attempt, lock)) } else { None }
     }
 
     /// Whether it is a step for keys that this node holds already. Such a step is never refused for load.
     #[inline]
-    pub(super) fn continues(&self) -> bool {
+    pub(crate) fn continues(&self) -> bool {
         matches!(self.operation, Operation::Step(..)) && self.lock().is_none()
     }
 
@@ -295,7 +302,7 @@ impl Request {
         match &self.operation {
             Operation::Change(Change { condition: None, edit: Edit::Put { .. } | Edit::Delete }) => false,
             Operation::Change(_) | Operation::Run(_) | Operation::Unlock => true,
-            Operation::Transact(_) | Operation::Step(..) | Operation::Sweep => true,
+            Operation::Transact(_) | Operation::Step(..) | Operation::Sweep | Operation::Offer(_) => true,
             Operation::Get | Operation::GetLocal | Operation::GetRecord { .. } => false,
             Operation::GetWithWaiters | Operation::Wait => false,
             Operation::Look(_) | Operation::Cancel | Operation::Scan(_) => false,
@@ -310,6 +317,7 @@ impl Request {
                 self.key.len() + value.len()
             }
             Operation::Transact(transaction) => transaction.bytes(),
+            Operation::Offer(write) => self.key.len() + write.record.value_bytes(),
             Operation::Step(_, step) => self.key.len() + step.bytes(),
             _ => self.key.len(),
         }
@@ -548,6 +556,11 @@ pub enum Declined {
     AboveCeiling(Stamp),
     /// It can't heed the write's window, for example because that is too far ahead. Nothing was done.
     Window,
+    /// It doesn't lead the key's set. This node does, or reaches the one that does. Nothing was done.
+    Redirect(NodeId),
+    /// The key of a repeat has left the set of its first attempt, and no attempt will be carried out there. The layout of
+    /// this epoch has the new set.
+    Moved(Epoch),
     /// The write may have been done, and another owner has to finish it.
     Unfinished,
 }

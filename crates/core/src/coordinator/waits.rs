@@ -143,7 +143,11 @@ impl Sampler {
                 ReplyTo::Workflow { workflow, .. } if charged_workflows.insert(workflow) => {
                     orchestrator.requests_of(workflow)
                 }
-                ReplyTo::Workflow { .. } | ReplyTo::Round { .. } | ReplyTo::Queue | ReplyTo::Nobody => &[],
+                ReplyTo::Workflow { .. }
+                | ReplyTo::Round { .. }
+                | ReplyTo::Queue
+                | ReplyTo::Executor(_)
+                | ReplyTo::Nobody => &[],
             };
             for payer in payers {
                 let pending = &mut cx.requests[*payer];

@@ -198,6 +198,10 @@ impl Leader {
         values[config.owners - config.majority()]
     }
 
+    pub(super) fn acknowledged_by_all(&self) -> Index {
+        self.progress.iter().map(|progress| progress.acknowledged).min().expect("a set has an owner")
+    }
+
     fn committed_by_all(&self) -> Index {
         self.progress.iter().map(|progress| progress.committed).min().expect("a set has an owner")
     }

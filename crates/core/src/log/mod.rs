@@ -350,6 +350,16 @@ impl<H: Head> Log<H> {
         if position.index <= self.state().commit().index { Status::Done } else { Status::Pending }
     }
 
+    /// The same, but it is pending until every owner has the entry on disk, or has skipped it.
+    pub fn entry_status_at_all(&self, position: Position) -> Status {
+        match (self.entry_status(position), &self.role) {
+            (Status::Done, Role::Leader(leader)) if leader.acknowledged_by_all() < position.index => {
+                Status::Pending
+            }
+            (status, _) => status,
+        }
+    }
+
     /// Whether a [read](Log::read) is confirmed.
     pub fn read_status(&self, read: ReadId) -> Status {
         if read.term == self.term() { self.rounds.status(read.round) } else { Status::Unknown }

@@ -8,7 +8,7 @@
 //! | bytes | content |
 //! | --- | --- |
 //! | 16 | the id of the attempt |
-//! | 16 | the version that clients know for the old content. The new one has the version of the intent |
+//! | 16 | the version that clients know for the old content. The new one has the one that the intent shows |
 //! | the rest | the old content, then the new one |
 //!
 //! A content is the byte 0 if it has no value. Otherwise it is the byte 1, the expiry in 8 bytes (0 = never), the
@@ -46,7 +46,7 @@ pub fn aborted(version: Version) -> Record {
     Record { renews: Some(Version::ABSENT), ..Record::tombstone(version) }
 }
 
-/// See the module's documentation. Both records have the version of the intent.
+/// See the module's documentation. Both records have the version that the intent [shows](Record::shown_version).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Intent {
     /// The attempt that has written it.
@@ -68,7 +68,7 @@ impl Record {
         let lost = || Record::tombstone(self.version).lost();
         let unreadable = || Intent { attempt: AttemptId(0), old: lost(), new: lost() };
         let value = self.value.as_ref().filter(|_| self.is_intent())?;
-        Some(Intent::decode(value.clone(), self.version).unwrap_or_else(unreadable))
+        Some(Intent::decode(value.clone(), self.shown_version()).unwrap_or_else(unreadable))
     }
 
     /// The same record with an empty value, if it has one. Both values of an intent are then empty.

@@ -19,6 +19,7 @@ use crate::log::{Health, Log, Route};
 use crate::mutants::{Mutant, planted};
 use crate::record::Record;
 use crate::record::clock::{Stamp, at_ms};
+use crate::record::intent::is_decision;
 use crate::record::wall::Time;
 use crate::replica::engine::{Dead, Engine, StorageError};
 use crate::ring::node::NodeId;
@@ -155,11 +156,17 @@ pub(super) fn is_forgotten(head: &Head, partition: Partition, record: &Record) -
     }
 }
 
+fn is_leftover(key: &[u8], record: &Record, floor: Stamp) -> bool {
+    record.version.hlc <= floor && (record.is_intent() || (is_decision(key) && record.value.is_some()))
+}
+
 /// Removes forgotten records from the engine. Receipts don't wait for segments, because they pile up much faster.
 #[derive(Default, Debug)]
 pub(super) struct Purger {
     receipts: PurgeQueue,
     segments: PurgeQueue,
+    /// See [`Outputs::leftovers`](super::Outputs::leftovers).
+    pub(super) leftovers: Vec<Bytes>,
 }
 
 /// Partitions that are purged in rotation, a page at a time.
@@ -194,8 +201,8 @@ impl Purger {
         data: &mut Data<S>,
         page_bytes: usize,
     ) -> Result<(), StorageError> {
-        self.receipts.purge(replicas, data, page_bytes)?;
-        self.segments.purge(replicas, data, page_bytes)
+        self.receipts.purge(replicas, data, page_bytes, &mut self.leftovers)?;
+        self.segments.purge(replicas, data, page_bytes, &mut self.leftovers)
     }
 }
 
@@ -215,6 +222,7 @@ impl PurgeQueue {
         replicas: &BTreeMap<SetId, Replica>,
         data: &mut Data<S>,
         page_bytes: usize,
+        leftovers: &mut Vec<Bytes>,
     ) -> Result<(), StorageError> {
         for _ in 0..PAGES_OF_TICK {
             let Some(partition) = self.order.pop_front() else { break };
@@ -225,6 +233,11 @@ impl PurgeQueue {
             let engine = data.engine()?;
             let (page, after) = source::outline(engine, slot, &purge.after, page_bytes)?;
             let records = page.len();
+            if replica.log.is_serving() {
+                let floor = replica.committed.floor_clock(partition);
+                let left = page.iter().filter(|(key, record)| is_leftover(key, record, floor));
+                leftovers.extend(left.map(|(key, _)| key.clone()));
+            }
             let forgotten =
                 page.into_iter().filter(|(_, record)| is_forgotten(&replica.committed, partition, record));
             let dead = |(key, record): (Bytes, Record)| Dead {

@@ -70,7 +70,9 @@ pub use outbox::SyncId;
 pub use placement::{Assignment, Placement, Set, SetId};
 pub use serving::deferred::Deferred;
 pub use serving::receipts;
-pub use serving::request::{Attempt, Key, MAX_KEYS, MAX_READ_BYTES, Operation, Outcome, Request, Verdict};
+pub use serving::request::{
+    Attempt, Basis, Key, MAX_KEYS, MAX_READ_BYTES, Operation, Outcome, Replacement, Request, Verdict,
+};
 pub use space::FreeSpace;
 pub(crate) use store::is_segment_slot;
 pub use store::{Change, Coverage, DurableStore, Holding, Partition, Store, Stored, founding};
@@ -191,6 +193,9 @@ pub struct Outputs<T> {
     /// Deferred writes. The caller sends each as an [`Operation::Offer`], and reports when that was evaluated. It
     /// needn't repeat one, because it comes again.
     pub offers: Vec<Deferred>,
+    /// Keys of the sets that this node leads, with an intent or a decision that is older than a floor. A node that has
+    /// died may have left them behind, so the caller settles or sweeps them.
+    pub leftovers: Vec<Bytes>,
     /// A node that has a newer layout. The caller fetches that.
     pub newer_layout_at: Option<NodeId>,
 }

@@ -15,7 +15,7 @@ use super::{
     Body, Config, Damage, Head, Input, Message, Now, Operation, Outcome, Outputs, Partition, Placement,
     Recovered, Request, Set, SetId, Store,
 };
-use crate::log::{Log, State, Write};
+use crate::log::{Log, Route, State, Write};
 use crate::mutants::{Mutant, planted};
 use crate::replica::engine::{Engine, StorageError};
 use crate::ring::node::{Moment, NodeId};
@@ -132,8 +132,35 @@ impl<S: Store, T> Sets<S, T> {
             promises: take(&mut self.outbox.promises),
             sync: self.outbox.take_sync(),
             offers,
+            leftovers: take(&mut self.purger.leftovers),
             newer_layout_at: self.newer_layout_at.take(),
         })
+    }
+
+    /// The last placement that it has installed.
+    pub fn placement(&self) -> &Arc<Placement> {
+        self.data.placement()
+    }
+
+    /// The node to which this one [redirects](Outcome::Redirect) the writes for one of its sets, if any. The call counts
+    /// as a request for the set, so a step has to follow.
+    pub fn redirect(&mut self, set: &Arc<Set>, now: &Now<'_>) -> Option<NodeId> {
+        self.activate(set);
+        let replica = self.replicas.get_mut(&set.id())?;
+        let (Route::Follow(next) | Route::Relay(next)) = replica.with_log(now, Log::route) else {
+            return None;
+        };
+        replica.wake(now);
+        Some(set.nodes()[next])
+    }
+
+    /// Lets the deadlines of some requests pass, so that the next step ends them.
+    pub fn expire(&mut self, is_expired: impl Fn(&T) -> bool) {
+        for (id, queue) in &mut self.queues {
+            if queue.expire(&is_expired) {
+                self.active.insert(*id);
+            }
+        }
     }
 
     /// Whether this node has copied a segment that it will get, in the present Dual.

@@ -53,7 +53,7 @@ impl Set {
         self.nodes.iter().position(|own| *own == node)
     }
 
-    pub(super) fn has_reachable_majority(&self, now: &Now<'_>) -> bool {
+    pub(crate) fn has_reachable_majority(&self, now: &Now<'_>) -> bool {
         2 * self.nodes.iter().filter(|node| (now.health)(**node) != Health::Unreachable).count()
             > self.nodes.len()
     }

@@ -19,7 +19,8 @@ pub(crate) const HAS_WAITED: &[u8] = &[1];
 pub enum Step {
     /// Lock the key, and hold it. The reply has the version of the lock, and the key's record.
     Lock(LockStep),
-    /// Write the key's content again under the lock of this version, and stop holding it.
+    /// Confirm that the lock of this version has lasted, and stop holding the key unless it has an intent. Without
+    /// [a log](crate::USES_LOG), that writes the key's content again.
     Release(Version),
     /// Write an intent for this record, which has the version of the lock.
     Propose(Record),

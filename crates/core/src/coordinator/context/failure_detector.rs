@@ -10,6 +10,7 @@
 //!
 //! Nodes that are silent or [stalled](super::stall) count as suspect. A wrong suspicion only costs time.
 
+use crate::USES_LOG;
 use crate::coordinator::{Declined, Failure, Now};
 use crate::mutants::{Mutant, planted};
 use crate::ring::node::{Liveness, Moment, NodeId};
@@ -88,6 +89,15 @@ impl FailureDetector {
         self.avoided.contains(&node) && self.peers.get(&node).is_some_and(Peer::is_silent)
     }
 
+    pub(crate) fn silent(&self) -> impl Iterator<Item = NodeId> {
+        self.avoided.iter().copied().filter(|node| self.is_silent(*node))
+    }
+
+    /// Whether it has yet to find out if some node is silent.
+    pub(crate) fn is_waiting(&self) -> bool {
+        self.peers.values().any(|peer| peer.asked_at.is_some() && !peer.is_silent())
+    }
+
     /// Whether a node has answered anything within this time.
     pub(crate) fn has_heard(&self, node: NodeId, within: Duration, now: Moment) -> bool {
         self.peers.get(&node).and_then(|it| it.heard_at).is_some_and(|at| now < at + within)
@@ -156,6 +166,10 @@ impl FailureDetector {
                 }
             }
             let due = ping.map(|ping| ping.last_sent_at + SILENCE).or(asked_at.map(|at| at + PING_AFTER));
+            if USES_LOG && (now.liveness)(*node) == Liveness::Down {
+                // It gets no pings, so it would be awaited for ever.
+                asked_at.take_if(|_| ping.is_none());
+            }
             if due.is_some_and(|due| now.moment >= due) && (now.liveness)(*node) != Liveness::Down {
                 let first = || Ping { expected: now.distance(me, *node), ..Ping::default() };
                 ping.get_or_insert_with(first).last_sent_at = now.moment;

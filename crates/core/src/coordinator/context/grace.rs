@@ -22,7 +22,7 @@ const RECENT: Duration = Duration::from_secs(2);
 pub(crate) struct GracePeriod {
     slowest: Duration,
     until: Moment,
-    pub(super) round_trip: Duration,
+    pub(crate) round_trip: Duration,
 }
 
 impl GracePeriod {

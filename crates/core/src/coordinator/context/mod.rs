@@ -7,6 +7,7 @@
 //! | `failure_detector` | which other nodes answer this one |
 //! | `stall` | whether this node waits for its disk or for a layout |
 //! | `grace` | how much longer a silent node keeps its leases on a slow ring |
+//! | `leaders` | which owner leads each replica set |
 //! | `rankings` | which coordinators are quick, while some link is slow |
 //! | `memory` | the limits for the values of requests and transactions |
 //! | `wait_shares` | how many puts of each client wait for their turn |
@@ -15,6 +16,7 @@
 mod events;
 mod failure_detector;
 mod grace;
+mod leaders;
 mod memory;
 mod pending;
 mod prefetching;
@@ -24,6 +26,7 @@ mod wait_shares;
 
 pub(crate) use events::{Decision, Due, Event, PutOff, Written};
 pub(crate) use failure_detector::{LONGEST_SILENCE, PING_AFTER};
+pub(crate) use grace::GracePeriod;
 pub use memory::{LEAST_ALLOWANCE, MemoryLimits};
 pub(crate) use pending::{Pending, Place, ReplyTo};
 pub(crate) use stall::STALL;
@@ -33,6 +36,7 @@ pub(crate) use wait_shares::MAX_WAITS;
 use super::{
     Failure, Frame, Limit, Now, Operation, Outputs, Reply, Request, RequestId, RoundId, Waiter, WorkflowId,
 };
+use crate::USES_LOG;
 use crate::mutants::{Mutant, planted};
 use crate::record::clock::at_ms;
 use crate::repeat::{Window, WriteId, after_upload};
@@ -43,7 +47,7 @@ use crate::ring::node::{Liveness, Moment, NodeId};
 use crate::ring::probes::is_far_longer;
 use crate::ring::token::{Segment, Token};
 use failure_detector::FailureDetector;
-use grace::GracePeriod;
+use leaders::Leaders;
 use rankings::Rankings;
 use slotmap::{SecondaryMap, SlotMap};
 use stall::Stall;
@@ -78,6 +82,7 @@ pub(crate) struct Context<W> {
     /// The writes that other nodes have cancelled, with their deadlines.
     pub(crate) cancelled: BTreeMap<WriteId, Moment>,
     pub(crate) detector: FailureDetector,
+    pub(crate) leaders: Leaders,
     pub(crate) stall: Stall,
     pub(crate) grace: GracePeriod,
     pub(crate) memory: MemoryLimits,
@@ -97,6 +102,7 @@ impl<W> Context<W> {
     pub(crate) fn new(me: NodeId, layout: Arc<Layout>, secret: u64) -> Self {
         Context {
             me,
+            leaders: Leaders::new(&layout),
             layout,
             requests: SlotMap::with_key(),
             waits: WaitShares::default(),
@@ -121,6 +127,7 @@ impl<W> Context<W> {
         self.detector.retain(|id| layout.is_member(id));
         self.stall.installed(layout.epoch);
         self.rankings.clear();
+        self.leaders.install(&layout);
         self.layout = layout;
     }
 
@@ -207,6 +214,9 @@ impl<W> Context<W> {
     /// The [candidates](Layout::candidates) for a key, by gossip, the census and this node's own failure detector.
     pub(crate) fn candidates(&self, token: Token, now: &Now<'_>) -> Owners {
         let segment = self.layout.segments.segment(token);
+        if USES_LOG {
+            return self.leaders.candidates(self.leaders.home(segment), &self.detector.liveness(now));
+        }
         let mut candidates = self.layout.candidates(segment, &self.detector.liveness(now));
         self.rank(&mut candidates, token, now);
         candidates
@@ -296,7 +306,7 @@ impl<W: Waiter> Context<W> {
         match reply_to {
             ReplyTo::Waiter(waiter) => waiter.is_gone() || window.is_some_and(is_cancelled),
             ReplyTo::Workflow { alive, .. } | ReplyTo::Round { alive, .. } => alive.strong_count() == 0,
-            ReplyTo::Queue | ReplyTo::Nobody => false,
+            ReplyTo::Queue | ReplyTo::Executor(_) | ReplyTo::Nobody => false,
         }
     }
 }

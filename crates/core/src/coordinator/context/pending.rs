@@ -3,7 +3,7 @@
 use crate::coordinator::executor::{ExecutorPlace, ExecutorState};
 use crate::coordinator::orchestrator::{OrchestratorPlace, OrchestratorState};
 use crate::coordinator::router::{RouterPlace, RouterState};
-use crate::coordinator::{Limit, Need, Operation, Request, RoundId, Waiter, Waits, WorkflowId};
+use crate::coordinator::{AskId, Limit, Need, Operation, Request, RoundId, Waiter, Waits, WorkflowId};
 use crate::mutants::{Mutant, planted};
 use crate::record::Version;
 use crate::repeat::Window;
@@ -64,6 +64,8 @@ pub(crate) enum ReplyTo<W> {
     },
     /// The queue of its key, which wants to know whether that is free.
     Queue,
+    /// This node's [executor](crate::executor).
+    Executor(AskId),
     Nobody,
 }
 
@@ -81,9 +83,9 @@ impl Place {
     /// What the node has to provide before the request can go on.
     pub(crate) fn need(self) -> Option<Need> {
         match self {
-            Place::Executor(ExecutorPlace::Time) | Place::Orchestrator(OrchestratorPlace::Time) => {
-                Some(Need::Time)
-            }
+            Place::Router(RouterPlace::Time)
+            | Place::Executor(ExecutorPlace::Time)
+            | Place::Orchestrator(OrchestratorPlace::Time) => Some(Need::Time),
             Place::Router(RouterPlace::SavedTime(_)) => Some(Need::SavedTime),
             _ => None,
         }

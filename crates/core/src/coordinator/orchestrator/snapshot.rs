@@ -2,7 +2,7 @@
 //! records at the moment between the two passes. A pass asks only for the values that it doesn't have yet.
 //!
 //! Versions of tombstones count, too. A key without any record may have been written, deleted and collected between two
-//! reads. That needs a new layout, so such a key must be read at the same epoch.
+//! reads. That needs a new layout or a higher floor, so both reads of such a key must have the same.
 //!
 //! If keys keep changing, the transaction begins again as an [attempt](super::attempt), with locks.
 
@@ -13,6 +13,7 @@ use super::plan::{InFlight, Next, Part, Plan, Times};
 use crate::coordinator::{Failure, Operation, Reply, Request};
 use crate::mutants::{Mutant, planted};
 use crate::record::Version;
+use crate::record::clock::Stamp;
 use crate::record::wall::Time;
 use crate::request::quorum::Consistency;
 use crate::ring::token::Epoch;
@@ -29,8 +30,8 @@ enum State {
         version: Version,
         has_value: bool,
     },
-    /// No record, at this epoch.
-    Nothing(Epoch),
+    /// No record, at this epoch and this [floor](crate::sets::Floor).
+    Nothing(Epoch, Stamp),
 }
 
 /// What the last read of a key has found.
@@ -90,8 +91,8 @@ impl Snapshot {
             Some(record) => {
                 State::Record { version: record.shown_version(), has_value: record.value.is_some() }
             }
-            None if planted(Mutant::SnapshotIgnoresCollection) => State::Nothing(0),
-            None => State::Nothing(reply.epoch),
+            None if planted(Mutant::SnapshotIgnoresCollection) => State::Nothing(0, 0),
+            None => State::Nothing(reply.epoch, reply.version.hlc),
         };
         let read = &mut self.reads[number];
         let has_changed = std::mem::replace(&mut read.state, state) != state;

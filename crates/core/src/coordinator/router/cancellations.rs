@@ -5,6 +5,7 @@
 //! client may have sent it through another node.
 
 use super::{Local, Router};
+use crate::USES_LOG;
 use crate::coordinator::context::{Context, MOST_REQUESTS, Pending, ReplyTo};
 use crate::coordinator::{Now, Operation, Reply, Request, RequestId, RequestKind, Waiter};
 use crate::record::Version;
@@ -44,7 +45,10 @@ impl<W: Waiter> Router<W> {
         let cx = &mut *local.cx;
         let Pending { window, deadline, .. } = *cx.requests[id];
         let request = cx.requests[id].request.clone();
-        if let Some(wait) = &request.wait {
+        if USES_LOG {
+            // Its result comes after the end of this request, and is ignored.
+            cx.out.calls.push((id, cx.requests[id].call(now.moment)));
+        } else if let Some(wait) = &request.wait {
             local.executor.leave_queue(&request.key, wait.ticket, cx, now);
         }
         if cx.cancelled.len() < MOST_REQUESTS {

@@ -15,6 +15,7 @@
 use super::admission::MARGIN;
 use super::routing::Route;
 use super::{Local, Router, RouterPlace, repeats};
+use crate::USES_LOG;
 use crate::coordinator::context::{Context, Decision, Due, Event, Pending, Place, ReplyTo};
 use crate::coordinator::orchestrator::EndedPart;
 use crate::coordinator::{Ended, Failure, Limit, Need, Now, Operation, Reply, RequestId, Waiter, Waits};
@@ -25,6 +26,18 @@ use crate::mutants::{Mutant, planted};
 pub(super) enum Decided {
     Here,
     Elsewhere,
+}
+
+impl Decided {
+    /// For a result of this node. Some only make the sender ask again.
+    pub(super) fn of(result: &Result<Box<Reply>, Failure>) -> Self {
+        match result {
+            Err(
+                Failure::PassedBack(_) | Failure::Declined(_) | Failure::PutOff | Failure::OverAllowance(_),
+            ) => Decided::Elsewhere,
+            _ => Decided::Here,
+        }
+    }
 }
 
 impl<W: Waiter> Router<W> {
@@ -63,11 +76,9 @@ impl<W: Waiter> Router<W> {
         local: &mut Local<'_, W>,
         now: &Now<'_>,
     ) {
-        let is_counted = !matches!(
-            result,
-            Err(Failure::PassedBack(_) | Failure::Declined(_) | Failure::PutOff | Failure::OverAllowance(_))
-        ) && !matches!(local.cx.requests[id].request.operation, Operation::Scan(_));
-        self.end_as(id, result, if is_counted { Decided::Here } else { Decided::Elsewhere }, local, now);
+        let is_scan = matches!(local.cx.requests[id].request.operation, Operation::Scan(_));
+        let decided = if is_scan { Decided::Elsewhere } else { Decided::of(&result) };
+        self.end_as(id, result, decided, local, now);
     }
 
     pub(super) fn end_as(
@@ -110,7 +121,7 @@ impl<W: Waiter> Router<W> {
         if pending.is_wait {
             local.cx.waits.remove(&pending.request);
         }
-        let other_node = pending.other_node();
+        let other_node = pending.other_node().filter(|node| !USES_LOG || *node != local.cx.me);
         if let Some(permit) = &pending.router.permit {
             self.admission.end(permit, result.as_deref(), other_node.is_some(), now);
         }
@@ -157,6 +168,7 @@ impl<W: Waiter> Router<W> {
                     local.executor.found(&request.key, reply.record.as_deref(), local.cx, now);
                 }
             }
+            ReplyTo::Executor(id) => local.cx.out.answers.push((id, result)),
             ReplyTo::Nobody => {}
         }
     }

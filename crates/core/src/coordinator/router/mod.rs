@@ -10,6 +10,7 @@
 //! | `contention`, `batches` | whether a transaction waits for a busy key, and with which others it then runs |
 //! | `suspension` | whether a write waits a moment, because its client may have gone while this process stood still |
 //! | `routing` | which owner of the key executes it: this node, or one to which it is forwarded |
+//! | `redirects` | the same with [replica sets](crate::sets): how a request finds the leader |
 //! | `timeouts` | when the router stops waiting for that node |
 //! | `repeats` | when a write is sent again although it may have been done, and which result counts then |
 //! | `cancellations` | when the router cancels a forwarded write, because its client has gone |
@@ -23,6 +24,7 @@ mod cancellations;
 mod contention;
 mod ending;
 mod own_writes;
+mod redirects;
 mod repeats;
 mod routing;
 mod sequences;
@@ -108,6 +110,8 @@ pub(crate) enum RouterPlace {
     Paused(Moment),
     /// A newer layout, to be routed again.
     Layout,
+    /// The ring's time, to be routed again.
+    Time,
     /// The result from this coordinator.
     Away(NodeId),
     /// The results of its earlier attempts, after a repeat could not find out what has happened.
@@ -121,7 +125,9 @@ impl RouterPlace {
         match self {
             RouterPlace::Sequence | RouterPlace::Key => Cause::Key,
             RouterPlace::Retry => Cause::Queue,
-            RouterPlace::Paused(_) | RouterPlace::Layout | RouterPlace::Doubt => Cause::Ring,
+            RouterPlace::Paused(_) | RouterPlace::Layout | RouterPlace::Time | RouterPlace::Doubt => {
+                Cause::Ring
+            }
             RouterPlace::Away(node) => Cause::Coordinator(node),
             RouterPlace::SavedTime(_) => Cause::Disk,
         }

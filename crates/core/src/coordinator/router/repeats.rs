@@ -92,7 +92,8 @@ impl<W: Waiter> Router<W> {
             Err(why) if why.is_unknown() && !why.asks_for_repeat() => Err(why),
             _ => return self.try_next(id, local, now),
         };
-        self.end_as(id, result, Decided::Elsewhere, local, now);
+        let decided = if from == local.cx.me { Decided::of(&result) } else { Decided::Elsewhere };
+        self.end_as(id, result, decided, local, now);
     }
 }
 
@@ -107,6 +108,12 @@ pub(super) fn unless_in_doubt<W>(
             return Some(result);
         }
         _ if !pending.is_repeat() => return Some(result),
+        // Its origin knows that it is a repeat.
+        Err(Failure::Declined(Declined::Redirect(_) | Declined::Moved(_)))
+            if pending.is_routed && pending.request.window.is_some_and(|window| window.is_repeat) =>
+        {
+            return Some(result);
+        }
         _ if planted(Mutant::RepeatSaysNothingDone) => return Some(result),
         Err(Failure::PassedBack(_) | Failure::Declined(_)) => Failure::Declined(Declined::Unfinished),
         Err(why) if why.is_unknown() => why,

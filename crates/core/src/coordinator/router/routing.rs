@@ -8,7 +8,8 @@
 //! it as well. The first result counts.
 
 use super::ending::Decided;
-use super::{Local, Router, RouterPlace};
+use super::{Local, Router, RouterPlace, redirects};
+use crate::USES_LOG;
 use crate::coordinator::context::{Pending, Place, ReplyTo};
 use crate::coordinator::{Declined, Failure, Forwarded, Now, Operation, Reply, RequestId, Traced, Waiter};
 use crate::mutants::{Mutant, planted};
@@ -19,7 +20,7 @@ use crate::ring::protocol::TRANSACTIONS;
 use std::time::Duration;
 
 /// The pause before a request is routed again, because the ring is changing.
-const ROUTE_AGAIN: Duration = Duration::from_millis(5);
+pub(super) const ROUTE_AGAIN: Duration = Duration::from_millis(5);
 
 /// A request with less time left than this is not sent to a node any more, because timeouts travel in milliseconds.
 const LEAST_TIME: Duration = Duration::from_millis(1);
@@ -28,15 +29,19 @@ const LEAST_TIME: Duration = Duration::from_millis(1);
 #[derive(Debug, Default)]
 pub(super) struct Route {
     /// The candidates that have not had the request, the next one last.
-    untried: Owners,
+    pub(super) untried: Owners,
     /// How many other nodes have it now. Only a read or a repeat can have several.
     pub(super) away: u8,
     /// When the last one got it, in nanoseconds. A [`Moment`] would make each request larger.
     sent_at_ns: u64,
     /// The node that has the first attempt of a write, by the low half of its id.
-    first_at: Option<u64>,
+    pub(super) first_at: Option<u64>,
     /// How often a coordinator has found the window of a write too narrow.
     widenings: u8,
+    /// How often it was redirected.
+    pub(super) redirects: u8,
+    /// Whether this node's executor has got it before the node knew the ring's time.
+    pub(super) lacks_time: bool,
     /// Whether this node has sent its coordinator a cancellation.
     pub(super) is_cancelled: bool,
 }
@@ -82,6 +87,9 @@ impl<W: Waiter> Router<W> {
             Operation::Cancel if is_routed => return self.take_cancellation(id, local, now),
             _ => {}
         }
+        if USES_LOG && !matches!(request.operation, Operation::Scan(_)) {
+            return self.route_to_leader(id, local, now);
+        }
         if let Some(&node) = pinned_to.as_deref() {
             return self.send(id, node, local, now);
         }
@@ -123,26 +131,26 @@ impl<W: Waiter> Router<W> {
         }
     }
 
-    fn send(&mut self, id: RequestId, to: NodeId, local: &mut Local<'_, W>, now: &Now<'_>) {
+    pub(super) fn send(&mut self, id: RequestId, to: NodeId, local: &mut Local<'_, W>, now: &Now<'_>) {
         let pending = &local.cx.requests[id];
         if let ReplyTo::Workflow { workflow, .. } = pending.reply_to {
             local.orchestrator.sent(workflow, to);
         }
-        if to != local.cx.me {
+        if to != local.cx.me || (USES_LOG && !pending.is_routed) {
             local.cx.open_window(id, pending.router.route.widenings, now);
         }
         self.hand_over(id, to, local, now);
     }
 
     /// Gives a request to a node with the window that it has.
-    fn hand_over(&mut self, id: RequestId, to: NodeId, local: &mut Local<'_, W>, now: &Now<'_>) {
+    pub(super) fn hand_over(&mut self, id: RequestId, to: NodeId, local: &mut Local<'_, W>, now: &Now<'_>) {
         let cx = &mut *local.cx;
         let Pending { request, deadline, place, router, window, allowance, .. } = &mut *cx.requests[id];
         let left = deadline.saturating_sub(now.moment);
         if left < LEAST_TIME {
             return self.end(id, Err(Failure::NoOwnerReached), local, now);
         }
-        if to == cx.me {
+        if to == cx.me && !USES_LOG {
             return local.executor.execute(id, cx, now);
         }
         *place = Place::Router(RouterPlace::Away(to));
@@ -150,6 +158,9 @@ impl<W: Waiter> Router<W> {
         (route.away, route.sent_at_ns) = (route.away.saturating_add(1), now.moment.as_nanos() as u64);
         if window.is_some_and(|window| !window.is_repeat) {
             route.first_at = Some(to.low());
+        }
+        if to == cx.me {
+            return redirects::call_executor(id, cx, now);
         }
         cx.out.trace(&[request.trace], || Traced::Forwarded(to));
         let forwarded =
@@ -194,6 +205,13 @@ impl<W: Waiter> Router<W> {
         let route = &mut pending.router.route;
         route.away = route.away.saturating_sub(1);
         let was_first = route.first_at.take_if(|node| *node == from.low()).is_some();
+        let result = match USES_LOG {
+            true => self.unless_redirected(id, from, result, local, now),
+            false => Some(result),
+        };
+        let Some(result) = result else { return };
+        let decided = if from == local.cx.me { Decided::of(&result) } else { Decided::Elsewhere };
+        let pending = &mut local.cx.requests[id];
         if pending.is_repeat() {
             return self.attempt_ended(id, from, was_first, result, local, now);
         }
@@ -201,10 +219,10 @@ impl<W: Waiter> Router<W> {
         let (reads, may_move) = (pending.request.reads(), pending.pinned_to.is_none());
         match result {
             Ok(_) | Err(Failure::NotFound | Failure::OverAllowance(_)) => {
-                self.end_as(id, result, Decided::Elsewhere, local, now)
+                self.end_as(id, result, decided, local, now)
             }
             // A transaction holds the key, so another coordinator of this read would only wait until the deadline.
-            Err(Failure::PutOff) if reads => self.end_as(id, result, Decided::Elsewhere, local, now),
+            Err(Failure::PutOff) if reads => self.end_as(id, result, decided, local, now),
             // Another coordinator of this read may have a better result.
             Err(_) if !is_last => {}
             Err(why) if why.asks_for_repeat() && pending.window.is_some() && !reads => {
@@ -224,7 +242,7 @@ impl<W: Waiter> Router<W> {
             }
             // Only the client can change its own window.
             Err(Failure::Declined(_)) if pending.request.window.is_some() => {
-                self.end_as(id, result, Decided::Elsewhere, local, now);
+                self.end_as(id, result, decided, local, now);
             }
             Err(Failure::Declined(Declined::AboveCeiling(stamp))) => {
                 (now.clock)().observe(stamp);
@@ -235,7 +253,7 @@ impl<W: Waiter> Router<W> {
                 pending.window = None;
                 self.hand_over(id, from, local, now);
             }
-            Err(_) => self.end_as(id, result, Decided::Elsewhere, local, now),
+            Err(_) => self.end_as(id, result, decided, local, now),
         }
     }
 

@@ -61,7 +61,7 @@ impl RouterPlace {
                 );
                 !is_bound_here && cx.gives_way(request.token, now)
             }
-            RouterPlace::Sequence | RouterPlace::Doubt => false,
+            RouterPlace::Sequence | RouterPlace::Time | RouterPlace::Doubt => false,
         }
     }
 }
@@ -109,7 +109,7 @@ impl<W: Waiter> Router<W> {
         let pending = &mut local.cx.requests[id];
         let has_time = now.moment < pending.deadline;
         let failure = match place {
-            RouterPlace::Sequence => Failure::Late,
+            RouterPlace::Sequence | RouterPlace::Time => Failure::Late,
             RouterPlace::Key => Failure::KeyBusy,
             RouterPlace::Retry => Failure::Overloaded,
             // The other node forwards it again if its client still waits.

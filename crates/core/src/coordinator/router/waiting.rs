@@ -13,6 +13,7 @@
 
 use super::ending::Decided;
 use super::{Local, Router};
+use crate::USES_LOG;
 use crate::coordinator::context::{Context, Pending, Place, ReplyTo};
 use crate::coordinator::{
     Declined, Failure, Limit, Now, Operation, Reply, Request, RequestId, Wait, WaitResult, Waiter,
@@ -242,7 +243,7 @@ impl WaitingPut {
 
     /// Gives up its position. A `coordinator` of `None` is this node.
     fn leave_queue<W>(&self, coordinator: Option<NodeId>, local: &mut Local<'_, W>, now: &Now<'_>) {
-        if coordinator.is_none() {
+        if coordinator.is_none() && !USES_LOG {
             return local.executor.leave_queue(&self.put.key, self.ticket, local.cx, now);
         }
         let cancel = self.request(Operation::Cancel, Duration::ZERO);
@@ -333,7 +334,11 @@ impl<W: Waiter> Router<W> {
         let Some(pending) = local.cx.requests.get(id).filter(|pending| pending.place != Place::Event) else {
             return;
         };
-        let result = match pending.is_routed {
+        if USES_LOG && pending.is_routed && pending.is_waiter_gone() {
+            let cancel = Request { operation: Operation::Cancel, ..Request::clone(&pending.request) };
+            local.cx.ask(cancel, ReplyTo::Nobody, pending.away_at(), now.moment + LONGEST_STEP);
+        }
+        let result = match local.cx.requests[id].is_routed {
             // So its origin tries the next owner.
             true => Err(Failure::Declined(Declined::Stalled)),
             false => Ok(Reply::of_wait(WaitResult::Interrupted)),

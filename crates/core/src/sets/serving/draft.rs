@@ -7,7 +7,7 @@ use super::deferred::{Deferred, OFFERED};
 use super::receipts::{self, Index, Lookup};
 use crate::log::{Position, Term};
 use crate::mutants::{Mutant, planted};
-use crate::quick::QuickMap;
+use crate::quick::{QuickMap, QuickSet};
 use crate::record::clock::{Stamp, at_ms};
 use crate::record::wall::Time;
 use crate::record::{Record, Version};
@@ -18,8 +18,8 @@ use crate::sets::data::Data;
 use crate::sets::replica::Replica;
 use crate::sets::store::receipts_slot;
 use crate::sets::{
-    Action, Attempt, Command, FreeSpace, Key, MAX_READ_BYTES, Now, Operation, Outcome, Partition, Request,
-    Store, Verdict, Writes, Written,
+    Action, Attempt, Basis, Command, FreeSpace, Key, MAX_READ_BYTES, Now, Operation, Outcome, Partition,
+    Replacement, Request, Store, Verdict, Writes, Written,
 };
 use bytes::Bytes;
 
@@ -48,6 +48,8 @@ pub(crate) struct Draft<'a, S> {
     receipts: Vec<u8>,
     /// The keys for which requests have to wait.
     missing: Vec<Key>,
+    /// The keys whose replacements wait.
+    replacing: QuickSet<Bytes>,
     /// The last entry that the present request has seen.
     seen: Option<Position>,
 }
@@ -58,7 +60,7 @@ pub(crate) struct Evaluation {
     pub(crate) outcome: Outcome,
     /// The entry that has to be committed first.
     pub(crate) after: Option<Position>,
-    /// Whether that has the request's own receipt.
+    /// Whether that has a record or a receipt of the request.
     pub(crate) is_logged: bool,
 }
 
@@ -103,6 +105,7 @@ impl<'a, S: Store> Draft<'a, S> {
             record_bytes: 0,
             receipts: Vec::new(),
             missing: Vec::new(),
+            replacing: QuickSet::default(),
             seen: None,
         }
     }
@@ -111,10 +114,19 @@ impl<'a, S: Store> Draft<'a, S> {
     /// move.
     pub(crate) fn evaluate(&mut self, request: &Request) -> Result<Option<Evaluation>, StorageError> {
         self.seen = None;
-        let receipt_bytes = self.receipts.len();
+        let logged_bytes = self.record_bytes + self.receipts.len();
         let keys = &request.keys;
         let result = match &request.operation {
             Operation::Read => self.read(keys),
+            Operation::Inspect(allowance) => self.inspect(&keys[0], *allowance),
+            Operation::Peek => self.peek(&keys[0]),
+            Operation::Replace(replacement) => {
+                let result = self.replace(&keys[0], replacement);
+                if matches!(result, Err(Blocked::Waits)) {
+                    self.replacing.insert(keys[0].name.clone());
+                }
+                result
+            }
             Operation::Write { changes, attempt } => {
                 self.once(keys, *attempt, |draft| draft.write(keys, changes, attempt.floor))
             }
@@ -129,7 +141,7 @@ impl<'a, S: Store> Draft<'a, S> {
                 Ok(Some(Evaluation {
                     outcome,
                     after: self.seen,
-                    is_logged: self.receipts.len() > receipt_bytes,
+                    is_logged: self.record_bytes + self.receipts.len() > logged_bytes,
                 }))
             }
             Err(Blocked::Waits) => Ok(None),
@@ -156,10 +168,106 @@ impl<'a, S: Store> Draft<'a, S> {
             && self.replica.serves(key, self.data)
             && self.data.is_exact(Partition::Segment(key.segment), &key.name)
         {
-            let record = self.stored(key)?.map(|record| self.unless_expired(record)).transpose()?;
-            return Ok(Outcome::Read(vec![record.flatten()]));
+            let Some(record) = self.stored(key)? else { return Ok(Outcome::Read(vec![None])) };
+            return Ok(Outcome::Read(vec![self.has_value(&record)?.then_some(record)]));
         }
         Ok(Outcome::Read(self.values(keys, |_| true)?))
+    }
+
+    fn inspect(&mut self, key: &Key, allowance: usize) -> Result<Outcome, Blocked> {
+        self.require(std::slice::from_ref(key), |_| true)?;
+        let mut record = self.record(key)?;
+        if let Some(record) = &mut record
+            && !self.has_value(record)?
+        {
+            record.value = None;
+        }
+        Ok(match record.as_ref().map_or(0, Record::value_bytes) {
+            bytes if bytes > allowance => Outcome::OverAllowance(bytes),
+            _ => Outcome::Inspected(record.map(Box::new), self.replica.committed.floor(key.segment).clock),
+        })
+    }
+
+    fn peek(&mut self, key: &Key) -> Result<Outcome, Blocked> {
+        // The caller has given the key to the next one, who must see that replacement.
+        if self.replacing.contains(&key.name) && !planted(Mutant::PeekOvertakesReplacement) {
+            return Err(Blocked::Waits);
+        }
+        self.require_room()?;
+        self.require(std::slice::from_ref(key), |_| true)?;
+        let record = self.record(key)?;
+        self.seen = None;
+        Ok(Outcome::Peeked(record.map(Box::new), self.basis()))
+    }
+
+    fn replace(&mut self, key: &Key, replacement: &Replacement) -> Result<Outcome, Blocked> {
+        let Replacement { basis, record, space, writes } = replacement;
+        let mut preempted = Vec::new();
+        for (at, (attempt, _)) in writes.iter().enumerate() {
+            preempted.extend(self.earlier_outcome(*attempt)?.map(|outcome| (at, outcome)));
+        }
+        if !preempted.is_empty() && !planted(Mutant::ReplacementIgnoresReceipts) {
+            return Ok(Outcome::Preempted(preempted));
+        }
+        self.require_room()?;
+        if !self.holds(key, basis)? {
+            return Err(Blocked::Refused(Outcome::Conflict));
+        }
+        if record.is_some() && self.space < *space {
+            return Err(Blocked::Refused(Outcome::NoSpace));
+        }
+
+        let logged = writes.iter().filter(|(attempt, verdict)| attempt.is_repeat || verdict.has_changed());
+        let floors = logged.clone().map(|(attempt, _)| attempt.floor);
+        let Some(floor) = floors.chain(record.as_ref().map(|record| record.shown_version().hlc)).max() else {
+            return Ok(Outcome::Replaced(*basis));
+        };
+        let version = Version { hlc: self.stamp(floor), node: self.author() };
+        if let Some(record) = record {
+            let renews = Some(if record.is_placeholder() { version } else { record.shown_version() });
+            self.add_record(key, Record { version, renews, ..record.clone() });
+            self.seen = self.position;
+        }
+        for (attempt, verdict) in logged {
+            self.add_receipt(*attempt, verdict)?;
+        }
+        Ok(Outcome::Replaced(self.basis()))
+    }
+
+    fn basis(&self) -> Basis {
+        Basis { term: self.replica.term(), clock: self.clock, time: self.time }
+    }
+
+    /// Whether a key is as the peek with this basis has shown it.
+    fn holds(&mut self, key: &Key, basis: &Basis) -> Result<bool, Blocked> {
+        // The peek may have shown an entry that was never committed.
+        if basis.term != self.replica.term() && !planted(Mutant::BasisOutlivesTerm) {
+            return Ok(false);
+        }
+        self.require(std::slice::from_ref(key), |_| true)?;
+        let Some(record) = self.record(key)? else {
+            return Ok(self.replica.tip.floor(key.segment).clock <= basis.clock
+                || planted(Mutant::BasisIgnoresFloor));
+        };
+        let had_value = record.visible(basis.time.now_ms).is_some();
+        let is_same_value = self.has_value(&record)? == had_value || planted(Mutant::BasisOutlivesValue);
+        Ok(is_same_value && (record.version.hlc <= basis.clock || planted(Mutant::BasisOutlivesRecord)))
+    }
+
+    /// Checks that this draft can take a further write.
+    fn require_room(&self) -> Result<(), Blocked> {
+        let is_full = self.record_bytes >= MAX_RECORD_BYTES || self.receipts.len() >= MAX_RECEIPT_BYTES;
+        if self.position.is_none() || is_full { Err(Blocked::Waits) } else { Ok(()) }
+    }
+
+    /// The outcome of a write that another attempt has carried out, or may have.
+    fn earlier_outcome(&mut self, attempt: Attempt) -> Result<Option<Outcome>, Blocked> {
+        Ok(match self.receipt(attempt)? {
+            Lookup::Found(verdict) => Some(Outcome::Evaluated(verdict)),
+            Lookup::Unsure if attempt.is_repeat => Some(Outcome::Forgotten),
+            Lookup::Unsure => Some(Outcome::FloorTooLow(self.clock)),
+            Lookup::Absent => None,
+        })
     }
 
     /// Carries out a write by calling `evaluate`, unless another attempt has done that, or may have.
@@ -169,23 +277,15 @@ impl<'a, S: Store> Draft<'a, S> {
         attempt: Attempt,
         evaluate: impl FnOnce(&mut Self) -> Result<Verdict, Blocked>,
     ) -> Result<Outcome, Blocked> {
-        match self.receipt(attempt)? {
-            Lookup::Found(verdict) => return Ok(Outcome::Evaluated(verdict)),
-            Lookup::Unsure if attempt.is_repeat => return Ok(Outcome::Forgotten),
-            Lookup::Unsure => return Ok(Outcome::FloorTooLow(self.clock)),
-            Lookup::Absent => {}
+        if let Some(outcome) = self.earlier_outcome(attempt)? {
+            return Ok(outcome);
         }
         if attempt.is_repeat
             && let Some(outcome) = self.outcome_after_move(keys)
         {
             return Ok(outcome);
         }
-        if self.position.is_none()
-            || self.record_bytes >= MAX_RECORD_BYTES
-            || self.receipts.len() >= MAX_RECEIPT_BYTES
-        {
-            return Err(Blocked::Waits);
-        }
+        self.require_room()?;
         let verdict = evaluate(self)?;
         if let Verdict::Unmet { .. } = verdict {
             // A repeat needs a receipt all the same, because its first attempt may still arrive.
@@ -215,6 +315,9 @@ impl<'a, S: Store> Draft<'a, S> {
         let space = self.space;
         let values = self.values(keys, |at| !is_blind(&changes[at]) || space == FreeSpace::Scarce)?;
         for (at, (change, value)) in changes.iter().zip(&values).enumerate() {
+            if !is_blind(change) && value.as_ref().is_some_and(Record::is_intent) {
+                return Err(Blocked::Refused(Outcome::Unsettled));
+            }
             if let Some(why) = change.unmet(value.as_ref(), self.time.now_ms) {
                 return Ok(Verdict::Unmet { at, why, version: value.as_ref().map(Record::shown_version) });
             }
@@ -331,7 +434,7 @@ impl<'a, S: Store> Draft<'a, S> {
         let mut bytes = 0;
         for (at, key) in keys.iter().enumerate().filter(|(at, _)| is_needed(*at)) {
             let Some(record) = self.record(key)? else { continue };
-            values[at] = self.unless_expired(record)?;
+            values[at] = self.has_value(&record)?.then_some(record);
             bytes += values[at].as_ref().map_or(0, Record::value_bytes);
             if bytes > MAX_READ_BYTES {
                 return Err(Blocked::Refused(Outcome::TooLarge));
@@ -387,8 +490,9 @@ impl<'a, S: Store> Draft<'a, S> {
         Ok(record)
     }
 
-    /// An expiry is final, although the next leader's clock may be behind. So it needs an entry with that time.
-    fn unless_expired(&mut self, record: Record) -> Result<Option<Record>, Blocked> {
+    /// Whether a record has a value that has not expired. An expiry is final, although the next leader's clock may be
+    /// behind. So it needs an entry with that time.
+    fn has_value(&mut self, record: &Record) -> Result<bool, Blocked> {
         // A full owner has freed this value, by an entry that this replica has yet to apply.
         if record.value.is_none()
             && record.expires_at_ms.is_some_and(|at_ms| at_ms > self.replica.committed.time_ms)
@@ -397,17 +501,17 @@ impl<'a, S: Store> Draft<'a, S> {
         }
         let is_gone_at = |time_ms| record.visible(time_ms).is_none();
         if !is_gone_at(self.time.now_ms) {
-            return Ok(Some(record));
+            return Ok(true);
         }
         if is_gone_at(self.replica.committed.time_ms) || planted(Mutant::ExpiryUnlogged) {
-            return Ok(None);
+            return Ok(false);
         }
         if is_gone_at(self.replica.tip.time_ms) {
             self.see_tail();
         } else {
             self.seen = Some(self.position.ok_or(Blocked::Waits)?);
         }
-        Ok(None)
+        Ok(false)
     }
 
     fn see_tail(&mut self) {

@@ -94,6 +94,15 @@ impl<T> Queue<T> {
         Ok(())
     }
 
+    /// Lets the deadlines of some calls pass. Returns whether there were any.
+    pub(crate) fn expire(&mut self, is_expired: impl Fn(&T) -> bool) -> bool {
+        let confirming = self.confirming.iter_mut().map(|(call, _)| call);
+        let evaluated = self.evaluated.iter_mut().map(|(call, ..)| call);
+        let calls = self.waiting.iter_mut().chain(confirming).chain(evaluated);
+        let expired = calls.filter(|call| is_expired(&call.caller));
+        expired.map(|call| call.request.deadline = Moment::ZERO).count() > 0
+    }
+
     /// Ends all calls, because the set is gone for good.
     pub(crate) fn close(mut self, results: &mut Vec<(T, Outcome)>) {
         for (call, evaluation, _) in self.evaluated {
@@ -149,9 +158,12 @@ impl<T> Queue<T> {
                 replica.log.propose(command.into()).expect("a draft is only needed if it can be appended"),
             );
         }
-        for (_, evaluation, round) in &mut self.evaluated[first..] {
+        for (call, evaluation, round) in &mut self.evaluated[first..] {
             let is_confirmed_by_commit = own_entry.is_some() && evaluation.after == own_entry;
-            if !is_confirmed_by_commit && !planted(Mutant::TermUnconfirmed) {
+            // A peek and a conflict show nothing to a client.
+            let is_provisional =
+                matches!(call.request.operation, Operation::Peek) || evaluation.outcome == Outcome::Conflict;
+            if !is_confirmed_by_commit && !is_provisional && !planted(Mutant::TermUnconfirmed) {
                 *round = Some(replica.log.read());
             }
         }
@@ -180,7 +192,7 @@ impl<T> Queue<T> {
             }
         }
         for call in take(&mut self.waiting) {
-            let is_local = matches!(call.request.operation, Operation::Read)
+            let is_local = matches!(call.request.operation, Operation::Read | Operation::Inspect(_))
                 && call
                     .request
                     .keys
@@ -236,18 +248,22 @@ impl<T> Queue<T> {
 
     /// Ends the evaluated calls that have nothing more to wait for.
     fn reply(&mut self, replica: &Replica, now: &Now<'_>) {
-        let status = |evaluation: &Evaluation, round: Option<ReadId>| match evaluation
+        let entry_status = |call: &Call<T>, position| match call.request.needs_all {
+            true => replica.log.entry_status_at_all(position),
+            false => replica.log.entry_status(position),
+        };
+        let status = |call: &Call<T>, evaluation: &Evaluation, round: Option<ReadId>| match evaluation
             .after
-            .map_or(Status::Done, |position| replica.log.entry_status(position))
+            .map_or(Status::Done, |position| entry_status(call, position))
         {
             Status::Done => round.map_or(Status::Done, |read| replica.log.read_status(read)),
             status => status,
         };
         let is_over = |(call, evaluation, round): &mut (Call<T>, Evaluation, Option<ReadId>)| {
-            status(evaluation, *round) != Status::Pending || now.moment >= call.request.deadline
+            status(call, evaluation, *round) != Status::Pending || now.moment >= call.request.deadline
         };
         for (call, evaluation, round) in self.evaluated.extract_if(.., is_over) {
-            match status(&evaluation, round) {
+            match status(&call, &evaluation, round) {
                 Status::Done => self.ended.push((call.caller, evaluation.outcome)),
                 _ if evaluation.is_logged => self.ended.push((call.caller, Outcome::Unknown)),
                 _ => self.waiting.push(call),

@@ -10,10 +10,10 @@
 //! | bytes | a receipt, in big-endian numbers |
 //! | --- | --- |
 //! | 8 | the id of the write |
-//! | 1 | 0 if it was written; otherwise why not, from 1 to 4 |
+//! | 1 | 0 if it was written, and from 1 to 4 why not; 5 for a program, and 6 if its output is not kept |
 //! | 16 | the new version; otherwise that of the value which was in the way, or zeros |
-//! | 4 | the number of its sums; otherwise the place of the first change that could not be made |
-//! | 8 for each | its sums |
+//! | 4 | the number of its sums, the place of the first change that could not be made, or the size of the output |
+//! | the rest | 8 bytes for each sum, or the output |
 
 use crate::log::Term;
 use crate::mutants::{Mutant, planted};
@@ -41,6 +41,9 @@ const PAGE_BYTES: usize = 1 << 20;
 const STEPS_OF_LIMIT: usize = 4;
 
 const REASONS: [Unmet; 4] = [Unmet::Condition, Unmet::NotANumber, Unmet::Structure, Unmet::Overflow];
+
+const RAN: usize = 5;
+const RAN_WITHOUT_OUTPUT: usize = 6;
 
 /// The record of an entry's receipts, with its key.
 pub(crate) fn record(clock: Stamp, receipts: Bytes) -> (Bytes, Record) {
@@ -157,20 +160,25 @@ impl Index {
 }
 
 pub(crate) fn encode(id: WriteId, verdict: &Verdict, out: &mut Vec<u8>) {
-    let (kind, version, number, sums) = match verdict {
-        Verdict::Written { version, sums } => (0, *version, sums.len(), &sums[..]),
+    let (kind, version, number) = match verdict {
+        Verdict::Written { version, sums } => (0, Some(*version), sums.len()),
         Verdict::Unmet { at, why, version } => {
             let reason = REASONS.iter().position(|reason| reason == why).expect("each reason is listed");
-            (1 + reason, version.unwrap_or(Version::ABSENT), *at, &[][..])
+            (1 + reason, *version, *at)
         }
+        Verdict::Ran { version, output: Some(output) } => (RAN, *version, output.len()),
+        Verdict::Ran { version, output: None } => (RAN_WITHOUT_OUTPUT, *version, 0),
     };
+    let version = version.unwrap_or(Version::ABSENT);
     out.put_u64(id);
     out.put_u8(kind as u8);
     out.put_u64(version.hlc);
     out.put_u64(version.node);
     out.put_u32(number as u32);
-    for sum in sums {
-        out.put_i64(*sum);
+    match verdict {
+        Verdict::Written { sums, .. } => sums.iter().for_each(|sum| out.put_i64(*sum)),
+        Verdict::Ran { output: Some(output), .. } => out.put_slice(output),
+        Verdict::Unmet { .. } | Verdict::Ran { output: None, .. } => {}
     }
 }
 
@@ -182,15 +190,18 @@ pub fn decode(mut from: &[u8]) -> Option<Vec<(WriteId, Verdict)>> {
         let kind = usize::from(from.try_get_u8().ok()?);
         let version = Version { hlc: from.try_get_u64().ok()?, node: from.try_get_u64().ok()? };
         let number = from.try_get_u32().ok()? as usize;
-        let verdict = match kind.checked_sub(1) {
-            None => Verdict::Written {
+        let present = Some(version).filter(|version| *version != Version::ABSENT);
+        let verdict = match kind {
+            0 => Verdict::Written {
                 version,
                 sums: (0..number).map(|_| from.try_get_i64().ok()).collect::<Option<_>>()?,
             },
-            Some(reason) => {
-                let version = Some(version).filter(|version| *version != Version::ABSENT);
-                Verdict::Unmet { at: number, why: *REASONS.get(reason)?, version }
+            RAN => {
+                let output = Bytes::copy_from_slice(from.split_off(..number)?);
+                Verdict::Ran { version: present, output: Some(output) }
             }
+            RAN_WITHOUT_OUTPUT => Verdict::Ran { version: present, output: None },
+            reason => Verdict::Unmet { at: number, why: *REASONS.get(reason - 1)?, version: present },
         };
         receipts.push((id, verdict));
     }

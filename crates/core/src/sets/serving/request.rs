@@ -1,12 +1,14 @@
 //! A request for keys of one set, and what comes of it.
 
+use crate::log::Term;
 use crate::record::clock::Stamp;
+use crate::record::wall::Time;
 use crate::record::{Record, Version};
 use crate::repeat::WriteId;
 use crate::request::change::{Change, Edit, Unmet};
 use crate::ring::node::{Moment, NodeId};
 use crate::ring::token::{Epoch, Segment, Token};
-use crate::sets::{Deferred, Placement, Set};
+use crate::sets::{Deferred, FreeSpace, Placement, Set};
 use bytes::Bytes;
 use std::sync::Arc;
 
@@ -30,6 +32,8 @@ pub struct Request {
     pub operation: Operation,
     /// It doesn't begin after this moment.
     pub deadline: Moment,
+    /// Whether the reply to a write waits until every owner has it on disk.
+    pub needs_all: bool,
 }
 
 /// A key of a request.
@@ -50,6 +54,13 @@ pub struct Key {
 pub enum Operation {
     /// Reads the keys.
     Read,
+    /// Reads the record of the one key, also if it has no value. The number is the size of the largest value to return.
+    Inspect(usize),
+    /// Shows the leader's latest record of the one key at once, although that may never be committed. No client may see
+    /// it before a [`Replace`](Operation::Replace) has confirmed it.
+    Peek,
+    /// Confirms that the one key is as a peek has shown it, and may replace its record.
+    Replace(Box<Replacement>),
     /// Makes one change to each key. If one of them can't be made, none is.
     Write {
         /// The changes.
@@ -72,9 +83,35 @@ impl Operation {
     pub fn attempt_mut(&mut self) -> Option<&mut Attempt> {
         match self {
             Operation::Write { attempt, .. } | Operation::Offer(_, attempt) => Some(attempt),
-            Operation::Read | Operation::ReadAlone | Operation::Defer(_) => None,
+            _ => None,
         }
     }
+}
+
+/// The state of a leader at a [peek](Operation::Peek).
+///
+/// It holds for a key while the term lasts, the key gets no record, and its value doesn't expire. So the caller can lock
+/// keys in its memory alone: a lock that was lost only makes a replacement fail.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Basis {
+    pub(crate) term: Term,
+    /// The set's clock. Each later record has a higher stamp.
+    pub clock: Stamp,
+    /// The time by which the key's value had expired or not.
+    pub time: Time,
+}
+
+/// See [`Operation::Replace`].
+#[derive(Clone, Debug)]
+pub struct Replacement {
+    /// That of the peek.
+    pub basis: Basis,
+    /// The new record, if any. It is stored under a new version, and [renews](Record::renews) the one that it shows.
+    pub record: Option<Record>,
+    /// The free space that this record needs.
+    pub space: FreeSpace,
+    /// The writes that have made it, in order. Their ids differ.
+    pub writes: Vec<(Attempt, Verdict)>,
 }
 
 /// What names a write in all its attempts.
@@ -114,12 +151,23 @@ impl Request {
         let fits = match &operation {
             Operation::Read => true,
             Operation::Write { changes, .. } => changes.len() == keys.len(),
-            Operation::Offer(..) | Operation::ReadAlone => keys.len() == 1,
+            Operation::Inspect(_)
+            | Operation::Peek
+            | Operation::Replace(_)
+            | Operation::Offer(..)
+            | Operation::ReadAlone => keys.len() == 1,
             Operation::Defer(edit) => keys.len() == 1 && matches!(edit, Edit::Put { .. } | Edit::Delete),
         };
         assert!(fits, "an operation fits its keys");
         assert!(keys.len() <= MAX_KEYS, "the caller has checked the number of keys");
-        Some(Request { set: set?.clone(), epoch: placement.epoch(), keys, operation, deadline })
+        Some(Request {
+            set: set?.clone(),
+            epoch: placement.epoch(),
+            keys,
+            operation,
+            deadline,
+            needs_all: false,
+        })
     }
 
     pub(crate) fn is_repeat(&self) -> bool {
@@ -142,6 +190,23 @@ impl Request {
 pub enum Outcome {
     /// The record of each key, unless it has no value.
     Read(Vec<Option<Record>>),
+    /// The record of the key, as [a read shows it](Record::as_read), and the clock of its segment's floor. While that
+    /// stays the same, no record of the key is forgotten.
+    Inspected(Option<Box<Record>>, Stamp),
+    /// The value has this size, which is more than the inspection wants.
+    OverAllowance(usize),
+    /// The record of the key, which may have expired, and the basis for its replacement.
+    Peeked(Option<Box<Record>>, Basis),
+    /// The replacement is committed. Has the basis for a further one.
+    Replaced(Basis),
+    /// The replacement has done nothing, because its basis doesn't hold any more.
+    Conflict,
+    /// The replacement has done nothing, because the writes at these positions have other outcomes: they were evaluated
+    /// before, or may have been.
+    Preempted(Vec<(usize, Outcome)>),
+    /// This attempt has done nothing, because it needs the value of a key that has an
+    /// [intent](crate::record::intent).
+    Unsettled,
     /// The write was evaluated, by this attempt or by an earlier one.
     Evaluated(Verdict),
     /// The write is on this owner's disk, with this version.
@@ -187,4 +252,18 @@ pub enum Verdict {
         /// The version of that key's value, if it has one.
         version: Option<Version>,
     },
+    /// A program has run.
+    Ran {
+        /// The version of its change; `None` if it has changed nothing.
+        version: Option<Version>,
+        /// What it has returned; `None` if that is not kept.
+        output: Option<Bytes>,
+    },
+}
+
+impl Verdict {
+    /// Whether the write has changed a key.
+    pub fn has_changed(&self) -> bool {
+        matches!(self, Verdict::Written { .. } | Verdict::Ran { version: Some(_), .. })
+    }
 }

@@ -21,6 +21,7 @@ use super::found::Found;
 use super::members::{Member, Members};
 use super::plan::{Exit, FIRST_IN_FLIGHT, InFlight, Next, Part, Plan, Times};
 use super::{Batch, sweep};
+use crate::USES_LOG;
 use crate::coordinator::context::{PutOff, Written};
 use crate::coordinator::{Excess, Failure, Operation, Reply, Request, RequestId};
 use crate::mutants::{Mutant, planted};
@@ -63,6 +64,8 @@ enum Stage {
     Judge,
     /// Intents and old contents are written.
     Write,
+    /// Each key confirms that it is as the attempt has found or left it.
+    Confirm,
     Commit,
     /// The commit may have failed, so the decision or the receipt is read.
     Verify,
@@ -223,7 +226,8 @@ impl Attempt {
         if planted(Mutant::OnlyChangeCommitsItself) {
             return changes > 1;
         }
-        changes > usize::from(self.is_internal)
+        // Reads don't see the locks of a log, so only an intent keeps them out between the confirmations and the commit.
+        changes > usize::from(self.is_internal && !USES_LOG)
     }
 
     fn key(&self, at: usize) -> Bytes {
@@ -275,7 +279,7 @@ impl Attempt {
         let (version, epoch) = lock.map_or((Version::ABSENT, 0), |lock| (lock.version, lock.epoch));
         let deadline = match self.stage {
             Stage::Lock => deadline,
-            Stage::Write | Stage::Commit => deadline.min(now + STEP_TIMEOUT),
+            Stage::Write | Stage::Confirm | Stage::Commit => deadline.min(now + STEP_TIMEOUT),
             _ => now + STEP_TIMEOUT,
         };
         let decision = || sweep::decision_of(self.changed().map(|at| self.members.keys()[at].token));
@@ -288,7 +292,7 @@ impl Attempt {
                 condition: self.condition(at).map(|(_, condition)| condition),
             }),
             (Stage::Write, Some(record)) => Step::Propose(record.clone()),
-            (Stage::Write, None) => Step::Release(version),
+            (Stage::Write, None) | (Stage::Confirm, _) => Step::Release(version),
             (Stage::Commit, Some(record)) => Step::Commit(record.clone()),
             (Stage::Commit, None) if planted(Mutant::DecisionUnlocked) => {
                 let edit = Edit::Put { value: decision(), content_type: String::new(), ttl: None };
@@ -342,9 +346,27 @@ impl Attempt {
             false => self.changed().next(),
         };
         self.commits = commits;
-        let locked =
-            self.numbers().filter(|at| self.locking(*at).granted().is_some() && Some(*at) != commits);
-        self.begin(Stage::Write, locked.collect::<Vec<_>>());
+        let written = if USES_LOG { self.changed().collect() } else { self.locked() };
+        self.begin(Stage::Write, written);
+    }
+
+    /// The numbers of the keys that it has locked, except the one whose write is the commit.
+    fn locked(&self) -> Vec<usize> {
+        self.numbers()
+            .filter(|at| self.locking(*at).granted().is_some() && Some(*at) != self.commits)
+            .collect()
+    }
+
+    /// Begins to confirm its keys, now that all intents are committed. It takes effect at this moment.
+    ///
+    /// A key that it only reads must not have changed before, or a client could see that change and then miss an intent.
+    /// The same goes for an intent that a put has replaced. A single intent needs no such moment.
+    fn begin_confirmations(&mut self) {
+        let mut keys = self.locked();
+        if keys.len() == 1 || planted(Mutant::IntentsUnconfirmed) {
+            keys.retain(|at| self.change(*at).is_none());
+        }
+        self.begin(Stage::Confirm, keys);
     }
 
     /// Begins the next stage after all requests of this one have ended. Returns whether there is one.
@@ -355,7 +377,8 @@ impl Attempt {
                 unasked => self.begin(Stage::Lock, unasked),
             },
             (Stage::Judge, _) => self.conclude(),
-            (Stage::Write, _) => self.begin(Stage::Commit, self.commits),
+            (Stage::Write, _) if USES_LOG => self.begin_confirmations(),
+            (Stage::Write | Stage::Confirm, _) => self.begin(Stage::Commit, self.commits),
             // It has committed, but the client must not rely on its time to live.
             (Stage::Commit, Some(Failed { why: why @ Failure::ExpiresEarly, .. })) => {
                 self.out.push(Next::Reply(Err(why)));
@@ -407,7 +430,7 @@ impl Attempt {
     /// Whether the attempt has failed, and certainly has not committed.
     fn has_failed(&self) -> bool {
         self.failure.as_ref().is_some_and(|Failed { why, .. }| match self.stage {
-            Stage::Lock | Stage::Judge | Stage::Write => true,
+            Stage::Lock | Stage::Judge | Stage::Write | Stage::Confirm => true,
             Stage::Commit if planted(Mutant::UnknownCommitTakenAsAbort) => true,
             Stage::Commit => !why.is_unknown(),
             Stage::Verify => self.is_refuted,
@@ -492,7 +515,7 @@ impl Attempt {
     /// Fails the attempt, or replies that its outcome is unknown, because the deadlines of all members have passed.
     fn time_out(&mut self) {
         match self.stage {
-            Stage::Lock | Stage::Judge | Stage::Write => {
+            Stage::Lock | Stage::Judge | Stage::Write | Stage::Confirm => {
                 self.failure = Some(Failed { at: KEEP, why: self.lateness() })
             }
             Stage::Commit | Stage::Verify if !self.requests.is_done() => {
@@ -520,10 +543,13 @@ impl Attempt {
         }
     }
 
-    /// Takes the decision, read after a commit that may have failed. At a later epoch, even one that says "aborted" may
+    /// Takes the decision, read after a commit that may have failed. At a later epoch or a higher floor, even one that says "aborted" may
     /// have been committed, deleted and collected before.
-    fn verified(&mut self, at: usize, Reply { record, epoch, .. }: &Reply) {
-        let is_current = self.locking(at).granted().is_some_and(|lock| lock.epoch == *epoch);
+    fn verified(&mut self, at: usize, Reply { record, epoch, version: floor, .. }: &Reply) {
+        let is_current = self
+            .locking(at)
+            .granted()
+            .is_some_and(|lock| lock.epoch == *epoch && floor.hlc < lock.version.hlc);
         let is_aborted = record.as_ref().is_some_and(|record| **record == aborted(record.version));
         if record.as_ref().is_some_and(|record| record.value.is_some()) {
             self.failure = None;
@@ -622,7 +648,11 @@ impl Plan for Attempt {
             self.without_memory.get_or_insert(from);
         }
         let failure = match (self.stage, result) {
-            (Stage::Write, Err(_)) if self.change(at).is_none() && planted(Mutant::ReadKeysUnchecked) => None,
+            (Stage::Write | Stage::Confirm, Err(_))
+                if self.change(at).is_none() && planted(Mutant::ReadKeysUnchecked) =>
+            {
+                None
+            }
             (Stage::Verify, Ok(receipt)) if !self.has_intents() => {
                 self.is_refuted = receipt.version == Version::ABSENT;
                 return self.failure = self.failure.take().filter(|_| self.is_refuted);
@@ -659,7 +689,7 @@ impl Plan for Attempt {
     }
 
     fn interrupt(&mut self) {
-        if self.stage == Stage::Write {
+        if matches!(self.stage, Stage::Write | Stage::Confirm) {
             self.failure.get_or_insert(Failed { at: KEEP, why: Failure::Late });
         }
     }

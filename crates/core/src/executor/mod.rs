@@ -1,0 +1,347 @@
+//! The executor: what an owner does with a request for one key. It turns that into requests for the [sets].
+//!
+//! The [coordinator](crate::coordinator) of the same node sends it [`Call`]s, and routes them on if this node doesn't
+//! lead their set. Most calls are one request for the set: reads, puts, deletes and conditional writes. Any number of
+//! these can be in one entry, also for the same key.
+//!
+//! The others need the key's record first: programs, and the locks of transactions. They take the key's **latch**, and
+//! [peek](sets::Operation::Peek) at the leader's record, which costs no message. They then
+//! [replace](sets::Operation::Replace) it, and release the latch without waiting for the commit.
+//!
+//! **Latches only save work.** They are in this node's memory, and a replacement fails if its key has changed since the
+//! peek. So a deposed leader, or a lost latch, can't cause a wrong result.
+//!
+//! | file | contents |
+//! | --- | --- |
+//! | `calls` | a call in progress |
+//! | `dispatch` | which request a call makes, and what comes of it |
+//! | `latches` | the order of the calls for a latched key, and how an intent is settled |
+//! | `programs` | how the programs that have waited for a key share one replacement |
+//! | `holds` | how a transaction keeps a latch between its steps |
+//! | `queues` | which of the puts that wait for a free key tries next |
+//! | `replies` | records and verdicts as replies |
+
+mod calls;
+mod dispatch;
+mod holds;
+mod latches;
+mod programs;
+mod queues;
+mod replies;
+
+use crate::coordinator::{
+    AskId, Call, Failure, GracePeriod, MemoryLimits, Operation, Reply, Request, RequestId,
+};
+use crate::log::Term;
+use crate::record::Version;
+use crate::record::clock::{Stamp, at_ms};
+use crate::record::intent::is_decision;
+use crate::replica::engine::StorageError;
+use crate::request::judge::{Judged, Judging};
+use crate::request::quorum::Consistency;
+use crate::ring::layout::Phase;
+use crate::ring::node::{Liveness, Moment, NodeId};
+use crate::ring::token::Segment;
+use crate::sets::{
+    self, Assignment, Basis, Config, Message, Outcome, Placement, Recovered, Set, Sets, Store, SyncId,
+};
+use crate::transaction::STEP_TIMEOUT;
+use bytes::Bytes;
+use calls::{CallId, Calls};
+use holds::Holds;
+use latches::Latches;
+use programs::Batch;
+use queues::Queues;
+use std::collections::BTreeMap;
+use std::mem::take;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The most leftovers that a node cleans up at a time. The next collection finds the others again.
+const MAX_CLEANUPS: usize = 256;
+
+/// See the module's documentation.
+pub struct Executor<S> {
+    me: NodeId,
+    sets: Sets<S, Task>,
+    /// What the next step of the sets gets.
+    inputs: Vec<sets::Input<Task>>,
+    calls: Calls,
+    latches: Latches,
+    holds: Holds,
+    queues: Queues,
+    grace: GracePeriod,
+    /// The last stamp that it has given to a lock or a program.
+    clock: Stamp,
+    asks: BTreeMap<AskId, Purpose>,
+    last_ask: AskId,
+    out: Outputs,
+}
+
+/// What a request for the sets is for.
+#[derive(Debug)]
+enum Task {
+    /// It is all that this call needs.
+    Call(CallId),
+    /// It peeks for the latch of this key.
+    Peek(Bytes),
+    /// It stores what a batch of programs has made.
+    Batch(Box<Batch>),
+    /// It carries out this step of a transaction.
+    Step(CallId),
+    /// It reads this key for its queue.
+    Queue(Bytes),
+    /// Nothing waits for it.
+    Nothing,
+}
+
+/// What a request for the coordinator is for.
+#[derive(Debug)]
+enum Purpose {
+    /// It reads the decision for the intent of this latched key.
+    Decision(Bytes),
+    /// It offers the deferred write with this key and this version.
+    Offer(Bytes, Version),
+    /// It settles an intent, or sweeps a decision.
+    Cleanup,
+}
+
+/// What the node knows at one step.
+#[derive(Clone, Copy)]
+pub struct Now<'a> {
+    /// The time, and the health and the free space of all nodes.
+    pub sets: sets::Now<'a>,
+    /// What gossip says about a node.
+    pub liveness: &'a dyn Fn(NodeId) -> Liveness,
+    /// The round trip for which timeouts have to allow.
+    pub round_trip: Duration,
+    /// Its `total` is what the values of locked keys may take.
+    pub memory: MemoryLimits,
+}
+
+impl Now<'_> {
+    fn moment(&self) -> Moment {
+        self.sets.moment
+    }
+}
+
+/// Something that has happened.
+#[derive(Debug)]
+pub enum Input {
+    /// A call of the coordinator. It gets exactly one result.
+    Call(RequestId, Call),
+    /// What [`Outputs::judgings`] asked for, with its key.
+    Judged(Bytes, Judged),
+    /// What [`Outputs::asks`] asked for.
+    Answered(AskId, Result<Box<Reply>, Failure>),
+    /// A message of another node.
+    Message(NodeId, Message),
+    /// See [`sets::Input::Synced`].
+    Synced(SyncId),
+    /// See [`sets::Input::Install`]. It comes before all calls of that epoch.
+    Install(Arc<Placement>),
+    /// See [`sets::Input::Collect`].
+    Collect {
+        /// See there.
+        lag: Duration,
+    },
+    /// See [`sets::Input::Tick`].
+    Tick,
+}
+
+/// What the node has to do after a step.
+#[derive(Default, Debug)]
+pub struct Outputs {
+    /// The calls that have ended.
+    pub results: Vec<(RequestId, Result<Box<Reply>, Failure>)>,
+    /// Requests for the coordinator, each with its deadline. Each is followed by [`Input::Answered`].
+    pub asks: Vec<(AskId, Request, Moment)>,
+    /// Programs to run. Each is followed by [`Input::Judged`].
+    pub judgings: Vec<Judging>,
+    /// See [`sets::Outputs::messages`].
+    pub messages: Vec<(NodeId, Message)>,
+    /// See [`sets::Outputs::promises`].
+    pub promises: Vec<(Arc<Set>, Term)>,
+    /// See [`sets::Outputs::sync`].
+    pub sync: Option<SyncId>,
+    /// See [`sets::Outputs::newer_layout_at`].
+    pub newer_layout_at: Option<NodeId>,
+}
+
+impl<S: Store> Executor<S> {
+    /// Opens the [sets](Sets::open) of a node. `secret` is a new random number.
+    pub fn open(config: Config, store: S, recovered: Recovered, secret: u64) -> Result<Self, StorageError> {
+        Ok(Executor {
+            me: config.me,
+            sets: Sets::open(config, store, recovered)?,
+            inputs: Vec::new(),
+            calls: Calls::new(secret),
+            latches: Latches::default(),
+            holds: Holds::default(),
+            queues: Queues::default(),
+            grace: GracePeriod::default(),
+            clock: 0,
+            asks: BTreeMap::new(),
+            last_ask: AskId(0),
+            out: Outputs::default(),
+        })
+    }
+
+    /// Handles a batch of events. After an error, the caller opens it again, as after a crash.
+    pub fn step(
+        &mut self,
+        inputs: impl IntoIterator<Item = Input>,
+        now: &Now<'_>,
+    ) -> Result<Outputs, StorageError> {
+        self.grace.round_trip = now.round_trip;
+        for input in inputs {
+            self.handle(input, now)?;
+        }
+        self.do_what_is_due(now);
+        self.step_sets(now)?;
+        while !self.inputs.is_empty() {
+            self.step_sets(now)?;
+        }
+        Ok(Outputs { results: take(&mut self.calls.results), ..take(&mut self.out) })
+    }
+
+    /// How many of the segments that this node gets in the present transition it has, and how many it gets. In a Dual,
+    /// it has those that it has copied ahead. In a ReadNew, they have to be complete on disk.
+    pub fn gathered(&self) -> (usize, usize) {
+        let placement = self.sets.placement();
+        let is_own = |assignment: &Assignment| assignment.set.owner(self.me).is_some();
+        let has = |segment: &Segment| match placement.layout().phase {
+            Phase::Dual => is_own(placement.current(*segment)) || self.sets.has_copied_ahead(*segment),
+            Phase::ReadNew | Phase::Stable => self.sets.is_complete_on_disk(*segment),
+        };
+        let gets = |segment: &Segment| placement.planned(*segment).is_some_and(is_own);
+        let segments = Vec::from_iter(placement.layout().segments.all().filter(gets));
+        (segments.iter().filter(|segment| has(segment)).count(), segments.len())
+    }
+
+    /// See [`Sets::has_deferred_writes`].
+    pub fn has_deferred_writes(&self) -> bool {
+        self.sets.has_deferred_writes()
+    }
+
+    /// Whether it has no calls and no locks. It needs few ticks then.
+    pub fn is_idle(&self) -> bool {
+        self.calls.is_empty() && self.holds.is_empty() && self.queues.is_empty()
+    }
+
+    /// The memory for the values of locked keys.
+    pub fn held_bytes(&self) -> usize {
+        self.holds.bytes
+    }
+
+    fn handle(&mut self, input: Input, now: &Now<'_>) -> Result<(), StorageError> {
+        match input {
+            Input::Call(caller, call) => {
+                let id = self.calls.insert(caller, call, now);
+                self.begin(id, now);
+            }
+            Input::Judged(key, judged) => self.judged(&key, judged, now),
+            Input::Answered(id, result) => self.answered(id, result, now),
+            Input::Message(from, message) => self.inputs.push(sets::Input::Message(from, message)),
+            Input::Synced(sync) => self.inputs.push(sets::Input::Synced(sync)),
+            Input::Install(placement) => {
+                // The next call needs the placement.
+                self.inputs.push(sets::Input::Install(placement));
+                self.step_sets(now)?;
+                self.dispatch_parked(now);
+            }
+            Input::Collect { lag } => self.inputs.push(sets::Input::Collect { lag }),
+            Input::Tick => {
+                self.inputs.push(sets::Input::Tick);
+                self.tick_calls(now);
+                self.tick_holds(now);
+                self.queues.tick(now);
+            }
+        }
+        Ok(())
+    }
+
+    fn step_sets(&mut self, now: &Now<'_>) -> Result<(), StorageError> {
+        let mut outputs = self.sets.step(self.inputs.drain(..), &now.sets)?;
+        self.out.messages.append(&mut outputs.messages);
+        self.out.promises.append(&mut outputs.promises);
+        self.out.sync = outputs.sync.or(self.out.sync);
+        self.out.newer_layout_at = outputs.newer_layout_at.or(self.out.newer_layout_at);
+        for write in outputs.offers {
+            let (key, version) = (write.key.clone(), write.record.version);
+            let purpose = Purpose::Offer(key.clone(), version);
+            self.ask(purpose, key, Operation::Offer(Box::new(write)), now.moment() + STEP_TIMEOUT);
+        }
+        for key in outputs.leftovers {
+            self.clean_up(key, now);
+        }
+        for (task, outcome) in outputs.results {
+            self.task_ended(task, outcome, now);
+        }
+        self.do_what_is_due(now);
+        Ok(())
+    }
+
+    fn task_ended(&mut self, task: Task, outcome: Outcome, now: &Now<'_>) {
+        match (task, outcome) {
+            (Task::Call(id), outcome) => self.request_ended(id, outcome, now),
+            (Task::Peek(key), outcome) => self.peeked(&key, outcome, now),
+            (Task::Batch(batch), outcome) => self.batch_ended(*batch, outcome, now),
+            (Task::Step(id), outcome) => self.step_ended(id, outcome, now),
+            (Task::Queue(key), Outcome::Inspected(record, _)) => {
+                self.queues.found(&key, record.as_deref(), now)
+            }
+            (Task::Queue(_) | Task::Nothing, _) => {}
+        }
+    }
+
+    /// Goes on with the latches and the queues that can. So the programs of one step share a batch.
+    fn do_what_is_due(&mut self, now: &Now<'_>) {
+        loop {
+            if let Some(event) = self.queues.next_event() {
+                self.queue_says(event, now);
+            } else if let Some(key) = self.latches.next_due() {
+                self.grant_latch(&key, now);
+            } else {
+                return;
+            }
+        }
+    }
+
+    /// Makes a request for the set that has this key now.
+    fn submit(&mut self, task: Task, key: &Bytes, operation: sets::Operation, deadline: Moment) {
+        let request = sets::Request::new(self.sets.placement(), [key.clone()], operation, deadline);
+        self.inputs.push(sets::Input::Request(task, request.expect("one key is in one set")));
+    }
+
+    /// The version of the last of so many new stamps for a key that was peeked at.
+    fn reserve_stamps(&mut self, count: usize, basis: &Basis) -> Version {
+        self.clock = self.clock.max(basis.clock).max(at_ms(basis.time.clock_ms())) + count as u64;
+        Version { hlc: self.clock, node: self.me.low() }
+    }
+
+    fn ask(&mut self, purpose: Purpose, key: Bytes, operation: Operation, deadline: Moment) {
+        self.last_ask.0 += 1;
+        let id = self.last_ask;
+        self.asks.insert(id, purpose);
+        self.out.asks.push((id, Request::new(key, operation, Consistency::Quorum), deadline));
+    }
+
+    fn answered(&mut self, id: AskId, result: Result<Box<Reply>, Failure>, now: &Now<'_>) {
+        match self.asks.remove(&id) {
+            Some(Purpose::Decision(key)) => self.decided(&key, result, now),
+            Some(Purpose::Offer(key, version)) if matches!(result, Ok(_) | Err(Failure::Unmet(..))) => {
+                self.inputs.push(sets::Input::Settled(key, version));
+            }
+            Some(Purpose::Offer(..) | Purpose::Cleanup) | None => {}
+        }
+    }
+
+    /// Sweeps a decision, or settles a key that may have an intent.
+    fn clean_up(&mut self, key: Bytes, now: &Now<'_>) {
+        if self.asks.len() < MAX_CLEANUPS {
+            let operation = if is_decision(&key) { Operation::Sweep } else { Operation::Unlock };
+            self.ask(Purpose::Cleanup, key, operation, now.moment() + STEP_TIMEOUT);
+        }
+    }
+}
