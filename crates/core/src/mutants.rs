@@ -789,6 +789,8 @@ mutants! {
         PageIgnoresTail,
         /// A replica that has restarted doesn't know what its tails have.
         TailsEmptyAtStart,
+        /// In a ReadNew, a scan, a count or a backup needs a majority of only one set.
+        ScanOfOneSet,
         /// A scan shows an intent, although a tail has a newer record of its key.
         ReplacedIntentShown,
         /// A segment stays empty in a bitmap when its first record is appended.

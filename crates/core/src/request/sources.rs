@@ -12,6 +12,7 @@
 //! An incomplete copy counts, because it has all that its replica has acknowledged. A lost one never answers.
 
 use super::quorum::{OwnerSet, OwnerSets};
+use crate::mutants::{Mutant, planted};
 use crate::ring::layout::{Layout, Phase};
 use crate::ring::token::Segment;
 
@@ -25,5 +26,8 @@ pub fn sets(layout: &Layout, segment: Segment) -> OwnerSets {
 
 /// Whether the current owners are enough, although the layout has a next table.
 pub(super) fn are_current_owners(layout: &Layout) -> bool {
-    crate::USES_LOG && layout.phase == Phase::Dual
+    if planted(Mutant::ScanOfOneSet) {
+        return layout.has_logs();
+    }
+    layout.has_logs() && layout.phase == Phase::Dual
 }

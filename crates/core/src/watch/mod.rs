@@ -178,7 +178,7 @@ pub struct Watch {
 impl Watch {
     /// A watch for one client. It continues from a marker if it can, and otherwise begins with the current values.
     pub fn start(subscriber: SubscriberId, scope: Scope, marker: Marker, layout: Arc<Layout>) -> Self {
-        let (read_sets, acquired) = owners(&scope, &layout, crate::USES_LOG);
+        let (read_sets, acquired) = owners(&scope, &layout);
         let feed = |(id, acquired)| {
             let holds = marker.ring == layout.ring.0 as u32 && acquired <= marker.epoch;
             (id, Feed::new(marker.position_of(id).filter(|_| holds)))
@@ -329,7 +329,7 @@ impl Watch {
         if old.epoch == self.layout.epoch {
             return;
         }
-        let (read_sets, acquired) = owners(&self.scope, &self.layout, crate::USES_LOG);
+        let (read_sets, acquired) = owners(&self.scope, &self.layout);
         let feed = |(id, acquired)| {
             let mut feed =
                 self.feeds.remove(&id).filter(|_| acquired <= old.epoch).unwrap_or_else(|| Feed::new(None));
@@ -546,9 +546,9 @@ impl Watch {
 
 /// The read sets of a scope's segments. Also all their owners, old and new, each with the last epoch at which it
 /// acquired one of them. With logs, the old owners remain a read set until the layout is Stable.
-fn owners(scope: &Scope, layout: &Layout, uses_log: bool) -> (BTreeSet<Owners>, BTreeMap<NodeId, Epoch>) {
+fn owners(scope: &Scope, layout: &Layout) -> (BTreeSet<Owners>, BTreeMap<NodeId, Epoch>) {
     let readable = layout.next.as_ref().filter(|_| layout.reads_next()).unwrap_or(&layout.current);
-    let mut old = (uses_log && layout.reads_next()).then_some(&layout.current);
+    let mut old = (layout.has_logs() && layout.reads_next()).then_some(&layout.current);
     if planted(Mutant::WatchIgnoresOldSet) {
         old = None;
     }

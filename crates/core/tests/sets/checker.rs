@@ -224,6 +224,23 @@ impl Checker {
         );
     }
 
+    /// Checks what a scan shows of a key, if no time has passed since it began. `None` stands for no record.
+    pub(crate) fn check_scanned(&self, key: &Bytes, segment: Segment, shown: Option<&Record>) {
+        let state = self.states.last().unwrap();
+        let is_live = |record: &&Record| record.visible(state.times_ms[segment.index()]).is_some();
+        let truth = state.records.get(key).filter(is_live);
+        let shown = shown.filter(is_live);
+        let is_damaged = shown.zip(truth).is_some_and(|(shown, truth)| *shown == truth.clone().lost());
+        assert!(shown == truth || is_damaged, "a scan is wrong: {key:?} is {shown:?}, and not {truth:?}");
+    }
+
+    /// Checks that a backup has all values of one state after its start.
+    pub(crate) fn check_backup(&self, values: &BTreeMap<Bytes, Record>, start: Start) {
+        let fits =
+            |state: &State| state.records.iter().filter(|(_, record)| record.value.is_some()).eq(values);
+        assert!(self.states[start.state..].iter().any(fits), "no state fits a backup: {values:?}");
+    }
+
     /// Whether a record is a tombstone that its key has got after this commit index.
     pub(crate) fn is_later_tombstone(&self, key: &Bytes, record: &Record, set: SetId, commit: Index) -> bool {
         let (_, state) = self.logs[&set][commit as usize - 1];

@@ -13,6 +13,7 @@ use std::time::Duration;
 use thrifty_core::log::{Entry, Health, Write};
 use thrifty_core::record::wall::Time;
 use thrifty_core::replica::engine::Engine;
+use thrifty_core::replica::snapshots::waits_for_barrier;
 use thrifty_core::ring::layout::{Cell, Layout, Phase, Table};
 use thrifty_core::ring::node::NodeId;
 use thrifty_core::ring::token::{Segment, Slot};
@@ -361,7 +362,9 @@ impl Cluster {
         if node.inbox.is_empty() {
             return;
         }
-        let inputs = std::mem::take(&mut node.inbox);
+        let is_paused = node.replica().pauses_writes(Duration::from_millis(ms));
+        let inputs =
+            Vec::from_iter(node.inbox.extract_if(.., |input| !(is_paused && waits_for_barrier(input))));
         let health = BTreeMap::from_iter(self.nodes.keys().map(|other| (*other, self.health(id, *other))));
         let spaces = self.faults.spaces.clone();
         let space = |node| spaces.get(&node).copied().unwrap_or(FreeSpace::Plenty);

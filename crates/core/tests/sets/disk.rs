@@ -6,9 +6,12 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
 use thrifty_core::log::Term;
+use thrifty_core::record::clock::Clock;
 use thrifty_core::replica::engine::batch::METADATA_SLOT;
 use thrifty_core::replica::engine::simulated::SimulatedEngine;
 use thrifty_core::replica::engine::{Engine, StorageError};
+use thrifty_core::replica::store::{ReplicaEngine, ReplicaStore};
+use thrifty_core::ring::node::NodeId;
 use thrifty_core::ring::token::Slot;
 use thrifty_core::sets::{Change, Damage, DurableStore, Placement, Recovered, Set, Store, Stored};
 
@@ -21,7 +24,8 @@ pub(crate) struct Disk {
 }
 
 struct Files {
-    store: DurableStore<SimulatedEngine>,
+    /// The result of the journal.
+    stored: Stored,
     /// Each write, with the number of the engine's operations after it.
     journal: Vec<(Vec<Change>, usize)>,
     vault: Vec<(Arc<Set>, Term)>,
@@ -39,18 +43,30 @@ pub(crate) struct Mark {
     promises: usize,
 }
 
-impl Store for Disk {
-    type Engine = SimulatedEngine;
+/// The read side of a disk.
+pub(crate) type Replica = thrifty_core::replica::Replica<Arc<SimulatedEngine>>;
 
-    fn engine(&self) -> &SimulatedEngine {
-        &self.engine
+/// A disk while its node runs.
+pub(crate) struct Mounted {
+    disk: Disk,
+    store: ReplicaStore<Arc<SimulatedEngine>>,
+}
+
+impl Store for Mounted {
+    type Engine = ReplicaEngine<Arc<SimulatedEngine>>;
+
+    fn engine(&self) -> &Self::Engine {
+        self.store.engine()
     }
 
     fn write(&mut self, changes: Vec<Change>) -> Result<(), StorageError> {
-        let mut files = self.files.borrow_mut();
-        files.store.write(changes.clone())?;
+        let mut files = self.disk.files.borrow_mut();
+        self.store.write(changes.clone())?;
+        for change in &changes {
+            files.stored.apply(change);
+        }
         files.fresh.extend(changes.iter().cloned());
-        files.journal.push((changes, self.engine.unsynced()));
+        files.journal.push((changes, self.disk.engine.unsynced()));
         Ok(())
     }
 }
@@ -59,7 +75,7 @@ impl Disk {
     pub(crate) fn new() -> Self {
         let engine = Arc::new(SimulatedEngine::new());
         let files = Files {
-            store: DurableStore::open(engine.clone()).unwrap(),
+            stored: Stored::default(),
             journal: Vec::new(),
             vault: Vec::new(),
             synced: Mark::default(),
@@ -67,6 +83,18 @@ impl Disk {
             fresh: Vec::new(),
         };
         Disk { engine, files: Rc::new(files.into()) }
+    }
+
+    /// Opens the store of a node, with a new replica. All on the disk is synced.
+    pub(crate) fn mount(&self, me: NodeId, placement: &Placement) -> (Mounted, Arc<Replica>) {
+        let replica = Replica::new(me, self.engine.clone(), placement.layout().clone(), Clock::resume(0));
+        let replica = Arc::new(replica.unwrap());
+        let store = ReplicaStore::open(replica.clone()).unwrap();
+        (Mounted { disk: self.clone(), store }, replica)
+    }
+
+    pub(crate) fn engine(&self) -> &SimulatedEngine {
+        &self.engine
     }
 
     pub(crate) fn promise(&self, promises: Vec<(Arc<Set>, Term)>) {
@@ -108,10 +136,11 @@ impl Disk {
             files.journal.truncate(files.journal.len().saturating_sub(writes));
             files.synced.writes = files.journal.len();
             self.engine.drop_slot(METADATA_SLOT).unwrap();
-            files.store = DurableStore::open(self.engine.clone()).unwrap();
+            let mut store = DurableStore::open(self.engine.clone()).unwrap();
             for (changes, _) in &files.journal {
-                files.store.write(changes.clone()).unwrap();
+                store.write(changes.clone()).unwrap();
             }
+            files.stored = store.stored().clone();
         }
         files.damage = Some(damage);
     }
@@ -134,14 +163,14 @@ impl Disk {
         files.note_all_synced();
         Recovered {
             placement,
-            stored: files.store.stored().clone(),
+            stored: files.stored.clone(),
             promises: files.vault.clone(),
             damage: files.damage.clone(),
         }
     }
 
     pub(crate) fn stored(&self) -> std::cell::Ref<'_, Stored> {
-        std::cell::Ref::map(self.files.borrow(), |files| files.store.stored())
+        std::cell::Ref::map(self.files.borrow(), |files| &files.stored)
     }
 
     /// The result of the part of the journal that a crash would keep.
@@ -166,12 +195,8 @@ impl Disk {
         let operations = files.journal.last().map_or(0, |(_, operations)| *operations);
         self.engine.crash(operations.max(files.synced.operations)).unwrap();
         files.note_all_synced();
-        files.store = DurableStore::open(self.engine.clone()).unwrap();
-        assert_eq!(
-            described(files.store.stored()),
-            described(&replay(&files.journal)),
-            "a start reads other logs"
-        );
+        files.stored = DurableStore::open(self.engine.clone()).unwrap().stored().clone();
+        assert_eq!(described(&files.stored), described(&replay(&files.journal)), "a start reads other logs");
     }
 }
 

@@ -19,7 +19,7 @@ use thrifty_core::replica::engine::batch::MIN_SHARED_BYTES;
 use thrifty_core::request::change::{Change, Condition, Edit};
 use thrifty_core::ring::layout::{Layout, Phase};
 use thrifty_core::ring::node::{Moment, NodeId};
-use thrifty_core::sets::{Config, FreeSpace, Input, Operation, Outcome, Request, Store};
+use thrifty_core::sets::{Config, FreeSpace, Input, Operation, Outcome, Request};
 use thrifty_core::testing::{member, ring_of};
 
 const STORM_MS: u64 = 800;
@@ -123,6 +123,7 @@ fn storm(cluster: &mut Cluster) {
         change_ring(cluster, &rates);
         make_calls(cluster, &rates);
         cluster.pass(1);
+        cluster.check_a_scan();
     }
 }
 

@@ -14,6 +14,7 @@
 //! | `network` | packets on their way, and what happens to them |
 //! | `clients` | calls, their repeats, and which replies a client believes |
 //! | `cluster` | time, the nodes, their layouts and their failure detectors |
+//! | `scans` | scans of the replicas, which have to fit the true history, too |
 //! | `faults` | a run with random faults, and what must hold after them |
 //! | `scenes` | schedules that chance seldom finds, and what a request may cost |
 
@@ -26,6 +27,7 @@ mod disk;
 mod faults;
 mod network;
 mod node;
+mod scans;
 mod scenes;
 
 use std::ops::Range;

@@ -2,7 +2,7 @@
 
 use crate::checker::Checker;
 use crate::clients::Ticket;
-use crate::disk::{Disk, Mark};
+use crate::disk::{Disk, Mark, Mounted, Replica};
 use bytes::Bytes;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -14,7 +14,9 @@ use thrifty_core::sets::*;
 pub(crate) struct Node {
     pub(crate) config: Config,
     /// `None` while it is down.
-    pub(crate) sets: Option<Sets<Disk, Ticket>>,
+    pub(crate) sets: Option<Sets<Mounted, Ticket>>,
+    /// The same.
+    pub(crate) replica: Option<Arc<Replica>>,
     pub(crate) disk: Disk,
     /// The one on its disk.
     pub(crate) placement: Arc<Placement>,
@@ -30,15 +32,17 @@ pub(crate) struct Node {
 impl Node {
     /// A node that is down. It founds the ring, or joins it at this placement.
     pub(crate) fn new(config: Config, placement: Arc<Placement>, is_founder: bool) -> Self {
-        let mut disk = Disk::new();
+        let disk = Disk::new();
         if is_founder {
-            disk.write(founding(config.me, &placement)).unwrap();
+            let (mut store, _) = disk.mount(config.me, &placement);
+            store.write(founding(config.me, &placement)).unwrap();
             disk.take_fresh();
             disk.sync(disk.mark());
         }
         Node {
             config,
             sets: None,
+            replica: None,
             disk,
             placement,
             may_rot: false,
@@ -57,16 +61,23 @@ impl Node {
         self.sets.is_some()
     }
 
+    pub(crate) fn replica(&self) -> &Arc<Replica> {
+        self.replica.as_ref().unwrap()
+    }
+
     pub(crate) fn start(&mut self) {
         self.config.generation += 1;
         let recovered = self.disk.recover(self.placement.clone());
-        self.sets = Some(Sets::open(self.config, self.disk.clone(), recovered).unwrap());
+        let (store, replica) = self.disk.mount(self.id(), &self.placement);
+        self.sets = Some(Sets::open(self.config, store, recovered).unwrap());
+        self.replica = Some(replica);
         self.inbox.push(Input::Tick);
     }
 
     /// Ends the process. Returns the requests that it has not answered.
     pub(crate) fn stop(&mut self) -> Vec<Ticket> {
         self.sets = None;
+        self.replica = None;
         self.inbox.clear();
         self.syncs.clear();
         std::mem::take(&mut self.open).into_keys().collect()
@@ -75,6 +86,7 @@ impl Node {
     pub(crate) fn install(&mut self, placement: &Arc<Placement>) {
         if self.is_up() && !self.disk.is_damaged() && placement.epoch() > self.placement.epoch() {
             self.placement = placement.clone();
+            self.replica().install(placement.layout().clone());
             self.inbox.push(Input::Install(placement.clone()));
         }
     }

@@ -143,7 +143,8 @@ fn the_only_owner_refuses_to_start_without_its_records() {
     cluster.damage_journal(A, 0);
     let disk = cluster.nodes[&A].disk.clone();
     let recovered = disk.recover(cluster.placement().clone());
-    let error = Sets::<_, ()>::open(Config { me: A, ..GENEROUS }, disk, recovered).err().unwrap();
+    let (store, _) = disk.mount(A, cluster.placement());
+    let error = Sets::<_, ()>::open(Config { me: A, ..GENEROUS }, store, recovered).err().unwrap();
     assert!(error.to_string().contains("no other node has its keys"), "{error}");
 }
 

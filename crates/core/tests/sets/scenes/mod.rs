@@ -14,7 +14,7 @@ use thrifty_core::replica::engine::Engine;
 use thrifty_core::request::change::{Change, Edit};
 use thrifty_core::ring::node::NodeId;
 use thrifty_core::ring::token::Segment;
-use thrifty_core::sets::{Config, FreeSpace, Input, Operation, Outcome, SetId, Sets, Store, Verdict};
+use thrifty_core::sets::{Config, FreeSpace, Input, Operation, Outcome, SetId, Sets, Verdict};
 use thrifty_core::testing::ring_of;
 
 /// Makes a test of each scene, and lists them for the search for planted bugs.
@@ -31,18 +31,33 @@ macro_rules! scenes {
     };
 }
 
+mod backups;
 mod costs;
 mod damage;
 mod deferred;
 mod delays;
 mod full_disks;
 mod repeats;
+mod scans;
+mod watches;
 
 /// A scene with its name.
 type Scene = (&'static str, fn());
 
 pub(crate) fn all() -> impl Iterator<Item = &'static Scene> {
-    [costs::ALL, repeats::ALL, delays::ALL, damage::ALL, deferred::ALL, full_disks::ALL].into_iter().flatten()
+    [
+        costs::ALL,
+        repeats::ALL,
+        delays::ALL,
+        damage::ALL,
+        deferred::ALL,
+        full_disks::ALL,
+        scans::ALL,
+        watches::ALL,
+        backups::ALL,
+    ]
+    .into_iter()
+    .flatten()
 }
 
 const A: NodeId = NodeId(1);
