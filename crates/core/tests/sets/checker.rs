@@ -364,6 +364,18 @@ impl Checker {
                     };
                     state.store(&write.keys[0], record, &mut records);
                 }
+                (Operation::Replace(replacement), _) => {
+                    let logged = writes.records.iter().find(|written| written.key == write.keys[0].name);
+                    if let Some((new, logged)) = replacement.record.as_ref().zip(logged) {
+                        let record = Record {
+                            version: logged.record.version,
+                            renews: Some(new.version),
+                            ..new.clone()
+                        };
+                        state.store(&write.keys[0], record, &mut records);
+                    }
+                }
+                (_, Verdict::Ran { .. }) => panic!("only a replacement has the receipt of a program"),
                 (_, Verdict::Unmet { .. }) => {
                     assert_eq!(state.unmet(write), Some(verdict.clone()), "a write is refused wrongly")
                 }

@@ -23,6 +23,15 @@ pub(crate) fn write(changes: Vec<Change>) -> Operation {
     Operation::Write { changes, attempt: UNNAMED }
 }
 
+/// Which write and which attempt a request is. A replacement has at most one here.
+fn attempt_of(operation: &mut Operation) -> Option<&mut Attempt> {
+    match operation {
+        Operation::Write { attempt, .. } | Operation::Offer(_, attempt) => Some(attempt),
+        Operation::Replace(replacement) => replacement.writes.first_mut().map(|(attempt, _)| attempt),
+        _ => None,
+    }
+}
+
 /// Names one attempt at one node.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct Ticket {
@@ -89,7 +98,7 @@ impl Cluster {
         let number = self.clients.number();
         let state = self.clients.calls.get_mut(&call).unwrap();
         let mut request = state.request.clone();
-        if let Some(attempt) = request.operation.attempt_mut() {
+        if let Some(attempt) = attempt_of(&mut request.operation) {
             attempt.is_repeat = is_repeat;
             state.has_repeated |= is_repeat;
         }
@@ -156,7 +165,7 @@ impl Cluster {
                 let Request { set, operation, .. } = &mut state.request;
                 assert_eq!(is_repeat, outcome == Outcome::Forgotten);
                 if self.nodes[&from].placement.is_possible(set) && set.nodes().len() > 1 {
-                    self.checker.check_horizon(set.id(), operation.attempt_mut().unwrap().floor);
+                    self.checker.check_horizon(set.id(), attempt_of(operation).unwrap().floor);
                 }
                 if let Outcome::FloorTooLow(floor) = outcome {
                     return self.begin_again(call, from, floor, &outcome);
@@ -164,6 +173,14 @@ impl Cluster {
             }
             Outcome::NoSpace | Outcome::TooLarge if !is_repeat => self.checker.check_void(id),
             Outcome::NoSpace | Outcome::TooLarge => {}
+            // Only scenes get these, and check them.
+            Outcome::Inspected(..)
+            | Outcome::OverAllowance(_)
+            | Outcome::Peeked(..)
+            | Outcome::Replaced(_)
+            | Outcome::Conflict
+            | Outcome::Preempted(_)
+            | Outcome::Unsettled => {}
             Outcome::Moved | Outcome::Late | Outcome::Unknown => {
                 return self.begin_again(call, from, 0, &outcome);
             }
@@ -221,7 +238,7 @@ impl Cluster {
         floor: Stamp,
     ) {
         let id = self.clients.number();
-        if let Some(attempt) = operation.attempt_mut() {
+        if let Some(attempt) = attempt_of(&mut operation) {
             *attempt = Attempt { id, floor: floor.max(at_ms(self.time(node).now_ms)), is_repeat: false };
         }
         // The node that gets it sets the deadline.

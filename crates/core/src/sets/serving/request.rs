@@ -78,16 +78,6 @@ pub enum Operation {
     Defer(Edit),
 }
 
-impl Operation {
-    /// Which write and which attempt it is, if it goes into the log.
-    pub fn attempt_mut(&mut self) -> Option<&mut Attempt> {
-        match self {
-            Operation::Write { attempt, .. } | Operation::Offer(_, attempt) => Some(attempt),
-            _ => None,
-        }
-    }
-}
-
 /// The state of a leader at a [peek](Operation::Peek).
 ///
 /// It holds for a key while the term lasts, the key gets no record, and its value doesn't expire. So the caller can lock

@@ -38,6 +38,7 @@ mod deferred;
 mod delays;
 mod full_disks;
 mod repeats;
+mod replacements;
 mod scans;
 mod watches;
 
@@ -48,6 +49,7 @@ pub(crate) fn all() -> impl Iterator<Item = &'static Scene> {
     [
         costs::ALL,
         repeats::ALL,
+        replacements::ALL,
         delays::ALL,
         damage::ALL,
         deferred::ALL,
