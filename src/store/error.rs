@@ -131,6 +131,8 @@ fn why_declined(why: Declined) -> &'static str {
         Declined::AboveCeiling(_) | Declined::Window => {
             "the key's coordinator can't heed the window of this write: send it without one; nothing was done"
         }
+        Declined::Redirect(_) => "this node doesn't lead the key's replica set; nothing was done",
+        Declined::Moved(_) => "the key has moved to another replica set; nothing was done",
         Declined::Unfinished => "the key's coordinator could not finish the write",
     }
 }

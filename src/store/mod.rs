@@ -59,6 +59,7 @@ pub(crate) mod watches;
 pub(crate) mod weak_map;
 
 use crate::cache::CacheConfig;
+use crate::core::USES_LOG;
 use crate::core::replica::collection::Found;
 use crate::core::ring::census::Vitals;
 use crate::core::ring::layout::Layout;
@@ -213,6 +214,9 @@ impl Store {
         // The coordinator has a task of its own, which ends with this one. If it panics, so does this one.
         let mut coordinating = JoinSet::new();
         coordinating.spawn(self.requests.clone().run());
+        if USES_LOG {
+            coordinating.spawn(self.requests.clone().run_executor());
+        }
         // So has the part for Redis, because each message wakes it.
         let redis = self.redis.clone();
         coordinating.spawn(async move { redis.run().await });
@@ -245,6 +249,10 @@ impl SegmentHost for Store {
     }
 
     fn gather(&self, _: Location, layout: Arc<Layout>, progress: Arc<Progress>) -> Boxed<bool> {
+        if USES_LOG {
+            let owner = self.owner.clone();
+            return Box::pin(async move { owner.gather(&layout, &progress).await });
+        }
         let upkeep = self.upkeep.clone();
         Box::pin(async move { handoff::gather(&*upkeep, &layout, &progress).await })
     }
@@ -277,7 +285,7 @@ impl SegmentHost for Store {
     }
 
     fn needs_layout(&self) -> Option<(Epoch, RingChange)> {
-        self.owner.replica().ok()?.needs_layout()
+        self.owner.replica().ok().filter(|_| !USES_LOG)?.needs_layout()
     }
 
     fn disk(&self) -> Option<DiskState> {

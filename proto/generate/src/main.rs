@@ -24,6 +24,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .bytes(".")
         // Few requests have one, and it would make all of them larger.
         .boxed(".thrifty.store.v1.ForwardedRequest.step")
+        .boxed(".thrifty.store.v1.ForwardedRequest.offer")
         // They would make all questions or answers of a link larger.
         .boxed(".thrifty.store.v1.Question.ask.forward")
         .boxed(".thrifty.store.v1.Question.ask.redis")

@@ -16,6 +16,7 @@ use crate::core::ring::node::Moment;
 use crate::location::state::save_clock;
 use crate::storage::StorageError;
 use crate::storage::engine::Engine;
+use crate::storage::engine::batch::BatchEngine;
 use crate::storage::memory_limit::COMMIT_QUEUE_BYTES;
 use crate::storage::vault::Vault;
 use crate::store::blocking;
@@ -59,7 +60,7 @@ const READS_TOGETHER: usize = 16;
 pub(in crate::store) const BYTES_AT_ONCE: usize = 256 << 10;
 
 /// The engine of a running node.
-pub type AnyEngine = Arc<dyn Engine>;
+pub type AnyEngine = Arc<dyn BatchEngine>;
 
 /// Receives answers that had to wait, and the position of their first question. It is called once for each part of a
 /// batch that was divided. When it is dropped, the remaining questions get no answer.
@@ -323,6 +324,21 @@ impl Committer {
             })),
         }
         None
+    }
+
+    /// Runs `save`, makes the engine durable, and checks the free space. Blocks.
+    pub(in crate::store) fn sync(
+        &self,
+        save: impl FnOnce() -> Result<(), StorageError>,
+    ) -> Result<(), StorageError> {
+        self.watchdog.begins();
+        save()?;
+        let begun = Instant::now();
+        self.replica.sync()?;
+        self.watchdog.synced(begun.elapsed());
+        self.watchdog.ends();
+        self.space.look(&self.replica);
+        Ok(())
     }
 
     /// Detects a disk that hangs.

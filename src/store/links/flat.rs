@@ -203,7 +203,8 @@ pub(crate) fn put_request(number: u64, forward: &Forward, out: &mut Vec<u8>) -> 
         Operation::Run(program) => (PROGRAM, None, "", program),
         _ => return false,
     };
-    let is_usual = request.trace.is_none() && ttl.is_none_or(|ttl| ttl.ends_at_ms().is_none());
+    let is_usual =
+        request.trace.is_none() && !request.may_relay && ttl.is_none_or(|ttl| ttl.ends_at_ms().is_none());
     let consistency = number_in(&CONSISTENCIES, &request.consistency);
     let Some(consistency) = consistency.filter(|_| is_usual && is_small(value.len(), content_type)) else {
         return false;

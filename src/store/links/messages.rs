@@ -9,6 +9,7 @@ use crate::core::record::{Record, Version};
 use crate::core::request::change::Unmet;
 use crate::core::request::question::Answer;
 use crate::core::ring::node::NodeId;
+use crate::core::sets::Deferred;
 use crate::store::calls::checked;
 use crate::store::error::StoreError;
 use crate::store::messages::{IntoRequest, request_to};
@@ -67,6 +68,8 @@ pub(crate) fn answer(answer: Wire, latest: Stamp) -> Answer {
         | Wire::Stalled(_)
         | Wire::AboveCeiling(_)
         | Wire::Unfinished(_)
+        | Wire::Redirect(_)
+        | Wire::MovedEpoch(_)
         | Wire::Failure(_)
         | Wire::Redis(_)
         | Wire::NotOwnerEpoch(_) => Answer::Silence,
@@ -125,6 +128,12 @@ pub(super) fn forward_to(
             wait_us: wait.time.as_micros() as u64,
             client: wait.client,
         }),
+        may_relay: request.may_relay,
+        offer: if let Operation::Offer(write) = &request.operation {
+            Some(offer_to(write).into())
+        } else {
+            None
+        },
         request: Some(request_to(request)),
         whole_record: matches!(request.operation, Operation::GetRecord { .. }),
         program: if let Operation::Run(program) = &request.operation { Some(program.clone()) } else { None },
@@ -138,6 +147,8 @@ pub(in crate::store) fn forward(forward: pb::ForwardedRequest) -> Result<Forward
         request = checked(request.key, Operation::Run(program), request.consistency)?;
     } else if let Some(step) = forward.step {
         request.operation = steps::step(*step)?;
+    } else if let Some(write) = forward.offer {
+        request.operation = Operation::Offer(offer(request.key.clone(), *write)?.into());
     } else if forward.unlock {
         request.operation = Operation::Unlock;
     } else if forward.withdraw {
@@ -155,11 +166,30 @@ pub(in crate::store) fn forward(forward: pb::ForwardedRequest) -> Result<Forward
         (forward.window.map(convert::window), forward.timeout_ms, forward.deadline_us);
     let allowance = forward.allowance;
     Ok(Forward {
-        request: Request { window, allowance, ..request }.into(),
+        request: Request { window, allowance, may_relay: forward.may_relay, ..request }.into(),
         window,
         allowance,
         timeout_ms,
         deadline_us,
+    })
+}
+
+fn offer_to(write: &Deferred) -> pb::Offer {
+    pb::Offer {
+        record: Some(convert::record_to(write.record.clone())),
+        committed: write.committed,
+        uncommitted: write.uncommitted.map(convert::version_to),
+    }
+}
+
+/// The reverse of [`offer_to`]. The caller checks the stamp of its record.
+fn offer(key: Bytes, pb::Offer { record, committed, uncommitted }: pb::Offer) -> Result<Deferred, Malformed> {
+    let record = convert::record(record.ok_or(Malformed::Missing("the record of an offer"))?, Stamp::MAX)?;
+    Ok(Deferred {
+        key,
+        record,
+        committed,
+        uncommitted: uncommitted.map(|version| convert::version(Some(version))),
     })
 }
 
@@ -223,6 +253,11 @@ fn reply(wire: Wire) -> Result<Option<Reply>, Failure> {
         Wire::Stalled(_) => return Err(Failure::Declined(Declined::Stalled)),
         Wire::AboveCeiling(stamp) => return Err(Failure::Declined(Declined::AboveCeiling(stamp))),
         Wire::Unfinished(_) => return Err(Failure::Declined(Declined::Unfinished)),
+        Wire::Redirect(node) => match convert::node_id(&node) {
+            Ok(node) => return Err(Failure::Declined(Declined::Redirect(node))),
+            Err(_) => None,
+        },
+        Wire::MovedEpoch(epoch) => return Err(Failure::Declined(Declined::Moved(epoch))),
         Wire::PutOff(_) => return Err(Failure::PutOff),
         Wire::NotHeld(_) => return Err(Failure::NotHeld),
         Wire::OverAllowance(size) => return Err(Failure::OverAllowance(size)),
@@ -278,6 +313,8 @@ pub(in crate::store) fn result_to(result: Result<Reply, StoreError>) -> Wire {
         Err(StoreError::Declined(Declined::Stalled)) => Wire::Stalled(pb::Nothing {}),
         Err(StoreError::Declined(Declined::AboveCeiling(stamp))) => Wire::AboveCeiling(stamp),
         Err(StoreError::Declined(Declined::Unfinished)) => Wire::Unfinished(pb::Nothing {}),
+        Err(StoreError::Declined(Declined::Redirect(node))) => Wire::Redirect(convert::id_bytes(node.0)),
+        Err(StoreError::Declined(Declined::Moved(epoch))) => Wire::MovedEpoch(epoch),
         Err(StoreError::NotHeld) => Wire::NotHeld(pb::Nothing {}),
         Err(StoreError::OverAllowance(size)) => Wire::OverAllowance(size),
         Err(StoreError::PutOff) => Wire::PutOff(pb::Nothing {}),

@@ -3,9 +3,10 @@
 //! `questions` answers coordinators, and `scans` reads parts of segments for their scans. [`segments`] serves handoff
 //! and repair. `expiry` has the time by which values have expired, and `housekeeping` watches the disk and frees space.
 //! `sending` counts what a leaving node has sent, and `snapshots` answers backups. `busy` tells when such work has to
-//! give way to clients.
+//! give way to clients. `executor` leads to the replica sets, if these are in use.
 
 mod busy;
+pub(super) mod executor;
 mod expiry;
 mod housekeeping;
 mod questions;
@@ -21,9 +22,13 @@ use super::commit::committer::{AnyEngine, Committer};
 use super::commit::free_space::{FreeSpace, SpaceGuard};
 use super::error::StoreError;
 use super::ring::{Ring, no_member};
+use crate::core::USES_LOG;
+use crate::core::executor::Input;
 use crate::core::record::clock::Clock;
 use crate::core::replica::{Refusal, Replica};
 use crate::core::ring::layout::Layout;
+use crate::core::ring::node::Generation;
+use crate::core::sets::Placement;
 use crate::location::state::NodeState;
 use crate::location::tasks;
 use crate::storage::StorageError;
@@ -41,6 +46,8 @@ pub(crate) struct Owner {
     ring: Arc<Ring>,
     pub(super) engine: AnyEngine,
     pub(super) vault: Arc<dyn Vault>,
+    pub(super) executor: executor::Mailbox,
+    generation: Generation,
     /// The stamp above which the clock starts; see [`Clock::resume`].
     clock_mark: u64,
     /// Whether the node has no layout yet. The engine may then still hold records from a ring that the node has left.
@@ -76,6 +83,8 @@ impl Owner {
             ring,
             engine,
             vault: state.vault(),
+            executor: executor::Mailbox::new(),
+            generation: state.generation,
             clock_mark: state.clock_mark,
             fresh: state.layout.is_none(),
             committer: OnceLock::new(),
@@ -118,12 +127,20 @@ impl Owner {
                 self.space.look(&replica);
                 let first =
                     Committer::start(replica, self.vault.clone(), self.space.clone(), self.failed.clone())?;
+                if USES_LOG {
+                    // The replica must not answer before it knows the tails.
+                    self.open_executor(first.replica())?;
+                }
                 self.committer.get_or_init(|| first)
             }
         };
         self.sending.follow(&layout, self.ring.me, &self.engine);
+        let is_newer = layout.epoch > committer.replica().layout().epoch;
         committer.replica().install(layout.clone());
-        if !committer.replica().unneeded(&layout).is_empty() {
+        if USES_LOG {
+            let placement = is_newer.then(|| Input::Install(Arc::new(Placement::new(layout))));
+            self.executor.send(executor::Event::Inputs(Vec::from_iter(placement)));
+        } else if !committer.replica().unneeded(&layout).is_empty() {
             // This may take long, and no request has to wait for it.
             tasks::spawn(tidy(self.ring.clone(), committer.clone(), layout));
         }
@@ -206,8 +223,13 @@ impl Owner {
         if !error.is_fatal() {
             return StoreError::Invalid(error.to_string());
         }
-        self.failed.send_replace(Some(error.to_string()));
+        self.fail(error.to_string());
         StoreError::Aborted("this node's storage failed and it is stopping".into())
+    }
+
+    /// Stops the node, because none of its answers can be relied on.
+    pub(super) fn fail(&self, why: String) {
+        self.failed.send_replace(Some(why));
     }
 
     /// Waits until the storage fails, and returns the reason. The process must then exit, because none of its answers

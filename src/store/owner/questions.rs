@@ -1,6 +1,7 @@
 //! Answers the questions of coordinators: those of this node, and those that come over a link.
 
 use super::Owner;
+use crate::core::USES_LOG;
 use crate::core::replica::batch::{Batch, MOST_ITEMS};
 use crate::core::request::question::Answer;
 use crate::core::ring::node::NodeId;
@@ -71,12 +72,28 @@ impl Owner {
             let known = ready.len();
             bytes += batch.bytes();
             match self.replica().is_ok_and(|replica| batch.epoch() <= replica.layout().epoch) {
+                true if USES_LOG && batch.epoch() == 0 && *self.executor.hangs.borrow() => {
+                    self.answer_pings_later(tags, later.clone());
+                }
                 true => self.ask_now((batch, tags), unasked, &mut ready, later),
                 false => ready.extend(self.ask_at_its_epoch(from, (batch, tags), later.clone())),
             }
             bytes += ready[known..].iter().map(|(_, answer)| answer.bytes()).sum::<usize>();
         }
         ready
+    }
+
+    /// Holds pings back while a step of the executor hangs. They get silence, and are sent again.
+    fn answer_pings_later<T: Send + 'static>(
+        &self,
+        tags: Vec<T>,
+        later: impl Fn(Vec<(T, Answer)>) + Send + 'static,
+    ) {
+        let (mut hangs, unanswered) = (self.executor.hangs.subscribe(), Unanswered::new(tags, later));
+        tokio::spawn(async move {
+            let _or_stopped = hangs.wait_for(|hangs| !hangs).await.is_ok();
+            drop(unanswered);
+        });
     }
 
     /// Asks a batch when this node has its layout. Returns silence if too many wait for that.

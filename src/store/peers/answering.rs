@@ -202,6 +202,9 @@ impl Peers {
         if window.is_some_and(|window| window.above() > latest) {
             return Err(StoreError::Declined(Declined::Window));
         }
+        if let Operation::Offer(write) = &request.operation {
+            convert::stamp(write.record.version.hlc, latest)?;
+        }
         let times = (Duration::from_millis(timeout_ms.into()), deadline_us);
         match deadline_of(&request, &link.queue, times, arrived) {
             Some(deadline) => Ok(self.requests.call(number, request, deadline)),

@@ -2,7 +2,7 @@
 //!
 //! Every front end submits its requests here, in batches. The core's [`Coordinator`](crate::core::coordinator) decides
 //! all that happens to them, and `task` carries out what it says. `failures` puts its failures into words.
-//! `programs` runs those that their coordinator can't.
+//! `programs` runs those that their coordinator can't. `executor` runs the replica sets, if these are in use.
 //!
 //! `batch`, `scan` and `count` feed it the parts of larger calls. `cached` serves reads at ONE from the node's cache.
 //! `collections` turns the roots of trees into what clients may see.
@@ -11,6 +11,7 @@ pub(crate) mod batch;
 mod cached;
 pub(super) mod collections;
 mod count;
+mod executor;
 pub(crate) mod failures;
 mod programs;
 pub(crate) mod scan;
@@ -32,6 +33,7 @@ use crate::core::accounts::Purpose;
 use crate::core::coordinator::{Client, Input, Limit, Operation, Reply, Request, Submitted};
 use crate::core::record::wall::Time;
 use crate::core::request::quorum::Consistency;
+use crate::core::ring::node::NodeId;
 use crate::core::ring::users::Level;
 use crate::core::transaction::Item;
 use crate::location::access::Access;
@@ -40,6 +42,7 @@ use crate::wire::REQUEST_BYTES;
 use crate::wire::budget::{Budget, Held, LongCalls};
 use crate::wire::keepalive::Keepalive;
 use crate::wire::trace::Trace;
+use arc_swap::ArcSwap;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -69,6 +72,8 @@ pub(crate) struct Requests {
     pub(super) refused: AtomicU64,
     /// See [`Coordinator::shares_batches`](crate::core::coordinator::Coordinator::shares_batches), as of the last tick.
     pub(crate) shares_batches: AtomicBool,
+    /// The nodes that are [silent](crate::core::coordinator::Coordinator::silent).
+    silent: ArcSwap<Vec<NodeId>>,
     in_flight: AtomicUsize,
     sequences: AtomicU64,
     /// Limit the scans that run at the same time: those that all clients share, and one for each client.
@@ -140,6 +145,7 @@ impl Requests {
             counters: Counters::new(),
             refused: AtomicU64::new(0),
             shares_batches: AtomicBool::new(true),
+            silent: ArcSwap::default(),
             in_flight: AtomicUsize::new(0),
             sequences: AtomicU64::new(0),
             scans: Arc::new(Semaphore::new(scan::MAX_SCANS - 1)),

@@ -17,6 +17,7 @@ use crate::core::request::sketch::Sampler;
 use crate::core::ring::layout::Layout;
 use crate::core::ring::node::Moment;
 use crate::core::ring::token::Epoch;
+use crate::core::{USES_LOG, executor};
 use crate::storage::memory_limit::shares;
 use crate::store::blocking;
 use crate::store::calls::{Caller, Event};
@@ -24,6 +25,7 @@ use crate::store::commit::committer::AnyEngine;
 use crate::store::counters::Ending;
 use crate::store::error::StoreError;
 use crate::store::owner::Unasked;
+use crate::store::owner::executor::Event as ExecutorEvent;
 use crate::store::ring::FETCH_TIMEOUT;
 use crate::store::traffic::Finished;
 use crate::wire::budget::Held;
@@ -200,6 +202,9 @@ impl Running {
         task.requests.ring.layout().into_iter().for_each(|layout| task.layout = layout);
         let outputs = task.step(coordinator);
         task.carry_out(outputs);
+        if USES_LOG && !coordinator.silent().eq(task.requests.silent.load().iter().copied()) {
+            task.requests.silent.store(Arc::new(coordinator.silent().collect()));
+        }
         self
     }
 }
@@ -241,7 +246,12 @@ impl Task {
             Input::Judged(_, judged) => {
                 self.items += judged.record.value.as_ref().map_or(0, |value| value.len() / ITEM_BYTES)
             }
-            Input::Ran(..) | Input::Stopping | Input::Interrupted | Input::Tick => {}
+            Input::Ask(..)
+            | Input::Awaited(_)
+            | Input::Ran(..)
+            | Input::Stopping
+            | Input::Interrupted
+            | Input::Tick => {}
         }
         self.inputs.push(input);
     }
@@ -280,6 +290,12 @@ impl Task {
         let own = outputs.frames.iter().position(|frame| frame.to == requests.ring.me);
         let own = own.map(|at| outputs.frames.swap_remove(at));
         outputs.frames.drain(..).for_each(|frame| requests.links.send(frame));
+        let calls = outputs.calls.drain(..).map(|(id, call)| executor::Input::Call(id, call));
+        let answers = outputs.answers.drain(..).map(|(id, result)| executor::Input::Answered(id, result));
+        let inputs = Vec::from_iter(calls.chain(answers));
+        if !inputs.is_empty() {
+            requests.owner.executor.send(ExecutorEvent::Inputs(inputs));
+        }
         let ended = outputs.ended.len();
         outputs.ended.drain(..).for_each(|ended| self.end(ended));
         requests.in_flight.fetch_sub(ended, Ordering::AcqRel);
@@ -346,7 +362,11 @@ impl Task {
         let mut result = result.map_err(|failure| requests.explain(failure, &request, &self.layout));
         let is_own = matches!(
             request.operation,
-            Operation::GetLocal | Operation::Unlock | Operation::Cancel | Operation::Wait
+            Operation::GetLocal
+                | Operation::Unlock
+                | Operation::Cancel
+                | Operation::Wait
+                | Operation::Offer(_)
         ) || request.kind() == RequestKind::Step
             || request.keys().all(|(key, ..)| is_internal(key));
         let ending = Ending::of(&request, &result);

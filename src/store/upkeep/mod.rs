@@ -21,6 +21,7 @@ use super::owner::Owner;
 use super::requests::Requests;
 use super::ring::Ring;
 use super::trees::{Sweeps, Trees};
+use crate::core::USES_LOG;
 use crate::core::replica::collection::Found;
 use crate::core::replica::repair::RepairProgress;
 use crate::core::ring::token::Epoch;
@@ -99,13 +100,21 @@ impl Upkeep {
         if self.ring.location().watch().wait_for(Option::is_some).await.is_err() {
             return;
         }
+        // The sets copy, heal and collect by themselves.
+        let without_log = async {
+            if !USES_LOG {
+                tokio::join!(
+                    self.repair.run(self),
+                    collection::run(self),
+                    mend::run(self),
+                    healing::run(self)
+                );
+            }
+        };
         tokio::join!(
-            self.repair.run(self),
-            collection::run(self),
+            without_log,
             self.sweeps.run(),
-            mend::run(self),
             lost_pages::run(self),
-            healing::run(self),
             backlog::run(self),
             scrub::run(self),
             self.clients.run(self.ring.location()),

@@ -41,7 +41,7 @@ use crate::request::judge::{Judged, Judging};
 use crate::request::quorum::Consistency;
 use crate::ring::layout::Phase;
 use crate::ring::node::{Liveness, Moment, NodeId};
-use crate::ring::token::Segment;
+use crate::ring::token::{Epoch, Segment};
 use crate::sets::{
     self, Assignment, Basis, Config, Message, Outcome, Placement, Recovered, Set, Sets, Store, SyncId,
 };
@@ -217,6 +217,11 @@ impl<S: Store> Executor<S> {
         let gets = |segment: &Segment| placement.planned(*segment).is_some_and(is_own);
         let segments = Vec::from_iter(placement.layout().segments.all().filter(gets));
         (segments.iter().filter(|segment| has(segment)).count(), segments.len())
+    }
+
+    /// The epoch of its placement.
+    pub fn epoch(&self) -> Epoch {
+        self.sets.placement().epoch()
     }
 
     /// See [`Sets::has_deferred_writes`].

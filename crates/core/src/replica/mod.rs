@@ -314,7 +314,8 @@ impl<E: Engine> Replica<E> {
         value_bytes.is_some_and(|bytes| bytes >= WORTH_DELETING || !self.engine.needs_sync())
     }
 
-    fn is_exhausted(&self) -> bool {
+    /// See [`Replica::set_exhausted`].
+    pub fn is_exhausted(&self) -> bool {
         self.exhausted.load(Ordering::Relaxed)
     }
 

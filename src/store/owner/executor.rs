@@ -1,0 +1,135 @@
+//! The way to this node's [`Executor`], which `requests::executor` runs.
+
+use super::Owner;
+use crate::core::executor::{Executor, Input};
+use crate::core::log::Term;
+use crate::core::replica::Replica;
+use crate::core::replica::store::ReplicaStore;
+use crate::core::ring::layout::{Layout, Phase, Standing};
+use crate::core::ring::node::NodeId;
+use crate::core::sets::{Config, Damage, Message, Placement, Recovered, Set, Store, founding};
+use crate::core::upkeep::Progress;
+use crate::location::state::load_promises;
+use crate::storage::StorageError;
+use crate::storage::engine::Engine;
+use crate::store::commit::committer::AnyEngine;
+use crate::wire::budget::Held;
+use parking_lot::Mutex;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+use tokio::sync::{mpsc, oneshot, watch};
+
+/// How often a node looks whether it has copied the segments that it gets.
+const LOOK_EVERY: Duration = Duration::from_millis(20);
+
+/// The executor of a running node.
+pub(in crate::store) type NodeExecutor = Executor<ReplicaStore<AnyEngine>>;
+
+/// What the executor's thread receives.
+pub(in crate::store) enum Event {
+    /// The executor, as it was opened at the first layout, and the promises that it has found.
+    Opened(Box<NodeExecutor>, Vec<(Arc<Set>, Term)>),
+    Inputs(Vec<Input>),
+    /// Messages of another node, with their memory.
+    Messages(NodeId, Vec<Message>, Held),
+    /// Looks at the executor after the next step.
+    Inspect(Box<dyn FnOnce(&NodeExecutor) + Send>),
+}
+
+/// Takes events for the executor. The memory budgets of requests and links limit what waits here.
+pub(in crate::store) struct Mailbox {
+    sender: mpsc::UnboundedSender<Event>,
+    /// The thread takes it when it starts.
+    pub(in crate::store) receiver: Mutex<Option<mpsc::UnboundedReceiver<Event>>>,
+    /// Whether a step hangs. The node answers no pings meanwhile, so that the others take its sets over.
+    pub(in crate::store) hangs: watch::Sender<bool>,
+    /// The number of answers to fetches so far.
+    pub(in crate::store) fetched: AtomicU64,
+}
+
+impl Mailbox {
+    pub(super) fn new() -> Self {
+        let (sender, receiver) = mpsc::unbounded_channel();
+        Mailbox {
+            sender,
+            receiver: Mutex::new(Some(receiver)),
+            hangs: watch::Sender::default(),
+            fetched: AtomicU64::new(0),
+        }
+    }
+
+    pub(in crate::store) fn send(&self, event: Event) {
+        let _node_has_stopped = self.sender.send(event);
+    }
+
+    /// What `look` finds at the executor; `None` if the node has stopped.
+    pub(in crate::store) async fn inspect<T: Send + 'static>(
+        &self,
+        look: impl FnOnce(&NodeExecutor) -> T + Send + 'static,
+    ) -> Option<T> {
+        let (done, found) = oneshot::channel();
+        self.send(Event::Inspect(Box::new(|executor| _ = done.send(look(executor)))));
+        found.await.ok()
+    }
+}
+
+impl Owner {
+    /// Opens the executor at the node's first layout. Blocks.
+    pub(super) fn open_executor(&self, replica: &Arc<Replica<AnyEngine>>) -> Result<(), StorageError> {
+        let placement = Arc::new(Placement::new(replica.layout()));
+        let mut store = ReplicaStore::open(replica.clone())?;
+        let has_logs = !store.stored().logs.is_empty();
+        if placement.epoch() == 1 && !has_logs {
+            store.write(founding(self.ring.me, &placement))?;
+            self.engine.sync()?;
+        }
+        let lost = Some(self.engine.lost().slots).filter(|slots| !slots.is_empty());
+        let damage = lost.map(|slots| if has_logs { Damage::Slots(slots) } else { Damage::Journal });
+        let promises = load_promises(&*self.vault)?;
+        let recovered =
+            Recovered { placement, stored: store.stored().clone(), promises: promises.clone(), damage };
+        let executor =
+            Executor::open(self.sets_config(), store, recovered, self.ring.me.low() ^ self.generation)?;
+        self.executor.send(Event::Opened(Box::new(executor), promises));
+        Ok(())
+    }
+
+    fn sets_config(&self) -> Config {
+        Config {
+            me: self.ring.me,
+            generation: self.generation,
+            resend_interval: Duration::from_millis(50),
+            // A disk writes that in some tens of milliseconds, and a small write waits for all of it.
+            max_tail_bytes: 8 << 20,
+            max_in_flight_bytes: 8 << 20,
+            max_buffer_bytes: 16 << 20,
+            page_bytes: 1 << 20,
+            // No request has a longer timeout.
+            max_receipt_age: Duration::from_secs(60),
+            max_receipt_bytes: 8 << 20,
+        }
+    }
+
+    /// Waits until this node has done its part in the present transition. If it leaves, it has to get rid of its
+    /// deferred writes. Returns `false` if it can't.
+    pub(in crate::store) async fn gather(&self, layout: &Layout, progress: &Progress) -> bool {
+        let is_leaving =
+            layout.member(self.ring.me).is_some_and(|member| member.standing == Standing::Leaving);
+        let look = |executor: &NodeExecutor| (executor.gathered(), executor.has_deferred_writes());
+        while let Some(((done, total), has_deferred_writes)) = self.executor.inspect(look).await {
+            progress.done.store(done as u64, Ordering::Relaxed);
+            progress.total.store(total as u64, Ordering::Relaxed);
+            progress.steps.store(self.executor.fetched.load(Ordering::Relaxed), Ordering::Relaxed);
+            if done == total && !(is_leaving && has_deferred_writes) {
+                return true;
+            }
+            // The proposer then gives it no segments. A ReadNew can't be given up.
+            if done < total && self.is_full() && layout.phase == Phase::Dual {
+                return false;
+            }
+            tokio::time::sleep(LOOK_EVERY).await;
+        }
+        false
+    }
+}

@@ -1,0 +1,133 @@
+//! Makes the executor's changes and promises durable. All steps that end while the disk syncs share the next sync.
+
+use crate::core::executor::Input;
+use crate::core::log::{Health, Term};
+use crate::core::ring::node::Moment;
+use crate::core::sets::{FreeSpace, Set, SetId, SyncId};
+use crate::location::state::save_promises;
+use crate::storage::StorageError;
+use crate::store::commit::committer::Committer;
+use crate::store::owner::Owner;
+use crate::store::owner::executor::Event;
+use crate::store::requests::Requests;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+
+/// A node whose sync takes longer is stalled, and hands its sets over. A busy disk needs a fraction of it.
+const STALL: Duration = Duration::from_millis(250);
+
+type Promises = Vec<(Arc<Set>, Term)>;
+
+/// A sync that the executor has asked for, and all its promises if these have changed.
+struct Job {
+    id: SyncId,
+    promises: Option<Promises>,
+}
+
+pub(super) struct Syncer {
+    committer: Committer,
+    /// `None` if the engine needs no sync.
+    jobs: Option<mpsc::Sender<Job>>,
+    /// The last promise for each set.
+    promises: BTreeMap<SetId, (Arc<Set>, Term)>,
+    has_unsaved_promises: bool,
+    /// The syncs that have not ended, each with the moment at which it was requested.
+    running: VecDeque<(SyncId, Moment)>,
+}
+
+impl Syncer {
+    /// Starts its thread, if the engine needs one. That ends when this is dropped.
+    pub(super) fn start(owner: &Arc<Owner>, promises: Promises) -> Result<Self, StorageError> {
+        let committer = owner.committer().expect("the executor is opened after the committer").clone();
+        let (jobs, inbox) = mpsc::channel();
+        let needs_sync = owner.engine.needs_sync();
+        if needs_sync {
+            let owner = Arc::downgrade(owner);
+            let run = move || {
+                while let Ok(first) = inbox.recv()
+                    && let Some(owner) = owner.upgrade()
+                {
+                    match sync(inbox.try_iter().fold(first, Job::followed_by), &owner) {
+                        Ok(id) => owner.executor.send(Event::Inputs(vec![Input::Synced(id)])),
+                        Err(error) => return owner.fail(error.to_string()),
+                    }
+                }
+            };
+            let thread = std::thread::Builder::new().name("syncs".into()).spawn(run);
+            thread.map_err(|source| StorageError::Io {
+                what: "starting the thread for syncs".into(),
+                source,
+            })?;
+        }
+        Ok(Syncer {
+            committer,
+            jobs: needs_sync.then_some(jobs),
+            promises: promises.into_iter().map(|promise| (promise.0.id(), promise)).collect(),
+            has_unsaved_promises: false,
+            running: VecDeque::new(),
+        })
+    }
+
+    /// Notes the promises of a step, and begins its sync. Returns that if it has ended at once.
+    pub(super) fn sync(
+        &mut self,
+        id: Option<SyncId>,
+        promises: Promises,
+        requests: &Requests,
+    ) -> Option<SyncId> {
+        let Some(jobs) = &self.jobs else { return id };
+        self.has_unsaved_promises |= !promises.is_empty();
+        self.promises.extend(promises.into_iter().map(|promise| (promise.0.id(), promise)));
+        let id = id?;
+        let promises = std::mem::take(&mut self.has_unsaved_promises).then(|| {
+            let layout = self.committer.replica().layout();
+            self.promises.retain(|_, (set, _)| set.nodes().iter().all(|node| layout.is_member(*node)));
+            self.promises.values().cloned().collect()
+        });
+        self.running.push_back((id, requests.ring.now()));
+        let _disk_has_failed = jobs.send(Job { id, promises });
+        None
+    }
+
+    /// Notes what the next step gets. A node checks its space after each sync, also if that does nothing.
+    pub(super) fn note(&mut self, inputs: &[Input], owner: &Owner) {
+        let synced =
+            inputs.iter().filter_map(|input| if let Input::Synced(id) = input { Some(*id) } else { None });
+        let synced = synced.max();
+        self.running.retain(|(id, _)| Some(*id) > synced);
+        if self.jobs.is_none() && synced.is_some() {
+            owner.space.look(self.committer.replica());
+        }
+    }
+
+    pub(super) fn health(&self, now: Moment) -> Health {
+        let is_stalled = self.running.front().is_some_and(|(_, since)| now >= *since + STALL);
+        if is_stalled { Health::Stalled } else { Health::Healthy }
+    }
+
+    pub(super) fn free_space(&self) -> FreeSpace {
+        match self.committer.replica() {
+            replica if replica.is_exhausted() => FreeSpace::Scarce,
+            replica if replica.is_full() => FreeSpace::Reserve,
+            _ => FreeSpace::Plenty,
+        }
+    }
+}
+
+impl Job {
+    fn followed_by(self, next: Job) -> Job {
+        Job { id: next.id, promises: next.promises.or(self.promises) }
+    }
+}
+
+fn sync(Job { id, promises }: Job, owner: &Owner) -> Result<SyncId, StorageError> {
+    let committer = owner.committer().expect("the executor is opened after the committer");
+    committer.sync(|| promises.map_or(Ok(()), |promises| save_promises(&*owner.vault, &promises)))?;
+    // The sets have now stored which copies are lost.
+    let lost = Vec::from_iter(owner.engine.lost().slots);
+    if !lost.is_empty() {
+        committer.replica().healed(&lost)?;
+    }
+    Ok(id)
+}

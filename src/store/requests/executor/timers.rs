@@ -1,0 +1,104 @@
+//! The executor's ticks and collections, and the watch over its steps.
+
+use crate::core::executor::Input;
+use crate::core::ring::node::Moment;
+use crate::core::ring::transition::{COLLECTIONS, FIRST_COLLECTION};
+use crate::store::owner::executor::Event;
+use crate::store::requests::Requests;
+use parking_lot::Mutex;
+use std::time::Duration;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, sleep_until};
+
+/// The time between two ticks of a busy executor. Followers learn of a commit within it.
+const TICK: Duration = Duration::from_millis(10);
+
+/// The same for an idle one.
+const IDLE_TICK: Duration = Duration::from_millis(200);
+
+/// An executor is idle after this time without work. It covers some resends.
+const IDLE_AFTER: Duration = Duration::from_millis(250);
+
+/// A step hangs if it takes this long.
+const HANGS_AFTER: Duration = Duration::from_millis(250);
+
+/// Floors stay at most this far behind the time. Watches and transactions then seldom meet one that has risen.
+const MAX_LAG: Duration = Duration::from_secs(60);
+
+/// How often a node looks whether a collection is due.
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+
+/// What the executor's thread tells its timers.
+#[derive(Default)]
+pub(super) struct Activity {
+    state: Mutex<State>,
+    /// It is notified when an idle executor gets work.
+    woken: Notify,
+}
+
+#[derive(Default)]
+struct State {
+    /// When the step began that is running.
+    step_since: Option<Moment>,
+    busy_until: Moment,
+    /// Whether a tick waits in the mailbox.
+    has_tick: bool,
+}
+
+impl Activity {
+    pub(super) fn begin_step(&self, has_ticked: bool, now: Moment) {
+        let mut state = self.state.lock();
+        state.step_since = Some(now);
+        state.has_tick &= !has_ticked;
+    }
+
+    pub(super) fn end_step(&self, is_busy: bool, now: Moment) {
+        let mut state = self.state.lock();
+        state.step_since = None;
+        if is_busy && now >= std::mem::replace(&mut state.busy_until, now + IDLE_AFTER) {
+            self.woken.notify_one();
+        }
+    }
+}
+
+impl Requests {
+    pub(super) async fn tick_executor(&self, activity: &Activity) {
+        let mailbox = &self.owner.executor;
+        loop {
+            let now = self.ring.now();
+            let (is_busy, hangs, had_tick) = {
+                let mut state = activity.state.lock();
+                let hangs = state.step_since.is_some_and(|since| now >= since + HANGS_AFTER);
+                let is_busy = now < state.busy_until || state.step_since.is_some();
+                (is_busy, hangs, std::mem::replace(&mut state.has_tick, true))
+            };
+            mailbox.hangs.send_if_modified(|before| std::mem::replace(before, hangs) != hangs);
+            if !had_tick {
+                mailbox.send(Event::Inputs(vec![Input::Tick]));
+            }
+            if !is_busy {
+                tokio::select! {
+                    biased;
+                    () = activity.woken.notified() => {}
+                    () = sleep_until(self.ring.location().on_beat(Instant::now() + IDLE_TICK)) => continue,
+                }
+            }
+            sleep(TICK).await;
+        }
+    }
+
+    /// Lets the sets forget tombstones and expired values. A full node can't wait as long.
+    pub(super) async fn collect_regularly(&self) {
+        let every = self.ring.location().collect_every();
+        let (mut earliest, mut next) = (Moment::ZERO, every / FIRST_COLLECTION);
+        loop {
+            self.ring.location().pause(LOOK_EVERY.min(every)).await;
+            let (now, is_full) = (self.ring.now(), self.owner.is_full());
+            if now >= if is_full { earliest } else { next } {
+                (earliest, next) = (now + every / COLLECTIONS, now + every);
+                let lag = MAX_LAG.min(every / 2);
+                self.owner.executor.send(Event::Inputs(vec![Input::Collect { lag }]));
+            }
+        }
+    }
+}
