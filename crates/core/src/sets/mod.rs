@@ -40,6 +40,7 @@
 //! | --- | --- |
 //! | `placement` | which set has each segment, and since when |
 //! | `head`, `store`, `message` | what is in a log, on disk, and between nodes |
+//! | `codec` | the bytes of messages, and the checks of those that arrive |
 //! | `outbox` | what a step sends, and what waits for a sync |
 //! | `data`, `replica` | how entries change the node's copies; one set's log with its tail |
 //! | `catch_up` | fetches and copies |
@@ -50,6 +51,7 @@
 //! `crates/core/tests/sets` has the simulator. It finds a planted bug for each rule.
 
 mod catch_up;
+pub mod codec;
 mod data;
 mod floors;
 mod head;

@@ -11,6 +11,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 use thrifty_core::log::{Entry, Health, Write};
+use thrifty_core::mutants::{Mutant, planted};
 use thrifty_core::record::wall::Time;
 use thrifty_core::replica::engine::Engine;
 use thrifty_core::ring::layout::{Cell, Layout, Phase, Table};
@@ -93,6 +94,17 @@ pub(crate) fn reassigned(layout: &Layout, mut owners: impl FnMut(Segment) -> Vec
     let next = Some(Table::new(layout.segments.all().map(row).collect()));
     let stays = layout.stays.as_ref().map(|stays| stays.in_dual(epoch));
     Layout { epoch, phase: Phase::Dual, next, stays, ..layout.clone() }
+}
+
+/// A message after the codec, which must accept all that the sets send. A planted bug has to be found without it.
+fn transmitted(message: Message, layout: &Layout) -> Message {
+    let mut bytes = Vec::new();
+    codec::encode(&message, &mut bytes);
+    match codec::decode(bytes.into(), &mut codec::Context::new(layout.ring, layout.segments, u64::MAX)) {
+        Ok(decoded) => decoded,
+        Err(_) if Mutant::SETS.into_iter().any(planted) => message,
+        Err(error) => panic!("{error}: {message:?}"),
+    }
 }
 
 pub(crate) struct Cluster {
@@ -330,7 +342,9 @@ impl Cluster {
             Duration::from_millis(self.ms + if self.faults.are_requests_late { 0 } else { DEADLINE_MS });
         let Some(node) = self.nodes.get_mut(&to).filter(|node| node.is_up()) else { return };
         node.inbox.push(match packet {
-            Packet::Message { from, message, .. } => Input::Message(from, message),
+            Packet::Message { from, message, .. } => {
+                Input::Message(from, transmitted(message, self.placement.layout()))
+            }
             Packet::Request { ticket, request, .. } => {
                 node.open.insert(ticket, deadline);
                 Input::Request(ticket, Request { deadline, ..request })

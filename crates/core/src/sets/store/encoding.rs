@@ -135,42 +135,44 @@ pub(super) fn decode_summary(id: SetId, value: Bytes) -> Result<Summary, Malform
 }
 
 pub(super) fn encode_tenure(tenure: &Tenure) -> Vec<u8> {
-    encoded(&((tenure.since, tenure.is_released), tenure.floor, tenure.release.clone()))
+    encoded(tenure)
 }
 
 pub(super) fn decode_tenure(value: Bytes) -> Result<Tenure, Malformed> {
-    whole(value, |from| {
-        Ok(Tenure { since: get(from)?, is_released: get(from)?, floor: get(from)?, release: get(from)? })
-    })
+    whole(value, get)
 }
 
 pub(super) fn encode_command(command: Option<&Command>) -> Vec<u8> {
-    let Some(command) = command else { return vec![0] };
-    let start = |kind: u8| encoded(&(kind, (command.clock, command.time_ms, command.horizon)));
-    let mut out;
-    match &command.action {
-        Action::Write(writes) => {
-            out = start(1);
-            put_writes(writes, &mut out);
-        }
-        Action::Release(segments) => {
-            out = start(2);
-            segments.put(&mut out);
-        }
-        Action::Adopt { release, segments } => {
-            out = start(3);
-            release.put(&mut out);
-            segments.put(&mut out);
-        }
-        Action::Forget(floors) => {
-            out = start(4);
-            floors.put(&mut out);
-        }
-    }
+    let mut out = Vec::new();
+    put_command(command, &mut out);
     out
 }
 
-pub(super) fn decode_command(value: Bytes) -> Result<Option<Command>, Malformed> {
+pub(in crate::sets) fn put_command(command: Option<&Command>, out: &mut Vec<u8>) {
+    let Some(command) = command else { return out.put_u8(0) };
+    let start = |kind: u8| (kind, (command.clock, command.time_ms, command.horizon));
+    match &command.action {
+        Action::Write(writes) => {
+            start(1).put(out);
+            put_writes(writes, out);
+        }
+        Action::Release(segments) => {
+            start(2).put(out);
+            segments.put(out);
+        }
+        Action::Adopt { release, segments } => {
+            start(3).put(out);
+            release.put(out);
+            segments.put(out);
+        }
+        Action::Forget(floors) => {
+            start(4).put(out);
+            floors.put(out);
+        }
+    }
+}
+
+pub(in crate::sets) fn decode_command(value: Bytes) -> Result<Option<Command>, Malformed> {
     whole(value, |from| {
         let kind: u8 = get(from)?;
         if kind == 0 {

@@ -1,8 +1,8 @@
 //! What a node keeps on disk for its sets. One journal orders all of it, together with the records of its engine.
 
 mod durable;
-mod encoding;
-mod parts;
+pub(super) mod encoding;
+pub(super) mod parts;
 
 pub use durable::DurableStore;
 

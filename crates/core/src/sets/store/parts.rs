@@ -4,13 +4,13 @@ use crate::log::{CommitProof, History, Position, Term};
 use crate::replica::engine::StorageError;
 use crate::ring::node::NodeId;
 use crate::ring::token::Segment;
-use crate::sets::{Adopted, Floor};
+use crate::sets::{Adopted, Floor, Tenure};
 use bytes::{Buf, BufMut, Bytes, TryGetError};
 use std::sync::Arc;
 
 /// The bytes are not what this program writes.
 #[derive(Debug)]
-pub(super) struct Malformed;
+pub(in crate::sets) struct Malformed;
 
 impl From<TryGetError> for Malformed {
     fn from(_: TryGetError) -> Self {
@@ -24,8 +24,8 @@ impl From<Malformed> for StorageError {
     }
 }
 
-/// A part of a key or a value.
-pub(super) trait Part: Sized {
+/// A part of a key, a value or a [message](crate::sets::codec).
+pub(in crate::sets) trait Part: Sized {
     fn put(&self, out: &mut Vec<u8>);
     fn get(from: &mut Bytes) -> Result<Self, Malformed>;
 }
@@ -36,12 +36,12 @@ pub(super) fn encoded(part: &impl Part) -> Vec<u8> {
     out
 }
 
-pub(super) fn get<T: Part>(from: &mut Bytes) -> Result<T, Malformed> {
+pub(in crate::sets) fn get<T: Part>(from: &mut Bytes) -> Result<T, Malformed> {
     T::get(from)
 }
 
 /// Decodes something that has to take all bytes.
-pub(super) fn whole<T>(
+pub(in crate::sets) fn whole<T>(
     mut from: Bytes,
     decode: impl FnOnce(&mut Bytes) -> Result<T, Malformed>,
 ) -> Result<T, Malformed> {
@@ -49,19 +49,19 @@ pub(super) fn whole<T>(
     if from.is_empty() { Ok(decoded) } else { Err(Malformed) }
 }
 
-pub(super) fn take(bytes: usize, from: &mut Bytes) -> Result<Bytes, Malformed> {
+pub(in crate::sets) fn take(bytes: usize, from: &mut Bytes) -> Result<Bytes, Malformed> {
     if bytes <= from.len() { Ok(from.split_to(bytes)) } else { Err(Malformed) }
 }
 
-pub(super) fn put_length(length: usize, out: &mut Vec<u8>) {
+pub(in crate::sets) fn put_length(length: usize, out: &mut Vec<u8>) {
     out.put_u32(length as u32);
 }
 
-pub(super) fn get_length(from: &mut Bytes) -> Result<usize, Malformed> {
+pub(in crate::sets) fn get_length(from: &mut Bytes) -> Result<usize, Malformed> {
     Ok(from.try_get_u32()? as usize)
 }
 
-pub(super) fn put_list(parts: &[impl Part], out: &mut Vec<u8>) {
+pub(in crate::sets) fn put_list(parts: &[impl Part], out: &mut Vec<u8>) {
     put_length(parts.len(), out);
     for part in parts {
         part.put(out);
@@ -104,6 +104,8 @@ macro_rules! structs {
     )*};
 }
 
+pub(in crate::sets) use structs;
+
 structs! {
     NodeId { 0 }
     Segment { 0 }
@@ -111,6 +113,7 @@ structs! {
     CommitProof { index, history }
     Floor { clock, time_ms }
     Adopted { segment, released_since, since, floor }
+    Tenure { since, is_released, floor, release }
 }
 
 impl Part for bool {
