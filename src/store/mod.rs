@@ -81,6 +81,7 @@ use groups::Groups;
 use links::Links;
 use members::Members;
 use owner::Owner;
+use owner::executor::Event;
 use peers::Peers;
 use redis::Redis;
 use requests::Requests;
@@ -171,6 +172,8 @@ impl Store {
         ));
         let backups = Arc::new(Backups::new(ring.clone(), owner.clone(), links.clone()));
         let members = Arc::new(Members::new(ring.clone(), requests.clone(), trees.clone()));
+        let receiver = owner.clone();
+        let deliver = move |from, messages, held| receiver.executor.send(Event::Messages(from, messages, held));
         let peers = Peers::new(
             ring.clone(),
             owner.clone(),
@@ -178,7 +181,7 @@ impl Store {
             watches.clone(),
             redis.clone(),
             upkeep.clone(),
-            Arc::new(|_, _, _| {}),
+            Arc::new(deliver),
         );
         Store {
             ring,

@@ -93,7 +93,6 @@ struct State {
 
 impl Links {
     /// Sends messages to another node, in order. Any thread may call it, and it never waits.
-    #[cfg_attr(not(test), allow(dead_code, reason = "no executor uses the sets yet"))]
     pub(in crate::store) fn replicate(self: &Arc<Self>, to: NodeId, mut messages: Vec<Message>) {
         if self.is_down(to) {
             return;

@@ -1489,6 +1489,12 @@ pub struct ForwardedRequest {
     /// Wait for a turn in the queue of the key of `get`, or leave it with `withdraw`. NOT_FOUND says that the turn has come.
     #[prost(message, optional, tag = "15")]
     pub turn: ::core::option::Option<Turn>,
+    /// The sender doesn't reach the leader of the key's replica set, so the node should send the request on.
+    #[prost(bool, tag = "16")]
+    pub may_relay: bool,
+    /// Offer this write of the key of `get` to the leader. It is answered like a put.
+    #[prost(message, optional, boxed, tag = "17")]
+    pub offer: ::core::option::Option<::prost::alloc::boxed::Box<Offer>>,
     /// The request.
     #[prost(oneof = "forwarded_request::Request", tags = "2, 3, 4, 5, 6")]
     pub request: ::core::option::Option<forwarded_request::Request>,
@@ -1514,6 +1520,19 @@ pub mod forwarded_request {
         #[prost(message, tag = "6")]
         Touch(super::TouchRequest),
     }
+}
+/// A write that one owner has taken alone. See crates/core/src/sets/serving/deferred.rs.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Offer {
+    /// The new record.
+    #[prost(message, optional, tag = "1")]
+    pub record: ::core::option::Option<Record>,
+    /// The writes up to this stamp were committed before.
+    #[prost(fixed64, tag = "2")]
+    pub committed: u64,
+    /// The version that the owner's tail had for the key, if any.
+    #[prost(message, optional, tag = "3")]
+    pub uncommitted: ::core::option::Option<Version>,
 }
 /// See ForwardedRequest.turn, and crates/core/src/coordinator/executor/queues.rs.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1636,7 +1655,7 @@ pub struct Answer {
     /// The answer.
     #[prost(
         oneof = "answer::Answer",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30"
     )]
     pub answer: ::core::option::Option<answer::Answer>,
 }
@@ -1729,6 +1748,13 @@ pub mod answer {
         /// The answer to a RedisQuestion.
         #[prost(message, tag = "28")]
         Redis(::prost::alloc::boxed::Box<super::RedisAnswer>),
+        /// The node doesn't lead the key's replica set. The node with this id does, or reaches the leader. Nothing was done.
+        #[prost(bytes, tag = "29")]
+        Redirect(::prost::bytes::Bytes),
+        /// The key of a repeat has left the set of its first attempt, which will never carry it out. The layout of this
+        /// epoch has its new set.
+        #[prost(uint64, tag = "30")]
+        MovedEpoch(u64),
     }
 }
 /// What a node asks another one for its clients of Redis.
