@@ -48,9 +48,13 @@ pub(super) struct Drain {
 /// requests that append records, and the answers that bring copies.
 pub fn waits_for_barrier<T>(input: &Input<T>) -> bool {
     match input {
-        Input::Request(_, request) => {
-            matches!(request.operation, Operation::Write { .. } | Operation::Offer(..))
-        }
+        Input::Request(_, request) => match &request.operation {
+            Operation::Write { .. } | Operation::Offer(..) => true,
+            Operation::Replace(replacement) => replacement.record.is_some(),
+            Operation::Read | Operation::Inspect(_) | Operation::Peek | Operation::ReadAlone => false,
+            // It changes no segment.
+            Operation::Defer(_) => false,
+        },
         Input::Message(_, message) => matches!(message.body, Body::Fetched(_) | Body::Tombstones(_)),
         _ => false,
     }
