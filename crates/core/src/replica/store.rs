@@ -350,3 +350,6 @@ impl<E: Engine> Engine for ReplicaEngine<E> {
         reclaim(free: u64) -> Result<(), StorageError>;
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -26,6 +26,11 @@ pub struct Clues {
 }
 
 impl Clues {
+    #[cfg(test)]
+    pub(crate) fn count(&self) -> usize {
+        self.list.len()
+    }
+
     /// The trees whose anchors were deleted, which a sweep does last.
     pub(super) fn swept(&self) -> impl Iterator<Item = TreeId> {
         self.list.iter().filter(|clue| clue.event == Event::Unanchored).map(|clue| clue.tree)

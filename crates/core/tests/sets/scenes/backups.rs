@@ -21,6 +21,7 @@ scenes! {
     a_backup_succeeds_while_one_of_two_owners_copies,
     a_snapshot_does_not_count_for_a_segment_in_a_tail,
     an_append_or_a_copy_behind_the_barrier_spoils_its_segment,
+    a_snapshot_that_a_late_entry_spoils_is_taken_again,
     a_purge_behind_the_barrier_spoils_nothing,
     requests_renew_a_barrier_only_for_a_limited_time,
 }
@@ -238,6 +239,15 @@ fn an_append_or_a_copy_behind_the_barrier_spoils_its_segment() {
     cluster.network.heal();
     cluster.until(LIMIT_MS, "it doesn't copy", |cluster| cluster.is_complete(C));
     assert!(!cluster.lift(C));
+}
+
+fn a_snapshot_that_a_late_entry_spoils_is_taken_again() {
+    let mut cluster = ring(GENEROUS, &[A, B, C], 1);
+    assert!(!cluster.raise(B, 0) && cluster.raise(B, 0));
+    cluster.write(A, 0, put("x"));
+    cluster.pass(RESEND_MS);
+    assert!(!cluster.raise(B, 0) && cluster.raise(B, 0));
+    assert!(cluster.lift(B));
 }
 
 fn a_purge_behind_the_barrier_spoils_nothing() {
