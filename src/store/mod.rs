@@ -173,7 +173,8 @@ impl Store {
         let backups = Arc::new(Backups::new(ring.clone(), owner.clone(), links.clone()));
         let members = Arc::new(Members::new(ring.clone(), requests.clone(), trees.clone()));
         let receiver = owner.clone();
-        let deliver = move |from, messages, held| receiver.executor.send(Event::Messages(from, messages, held));
+        let deliver =
+            move |from, messages, held| receiver.executor.send(Event::Messages(from, messages, held));
         let peers = Peers::new(
             ring.clone(),
             owner.clone(),

@@ -95,6 +95,11 @@ impl Owner {
         Ok(())
     }
 
+    /// Whether a backup has raised a barrier.
+    pub(in crate::store) fn pauses_writes(&self) -> bool {
+        self.committer().is_ok_and(|committer| committer.replica().pauses_writes(committer.now()))
+    }
+
     fn sets_config(&self) -> Config {
         Config {
             me: self.ring.me,

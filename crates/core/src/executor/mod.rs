@@ -37,6 +37,7 @@ use crate::record::Version;
 use crate::record::clock::{Stamp, at_ms};
 use crate::record::intent::is_decision;
 use crate::replica::engine::StorageError;
+use crate::replica::snapshots::waits_for_barrier;
 use crate::request::judge::{Judged, Judging};
 use crate::request::quorum::Consistency;
 use crate::ring::layout::Phase;
@@ -66,6 +67,8 @@ pub struct Executor<S> {
     sets: Sets<S, Task>,
     /// What the next step of the sets gets.
     inputs: Vec<sets::Input<Task>>,
+    /// What they get when a backup has lifted its barrier.
+    paused: Vec<sets::Input<Task>>,
     calls: Calls,
     latches: Latches,
     holds: Holds,
@@ -117,6 +120,8 @@ pub struct Now<'a> {
     pub round_trip: Duration,
     /// Its `total` is what the values of locked keys may take.
     pub memory: MemoryLimits,
+    /// Whether the replica [pauses writes](crate::replica::Replica::pauses_writes) for a backup.
+    pub pauses_writes: bool,
 }
 
 impl Now<'_> {
@@ -175,6 +180,7 @@ impl<S: Store> Executor<S> {
             me: config.me,
             sets: Sets::open(config, store, recovered)?,
             inputs: Vec::new(),
+            paused: Vec::new(),
             calls: Calls::new(secret),
             latches: Latches::default(),
             holds: Holds::default(),
@@ -231,7 +237,7 @@ impl<S: Store> Executor<S> {
 
     /// Whether it has no calls and no locks. It needs few ticks then.
     pub fn is_idle(&self) -> bool {
-        self.calls.is_empty() && self.holds.is_empty() && self.queues.is_empty()
+        self.calls.is_empty() && self.paused.is_empty() && self.holds.is_empty() && self.queues.is_empty()
     }
 
     /// The memory for the values of locked keys.
@@ -267,6 +273,15 @@ impl<S: Store> Executor<S> {
     }
 
     fn step_sets(&mut self, now: &Now<'_>) -> Result<(), StorageError> {
+        if now.pauses_writes {
+            // A peek must not overtake a replacement of its key.
+            let waits = |input: &mut _| {
+                waits_for_barrier(input) || matches!(input, sets::Input::Request(Task::Peek(_), _))
+            };
+            self.paused.extend(self.inputs.extract_if(.., waits));
+        } else {
+            self.inputs.splice(..0, self.paused.drain(..));
+        }
         let mut outputs = self.sets.step(self.inputs.drain(..), &now.sets)?;
         self.out.messages.append(&mut outputs.messages);
         self.out.promises.append(&mut outputs.promises);

@@ -200,6 +200,7 @@ impl Running {
             },
             liveness: &liveness,
             round_trip: location.round_trip(),
+            pauses_writes: requests.owner.pauses_writes(),
             memory: MemoryLimits { total: limits.total.saturating_sub(of_others), ..limits },
         };
         self.executor.step(self.inputs.drain(..), &now)

@@ -13,7 +13,10 @@ use tokio::time::{Instant, sleep, sleep_until};
 /// The time between two ticks of a busy executor. Followers learn of a commit within it.
 const TICK: Duration = Duration::from_millis(10);
 
-/// The same for an idle one.
+/// The same behind the barrier of a backup, which waits until the followers have applied all entries.
+const BARRIER_TICK: Duration = Duration::from_millis(1);
+
+/// The same for an idle executor.
 const IDLE_TICK: Duration = Duration::from_millis(200);
 
 /// An executor is idle after this time without work. It covers some resends.
@@ -83,7 +86,7 @@ impl Requests {
                     () = sleep_until(self.ring.location().on_beat(Instant::now() + IDLE_TICK)) => continue,
                 }
             }
-            sleep(TICK).await;
+            sleep(if self.owner.pauses_writes() { BARRIER_TICK } else { TICK }).await;
         }
     }
 
