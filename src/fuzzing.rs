@@ -14,6 +14,7 @@ use crate::core::request::question::{Answer, Question};
 use crate::core::ring::layout::{BadLayout, Layout, Phase, Replicas};
 use crate::core::ring::node::{Address, NodeId, RingId};
 use crate::core::ring::token::SegmentCount;
+use crate::core::sets::{self, Placement};
 use crate::gateway::cross_site::Hosts;
 use crate::gateway::dialects::Dialect;
 use crate::gateway::gate::{Gate, Wanted};
@@ -54,7 +55,7 @@ use tower::Service;
 pub type Target = (&'static str, fn(&[u8]));
 
 /// All fuzz targets.
-pub const TARGETS: [Target; 8] = [
+pub const TARGETS: [Target; 9] = [
     ("layout", layout),
     ("peer", peer),
     ("store", store_messages),
@@ -63,6 +64,7 @@ pub const TARGETS: [Target; 8] = [
     ("text", text),
     ("http", http),
     ("gossip", gossip),
+    ("sets", sets),
 ];
 
 /// The latest stamp that the decoding node accepts.
@@ -103,6 +105,12 @@ fn relied_on(layout: &Layout) {
     let _counted = (layout.voters(), layout.shares(), layout.all_pullers(), layout.has_majority(|_| true));
     let _spare = layout.may_lose(|_| true);
     assert!(layout.can_be_gathered(|_| true) && layout.old_reads_are_over(&all));
+    if layout.has_logs() {
+        let placement = Placement::new(Arc::new(layout.clone()));
+        for segment in layout.segments.all() {
+            assert_eq!(placement.home_at(segment, layout.epoch), Some(placement.home(segment)));
+        }
+    }
     let one = all.first().copied().into_iter().collect();
     let followers = match layout.phase {
         Phase::Stable => vec![layout.dual(&[], &one)],
@@ -116,6 +124,18 @@ fn relied_on(layout: &Layout) {
         let last = valid == Err(BadLayout("its epoch is out of range"));
         assert!(valid.is_ok() || last, "{valid:?}: {next:?}");
     }
+}
+
+/// Messages of the replica sets, for a node of ring 1.
+pub fn sets(bytes: &[u8]) {
+    let decode = |bytes: &[u8]| {
+        let mut context = sets::codec::Context::new(RingId(1), SegmentCount::DEFAULT, LATEST);
+        sets::codec::decode(Bytes::copy_from_slice(bytes), &mut context)
+    };
+    let Ok(message) = decode(bytes) else { return };
+    let mut encoded = Vec::new();
+    sets::codec::encode(&message, &mut encoded);
+    assert_eq!(decode(&encoded).map(|again| format!("{again:?}")), Ok(format!("{message:?}")));
 }
 
 /// Messages between members, and messages from clients to the location service. The first byte selects the message.

@@ -106,6 +106,7 @@ fn seeds() -> Vec<Seed> {
         ("forced", forced),
         ("one", ring_of(1, 3, 1)),
         ("users", with_users),
+        ("logs", ring.clone().beginning_logs().dual(&[member(9)], &BTreeSet::new()).unwrap().read_new()),
     ];
     let of_layouts = layouts.iter().map(|(name, l)| ("layout", (*name).into(), convert::layout_bytes(l)));
     let texts = ["127.0.0.1:9900", "[::1]:1", "host.example:65535", "000000000000000000000000000000FF"];
@@ -118,7 +119,20 @@ fn seeds() -> Vec<Seed> {
     all.extend(state_seeds(&ring));
     all.extend(http_seeds());
     all.extend(gossip_seeds());
+    all.extend(sets_seeds());
     all
+}
+
+fn sets_seeds() -> Vec<Seed> {
+    let mut seeds = Vec::new();
+    for owners in [1, 3] {
+        for (number, message) in sets::codec::samples::all(&ring_of(owners, 3, 8)).iter().enumerate() {
+            let mut bytes = Vec::new();
+            sets::codec::encode(message, &mut bytes);
+            seeds.push(("sets", format!("{number}-of-{owners}"), bytes));
+        }
+    }
+    seeds
 }
 
 /// A message after the byte that says which one it is.
