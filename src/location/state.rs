@@ -1,5 +1,5 @@
 //! The state that a node has to remember across restarts, or it would break promises that it made to the ring: its id,
-//! the installed layout, its vote, and an upper limit of its clock.
+//! the installed layout, its vote, an upper limit of its clock, and the terms that it has promised to its replica sets.
 //!
 //! Each item is a small file that is replaced as a whole and is durable when the call returns. A node without a disk
 //! keeps them in memory. It starts with a new id each time, so the promises that it forgot don't bind it.
@@ -10,6 +10,8 @@ pub(crate) mod backup;
 pub(crate) mod founder;
 
 use super::LocationError;
+use crate::core::USES_LOG;
+use crate::core::log::Term;
 use crate::core::record::clock::Stamp;
 use crate::core::ring::ballot::Vote;
 use crate::core::ring::layout::{Kind, Layout};
@@ -17,6 +19,7 @@ use crate::core::ring::names::Name;
 use crate::core::ring::node::{Address, Generation, NodeId};
 use crate::core::ring::protocol::Protocols;
 use crate::core::ring::replacement::Predecessor;
+use crate::core::sets::{Set, codec};
 use crate::storage::StorageError;
 use crate::storage::vault::Vault;
 use crate::wire::convert::{self, Malformed};
@@ -31,6 +34,7 @@ const VOTE: &str = "vote";
 const CLOCK: &str = "clock";
 const EXPIRED: &str = "expired";
 const CLOCK_STEP: &str = "clock-step";
+const PROMISES: &str = "promises";
 const LEFT: &str = "left";
 const REMOVED: &str = "removed";
 const ADDRESSES: &str = "addresses";
@@ -110,7 +114,7 @@ fn load_layout(vault: &dyn Vault, name: &str) -> Result<Option<Arc<Layout>>, Loc
 /// Fails if this program doesn't speak the version of the protocol that this ring uses. A store must also have logs if
 /// this program uses them, and only then.
 pub(super) fn check_version(layout: &Layout) -> Result<(), LocationError> {
-    let needs_logs = crate::core::USES_LOG && layout.kind == Kind::Store;
+    let needs_logs = USES_LOG && layout.kind == Kind::Store;
     match layout.understands(Protocols::OWN) && layout.has_logs() == needs_logs {
         true => Ok(()),
         false => Err(LocationError::OtherVersion(layout.name.clone())),
@@ -168,6 +172,10 @@ impl NodeState {
         let mut state = NodeState::read(vault)?;
         if state.layout.is_none() {
             state.id = new_id;
+            // The sets of a former node in this directory are not those of the new one.
+            if USES_LOG {
+                state.vault.remove(PROMISES)?;
+            }
         }
         state.save_identity()?;
         Ok(state)
@@ -194,6 +202,10 @@ impl NodeState {
             }
             _ => Vote::default(),
         };
+        // Damage to the promises has to show here, like that to the other items.
+        if layout.as_deref().is_some_and(Layout::has_logs) {
+            load_promises(&*vault)?;
+        }
         let time = |name| match vault.load(name)? {
             Some(bytes) => bytes
                 .try_into()
@@ -324,6 +336,18 @@ pub fn save_clock(vault: &dyn Vault, mark: Stamp) -> Result<(), StorageError> {
     vault.save(CLOCK, &mark.to_be_bytes())
 }
 
+/// Saves the last [promise](crate::core::sets::Outputs::promises) to each replica set. It replaces all earlier ones.
+#[doc(hidden)]
+pub fn save_promises(vault: &dyn Vault, promises: &[(Arc<Set>, Term)]) -> Result<(), StorageError> {
+    vault.save(PROMISES, &codec::encode_promises(promises))
+}
+
+/// The promises that were saved last. A new node has none.
+#[doc(hidden)]
+pub fn load_promises(vault: &dyn Vault) -> Result<Vec<(Arc<Set>, Term)>, StorageError> {
+    vault.load(PROMISES)?.map_or(Ok(Vec::new()), |bytes| codec::decode_promises(bytes.into()))
+}
+
 /// Saves the time by which values have expired.
 #[doc(hidden)]
 pub fn save_expired(vault: &dyn Vault, now_ms: u64) -> Result<(), StorageError> {
@@ -383,6 +407,22 @@ mod tests {
             Vote::default(),
             "a vote about another epoch is void"
         );
+    }
+
+    #[test]
+    fn promises_survive_a_restart_and_a_member_that_has_lost_them_does_not_start() {
+        let vault: Arc<dyn Vault> = Arc::new(MemoryVault::new());
+        let id = NodeState::open(vault.clone()).unwrap().id;
+        let layout = ring_of(3, 3, 8).beginning_logs();
+        save_layout(&*vault, &layout).unwrap();
+        assert_eq!(load_promises(&*vault).unwrap(), []);
+        backup::check_complete(&*vault, true).unwrap();
+        let promises = [(Arc::new(Set::new(layout.ring, [id, NodeId(2)])), Term { number: 5, leader: 1 })];
+        save_promises(&*vault, &promises).unwrap();
+        save_layout(&*vault, &layout.dual(&[], &[NodeId(1)].into()).unwrap()).unwrap();
+        assert_eq!(load_promises(&*vault).unwrap(), promises);
+        vault.remove(PROMISES).unwrap();
+        assert!(backup::check_complete(&*vault, true).is_err());
     }
 
     #[test]

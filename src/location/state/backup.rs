@@ -4,7 +4,8 @@
 //! clock's mark that is lost from one that was never saved.
 
 use super::{
-    CLOCK, EXPIRED, IDENTITY, LEFT, REMOVED, VOTE, load_layout, save_clock, save_expired, save_vote, whose,
+    CLOCK, EXPIRED, IDENTITY, LEFT, PROMISES, REMOVED, VOTE, load_layout, save_clock, save_expired,
+    save_promises, save_vote, whose,
 };
 use crate::core::ring::ballot::Vote;
 use crate::core::ring::layout::Layout;
@@ -41,7 +42,7 @@ pub(super) fn update(vault: &dyn Vault, layout: &Layout) -> Result<(), StorageEr
     match load(vault) {
         Some((_, saved)) if (Layout { epoch, collected, ..saved.clone() }) == *layout => return Ok(()),
         Some(_) => {}
-        None => complete(vault, |name| vault.load(name).map(|item| item.is_none()))?,
+        None => complete(vault, layout, |name| vault.load(name).map(|item| item.is_none()))?,
     }
     vault.save(BACKUP, &[&id.0.to_be_bytes()[..], &convert::layout_bytes(layout)].concat())
 }
@@ -49,6 +50,7 @@ pub(super) fn update(vault: &dyn Vault, layout: &Layout) -> Result<(), StorageEr
 /// Gives the items that are missing the value of a new node.
 fn complete(
     vault: &dyn Vault,
+    layout: &Layout,
     is_missing: impl Fn(&str) -> Result<bool, StorageError>,
 ) -> Result<(), StorageError> {
     if is_missing(VOTE)? {
@@ -56,6 +58,9 @@ fn complete(
     }
     if is_missing(CLOCK)? {
         save_clock(vault, 0)?;
+    }
+    if layout.has_logs() && is_missing(PROMISES)? {
+        save_promises(vault, &[])?;
     }
     if is_missing(EXPIRED)? { save_expired(vault, 0) } else { Ok(()) }
 }
@@ -78,6 +83,9 @@ pub(super) fn check_complete(vault: &dyn Vault, has_layout: bool) -> Result<(), 
     for (name, what) in ITEMS {
         vault.load(name)?.ok_or(Malformed::Missing(what))?;
     }
+    if saved.has_logs() {
+        vault.load(PROMISES)?.ok_or(Malformed::Missing("the promises to the replica sets"))?;
+    }
     Ok(())
 }
 
@@ -95,5 +103,5 @@ pub(crate) fn restore_alone(vault: &dyn Vault) -> Result<bool, StorageError> {
     if is_lost(super::LAYOUT)? {
         vault.save(super::LAYOUT, &convert::layout_bytes(&layout))?;
     }
-    complete(vault, is_lost).map(|()| true)
+    complete(vault, &layout, is_lost).map(|()| true)
 }
