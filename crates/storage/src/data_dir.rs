@@ -36,14 +36,17 @@ use std::io::ErrorKind::{
 };
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
+use thrifty_core::USES_LOG;
 
 /// The name of the file that marks a folder as ours.
 pub const MARKER: &str = "THRIFTY";
 
 /// The marker's text before the number of the format.
 const MARKER_TEXT: &str = "thrifty data ";
-/// The format that this program writes. It also reads format 1, where the engine's files differ.
-const FORMAT: u32 = 2;
+/// The format that this program writes. Format 3 has the logs of replica sets, and in format 1 the engine's files differ.
+const FORMAT: u32 = if USES_LOG { 3 } else { 2 };
+/// The oldest format in which it reads the data of a member.
+const OLDEST_FORMAT: u32 = if USES_LOG { 3 } else { 1 };
 
 const LOCK: &str = "lock";
 const VAULT: &str = "vault";
@@ -103,6 +106,19 @@ pub enum DataDirError {
         found: u32,
     },
 
+    /// It belongs to a member of a ring, and this program can't read its format.
+    #[error(
+        "{} has data format {found}, and this program can't convert that to {FORMAT}; use the thrifty that wrote it, \
+         or choose another directory",
+        path.display()
+    )]
+    TooOld {
+        /// The folder.
+        path: PathBuf,
+        /// Its format.
+        found: u32,
+    },
+
     /// Its marker has a text that no version of thrifty writes.
     #[error(
         "{} has a damaged marker; if its data is ours, let its file {MARKER} say \"{MARKER_TEXT}{FORMAT}\", \
@@ -134,9 +150,14 @@ impl DataDir {
         // Checked before locking, because locking creates a file, which must not happen in a user's own folder.
         let marked = || match marker(&path) {
             Err(DataDirError::Damaged { .. }) if has_vault(&path) => Ok(false),
-            found => found.map(|format| format.is_some()),
+            Ok(Some(found)) if found < OLDEST_FORMAT && has_member(&path) => {
+                Err(DataDirError::TooOld { path: path.clone(), found })
+            }
+            // Without a member, nothing in such a folder is used again. It gets a new marker.
+            found => found.map(|format| format.is_some_and(|format| format >= OLDEST_FORMAT)),
         };
-        if !marked()? && !has_vault(&path) && !holds_nothing(&path).map_err(unreadable)? {
+        let is_ours = marked()? || path.join(MARKER).exists() || has_vault(&path);
+        if !is_ours && !holds_nothing(&path).map_err(unreadable)? {
             return Err(DataDirError::Foreign { path });
         }
         let lock = take_lock(&path)?;
@@ -246,6 +267,13 @@ fn has_vault(path: &Path) -> bool {
     fs::read(path.join(VAULT).join("identity.blob")).is_ok_and(|file| vault::unwrap(&file).is_ok())
 }
 
+/// Whether the folder's vault has a layout, even a damaged one. A removed node counts, because it may have the only
+/// copy of some records.
+fn has_member(path: &Path) -> bool {
+    let is_missing = |file: &str| matches!(fs::exists(path.join(VAULT).join(file)), Ok(false));
+    !["layout.blob", "backup.blob", "removed.blob"].into_iter().all(is_missing)
+}
+
 /// Whether the folder may become a data folder. It may have what an interrupted start leaves behind, or what a new file
 /// system has, but nothing else.
 fn holds_nothing(path: &Path) -> io::Result<bool> {
@@ -343,7 +371,7 @@ mod tests {
         dir.vault().save("id", b"42").unwrap();
         assert_eq!((dir.path(), dir.engine_path()), (&*path, path.join("engine")));
         drop(dir);
-        assert_eq!(fs::read_to_string(path.join(MARKER)).unwrap(), "thrifty data 2\n");
+        assert_eq!(fs::read_to_string(path.join(MARKER)).unwrap(), format!("thrifty data {FORMAT}\n"));
         let dir = DataDir::open(&path).unwrap();
         assert_eq!(dir.vault().load("id").unwrap().unwrap(), b"42");
     }
@@ -405,13 +433,28 @@ mod tests {
             fs::write(root.path().join(MARKER), marker).unwrap();
             DataDir::open(root.path()).map(drop)
         };
-        std::assert_matches!(opened(b"thrifty data 3\n"), Err(DataDirError::TooNew { found: 3, .. }));
+        let newer = opened(format!("thrifty data {}\n", FORMAT + 1).as_bytes());
+        std::assert_matches!(newer, Err(DataDirError::TooNew { found, .. }) if found == 3 + u32::from(USES_LOG));
         for bad in [&b""[..], b"thrifty data", b"thrifty data x", b"\xff\xfe", b"thrifty data 0\n"] {
             std::assert_matches!(opened(bad), Err(DataDirError::Damaged { .. }));
         }
         opened(b"thrifty data 1").unwrap();
         DataDir::open(root.path()).unwrap().use_this_format().unwrap();
-        assert_eq!(fs::read_to_string(root.path().join(MARKER)).unwrap(), "thrifty data 2\n");
+        assert_eq!(fs::read_to_string(root.path().join(MARKER)).unwrap(), format!("thrifty data {FORMAT}\n"));
+    }
+
+    #[test]
+    fn a_program_with_logs_refuses_the_older_folder_of_a_member_and_does_not_change_it() {
+        for marker in ["thrifty data 1\n", "thrifty data 2\n"] {
+            let root = tempfile::tempdir().unwrap();
+            DataDir::open(root.path()).unwrap().vault().save("layout", b"of a member").unwrap();
+            fs::write(root.path().join(MARKER), marker).unwrap();
+            fs::remove_file(root.path().join(LOCK)).unwrap();
+            let opened = DataDir::open(root.path());
+            assert_eq!(matches!(opened, Err(DataDirError::TooOld { .. })), USES_LOG, "{opened:?}");
+            assert_eq!(root.path().join(LOCK).exists(), !USES_LOG);
+            assert_eq!(fs::read_to_string(root.path().join(MARKER)).unwrap(), marker);
+        }
     }
 
     #[test]
