@@ -70,6 +70,9 @@ const PUT_PATH: &str = "/thrifty.store.v1.StoreService/Put";
 /// store limits how long it may take until the caller says who it is.
 const LINK_PATH: &str = "/thrifty.store.v1.StorePeerService/Link";
 
+/// The path of a stream of the replica sets. It counts as a link.
+const REPLICATE_PATH: &str = "/thrifty.store.v1.StorePeerService/Replicate";
+
 /// The path of the call that opens a pipeline. A pipeline stays open as long as the client likes, so only its messages
 /// are limited. While no request is in progress, its connection counts as idle.
 const PIPELINE_PATH: &str = "/thrifty.store.v1.StoreService/Pipeline";
@@ -163,7 +166,8 @@ impl Budgets {
     /// Takes what a request holds while it is in progress, and counts its message.
     fn take<B>(&self, request: &Request<B>, arriving: &mut Arriving) -> Result<Holds, Status> {
         let path = request.uri().path();
-        if self.links.most() > 0 && path == LINK_PATH && is_grpc(request) {
+        let is_link = path == LINK_PATH || (crate::core::USES_LOG && path == REPLICATE_PATH);
+        if self.links.most() > 0 && is_link && is_grpc(request) {
             return Ok(Holds {
                 own: Arc::new(self.links.hold(1)?),
                 message: None,

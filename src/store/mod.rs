@@ -177,6 +177,7 @@ impl Store {
             watches.clone(),
             redis.clone(),
             upkeep.clone(),
+            Arc::new(|_, _, _| {}),
         );
         Store {
             ring,

@@ -7,6 +7,7 @@
 //! The usual requests and answers travel in [`flat`] buffers. [`messages`] and `steps` convert the others from and to
 //! protobuf. [`greeting`] keeps out nodes that are too old. `probes` measures the links, and `contact` finds out whether
 //! this node is cut off. `redis` carries messages of pub/sub, and other questions for clients of Redis.
+//! [`replication`] has the streams of the replica sets.
 
 mod contact;
 pub(crate) mod flat;
@@ -14,6 +15,7 @@ pub(super) mod greeting;
 pub(crate) mod messages;
 mod probes;
 mod redis;
+pub(super) mod replication;
 mod steps;
 
 pub(super) use redis::RedisOutcome;
@@ -205,6 +207,7 @@ pub(super) struct Links {
     inbox: Inbox,
     peers: Mutex<HashMap<NodeId, Peer>>,
     prober: Mutex<Prober>,
+    outbound: replication::Outbound,
 }
 
 /// The links to one node.
@@ -227,12 +230,12 @@ struct Peer {
 
 impl Links {
     pub(super) fn new(ring: Arc<Ring>, inbox: Inbox) -> Self {
-        Links { ring, inbox, peers: Mutex::default(), prober: Mutex::default() }
+        Links { ring, inbox, peers: Mutex::default(), prober: Mutex::default(), outbound: Default::default() }
     }
 
     /// Keeps up the links for as long as the node runs.
     pub(super) async fn run(self: &Arc<Self>) {
-        tokio::join!(self.probe_all(), self.check_contact(), self.close_former());
+        tokio::join!(self.probe_all(), self.check_contact(), self.close_former(), self.replicate_all());
     }
 
     /// When the pipes to a node last brought any part of an answer.

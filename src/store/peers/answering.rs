@@ -26,7 +26,7 @@ use tonic::Streaming;
 
 /// How long a new link may take to send its first message, which names the node that opened it. Also how long the link
 /// waits then if this node is about to join the ring.
-const HELLO: Duration = Duration::from_secs(3);
+pub(super) const HELLO: Duration = Duration::from_secs(3);
 
 /// Queues the answers of a link. Cheap to clone.
 #[derive(Clone)]

@@ -2,9 +2,11 @@
 //!
 //! `answering` serves their [links](super::links), and `inbound_links` limits how many they may open. `service` is the
 //! gRPC service for links, and for handoff, repair and garbage collection. All work is done by the other parts.
+//! `replication` receives the messages of the replica sets.
 
 mod answering;
 mod inbound_links;
+mod replication;
 mod service;
 
 use super::owner::Owner;
@@ -26,6 +28,8 @@ pub(crate) struct Peers {
     redis: Arc<Redis>,
     upkeep: Arc<Upkeep>,
     inbound_links: InboundLinks,
+    /// `None` unless the replica sets have logs.
+    replication: Option<replication::Inbound>,
 }
 
 impl Peers {
@@ -36,12 +40,26 @@ impl Peers {
         watches: Arc<Watches>,
         redis: Arc<Redis>,
         upkeep: Arc<Upkeep>,
+        deliver: replication::Deliver,
     ) -> Self {
-        Peers { ring, owner, requests, watches, redis, upkeep, inbound_links: InboundLinks::default() }
+        let replication = crate::core::USES_LOG.then(|| replication::Inbound::new(deliver));
+        Peers {
+            ring,
+            owner,
+            requests,
+            watches,
+            redis,
+            upkeep,
+            inbound_links: InboundLinks::default(),
+            replication,
+        }
     }
 
     /// Closes the links from other nodes.
     pub(super) fn close(&self) {
         self.inbound_links.end();
+        if let Some(replication) = &self.replication {
+            replication.close();
+        }
     }
 }

@@ -51,6 +51,15 @@ impl StorePeerService for Peers {
         Ok(accepted)
     }
 
+    type ReplicateStream = Streamed<pb::ReplicateResponse>;
+
+    async fn replicate(
+        &self,
+        request: Request<Streaming<pb::ReplicateRequest>>,
+    ) -> Result<Response<Self::ReplicateStream>, Status> {
+        Ok(self.accept_replication(request)?)
+    }
+
     type PullSegmentStream = Streamed<pb::PullSegmentResponse>;
 
     async fn pull_segment(

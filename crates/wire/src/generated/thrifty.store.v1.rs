@@ -1330,6 +1330,27 @@ pub struct LinkHello {
     #[prost(bool, tag = "5")]
     pub admits: bool,
 }
+/// A batch of messages of replica sets, or a part of one that is too large for a single message of gRPC.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReplicateRequest {
+    /// The nodes of the stream. Only in the first message, which has nothing else.
+    #[prost(message, optional, tag = "1")]
+    pub hello: ::core::option::Option<LinkHello>,
+    /// The next bytes of the batch. That has up to 512 messages, each after its length in 4 bytes, big-endian.
+    /// crates/core/src/sets/codec describes their encoding.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub part: ::prost::bytes::Bytes,
+    /// How many bytes of this batch are in the following parts.
+    #[prost(uint32, tag = "3")]
+    pub following_bytes: u32,
+}
+/// Shows that a stream works. The called node sends one twice a second, unless the stream is idle.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReplicateResponse {
+    /// How many messages of the stream it has read, the hello included.
+    #[prost(uint64, tag = "1")]
+    pub frames: u64,
+}
 /// One question.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Question {
@@ -4341,6 +4362,33 @@ pub mod store_peer_service_client {
                 .insert(GrpcMethod::new("thrifty.store.v1.StorePeerService", "Link"));
             self.inner.streaming(req, path, codec).await
         }
+        /// Carries the messages of replica sets to a node. A node whose sets have no logs refuses it.
+        pub async fn replicate(
+            &mut self,
+            request: impl tonic::IntoStreamingRequest<Message = super::ReplicateRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::ReplicateResponse>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::bounded::Bounded::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/thrifty.store.v1.StorePeerService/Replicate",
+            );
+            let mut req = request.into_streaming_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("thrifty.store.v1.StorePeerService", "Replicate"),
+                );
+            self.inner.streaming(req, path, codec).await
+        }
         /// Sends whole segments to a node that copies them.
         pub async fn pull_segment(
             &mut self,
@@ -4568,6 +4616,17 @@ pub mod store_peer_service_server {
             &self,
             request: tonic::Request<tonic::Streaming<super::LinkRequest>>,
         ) -> std::result::Result<tonic::Response<Self::LinkStream>, tonic::Status>;
+        /// Server streaming response type for the Replicate method.
+        type ReplicateStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::ReplicateResponse, tonic::Status>,
+            >
+            + std::marker::Send
+            + 'static;
+        /// Carries the messages of replica sets to a node. A node whose sets have no logs refuses it.
+        async fn replicate(
+            &self,
+            request: tonic::Request<tonic::Streaming<super::ReplicateRequest>>,
+        ) -> std::result::Result<tonic::Response<Self::ReplicateStream>, tonic::Status>;
         /// Server streaming response type for the PullSegment method.
         type PullSegmentStream: tonic::codegen::tokio_stream::Stream<
                 Item = std::result::Result<super::PullSegmentResponse, tonic::Status>,
@@ -4740,6 +4799,54 @@ pub mod store_peer_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = LinkSvc(inner);
+                        let codec = crate::bounded::Bounded::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/thrifty.store.v1.StorePeerService/Replicate" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReplicateSvc<T: StorePeerService>(pub Arc<T>);
+                    impl<
+                        T: StorePeerService,
+                    > tonic::server::StreamingService<super::ReplicateRequest>
+                    for ReplicateSvc<T> {
+                        type Response = super::ReplicateResponse;
+                        type ResponseStream = T::ReplicateStream;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<
+                                tonic::Streaming<super::ReplicateRequest>,
+                            >,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as StorePeerService>::replicate(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReplicateSvc(inner);
                         let codec = crate::bounded::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
