@@ -10,8 +10,7 @@ use crate::location::state::NodeState;
 use crate::location::{LocationConfig, Sources, agent};
 use crate::storage::engine::memory::MemoryEngine;
 use crate::storage::vault::MemoryVault;
-use crate::store::Store;
-use crate::store::links::client;
+use crate::store::links::{Links, client};
 use crate::store::tests::new_store;
 use crate::wire::channel;
 use crate::wire::convert::id_bytes;
@@ -34,7 +33,7 @@ const LIMIT: Duration = Duration::from_secs(60);
 
 struct Pair {
     layout: Layout,
-    sender: Store,
+    sender: Arc<Links>,
     inbound: Inbound,
     delivered: mpsc::UnboundedReceiver<(NodeId, Vec<Message>, Held)>,
 }
@@ -66,7 +65,7 @@ impl Pair {
     }
 
     fn send(&self, messages: Vec<Message>) {
-        self.sender.links.replicate(RECEIVER, messages);
+        self.sender.replicate(RECEIVER, messages);
     }
 
     async fn next_batch(&mut self) -> (NodeId, Vec<Message>, Held) {
@@ -117,7 +116,7 @@ async fn start_node(
     layout: &Layout,
     listener: TcpListener,
     replication: Option<Inbound>,
-) -> Store {
+) -> Arc<Links> {
     let mut state = NodeState::open_as(Arc::new(MemoryVault::new()), id).unwrap();
     state.layout = Some(Arc::new(layout.clone()));
     let store = new_store(&state, Arc::new(MemoryEngine::new()), None);
@@ -126,13 +125,14 @@ async fn start_node(
     let (location, agent) =
         agent::start(address, config, state, false, Arc::new(store.clone()), Sources::default());
     store.attach(location.clone());
+    assert_eq!(store.peers.replication.is_some(), crate::core::USES_LOG);
     let peers = Peers { replication, ..Peers::clone(&store.peers) };
     tokio::spawn(serve(listener, Routes::new(peers.service()).add_service(peer_service(location.clone()))));
     tokio::spawn(agent);
     let links = store.links.clone();
     tokio::spawn(async move { links.replicate_all().await });
     location.watch().wait_for(Option::is_some).await.unwrap();
-    store
+    store.links.clone()
 }
 
 async fn serve(listener: TcpListener, routes: Routes) {
@@ -172,7 +172,7 @@ async fn messages_of_any_size_arrive_in_order_from_a_thread_without_a_runtime() 
     let mut messages = samples::all(&pair.layout);
     messages.push(pair.append(9, 1 << 20));
     messages.extend((0..2 * FRAME_ITEMS).map(|value_bytes| pair.append(1, value_bytes)));
-    let links = pair.sender.links.clone();
+    let links = pair.sender.clone();
     let chunks = Vec::from_iter(messages.chunks(100).map(<[_]>::to_vec));
     std::thread::spawn(move || {
         for chunk in chunks {
@@ -219,7 +219,7 @@ async fn a_stream_that_the_receiver_has_ended_is_replaced() {
     pair.next_batch().await;
     pair.inbound.close();
     // As the sets do, it sends again until the message has arrived.
-    let links = pair.sender.links.clone();
+    let links = pair.sender.clone();
     tokio::spawn(async move {
         let mut resends = tokio::time::interval(Duration::from_millis(20));
         loop {
@@ -279,6 +279,5 @@ async fn streams_for_another_node_or_ring_and_malformed_batches_are_refused() {
 #[tokio::test]
 async fn a_node_without_logs_refuses_the_stream() {
     let pair = Pair::start_with(false).await;
-    assert_eq!(pair.sender.peers.replication.is_some(), crate::core::USES_LOG);
     assert_eq!(pair.refusal(pair.hello(SENDER), Vec::new()).await.code(), Code::Unimplemented);
 }
