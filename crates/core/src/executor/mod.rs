@@ -30,12 +30,13 @@ mod queues;
 mod replies;
 
 use crate::coordinator::{
-    AskId, Call, Failure, GracePeriod, MemoryLimits, Operation, Reply, Request, RequestId,
+    AskId, Call, Failure, GracePeriod, MemoryLimits, Operation, Reply, Request, RequestId, TraceId,
 };
 use crate::log::Term;
 use crate::record::Version;
 use crate::record::clock::{Stamp, at_ms};
 use crate::record::intent::is_decision;
+use crate::repeat::WriteId;
 use crate::replica::engine::StorageError;
 use crate::request::judge::{Judged, Judging};
 use crate::request::quorum::Consistency;
@@ -166,6 +167,8 @@ pub struct Outputs {
     pub sync: Option<SyncId>,
     /// See [`sets::Outputs::newer_layout_at`].
     pub newer_layout_at: Option<NodeId>,
+    /// The new calls that are [followed](Request::trace), each with the id that its receipt would have.
+    pub traced: Vec<(TraceId, WriteId)>,
 }
 
 impl<S: Store> Executor<S> {
@@ -238,6 +241,8 @@ impl<S: Store> Executor<S> {
         match input {
             Input::Call(caller, call) => {
                 let id = self.calls.insert(caller, call, now);
+                let pending = &self.calls[id];
+                self.out.traced.extend(pending.request.trace.map(|trace| (trace, pending.attempt.id)));
                 self.begin(id, now);
             }
             Input::Judged(key, judged) => self.judged(&key, judged, now),
