@@ -1,6 +1,5 @@
 //! Which owner leads each [replica set](crate::sets), as far as this node has heard. A wrong guess costs a redirect.
 
-use crate::USES_LOG;
 use crate::quick::QuickMap;
 use crate::repeat::Window;
 use crate::request::quorum::Owners;
@@ -21,7 +20,10 @@ pub(crate) struct Leaders {
 
 impl Leaders {
     pub(super) fn new(layout: &Arc<Layout>) -> Self {
-        Leaders { placement: USES_LOG.then(|| Placement::new(layout.clone())), by_set: QuickMap::default() }
+        Leaders {
+            placement: layout.has_logs().then(|| Placement::new(layout.clone())),
+            by_set: QuickMap::default(),
+        }
     }
 
     pub(super) fn install(&mut self, layout: &Arc<Layout>) {
