@@ -383,6 +383,30 @@ impl Checker {
         }
     }
 
+    /// Records that a log has this record in its tail.
+    pub(crate) fn appended(&mut self, key: usize, record: &Record) {
+        if self.keys[key].written.insert(record.version, record.clone()).is_some_and(|known| known != *record)
+        {
+            self.fail(format!("key {key}: version {:?} was given to two writes", record.version));
+        }
+    }
+
+    /// Records that a log has committed this record. Each read that begins from now on has to find it.
+    pub(crate) fn committed(&mut self, key: usize, record: &Record) {
+        self.appended(key, record);
+        let version = record.version;
+        let before = std::mem::replace(&mut self.keys[key].floor, version);
+        self.keys[key].took.insert(version);
+        if version.hlc <= before.hlc {
+            self.fail(format!("key {key}: {version:?} is committed after {before:?}"));
+        }
+    }
+
+    /// Records that a floor covers this version, so that each owner may drop it.
+    pub(crate) fn forgotten(&mut self, key: usize, version: Version) {
+        self.keys[key].forgotten.insert(version);
+    }
+
     /// The newest version that the key is known to have, as clients see it; `None` if it has no value.
     pub(crate) fn newest_of(&self, key: usize) -> Option<Version> {
         let state = &self.keys[key];

@@ -120,9 +120,9 @@ impl Cluster {
             Some(dual) => dual.read_new().settled(),
             None => first,
         };
-        let layout = Arc::new(layout);
+        let layout = Arc::new(if layout.has_logs() { layout.beginning_logs() } else { layout });
         for index in 0..nodes {
-            self.seats[index].disk = Some(Disk::of(layout.clone()));
+            self.seats[index].disk = Some(Disk::of_founder(self.seats[index].member.id, layout.clone()));
             self.start(index);
         }
     }

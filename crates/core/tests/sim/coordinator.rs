@@ -21,6 +21,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
+use thrifty_core::USES_LOG;
 use thrifty_core::coordinator::{
     self, Client, Coordinator, Declined, Draft, Ended, Failure, Frame, Input, Limit, MemoryLimits, Need, Now,
     Operation, Request, RequestId, RoundId, Submitted, Ticket, TraceId, Waiter, WorkflowId,
@@ -172,7 +173,7 @@ impl Requests {
         self.inputs.extend(self.drafts.remove(&workflow).map(|draft| Input::Ran(workflow, draft)));
     }
 
-    /// Queues the result of programs that have run as a future.
+    /// Queues an input, such as the result of programs that have run as a future.
     pub(crate) fn hand_back(&mut self, result: Input<Caller>) {
         self.inputs.push(result);
     }
@@ -203,6 +204,10 @@ impl Requests {
 
     /// Queues a request under a trace id of its own, by which the checker follows its rounds on this node.
     pub(crate) fn follow(&mut self, command: Command, mut submitted: Submitted<Caller>, env: &mut Env) {
+        if USES_LOG {
+            Arc::make_mut(&mut submitted.request).trace = TraceId::new(command.number.into());
+            return self.submit(submitted);
+        }
         let trace = TraceId::new(env.fresh().into()).expect("numbers start at 1");
         Arc::make_mut(&mut submitted.request).trace = Some(trace);
         self.rounds.follow(trace, command, submitted.limit);
@@ -227,7 +232,10 @@ impl Process {
                 Some(&(optimistic, _)) => Operation::GetRecord { optimistic },
                 None => command.operation(env.checker.newest_of(account)),
             };
-            env.results.submitted(command.number, operation.clone(), follows);
+            match USES_LOG {
+                true => env.history.submitted(command, operation.clone(), follows, env.checker.time()),
+                false => env.results.submitted(command.number, operation.clone(), follows),
+            }
             follows = sequence.and(Some(command.number));
             let request = Request { coordinate_here, ..command.request(operation, env) };
             let is_origin =
@@ -312,8 +320,10 @@ impl Process {
     /// Handles all queued inputs and their consequences, until none is left.
     pub(crate) fn drain(&mut self, env: &mut Env) {
         self.keep_up(env);
+        self.drain_executor(env);
         while !self.requests.inputs.is_empty() && !self.has_failed() {
             self.step(env);
+            self.drain_executor(env);
             self.keep_up(env);
         }
         self.release_polls(env);
@@ -349,7 +359,7 @@ impl Process {
             }
         }
         *stepped_at = env.now;
-        let out = std::mem::take(coordinator.step(inputs.drain(..), &now));
+        let mut out = std::mem::take(coordinator.step(inputs.drain(..), &now));
         if let Err(invariant) = coordinator.check() {
             env.checker.fail(format!("the coordinator of {} breaks an invariant: {invariant}", self.index));
         }
@@ -364,11 +374,14 @@ impl Process {
             }
         }
         rounds.stepped(self.index, layout.ring, time.now_ms, out.traced, env);
+        self.executor
+            .iter_mut()
+            .for_each(|executor| executor.take(out.calls.drain(..), out.answers.drain(..)));
         out.frames.into_iter().for_each(|frame| self.carry(frame, env));
         out.ended.into_iter().for_each(|ended| self.reply(ended, env));
         for (round, judging) in out.judgings {
             if let Some(trees) = env.trees.as_ref().filter(|_| !env.plan.keys.contains(&judging.key)) {
-                self.upkeep.spawn(|shell| trees.judge(shell, round, judging));
+                self.upkeep.spawn(|shell| trees.judge(shell, Some(round), judging));
                 continue;
             }
             self.requests.judgings.insert(round, judging);
@@ -435,7 +448,8 @@ impl Process {
         }
         for forwarded in forwards {
             let (id, request, timeout) = (forwarded.id, Arc::new(forwarded.arrived()), forwarded.left);
-            let (ask_id, command) = (env.fresh(), self.requests.rounds.command(request.trace));
+            let (ask_id, command) =
+                (env.fresh(), self.requests.rounds.command(request.trace.filter(|_| !USES_LOG)));
             env.counts.add(Kind::RepeatForwarded, request.window.is_some_and(|it| it.is_repeat).into());
             // Some links break while they wait for the result.
             let breaks = !env.healed && env.rng.chance(env.plan.repeats.breaks);
@@ -471,7 +485,7 @@ impl Process {
 
     fn reply(&mut self, Ended { request, waiter, result, .. }: Ended<Caller>, env: &mut Env) {
         let result = result.map(|reply| *reply);
-        if let Some(trace) = request.trace {
+        if let Some(trace) = request.trace.filter(|_| !USES_LOG) {
             self.requests.rounds.request_ended(self.index, trace, &result, env);
         }
         match waiter {

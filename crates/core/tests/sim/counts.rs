@@ -5,6 +5,7 @@
 //! zero.
 
 use std::fmt;
+use thrifty_core::USES_LOG;
 
 macro_rules! kinds {
     ($($name:ident = $text:literal,)*) => {
@@ -179,11 +180,42 @@ kinds! {
     LostWithConsumer = "elements lost with their consumer or its node",
     QueueWatchRead = "reads by the watches of consumers",
     QueueWatchFailed = "watches of consumers that failed",
+    Entry = "entries committed",
+    Takeover = "terms whose leaders have served",
+    Skip = "replicas that skipped entries",
+    Truncated = "tails that lost entries",
+    Adopted = "entries that adopted segments",
+    Redirected = "calls redirected to a leader",
+    Relayed = "calls that an owner may relay",
+    Deferred = "writes that one owner has taken alone",
+    OfferTaken = "deferred writes that a leader has taken",
     NothingDone = "requests refused, nothing done",
     NoAnswer = "requests without a reply",
 }
 
 impl Kind {
+    /// The events that need logs.
+    const OF_LOGS: [Kind; 9] = [
+        Kind::Entry,
+        Kind::Takeover,
+        Kind::Skip,
+        Kind::Truncated,
+        Kind::Adopted,
+        Kind::Redirected,
+        Kind::Relayed,
+        Kind::Deferred,
+        Kind::OfferTaken,
+    ];
+
+    /// The events that a ring with logs doesn't have.
+    const WITHOUT_LOGS: &[Kind] = &[];
+
+    /// Whether it can happen with the executor of this build.
+    pub(crate) fn is_possible(self) -> bool {
+        let impossible = if USES_LOG { Kind::WITHOUT_LOGS } else { &Kind::OF_LOGS };
+        !impossible.contains(&self)
+    }
+
     /// The events of the runs with a watch.
     pub(crate) const OF_WATCHES: [Kind; 5] = [
         Kind::WatchedChange,

@@ -3,11 +3,13 @@
 
 use crate::backups::Folder;
 use std::sync::{Arc, Mutex};
+use thrifty_core::log::Term;
 use thrifty_core::record::clock::Stamp;
 use thrifty_core::replica::engine::simulated::SimulatedEngine;
 use thrifty_core::ring::ballot::Vote;
 use thrifty_core::ring::layout::Layout;
 use thrifty_core::ring::token::Epoch;
+use thrifty_core::sets::{Damage, Set};
 
 /// The engine of a node. Its processes use it one after the other.
 pub(crate) type SharedEngine = Arc<SimulatedEngine>;
@@ -20,6 +22,10 @@ pub(crate) struct Disk {
     pub(crate) layout: Option<Arc<Layout>>,
     /// The vote, and the installed epoch at which it was cast.
     pub(crate) vote: Option<(Epoch, Vote<Arc<Layout>>)>,
+    /// The terms that it has promised.
+    pub(crate) promises: Vec<(Arc<Set>, Term)>,
+    /// What the logs have yet to learn of.
+    pub(crate) damage: Option<Damage>,
     /// The clock's durable mark.
     pub(crate) mark: Stamp,
     /// The time by which values have expired, as the node has shown.
@@ -36,11 +42,4 @@ pub(crate) struct Disk {
     pub(crate) times_full: u32,
     /// The backups of the tool on this machine.
     pub(crate) folder: Arc<Mutex<Folder>>,
-}
-
-impl Disk {
-    /// The disk of a member of this layout.
-    pub(crate) fn of(layout: Arc<Layout>) -> Self {
-        Disk { layout: Some(layout), ..Disk::default() }
-    }
 }

@@ -9,8 +9,10 @@ use crate::checker::Checker;
 use crate::client::{Command, Reply};
 use crate::coordinator::{Forward, Outcome};
 use crate::counts::{Counts, Kind};
+use crate::executor::{self, ExecutorTimer};
 use crate::faults::Plan;
 use crate::gossip::Gossip;
+use crate::history::History;
 use crate::links::Links;
 use crate::newcomer::Setup;
 use crate::queues::{self, QueueTimer};
@@ -42,6 +44,7 @@ use thrifty_core::ring::membership::Message;
 use thrifty_core::ring::node::{Moment, NodeId, RingId};
 use thrifty_core::ring::segment_set::SegmentSet;
 use thrifty_core::ring::token::{Epoch, Segment};
+use thrifty_core::sets;
 use thrifty_core::watch::hint::{Hints, Poll};
 
 /// Microseconds since the start of the run.
@@ -120,6 +123,8 @@ pub(crate) enum Packet {
     Forward(Forward),
     /// The outcome of a forwarded request.
     Done { ask_id: u64, result: Outcome },
+    /// A message of the replica sets.
+    Sets(Box<sets::Message>),
     /// A request or a response of pub/sub and Sentinel.
     Redis(Box<RedisPacket>),
 }
@@ -147,6 +152,8 @@ pub(crate) enum Timer {
     Judged(RoundId),
     /// The programs of a batch have run.
     Ran(WorkflowId),
+    /// A timer of the executor.
+    Executor(ExecutorTimer),
     /// A timer of pub/sub and Sentinel.
     Redis(RedisTimer),
     /// A timer of blocked consumers.
@@ -283,6 +290,7 @@ pub(crate) struct Env {
     pub(crate) setup: Option<Setup>,
     pub(crate) checker: Checker,
     pub(crate) results: Results,
+    pub(crate) history: History,
     pub(crate) deals: Deals,
     /// `None` in a run without trees.
     pub(crate) trees: Option<Trees>,
@@ -364,6 +372,7 @@ impl Env {
             gossip: Gossip::new(plan.detect, plan.suspicion),
             checker: Checker::new(plan.keys.len(), plan.lasting),
             results: Results::default(),
+            history: History::default(),
             deals: Deals::default(),
             trees: schedule.trees.then(|| Trees::new(schedule.seed)),
             queues: schedule.queues.then(|| queues::Ledger::new(schedule.seed)),
@@ -470,14 +479,15 @@ impl Env {
                 | Packet::Epoch(..)
                 | Packet::Forced(_)
         );
-        let asks = matches!(packet, Packet::Ask { .. });
+        let asks = matches!(packet, Packet::Ask { .. } | Packet::Sets(_));
         let unheard = match self.gossip.cut_between(from, to) {
             None if of_layouts && self.gossip.is_deaf(to, self.now) => Some(Kind::Deaf),
             None if asks && self.gossip.is_numb(to, self.now) => Some(Kind::Numb),
             None if !self.can_call(from, to) && !packet.is_reply() => Some(Kind::Cut),
             cut => cut,
         };
-        let writes = matches!(&packet, Packet::Ask { question, .. } if question.ask.record().is_some());
+        let writes = matches!(&packet, Packet::Ask { question, .. } if question.ask.record().is_some())
+            || matches!(&packet, Packet::Sets(message) if executor::has_commands(message));
         let brings =
             matches!(packet, Packet::Membership(Message::Install(_)) | Packet::Layout(_) | Packet::Forced(_));
         let lost = match () {

@@ -5,6 +5,7 @@
 //! few kinds of fault pile up find more bugs than runs with a little of everything.
 
 use crate::env::{HOUR, MS, Micros, SECOND};
+use crate::executor::Limits;
 use crate::no_data::Host;
 use crate::repeats::Repeats;
 use crate::stragglers::Straggler;
@@ -122,6 +123,7 @@ pub(crate) const CALMED: &[&str] = &[
     "conditional",
     "collect",
     "bursts",
+    "limits",
 ];
 
 impl Fault {
@@ -236,6 +238,7 @@ pub(crate) struct Plan {
     /// How many requests in a thousand go to another owner than the first.
     pub(crate) raced: u64,
     pub(crate) repeats: Repeats,
+    pub(crate) limits: Limits,
 
     pub(crate) theme: Theme,
     /// How often owners compare their segments while faults strike; 0 for never.
@@ -326,6 +329,7 @@ impl Plan {
             bursts: rng.chance(500),
             raced: rng.pick(&[0, 50, 300, 700]),
             repeats: Repeats::random(&mut Rng::new(rng.clone().next() ^ 11)),
+            limits: Limits::random(&mut Rng::new(rng.clone().next() ^ 12)),
             repair_every: rng.pick(&[0, 0, 0, SECOND, 3 * SECOND]),
             fault_every: rng.range(100 * MS, 900 * MS),
             churn_every: rng.pick(&[0, 500 * MS, 1_000 * MS, 2_000 * MS]),
@@ -649,6 +653,7 @@ impl Plan {
                 "conditional" => self.conditional = 0,
                 "collect" => self.collects = false,
                 "bursts" => self.bursts = false,
+                "limits" => self.limits = Limits::GENEROUS,
                 _ => unreachable!("named in CALMED"),
             }
         }

@@ -6,6 +6,7 @@
 //! Gossip is not affected: it calls a node up whatever its links are like.
 
 use crate::env::{Env, Event, Index, MS, Micros, Packet, SECOND, Timer, index_of};
+use crate::executor;
 use crate::node::Process;
 use check::rng::Rng;
 use std::collections::{BTreeMap, BTreeSet};
@@ -134,6 +135,7 @@ impl Links {
             Packet::Ask { question, .. } => question.ask.record().is_some(),
             Packet::Answer { answer, .. } => matches!(answer, Answer::Record(Some(_)) | Answer::Page(_)),
             Packet::Forward(forward) => matches!(forward.request.operation, Operation::Change(_)),
+            Packet::Sets(message) => return SMALL_BYTES + executor::values(message) * self.value_bytes,
             packet => matches!(packet, Packet::Page { .. }),
         };
         SMALL_BYTES + if has_value { self.value_bytes } else { 0 }

@@ -20,6 +20,7 @@
 //! | --- | --- |
 //! | `cluster`, `rest` | all nodes together, and the phases of a run |
 //! | `node`, `coordinator`, `scans`, `upkeep`, `collection`, `disk` | one node with the core |
+//! | `executor`, `history` | the same for a ring with logs, and what must hold there |
 //! | `env`, `gossip` | time, network and event queue; which nodes are thought to be alive |
 //! | `faults`, `strikes`, `forcing`, `client`, `programs` | which faults strike, what they do, and the load |
 //! | `trouble` | changes of the ring while one member is in trouble all the time |
@@ -57,9 +58,11 @@ mod coordinator;
 mod counts;
 mod disk;
 mod env;
+mod executor;
 mod faults;
 mod forcing;
 mod gossip;
+mod history;
 mod last_copy;
 mod links;
 mod locks;
@@ -272,6 +275,9 @@ fn check_seeds(schedule_of: fn(u64) -> Schedule) {
     } = schedule_of(first);
     let slow_links = (first..first + many).any(|seed| schedule_of(seed).slow_links);
     let fits = |kind: &&Kind| {
+        if !kind.is_possible() {
+            return false;
+        }
         if queues || Kind::OF_QUEUES.contains(kind) {
             return queues && Kind::OF_QUEUES.contains(kind);
         }
@@ -546,4 +552,48 @@ fn every_mutant_is_caught() {
         let (control, _) = run(&schedule(*mutant, *seed), false);
         assert_eq!(control, Ok(()), "seed {seed} caught {mutant:?}, but fails without it");
     }
+}
+
+/// Lists the seeds of one kind that fail, without shrinking them. With `THRIFTY_SIM_TAIL`, it prints their traces.
+#[test]
+#[ignore = "tool"]
+fn list_failures() {
+    let name = std::env::var("THRIFTY_SIM_KIND").unwrap_or_default();
+    let schedule_of = match name.as_str() {
+        "watched" => Schedule::watched,
+        "no_data" => Schedule::without_data,
+        "rotting" => Schedule::rotting,
+        "transacting" => Schedule::transacting,
+        "trees" => Schedule::with_trees,
+        "queues" => Schedule::with_queues,
+        "backups" => Schedule::backing_up,
+        "repeating" => Schedule::repeating,
+        "resizing" => Schedule::resizing,
+        "listing" => Schedule::listing,
+        "links" => Schedule::on_slow_links,
+        _ => Schedule::of,
+    };
+    let traced = setting("THRIFTY_SIM_TAIL", 0) > 0;
+    let first = setting("THRIFTY_SIM_FIRST_SEED", 0);
+    let mut counts = Counts::default();
+    for seed in first..first + seeds() {
+        let begun = Instant::now();
+        let (result, cluster) = run(&schedule_of(seed), traced);
+        counts.merge(&cluster.env.counts);
+        cluster.env.trace.tail.iter().for_each(|line| println!("{line}"));
+        let plan = &cluster.env.plan;
+        let about = format!(
+            "{seed} {:?} {}n {:?} t={}",
+            plan.theme,
+            plan.nodes,
+            plan.replicas,
+            cluster.env.now / 1000
+        );
+        match result {
+            Err(why) => println!("FAIL {about}: {}", why.replace('\n', " | ")),
+            Ok(()) if begun.elapsed().as_secs() >= 3 => println!("SLOW {about}: {:?}", begun.elapsed()),
+            Ok(()) => {}
+        }
+    }
+    eprint!("{counts}");
 }

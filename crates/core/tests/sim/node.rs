@@ -8,6 +8,7 @@ use crate::coordinator::Requests;
 use crate::counts::Kind;
 use crate::disk::{Disk, SharedEngine};
 use crate::env::{Env, Event, Index, MS, Micros, Packet, Timer, index_of};
+use crate::executor::Driver;
 use crate::links::Probes;
 use crate::long_lived;
 use crate::newcomer::Newcomer;
@@ -71,6 +72,8 @@ pub(crate) struct Process {
     pub(crate) membership: Membership,
     pub(crate) replica: Arc<Replica<SharedEngine>>,
     pub(crate) requests: Requests,
+    /// `None` in a ring without logs.
+    pub(crate) executor: Option<Driver>,
     pub(crate) upkeep: Upkeep,
     pub(crate) gauge: Gauge,
     pub(crate) probes: Probes,
@@ -121,7 +124,10 @@ impl Process {
         env.checker.installed(&layout, &env.gossip, &mut env.counts);
         let replica = Replica::new(member.id, disk.engine.clone(), layout.clone(), clock);
         let replica = Arc::new(replica.expect("no engine fails here"));
-        replica.tidy(&replica.layout()).expect("no engine fails here");
+        let executor = layout.has_logs().then(|| Driver::open(&replica, life, &disk, env));
+        if executor.is_none() {
+            replica.tidy(&replica.layout()).expect("no engine fails here");
+        }
         replica.notes().limit(env.plan.repeats.notes);
         let mut process = Process {
             index,
@@ -136,6 +142,7 @@ impl Process {
             requests: Requests::new(member.id, life, layout.clone(), env.plan.memory),
             membership: Membership::new(member.id, layout, vote, env.plan.patience),
             upkeep: Upkeep::new(replica.clone(), &disk, env),
+            executor,
             replica,
             disk,
             gauge: Gauge::default(),
@@ -229,7 +236,10 @@ impl Process {
             Timer::Tick => {
                 self.tick(env);
                 self.upkeep.check_deadlines(env);
-                self.free_expired(env);
+                match self.executor {
+                    Some(_) => self.beat_executor(env),
+                    None => self.free_expired(env),
+                }
                 self.replica.age_bitmaps();
                 self.requests.beat(env);
             }
@@ -244,6 +254,7 @@ impl Process {
             Timer::Provide(need) => self.provide(need, env),
             Timer::Judged(round) => self.requests.judged(round),
             Timer::Ran(workflow) => self.requests.ran(workflow),
+            Timer::Executor(timer) => self.wake_executor(timer, env),
             Timer::Redis(_) | Timer::Queue(_) => unreachable!("the cluster handles it"),
             Timer::Deadlines => {
                 self.deadline_check_due = false;
@@ -407,6 +418,7 @@ impl Process {
             Packet::Redis(_) => unreachable!("the cluster gives it to the part for Redis"),
             Packet::Probe { ask_id, .. } => env.send(self.index, from, Packet::Probed { ask_id }),
             Packet::Probed { ask_id } => self.probe_ended(ask_id, true, env),
+            Packet::Sets(message) => self.receive_for_sets(sender, *message),
             Packet::Forward(forward) => self.forwarded(from, forward, env),
             Packet::Done { ask_id, result } => self.requests.forward_ended(ask_id, result),
         }
@@ -479,6 +491,7 @@ impl Process {
         }
         self.replica.install(layout.clone());
         match env.plan.tidies_within {
+            _ if layout.has_logs() => self.install_placement(&layout, env),
             0 => self.tidy(env),
             within => {
                 let delay = env.rng.below(within);
@@ -682,13 +695,15 @@ impl Process {
         }
         self.replica.sync().expect("no engine fails here");
         self.keep_mark();
+        self.executor.iter_mut().for_each(|executor| executor.synced(&mut self.disk));
         for (to, ask_id, answer) in std::mem::take(&mut self.held) {
             self.answer(to, ask_id, answer, env);
         }
     }
 
     /// Kills the process. Chance decides how many of the unsynced operations reached the disk.
-    pub(crate) fn crash(self, env: &mut Env) -> Disk {
+    pub(crate) fn crash(mut self, env: &mut Env) -> Disk {
+        self.executor.take().into_iter().for_each(|executor| executor.crash(&mut self.disk, env));
         let unsynced = self.disk.engine.unsynced() as u64;
         let keep = env.rng.below(unsynced + 1);
         env.counts.add(Kind::OperationsLost, unsynced - keep);

@@ -8,6 +8,7 @@ use crate::client::{Command, Reply, Wish};
 use crate::cluster::{Cluster, Seat};
 use crate::counts::Kind;
 use crate::env::{Event, Index, MS, Micros, SECOND, index_of};
+use crate::executor::Driver;
 use crate::faults::Theme;
 use crate::node::Process;
 use crate::trees::Trees;
@@ -174,6 +175,7 @@ impl Cluster {
                             && process.membership.is_member()
                             && !process.leaving
                             && process.requests.is_idle()
+                            && process.executor.as_ref().is_none_or(Driver::is_at_rest)
                     })
             })
     }

@@ -13,6 +13,7 @@ use crate::counts::Kind;
 use crate::env::Env;
 use crate::programs::Program;
 use std::collections::{BTreeMap, BTreeSet};
+use thrifty_core::USES_LOG;
 use thrifty_core::coordinator::{Failure, Operation, Reply};
 use thrifty_core::record::{Record, Version};
 use thrifty_core::request::change::{Change, Condition, Edit};
@@ -215,6 +216,9 @@ impl Env {
     /// A client hears the result of a request.
     pub(crate) fn hears(&mut self, command: Command, result: &Outcome) {
         self.counts.add(Kind::InDoubt, (*result == Err(Failure::InDoubt(None))).into());
+        if USES_LOG {
+            return self.check_reply(command, result);
+        }
         match self.results.hears(command, result) {
             Err(why) => self.checker.fail(why),
             Ok(Some(Verdict { left: None, round, .. })) => {

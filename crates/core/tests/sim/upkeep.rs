@@ -121,10 +121,13 @@ impl Upkeep {
             state: Mutex::new(state),
         });
         let [healing, mending, collecting] = [(); 3].map(|()| shell.clone());
-        let mut background =
-            vec![async move { _ = heal::heal(&*healing, &Progress::default()).await }.boxed()];
-        background.extend(plan.rots_values().then(|| async move { mend::run(&*mending).await }.boxed()));
-        background.extend(plan.collects.then(|| async move { collection::run(&*collecting).await }.boxed()));
+        let mut background = Vec::new();
+        if !shell.replica.layout().has_logs() {
+            background.push(async move { _ = heal::heal(&*healing, &Progress::default()).await }.boxed());
+            background.extend(plan.rots_values().then(|| async move { mend::run(&*mending).await }.boxed()));
+            background
+                .extend(plan.collects.then(|| async move { collection::run(&*collecting).await }.boxed()));
+        }
         background
             .extend(env.backups.as_ref().map(|_| backups::run(shell.clone(), disk.folder.clone()).boxed()));
         background.extend(env.trees.iter().flat_map(|trees| trees.tasks(&shell)));
@@ -164,6 +167,9 @@ impl Upkeep {
             .state()
             .tasks
             .extend(self.later.extract_if(.., |(at, _)| *at <= now).map(|(_, task)| task));
+        if self.shell.replica.layout().has_logs() {
+            return;
+        }
         // After the faults every ring is repaired. Before that, some plans don't repair at all, so that differences last.
         let every = if env.healed { 500 * MS } else { env.plan.repair_every };
         if every > 0 && self.repair.as_ref().is_none_or(|(_, pace)| *pace != every) {
@@ -189,7 +195,9 @@ impl Process {
         self.measure(env);
         let (layout, shell) = (self.layout(), self.upkeep.shell.clone());
         let (epoch, progress) = (layout.epoch, Arc::<Progress>::default());
-        if layout.phase == Phase::Dual && env.plan.host(self.id) != Host::KeepsData {
+        if layout.has_logs() {
+            self.begin_gathering(env);
+        } else if layout.phase == Phase::Dual && env.plan.host(self.id) != Host::KeepsData {
             self.membership.pull_ended(epoch, true);
         } else if layout.awaits_gathering(self.id) {
             let again = self.disk.gathered_at.replace(epoch) == Some(epoch);

@@ -15,6 +15,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use std::sync::Arc;
 use thrifty_core::coordinator::{Draft, Failure, Input, Operation, Request, RoundId, WorkflowId};
+use thrifty_core::executor;
 use thrifty_core::record::Record;
 use thrifty_core::record::structure::{Kind as Structure, Member};
 use thrifty_core::record::ttl::Ttl;
@@ -154,9 +155,10 @@ impl Trees {
     pub(crate) fn judge(
         &self,
         shell: Arc<Shell>,
-        round: RoundId,
+        round: Option<RoundId>,
         judging: Judging,
     ) -> BoxFuture<'static, ()> {
+        let to_executor = shell.clone();
         let (node, working) = (Node::new(shell, self.clone()), self.ledger().work.clone());
         let judge = async move {
             let mut results = Vec::new();
@@ -169,7 +171,13 @@ impl Trees {
                     })
                 });
                 let Some((text, there)) = next else {
-                    break node.hand_back(move || Input::Judged(round, judged));
+                    let key = judging.key;
+                    break match round {
+                        Some(round) => node.hand_back(move || Input::Judged(round, judged)),
+                        None => to_executor.queue(|process, _| {
+                            process.driver().hand_back(executor::Input::Judged(key, judged))
+                        }),
+                    };
                 };
                 let Ran { output, mut edits, .. } = program(&node, &text, there).await;
                 results.push((output, edits.pop().flatten()));

@@ -1,0 +1,473 @@
+//! The shell around the core's [`Executor`] in a ring with logs: it carries calls, messages and syncs, and ticks.
+//!
+//! The executor writes to the node's real store. Each write of a log also goes to the [history](crate::history).
+
+use crate::counts::Kind;
+use crate::disk::{Disk, SharedEngine};
+use crate::env::{Env, MS, Micros, Packet, Timer, index_of};
+use crate::node::{Ended, Process};
+use crate::{programs, queues};
+use check::rng::Rng;
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::mem::take;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+use thrifty_core::coordinator::{self, AskId, Call, Declined, Failure, Operation, Reply, Request, RequestId};
+use thrifty_core::executor::{Executor, Input, Now, Outputs};
+use thrifty_core::log::{self, Health, Term};
+use thrifty_core::replica::Replica;
+use thrifty_core::replica::engine::{Engine, StorageError};
+use thrifty_core::replica::store::{ReplicaEngine, ReplicaStore};
+use thrifty_core::request::judge::Judging;
+use thrifty_core::ring::census::Topology;
+use thrifty_core::ring::layout::{Layout, Standing};
+use thrifty_core::ring::node::{Liveness, NodeId};
+use thrifty_core::ring::token::Epoch;
+use thrifty_core::sets::{
+    self, Action, Body, Change, Config, DurableStore, FreeSpace, Message, Placement, Recovered, Set, Store,
+    SyncId, founding,
+};
+
+/// How often a busy executor gets a tick.
+const TICK: Micros = 10 * MS;
+
+/// That of the servers.
+const RESEND_INTERVAL: Duration = Duration::from_millis(50);
+
+/// A node is stalled while a sync has taken longer than this.
+const STALL: Micros = 250 * MS;
+
+/// The limits of the sets. Small ones cause skips, full tails, and repeats that find no receipt.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Limits {
+    tail_bytes: usize,
+    in_flight_bytes: usize,
+    buffer_bytes: usize,
+    page_bytes: usize,
+    receipt_age: Duration,
+    receipt_bytes: usize,
+    /// How far the floors stay behind the time.
+    lag: Duration,
+    /// How many steps in a thousand begin late, like those of a busy thread. More inputs then share them.
+    late_steps: u64,
+}
+
+/// Why an executor wakes up.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum ExecutorTimer {
+    Tick,
+    /// A late step begins.
+    Step,
+    /// The programs with this number have run.
+    Judged(u64),
+}
+
+/// A node's executor, and the inputs that it waits for.
+pub(crate) struct Driver {
+    executor: Executor<Tap>,
+    written: Rc<RefCell<Vec<Change>>>,
+    inputs: Vec<Input>,
+    /// The programs that the node is busy running, with their numbers.
+    judgings: Vec<(u64, Judging)>,
+    /// The last sync that it has asked for, and since when it waits for one.
+    sync: Option<(SyncId, Micros)>,
+    /// The promises that are not durable yet.
+    promises: Vec<(Arc<Set>, Term)>,
+    /// The nodes that have got a message since the last tick, and have sent none back.
+    awaited: BTreeSet<NodeId>,
+    /// The epoch for which the ring waits until this node has gathered, and how many segments it has.
+    gathering: Option<(Epoch, usize)>,
+    is_tick_due: bool,
+    is_step_due: bool,
+    collects_at: Micros,
+}
+
+/// A store that keeps the writes of its logs until the history has seen them.
+struct Tap {
+    store: ReplicaStore<SharedEngine>,
+    written: Rc<RefCell<Vec<Change>>>,
+}
+
+impl Limits {
+    pub(crate) const GENEROUS: Limits = Limits {
+        tail_bytes: 1 << 20,
+        in_flight_bytes: 1 << 20,
+        buffer_bytes: 1 << 20,
+        page_bytes: 1 << 20,
+        receipt_age: Duration::from_secs(60),
+        receipt_bytes: 1 << 20,
+        lag: Duration::ZERO,
+        late_steps: 0,
+    };
+
+    pub(crate) fn random(rng: &mut Rng) -> Self {
+        Limits {
+            tail_bytes: rng.pick(&[500, 1 << 20, 1 << 20]),
+            in_flight_bytes: rng.pick(&[500, 1 << 20, 1 << 20]),
+            buffer_bytes: rng.pick(&[0, 1_000, 1 << 20]),
+            page_bytes: rng.pick(&[1_000, 10_000, 1 << 20]),
+            receipt_age: Duration::from_millis(rng.pick(&[500, 5_000, 60_000])),
+            receipt_bytes: rng.pick(&[500, 1 << 20, 1 << 20]),
+            lag: Duration::from_millis(rng.pick(&[0, 0, 500])),
+            late_steps: rng.pick(&[0, 100, 700]),
+        }
+    }
+}
+
+impl Store for Tap {
+    type Engine = ReplicaEngine<SharedEngine>;
+
+    fn engine(&self) -> &Self::Engine {
+        self.store.engine()
+    }
+
+    fn write(&mut self, changes: Vec<Change>) -> Result<(), StorageError> {
+        let of_logs = changes.iter().filter(|change| matches!(change, Change::Log(..)));
+        self.written.borrow_mut().extend(of_logs.cloned());
+        self.store.write(changes)
+    }
+}
+
+impl Disk {
+    /// The disk of a member of the first layout.
+    pub(crate) fn of_founder(me: NodeId, layout: Arc<Layout>) -> Self {
+        let disk = Disk { layout: Some(layout.clone()), ..Disk::default() };
+        if layout.has_logs() {
+            let mut store = DurableStore::open(disk.engine.clone()).expect("no engine fails here");
+            store.write(founding(me, &Placement::new(layout))).expect("no engine fails here");
+            disk.engine.sync().expect("no engine fails here");
+        }
+        disk
+    }
+}
+
+impl Driver {
+    pub(crate) fn open(replica: &Arc<Replica<SharedEngine>>, life: u32, disk: &Disk, env: &mut Env) -> Self {
+        let limits = env.plan.limits;
+        let config = Config {
+            me: replica.id(),
+            generation: life.into(),
+            resend_interval: RESEND_INTERVAL,
+            max_tail_bytes: limits.tail_bytes,
+            max_in_flight_bytes: limits.in_flight_bytes,
+            max_buffer_bytes: limits.buffer_bytes,
+            page_bytes: limits.page_bytes,
+            max_receipt_age: limits.receipt_age,
+            max_receipt_bytes: limits.receipt_bytes,
+        };
+        // A node doesn't start without a free block.
+        disk.engine.set_full(false);
+        let store = ReplicaStore::open(replica.clone()).expect("no engine fails here");
+        let recovered = Recovered {
+            placement: Arc::new(Placement::new(replica.layout())),
+            stored: store.stored().clone(),
+            promises: disk.promises.clone(),
+            damage: disk.damage.clone(),
+        };
+        let written = Rc::<RefCell<_>>::default();
+        let store = Tap { store, written: written.clone() };
+        Driver {
+            executor: Executor::open(config, store, recovered, env.fresh()).expect("no engine fails here"),
+            written,
+            inputs: vec![Input::Tick],
+            judgings: Vec::new(),
+            sync: None,
+            promises: Vec::new(),
+            awaited: BTreeSet::new(),
+            gathering: None,
+            is_tick_due: false,
+            is_step_due: false,
+            collects_at: env.now + env.rng.below(env.plan.patience.collect_every.as_micros() as Micros),
+        }
+    }
+
+    /// Queues what a step of the coordinator has for it.
+    pub(crate) fn take(
+        &mut self,
+        calls: impl Iterator<Item = (RequestId, Call)>,
+        answers: impl Iterator<Item = (AskId, Result<Box<Reply>, Failure>)>,
+    ) {
+        self.inputs.extend(calls.map(|(id, call)| Input::Call(id, call)));
+        self.inputs.extend(answers.map(|(id, result)| Input::Answered(id, result)));
+    }
+
+    /// Queues an input, such as the result of programs that have run as a future.
+    pub(crate) fn hand_back(&mut self, input: Input) {
+        self.inputs.push(input);
+    }
+
+    /// The engine was synced. The promises become durable, too.
+    pub(crate) fn synced(&mut self, disk: &mut Disk) {
+        save(self.promises.drain(..), disk);
+        disk.damage = None;
+        self.inputs.extend(self.sync.take().map(|(sync, _)| Input::Synced(sync)));
+    }
+
+    /// Chance decides how many of the last promises have reached the disk.
+    pub(crate) fn crash(self, disk: &mut Disk, env: &mut Env) {
+        let kept = env.rng.below(self.promises.len() as u64 + 1) as usize;
+        save(self.promises.into_iter().take(kept), disk);
+    }
+
+    /// Whether it has no calls, no locks and no deferred writes.
+    pub(crate) fn is_at_rest(&self) -> bool {
+        self.executor.is_idle() && !self.has_deferred_writes()
+    }
+
+    pub(crate) fn has_deferred_writes(&self) -> bool {
+        self.executor.has_deferred_writes()
+    }
+}
+
+fn save(promises: impl Iterator<Item = (Arc<Set>, Term)>, disk: &mut Disk) {
+    for (set, term) in promises {
+        disk.promises.retain(|(other, _)| *other != set);
+        disk.promises.push((set, term));
+    }
+}
+
+impl Process {
+    pub(crate) fn driver(&mut self) -> &mut Driver {
+        self.executor.as_mut().expect("the ring has logs")
+    }
+
+    pub(crate) fn receive_for_sets(&mut self, from: NodeId, message: Message) {
+        let driver = self.driver();
+        driver.awaited.remove(&from);
+        driver.inputs.push(Input::Message(from, message));
+    }
+
+    /// Gives a new layout to the executor, before the coordinator sees it.
+    pub(crate) fn install_placement(&mut self, layout: &Arc<Layout>, env: &mut Env) {
+        let driver = self.driver();
+        driver.gathering = None;
+        driver.inputs.push(Input::Install(Arc::new(Placement::new(layout.clone()))));
+        self.step_executor(env);
+    }
+
+    /// Begins to watch for the moment at which this node has all that the layout asks of it.
+    pub(crate) fn begin_gathering(&mut self, env: &mut Env) {
+        let layout = self.layout();
+        if layout.awaits_gathering(self.id) {
+            let again = self.disk.gathered_at.replace(layout.epoch) == Some(layout.epoch);
+            env.count(if again { Kind::PullAgain } else { Kind::PullBegun });
+            self.driver().gathering = Some((layout.epoch, 0));
+            self.report_gathering(env);
+        }
+    }
+
+    /// Queues the tick that even an idle executor gets, and a collection if one is due.
+    pub(crate) fn beat_executor(&mut self, env: &Env) {
+        self.tick_executor();
+        let driver = self.driver();
+        if env.plan.collects && env.now >= driver.collects_at {
+            driver.collects_at = env.now + env.plan.patience.collect_every.as_micros() as Micros;
+            driver.inputs.push(Input::Collect { lag: env.plan.limits.lag });
+        }
+    }
+
+    pub(crate) fn wake_executor(&mut self, timer: ExecutorTimer, env: &mut Env) {
+        let driver = self.driver();
+        match timer {
+            ExecutorTimer::Tick => {
+                driver.is_tick_due = false;
+                self.tick_executor();
+            }
+            ExecutorTimer::Step => {
+                driver.is_step_due = false;
+                self.step_executor(env);
+            }
+            ExecutorTimer::Judged(number) => {
+                for (_, judging) in driver.judgings.extract_if(.., |(other, _)| *other == number) {
+                    let judge = if queues::is_queue(&judging.key) { queues::judge } else { programs::run };
+                    driver.inputs.push(Input::Judged(judging.key.clone(), judge(&judging)));
+                }
+            }
+        }
+    }
+
+    /// Handles the queued inputs, now or a moment later.
+    pub(crate) fn drain_executor(&mut self, env: &mut Env) {
+        while self.executor.as_ref().is_some_and(|driver| !driver.inputs.is_empty() && !driver.is_step_due)
+            && !self.has_failed()
+        {
+            if env.rng.chance(env.plan.limits.late_steps) {
+                self.driver().is_step_due = true;
+                let delay = env.rng.below(env.plan.delay);
+                return self.wake_after(delay, Timer::Executor(ExecutorTimer::Step), env);
+            }
+            self.step_executor(env);
+        }
+    }
+
+    fn tick_executor(&mut self) {
+        let driver = self.driver();
+        driver.inputs.push(Input::Tick);
+        let awaited = take(&mut driver.awaited);
+        if !awaited.is_empty() {
+            self.requests.hand_back(coordinator::Input::Awaited(Vec::from_iter(awaited)));
+        }
+    }
+
+    fn step_executor(&mut self, env: &mut Env) {
+        let (me, time) = (self.id, self.time(env));
+        let view = env.gossip.view(self.index, env.now);
+        let driver = self.executor.as_mut().expect("the ring has logs");
+        for input in &driver.inputs {
+            if let Input::Call(id, Call { request, window, .. }) = input {
+                let Request { key, operation, trace, .. } = &**request;
+                env.note(|| {
+                    format!("{} executes {id:?}: {key:?} {operation:?} {trace:?} {window:?}", self.index)
+                });
+                env.counts.add(Kind::Relayed, request.may_relay.into());
+            }
+        }
+        let is_stalled = driver.sync.is_some_and(|(_, since)| env.now > since + STALL);
+        let silent = Vec::from_iter(self.requests.coordinator.silent());
+        let health = |node| match node == me {
+            true if is_stalled => Health::Stalled,
+            false if view.of(node) == Liveness::Down || silent.contains(&node) => Health::Unreachable,
+            _ => Health::Healthy,
+        };
+        let free_space = |node| {
+            let is_said_full = || env.vitals.get(&node).is_some_and(|vitals| vitals.is_full);
+            let is_full = if node == me { self.replica.is_full() } else { is_said_full() };
+            if is_full { FreeSpace::Reserve } else { FreeSpace::Plenty }
+        };
+        let now = Now {
+            sets: sets::Now { moment: env.moment(), time, health: &health, free_space: &free_space },
+            liveness: &|node| view.of(node),
+            round_trip: self.topology.as_ref().map_or(Duration::ZERO, Topology::round_trip),
+            memory: env.plan.memory,
+        };
+        let result = driver.executor.step(take(&mut driver.inputs), &now);
+
+        env.checker.judges_by(self.index, time.now_ms);
+        for (trace, id) in result.iter().flat_map(|out| &out.traced) {
+            env.checker.verify(env.history.began(*trace, *id));
+        }
+        for change in driver.written.take() {
+            env.note_write(self.index, change);
+        }
+        match result {
+            Ok(out) => self.carry_out_step(out, env),
+            Err(StorageError::NoSpace { .. }) => self.ended = Some(Ended::DiskFailed),
+            Err(why) => env.checker.fail(format!("the executor of {} fails: {why}", self.index)),
+        }
+    }
+
+    fn carry_out_step(&mut self, mut out: Outputs, env: &mut Env) {
+        let driver = self.executor.as_mut().expect("the ring has logs");
+        driver.promises.append(&mut out.promises);
+        driver.awaited.extend(out.messages.iter().map(|(to, _)| *to));
+        if let Some(sync) = out.sync {
+            driver.sync = Some((sync, driver.sync.map_or(env.now, |(_, since)| since)));
+            self.sync_soon(env);
+        }
+        for (to, message) in out.messages {
+            env.note(|| format!("{} tells {}: {}", self.index, index_of(to), described(&message)));
+            env.send(self.index, index_of(to), Packet::Sets(Box::new(message)));
+        }
+        for (id, result) in &out.results {
+            env.note(|| format!("{} has executed {id:?}: {result:?}", self.index));
+            env.counts.add(
+                Kind::Redirected,
+                matches!(result, Err(Failure::Declined(Declined::Redirect(_)))).into(),
+            );
+        }
+        if !out.results.is_empty() {
+            self.requests.hand_back(coordinator::Input::Results(self.id, out.results));
+        }
+        for (id, mut request, deadline) in out.asks {
+            if let Operation::Offer(write) = &request.operation {
+                let number = env.fresh();
+                request.trace = env.history.offered(number, write, &env.plan.keys);
+            }
+            self.requests.hand_back(coordinator::Input::Ask(id, Box::new(request), deadline));
+        }
+        for judging in out.judgings {
+            self.begin_judging(judging, env);
+        }
+        if let Some(node) = out.newer_layout_at {
+            self.fetch(index_of(node), self.layout().epoch + 1, env);
+        }
+        self.report_gathering(env);
+        self.schedule_tick(env);
+    }
+
+    fn begin_judging(&mut self, judging: Judging, env: &mut Env) {
+        if let Some(trees) = env.trees.as_ref().filter(|_| !env.plan.keys.contains(&judging.key)) {
+            return self.upkeep.spawn(|shell| trees.judge(shell, None, judging));
+        }
+        let number = env.fresh();
+        self.driver().judgings.push((number, judging));
+        let longest = env.rng.pick(&[MS, MS, MS, 20 * MS, 300 * MS]);
+        let delay = env.program_time(longest);
+        self.wake_after(delay, Timer::Executor(ExecutorTimer::Judged(number)), env);
+    }
+
+    fn report_gathering(&mut self, env: &mut Env) {
+        let driver = self.executor.as_mut().expect("the ring has logs");
+        let Some((epoch, reported)) = driver.gathering else { return };
+        let (has, gets) = driver.executor.gathered();
+        if has > reported {
+            driver.gathering = Some((epoch, has));
+            env.progress.entry(self.index).or_default().push(env.now);
+            self.membership.pulled(epoch, has as u64);
+        }
+        let member = self.membership.layout().member(self.id);
+        let is_leaving = member.is_some_and(|member| member.standing == Standing::Leaving);
+        if has == gets && !(is_leaving && driver.has_deferred_writes()) {
+            driver.gathering = None;
+            env.note(|| format!("{} has gathered for {epoch}", self.index));
+            env.count(Kind::PullDone);
+            self.membership.pull_ended(epoch, true);
+        }
+    }
+
+    fn schedule_tick(&mut self, env: &mut Env) {
+        let driver = self.driver();
+        let is_busy = !driver.executor.is_idle() || !driver.awaited.is_empty() || driver.gathering.is_some();
+        if is_busy && !driver.is_tick_due {
+            driver.is_tick_due = true;
+            self.wake_after(TICK, Timer::Executor(ExecutorTimer::Tick), env);
+        }
+    }
+}
+
+/// A message in one short line.
+fn described(Message { epoch, set, body }: &Message) -> String {
+    let mut text = format!("set {:04x} at {epoch}: {body:?}", set.id().0 as u16);
+    text.truncate(text.floor_char_boundary(300));
+    text
+}
+
+/// The commands that a message brings to a follower.
+fn commands(message: &Message) -> impl Iterator<Item = &Arc<sets::Command>> {
+    let entries = match &message.body {
+        Body::Log(log::Message { body: log::Body::Append(append), .. }) => &append.suffix.entries[..],
+        _ => &[],
+    };
+    entries.iter().filter_map(|entry| entry.command.as_ref())
+}
+
+/// Whether a message brings any command to a follower.
+pub(crate) fn has_commands(message: &Message) -> bool {
+    commands(message).next().is_some()
+}
+
+/// How many values of keys a message has.
+pub(crate) fn values(message: &Message) -> u64 {
+    if let Body::Fetched(fetched) = &message.body {
+        let is_of_key = |key: &[u8]| key.is_ascii();
+        return fetched.records.iter().filter(|(key, record)| is_of_key(key) && record.value.is_some()).count()
+            as u64;
+    }
+    let records = commands(message).flat_map(|command| match &command.action {
+        Action::Write(writes) => &writes.records[..],
+        _ => &[],
+    });
+    records.filter(|written| written.record.value.is_some()).count() as u64
+}
