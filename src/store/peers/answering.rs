@@ -26,7 +26,7 @@ use tonic::Streaming;
 
 /// How long a new link may take to send its first message, which names the node that opened it. Also how long the link
 /// waits then if this node is about to join the ring.
-const HELLO: Duration = Duration::from_secs(3);
+pub(super) const HELLO: Duration = Duration::from_secs(3);
 
 /// Queues the answers of a link. Cheap to clone.
 #[derive(Clone)]
@@ -201,6 +201,9 @@ impl Peers {
         let Forward { request, window, timeout_ms, deadline_us, .. } = forward;
         if window.is_some_and(|window| window.above() > latest) {
             return Err(StoreError::Declined(Declined::Window));
+        }
+        if let Operation::Offer(write) = &request.operation {
+            convert::stamp(write.record.version.hlc, latest)?;
         }
         let times = (Duration::from_millis(timeout_ms.into()), deadline_us);
         match deadline_of(&request, &link.queue, times, arrived) {

@@ -38,11 +38,12 @@ use crate::record::clock::{Stamp, at_ms};
 use crate::record::intent::is_decision;
 use crate::repeat::WriteId;
 use crate::replica::engine::StorageError;
+use crate::replica::snapshots::waits_for_barrier;
 use crate::request::judge::{Judged, Judging};
 use crate::request::quorum::Consistency;
 use crate::ring::layout::Phase;
 use crate::ring::node::{Liveness, Moment, NodeId};
-use crate::ring::token::Segment;
+use crate::ring::token::{Epoch, Segment};
 use crate::sets::{
     self, Assignment, Basis, Config, Message, Outcome, Placement, Recovered, Set, Sets, Store, SyncId,
 };
@@ -67,6 +68,8 @@ pub struct Executor<S> {
     sets: Sets<S, Task>,
     /// What the next step of the sets gets.
     inputs: Vec<sets::Input<Task>>,
+    /// What they get when a backup has lifted its barrier.
+    paused: Vec<sets::Input<Task>>,
     calls: Calls,
     latches: Latches,
     holds: Holds,
@@ -118,6 +121,8 @@ pub struct Now<'a> {
     pub round_trip: Duration,
     /// Its `total` is what the values of locked keys may take.
     pub memory: MemoryLimits,
+    /// Whether the replica [pauses writes](crate::replica::Replica::pauses_writes) for a backup.
+    pub pauses_writes: bool,
 }
 
 impl Now<'_> {
@@ -178,6 +183,7 @@ impl<S: Store> Executor<S> {
             me: config.me,
             sets: Sets::open(config, store, recovered)?,
             inputs: Vec::new(),
+            paused: Vec::new(),
             calls: Calls::new(secret),
             latches: Latches::default(),
             holds: Holds::default(),
@@ -222,6 +228,11 @@ impl<S: Store> Executor<S> {
         (segments.iter().filter(|segment| has(segment)).count(), segments.len())
     }
 
+    /// The epoch of its placement.
+    pub fn epoch(&self) -> Epoch {
+        self.sets.placement().epoch()
+    }
+
     /// See [`Sets::has_deferred_writes`].
     pub fn has_deferred_writes(&self) -> bool {
         self.sets.has_deferred_writes()
@@ -229,7 +240,7 @@ impl<S: Store> Executor<S> {
 
     /// Whether it has no calls and no locks. It needs few ticks then.
     pub fn is_idle(&self) -> bool {
-        self.calls.is_empty() && self.holds.is_empty() && self.queues.is_empty()
+        self.calls.is_empty() && self.paused.is_empty() && self.holds.is_empty() && self.queues.is_empty()
     }
 
     /// The memory for the values of locked keys.
@@ -267,6 +278,15 @@ impl<S: Store> Executor<S> {
     }
 
     fn step_sets(&mut self, now: &Now<'_>) -> Result<(), StorageError> {
+        if now.pauses_writes {
+            // A peek must not overtake a replacement of its key.
+            let waits = |input: &mut _| {
+                waits_for_barrier(input) || matches!(input, sets::Input::Request(Task::Peek(_), _))
+            };
+            self.paused.extend(self.inputs.extract_if(.., waits));
+        } else {
+            self.inputs.splice(..0, self.paused.drain(..));
+        }
         let mut outputs = self.sets.step(self.inputs.drain(..), &now.sets)?;
         self.out.messages.append(&mut outputs.messages);
         self.out.promises.append(&mut outputs.promises);
