@@ -207,7 +207,7 @@ impl Running {
     }
 
     fn carry_out(&mut self, outputs: Outputs, requests: &Arc<Requests>) {
-        let Outputs { results, asks, judgings, messages, promises, sync, newer_layout_at } = outputs;
+        let Outputs { results, asks, judgings, messages, promises, sync, newer_layout_at, .. } = outputs;
         let mut frames = BTreeMap::<NodeId, Vec<Message>>::new();
         for (to, message) in messages {
             frames.entry(to).or_default().push(message);
