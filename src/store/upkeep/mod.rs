@@ -103,17 +103,13 @@ impl Upkeep {
         // The sets copy, heal and collect by themselves.
         let without_log = async {
             if !USES_LOG {
-                tokio::join!(
-                    self.repair.run(self),
-                    collection::run(self),
-                    mend::run(self),
-                    healing::run(self)
-                );
+                tokio::join!(self.repair.run(self), collection::run(self), healing::run(self));
             }
         };
         tokio::join!(
             without_log,
             self.sweeps.run(),
+            mend::run(self),
             lost_pages::run(self),
             backlog::run(self),
             scrub::run(self),

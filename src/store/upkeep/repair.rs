@@ -1,14 +1,19 @@
 //! A round of repair that an operator asks for.
 
 use super::Upkeep;
+use crate::core::USES_LOG;
 use crate::core::replica::repair::RepairProgress;
 use crate::location::tasks;
 use crate::store::error::StoreError;
 use crate::wire::store::RepairResponse;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::watch;
 use tokio_stream::wrappers::WatchStream;
 use tokio_stream::{Stream, StreamExt};
+
+/// How often a node with logs looks whether it has caught up.
+const LOOK_EVERY: Duration = Duration::from_millis(100);
 
 /// Starts a round now, and returns its progress. It ends early when the client stops reading that.
 pub(crate) fn on_demand(
@@ -18,7 +23,10 @@ pub(crate) fn on_demand(
     tasks::spawn(async move {
         let mut report = |progress| _ = sender.send_replace(Some(Ok(response(progress, false))));
         let round = async {
-            upkeep.ring.layout()?;
+            let layout = upkeep.ring.layout()?;
+            if USES_LOG {
+                return Ok(catch_up(&upkeep, layout.slots(upkeep.ring.me).len() as u64, &mut report).await);
+            }
             let ended = upkeep.repair.round(&*upkeep, &mut report).await;
             ended.map_err(|setback| StoreError::Unavailable(setback.to_string()))
         };
@@ -29,6 +37,20 @@ pub(crate) fn on_demand(
         sender.send_replace(Some(ended.map(|progress| response(progress, true))));
     });
     WatchStream::new(receiver).filter_map(|progress| progress)
+}
+
+/// Waits until the sets have copied what this node has missed of its `segments`. They begin that by themselves.
+async fn catch_up(upkeep: &Upkeep, segments: u64, report: &mut impl FnMut(RepairProgress)) -> RepairProgress {
+    loop {
+        let incomplete = upkeep.owner.executor.inspect(|executor| executor.incomplete() as u64).await;
+        let compared = segments.saturating_sub(incomplete.unwrap_or(segments));
+        let progress = RepairProgress { compared, to_compare: segments, ..RepairProgress::default() };
+        if compared == segments {
+            return progress;
+        }
+        report(progress);
+        tokio::time::sleep(LOOK_EVERY).await;
+    }
 }
 
 fn response(progress: RepairProgress, done: bool) -> RepairResponse {

@@ -214,6 +214,7 @@ impl<S: Store> Executor<S> {
             keys: vec![Key { name, token, segment, since: *since }],
             operation,
             deadline,
+            patience: self.patience,
             needs_all: pending.request.consistency == Consistency::All,
         };
         self.inputs.push(sets::Input::Request(Task::Call(id), request));
@@ -229,6 +230,8 @@ impl<S: Store> Executor<S> {
                 return self.retry(id, Need::Settling, now);
             }
             Outcome::Unsettled => return self.retry(id, Need::Settling, now),
+            // Its condition may need only the version.
+            Outcome::Damaged if pending.place == Place::Sets => return self.retry(id, Need::Judging, now),
             // Its attempt could still commit. The judging of a read stores that it has not.
             Outcome::Inspected(None, _) if is_decision(&request.key) => {
                 return self.retry(id, Need::Judging, now);

@@ -156,6 +156,10 @@ impl<S: Store> Executor<S> {
     pub(super) fn hold(&mut self, key: &Bytes, base: Option<Record>, basis: Basis, now: &Now<'_>) {
         let id = self.latches.get_mut(key).waiting.pop_front().expect("a lock waits");
         let (attempt, &lock) = self.calls[id].request.lock().expect("only a lock needs a hold");
+        if base.as_ref().is_some_and(|base| base.is_lost_at(basis.time.now_ms)) {
+            // Not even an abort may write a lost value under a new version.
+            return self.end(id, Err(Failure::ValueLost));
+        }
         self.holds.renew(attempt, self.calls[id].since);
         if !self.holds.admit(attempt, base.as_ref().map_or(0, Record::value_bytes), now) {
             return self.end(id, Err(Failure::TooLarge(Excess::Held)));

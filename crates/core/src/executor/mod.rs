@@ -62,6 +62,9 @@ use std::time::Duration;
 /// The most leftovers that a node cleans up at a time. The next collection finds the others again.
 const MAX_CLEANUPS: usize = 256;
 
+/// How long a request waits for a good copy of a damaged value, beyond two round trips.
+const DAMAGE_PATIENCE: Duration = Duration::from_millis(400);
+
 /// See the module's documentation.
 pub struct Executor<S> {
     me: NodeId,
@@ -75,6 +78,8 @@ pub struct Executor<S> {
     holds: Holds,
     queues: Queues,
     grace: GracePeriod,
+    /// The [patience](sets::Request::patience) of the requests of this step.
+    patience: Moment,
     /// The last stamp that it has given to a lock or a program.
     clock: Stamp,
     asks: BTreeMap<AskId, Purpose>,
@@ -189,6 +194,7 @@ impl<S: Store> Executor<S> {
             holds: Holds::default(),
             queues: Queues::default(),
             grace: GracePeriod::default(),
+            patience: Moment::ZERO,
             clock: 0,
             asks: BTreeMap::new(),
             last_ask: AskId(0),
@@ -203,6 +209,7 @@ impl<S: Store> Executor<S> {
         now: &Now<'_>,
     ) -> Result<Outputs, StorageError> {
         self.grace.round_trip = now.round_trip;
+        self.patience = now.moment() + DAMAGE_PATIENCE + 2 * now.round_trip;
         for input in inputs {
             self.handle(input, now)?;
         }
@@ -226,6 +233,14 @@ impl<S: Store> Executor<S> {
         let gets = |segment: &Segment| placement.planned(*segment).is_some_and(is_own);
         let segments = Vec::from_iter(placement.layout().segments.all().filter(gets));
         (segments.iter().filter(|segment| has(segment)).count(), segments.len())
+    }
+
+    /// How many of the segments whose requests come to this node it has yet to copy.
+    pub fn incomplete(&self) -> usize {
+        let placement = self.sets.placement();
+        let is_own = |segment: &Segment| placement.home(*segment).set.owner(self.me).is_some();
+        let own = placement.layout().segments.all().filter(is_own);
+        own.filter(|segment| !self.sets.is_complete_on_disk(*segment)).count()
     }
 
     /// The epoch of its placement.
@@ -335,8 +350,12 @@ impl<S: Store> Executor<S> {
 
     /// Makes a request for the set that has this key now.
     fn submit(&mut self, task: Task, key: &Bytes, operation: sets::Operation, deadline: Moment) {
+        // A replacement needs only the version of a record.
+        let patience =
+            if matches!(operation, sets::Operation::Replace(_)) { Moment::ZERO } else { self.patience };
         let request = sets::Request::new(self.sets.placement(), [key.clone()], operation, deadline);
-        self.inputs.push(sets::Input::Request(task, request.expect("one key is in one set")));
+        let request = sets::Request { patience, ..request.expect("one key is in one set") };
+        self.inputs.push(sets::Input::Request(task, request));
     }
 
     /// The version of the last of so many new stamps for a key that was peeked at.

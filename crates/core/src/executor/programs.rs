@@ -130,8 +130,10 @@ impl<S: Store> Executor<S> {
                 self.queues.advance(&key, now);
             }
             Outcome::Preempted(outcomes) => {
-                let has_verdict = |id: &CallId| replies::has_verdict(&self.calls[*id].request);
-                let writes = Vec::from_iter(calls.iter().copied().filter(has_verdict));
+                let is_write = |(id, effect): &(&CallId, &Effect)| {
+                    replies::verdict(&self.calls[**id].request, effect).is_some()
+                };
+                let writes = Vec::from_iter(calls.iter().zip(&effects).filter(is_write).map(|(id, _)| *id));
                 let preempted = Vec::from_iter(outcomes.iter().map(|(at, _)| writes[*at]));
                 for id in calls.into_iter().filter(|id| !preempted.contains(id)) {
                     self.dispatch(id, now);

@@ -50,6 +50,7 @@ pub(super) fn inspected(
 ) -> Result {
     let record = record.map(|record| *record);
     match (&request.operation, record) {
+        (_, Some(record)) if record.is_lost() => Err(Failure::ValueLost),
         (Operation::Look(needs_value), record) => {
             Ok(with_record(stepped(Version { hlc: floor, node: 0 }, epoch), record, *needs_value))
         }
@@ -103,28 +104,24 @@ pub(super) fn evaluated(request: &Request, verdict: Verdict, epoch: Epoch) -> Re
 
 /// The result of a write that was judged, and had this effect.
 pub(super) fn judged(request: &Request, effect: Effect, value_bytes: usize, epoch: Epoch) -> Result {
-    let mut reply = evaluated(request, whole_verdict(request, effect), epoch)?;
+    let mut reply = evaluated(request, whole_verdict(request, effect).ok_or(Failure::ValueLost)?, epoch)?;
     reply.value_bytes = value_bytes;
     Ok(reply)
 }
 
-/// Whether a request that is judged may get a receipt.
-pub(super) fn has_verdict(request: &Request) -> bool {
-    matches!(request.operation, Operation::Change(_) | Operation::Run(_))
-}
-
-/// What the receipt of a request keeps of this effect.
+/// What the receipt of a request keeps of this effect, if it may get one.
 pub(super) fn verdict(request: &Request, effect: &Effect) -> Option<Verdict> {
-    let mut verdict = has_verdict(request).then(|| whole_verdict(request, effect.clone()))?;
+    let mut verdict = whole_verdict(request, effect.clone()).filter(|_| !request.reads())?;
     if let Verdict::Ran { output, .. } = &mut verdict {
         output.take_if(|output| output.len() > MAX_KEPT_OUTPUT_BYTES);
     }
     Some(verdict)
 }
 
-fn whole_verdict(request: &Request, effect: Effect) -> Verdict {
+/// `None` if the request needs a value that is lost.
+fn whole_verdict(request: &Request, effect: Effect) -> Option<Verdict> {
     let sum = |output: &Bytes| str::from_utf8(output).ok()?.parse::<i64>().ok();
-    match (effect, &request.operation) {
+    Some(match (effect, &request.operation) {
         (Effect::Changed(version, output), Operation::Change(_)) => {
             Verdict::Written { version, sums: Vec::from_iter(sum(&output)) }
         }
@@ -133,8 +130,7 @@ fn whole_verdict(request: &Request, effect: Effect) -> Verdict {
         }
         (Effect::Unchanged(output), _) => Verdict::Ran { version: None, output: Some(output) },
         (Effect::Unmet(why, version), _) => Verdict::Unmet { at: 0, why, version },
-        (Effect::ValueLost | Effect::Earlier(_), _) => {
-            unreachable!("a peek shows no lost value and no receipt")
-        }
-    }
+        (Effect::ValueLost, _) => return None,
+        (Effect::Earlier(_), _) => unreachable!("only a replacement looks for receipts"),
+    })
 }

@@ -7,6 +7,8 @@
 //! didn't find on the disk.
 
 use super::{Driver, Event, Setback, keep_pulled, sleep};
+use crate::USES_LOG;
+use crate::coordinator::Operation;
 use crate::mutants::{Mutant, planted};
 use crate::record::{Record, Version};
 use crate::replica::SnapshotPage;
@@ -148,7 +150,20 @@ async fn mend_one(node: &impl Driver, layout: &Layout, slot: Slot, key: &Bytes) 
     let wanted = key.clone();
     match node.with_replica(move |replica| Ok(replica.engine().get(slot, &wanted)?)).await {
         Ok(Some(own)) if !own.is_lost() => store(node, layout.epoch, slot, key, own).await,
+        _ if USES_LOG => fetch(node, slot, key).await,
         _ => copy(node, layout, slot, key, Version::ABSENT).await,
+    }
+}
+
+/// Lets the sets fetch a damaged value. They do that for each read that meets one, also if they pass the read on.
+async fn fetch(node: &impl Driver, slot: Slot, key: &Bytes) -> Copied {
+    node.clean_up(key.clone(), Operation::Look(false)).await;
+    sleep(node, node.settings().retry_after).await;
+    let key = key.clone();
+    match node.with_replica(move |replica| Ok(replica.engine().get(slot, &key)?)).await {
+        Ok(Some(own)) if own.is_lost() => Copied::NoGoodCopy,
+        Ok(_) => Copied::Mended,
+        Err(_) => Copied::Unanswered,
     }
 }
 

@@ -50,6 +50,8 @@ pub(crate) struct Draft<'a, S> {
     missing: Vec<Key>,
     /// The keys whose replacements wait.
     replacing: QuickSet<Bytes>,
+    /// Whether the present request waits for good copies of damaged values.
+    is_patient: bool,
     /// The last entry that the present request has seen.
     seen: Option<Position>,
 }
@@ -106,6 +108,7 @@ impl<'a, S: Store> Draft<'a, S> {
             receipts: Vec::new(),
             missing: Vec::new(),
             replacing: QuickSet::default(),
+            is_patient: true,
             seen: None,
         }
     }
@@ -114,6 +117,7 @@ impl<'a, S: Store> Draft<'a, S> {
     /// move.
     pub(crate) fn evaluate(&mut self, request: &Request) -> Result<Option<Evaluation>, StorageError> {
         self.seen = None;
+        self.is_patient = self.moment < request.patience;
         let logged_bytes = self.record_bytes + self.receipts.len();
         let keys = &request.keys;
         let result = match &request.operation {
@@ -315,8 +319,10 @@ impl<'a, S: Store> Draft<'a, S> {
         let space = self.space;
         let values = self.values(keys, |at| !is_blind(&changes[at]) || space == FreeSpace::Scarce)?;
         for (at, (change, value)) in changes.iter().zip(&values).enumerate() {
-            if !is_blind(change) && value.as_ref().is_some_and(Record::is_intent) {
-                return Err(Blocked::Refused(Outcome::Unsettled));
+            match value.as_ref().filter(|_| !is_blind(change)) {
+                Some(value) if value.is_intent() => return Err(Blocked::Refused(Outcome::Unsettled)),
+                Some(value) if value.is_lost() => return Err(Blocked::Refused(Outcome::Damaged)),
+                _ => {}
             }
             if let Some(why) = change.unmet(value.as_ref(), self.time.now_ms) {
                 return Ok(Verdict::Unmet { at, why, version: value.as_ref().map(Record::shown_version) });
@@ -485,7 +491,9 @@ impl<'a, S: Store> Draft<'a, S> {
         let record = self.data.engine()?.get(slot, &key.name)?;
         if record.as_ref().is_some_and(|record| record.is_lost_at(self.replica.committed.time_ms)) {
             self.missing.push(key.clone());
-            return Err(Blocked::Waits);
+            if self.is_patient {
+                return Err(Blocked::Waits);
+            }
         }
         Ok(record)
     }

@@ -32,6 +32,9 @@ pub struct Request {
     pub operation: Operation,
     /// It doesn't begin after this moment.
     pub deadline: Moment,
+    /// Until this moment, it waits for a good copy of a damaged value. A peek or an inspection then shows the value as
+    /// [lost](Record::lost), and a write that needs it is refused.
+    pub patience: Moment,
     /// Whether the reply to a write waits until every owner has it on disk.
     pub needs_all: bool,
 }
@@ -156,6 +159,7 @@ impl Request {
             keys,
             operation,
             deadline,
+            patience: Moment::MAX,
             needs_all: false,
         })
     }
@@ -201,7 +205,7 @@ pub enum Outcome {
     Evaluated(Verdict),
     /// The write is on this owner's disk, with this version.
     Deferred(Version),
-    /// This owner's copy of the value is damaged.
+    /// This attempt has done nothing, because this owner has no good copy of a value.
     Damaged,
     /// This attempt has done nothing. Send it to that node, which may be the same one.
     Redirect(NodeId),
