@@ -16,8 +16,9 @@ use thrifty::cache::CacheConfig;
 use thrifty::core::record::{Record, Version};
 use thrifty::core::ring::layout::{Layout, Phase, Replicas};
 use thrifty::core::ring::node::{Address, Liveness, NodeId, RingId};
-use thrifty::core::ring::token::{Segment, SegmentCount};
+use thrifty::core::ring::token::{Segment, SegmentCount, Slot};
 use thrifty::core::ring::transition::Patience;
+use thrifty::core::sets::is_segment_slot;
 use thrifty::location::state::NodeState;
 use thrifty::location::{Announcement, Departure, Location, LocationConfig};
 use thrifty::node::{self, Command, Extras, Listener, Node, Role, StoreSettings};
@@ -305,7 +306,8 @@ impl Ring {
             let host = self.hosts[*host].borrow();
             let (me, layout) = host.location.as_ref().and_then(|it| Some((it.me(), it.layout()?)))?;
             let slots = layout.slots(me);
-            if let Some((slot, _)) = host.engine.slots().into_iter().find(|(slot, _)| !slots.contains(slot)) {
+            let is_foreign = |slot: &Slot| is_segment_slot(*slot) && !slots.contains(slot);
+            if let Some((slot, _)) = host.engine.slots().into_iter().find(|(slot, _)| is_foreign(slot)) {
                 return Some(format!("{me:.8} keeps {slot:?}, and should not at epoch {}", layout.epoch));
             }
             for slot in slots {

@@ -1,6 +1,7 @@
 //! The owner's work in the background: it watches the disk and the clock, and frees space while it is full.
 
 use super::Owner;
+use crate::core::USES_LOG;
 use crate::core::ring::node::NodeId;
 use crate::store::blocking;
 use crate::store::commit::disk_watchdog;
@@ -112,6 +113,10 @@ impl Owner {
 
     /// Frees the space of all expired values on this node.
     pub(in crate::store) async fn free_expired(self: &Arc<Self>) -> Result<(), StoreError> {
+        // The sets do that at each collection.
+        if USES_LOG {
+            return Ok(());
+        }
         let now_ms = self.saved_time().await?;
         for slot in self.ring.layout()?.slots(self.ring.me) {
             let space = self.space.clone();

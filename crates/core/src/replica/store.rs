@@ -76,12 +76,20 @@ struct Effects {
     coverages: Vec<(Segment, Coverage)>,
 }
 
+impl<E: Engine> Replica<E> {
+    /// Whether its node may start again with the same id. A test may keep an engine in memory for that.
+    pub fn is_durable(&self) -> bool {
+        self.engine.needs_sync() || self.layout().member(self.me).is_some_and(|member| member.durable)
+    }
+}
+
 impl<E: BatchEngine> ReplicaStore<E> {
     /// Reads the logs of the replica's engine. The replica must answer nothing before that, because it doesn't know its
     /// tails. If the logs are damaged, this fails with [`StorageError::Corrupt`].
     pub fn open(replica: Arc<Replica<E>>) -> Result<Self, StorageError> {
+        let is_durable = replica.is_durable();
         let engine = Arc::new(ReplicaEngine(replica));
-        let medium = if engine.needs_sync() {
+        let medium = if is_durable {
             Medium::Durable(DurableStore::open(engine.clone())?)
         } else {
             Medium::Memory(Stored::default())

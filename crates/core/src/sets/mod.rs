@@ -76,7 +76,7 @@ pub use serving::request::{
     Attempt, Basis, Key, MAX_KEYS, MAX_READ_BYTES, Operation, Outcome, Replacement, Request, Verdict,
 };
 pub use space::FreeSpace;
-pub(crate) use store::is_segment_slot;
+pub use store::is_segment_slot;
 pub use store::{Change, Coverage, DurableStore, Holding, Partition, Store, Stored, founding};
 
 use crate::log::{Health, Term};

@@ -19,6 +19,7 @@ use crate::store::commit::committer::panic_message;
 use crate::store::owner::executor::{Event, NodeExecutor};
 use crate::store::ring::FETCH_TIMEOUT;
 use crate::wire::budget::Held;
+use crate::wire::trace::Trace;
 use futures_util::FutureExt;
 use health::Members;
 use std::collections::{BTreeMap, BTreeSet};
@@ -155,7 +156,7 @@ impl Running {
         while !self.inputs.is_empty() {
             let outputs = self.step(requests)?;
             has_sent |= !outputs.messages.is_empty();
-            self.carry_out(outputs, requests);
+            self.carry_out(outputs, requests)?;
         }
         self.activity.end_step(has_work || has_sent || !self.executor.is_idle(), requests.ring.now());
         inspections.into_iter().for_each(|look| look(&self.executor));
@@ -183,7 +184,7 @@ impl Running {
         let (location, me) = (requests.ring.location(), requests.ring.me);
         let (liveness, silent) = (location.present_liveness(), requests.silent.load());
         let moment = requests.ring.now();
-        self.syncer.note(&self.inputs, &requests.owner);
+        self.syncer.note(&self.inputs);
         let own_health = self.syncer.health(moment).min(self.members.health(me));
         let health = |node| {
             if node == me { own_health } else { self.members.health_of_other(node, &liveness, &silent) }
@@ -206,8 +207,11 @@ impl Running {
         self.executor.step(self.inputs.drain(..), &now)
     }
 
-    fn carry_out(&mut self, outputs: Outputs, requests: &Arc<Requests>) {
-        let Outputs { results, asks, judgings, messages, promises, sync, newer_layout_at, .. } = outputs;
+    fn carry_out(&mut self, outputs: Outputs, requests: &Arc<Requests>) -> Result<(), StorageError> {
+        let Outputs { results, asks, judgings, messages, promises, sync, newer_layout_at, traced } = outputs;
+        for (trace, _) in traced {
+            Trace::from(trace).say("this node's executor has got it");
+        }
         let mut frames = BTreeMap::<NodeId, Vec<Message>>::new();
         for (to, message) in messages {
             frames.entry(to).or_default().push(message);
@@ -216,7 +220,7 @@ impl Running {
             self.awaited.insert(to);
             requests.links.replicate(to, frame);
         }
-        self.inputs.extend(self.syncer.sync(sync, promises, requests).map(Input::Synced));
+        self.inputs.extend(self.syncer.sync(sync, promises, requests)?.map(Input::Synced));
         if !results.is_empty() {
             requests.inbox.send(coordinator::Input::Results(requests.ring.me, results));
         }
@@ -236,6 +240,7 @@ impl Running {
         if let Some(from) = newer_layout_at {
             self.fetch_layout(from, requests);
         }
+        Ok(())
     }
 
     fn fetch_layout(&mut self, from: NodeId, requests: &Requests) {

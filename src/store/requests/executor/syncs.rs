@@ -75,30 +75,30 @@ impl Syncer {
         id: Option<SyncId>,
         promises: Promises,
         requests: &Requests,
-    ) -> Option<SyncId> {
-        let Some(jobs) = &self.jobs else { return id };
+    ) -> Result<Option<SyncId>, StorageError> {
         self.has_unsaved_promises |= !promises.is_empty();
         self.promises.extend(promises.into_iter().map(|promise| (promise.0.id(), promise)));
-        let id = id?;
+        let Some(id) = id else { return Ok(None) };
         let promises = std::mem::take(&mut self.has_unsaved_promises).then(|| {
             let layout = self.committer.replica().layout();
             self.promises.retain(|_, (set, _)| set.nodes().iter().all(|node| layout.is_member(*node)));
             self.promises.values().cloned().collect()
         });
+        let Some(jobs) = &self.jobs else {
+            promises.map_or(Ok(()), |promises: Promises| save_promises(&*requests.owner.vault, &promises))?;
+            requests.owner.space.look(self.committer.replica());
+            return Ok(Some(id));
+        };
         self.running.push_back((id, requests.ring.now()));
         let _disk_has_failed = jobs.send(Job { id, promises });
-        None
+        Ok(None)
     }
 
-    /// Notes what the next step gets. A node checks its space after each sync, also if that does nothing.
-    pub(super) fn note(&mut self, inputs: &[Input], owner: &Owner) {
-        let synced =
-            inputs.iter().filter_map(|input| if let Input::Synced(id) = input { Some(*id) } else { None });
+    /// Notes the syncs that have ended among the inputs of the next step.
+    pub(super) fn note(&mut self, inputs: &[Input]) {
+        let synced = inputs.iter().filter_map(|input| if let Input::Synced(id) = input { Some(*id) } else { None });
         let synced = synced.max();
         self.running.retain(|(id, _)| Some(*id) > synced);
-        if self.jobs.is_none() && synced.is_some() {
-            owner.space.look(self.committer.replica());
-        }
     }
 
     pub(super) fn health(&self, now: Moment) -> Health {

@@ -27,7 +27,9 @@ struct Node {
 
 impl Node {
     fn new(engine: AnyEngine) -> Self {
-        let layout = Arc::new(ring_of(1, 1, 1).beginning_logs());
+        let mut layout = ring_of(1, 1, 1).beginning_logs();
+        layout.members[0].durable = engine.needs_sync();
+        let layout = Arc::new(layout);
         let replica = Arc::new(Replica::new(ME, engine, layout.clone(), Clock::resume(0)).unwrap());
         let placement = Placement::new(layout);
         let mut store = ReplicaStore::open(replica.clone()).unwrap();

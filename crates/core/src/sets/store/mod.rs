@@ -81,7 +81,7 @@ pub(super) fn receipts_slot(set: SetId) -> Slot {
 }
 
 /// Whether a slot has the keys of a segment, and no metadata, deferred writes or receipts.
-pub(crate) fn is_segment_slot(slot: Slot) -> bool {
+pub fn is_segment_slot(slot: Slot) -> bool {
     slot.acquired < METADATA_SLOT.acquired
 }
 
