@@ -1,7 +1,7 @@
 //! What holds in a coordinator after each step. The simulator and the tests check it.
 
-use super::Coordinator;
 use super::context::Place;
+use super::{Coordinator, Waiter};
 use crate::testing::ensure;
 
 impl<W> Coordinator<W> {
@@ -15,5 +15,12 @@ impl<W> Coordinator<W> {
         self.router.check(cx)?;
         self.orchestrator.check(cx)?;
         self.executor.check(cx)
+    }
+}
+
+impl<W: Waiter> Coordinator<W> {
+    /// Whether it has no requests and no workflows. It may still ping the nodes to which the sets have sent messages.
+    pub fn is_at_rest(&self) -> bool {
+        self.in_flight() == 0 && self.orchestrator.is_idle() && self.executor.is_idle()
     }
 }
