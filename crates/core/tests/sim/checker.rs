@@ -402,6 +402,12 @@ impl Checker {
         }
     }
 
+    /// Records that a key had this record in the middle of a committed entry.
+    pub(crate) fn passed(&mut self, key: usize, record: &Record) {
+        self.appended(key, record);
+        self.keys[key].took.insert(record.version);
+    }
+
     /// Records that a floor covers this version, so that each owner may drop it.
     pub(crate) fn forgotten(&mut self, key: usize, version: Version) {
         self.keys[key].forgotten.insert(version);

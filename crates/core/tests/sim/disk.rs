@@ -9,7 +9,7 @@ use thrifty_core::replica::engine::simulated::SimulatedEngine;
 use thrifty_core::ring::ballot::Vote;
 use thrifty_core::ring::layout::Layout;
 use thrifty_core::ring::token::Epoch;
-use thrifty_core::sets::{Damage, Set};
+use thrifty_core::sets::Set;
 
 /// The engine of a node. Its processes use it one after the other.
 pub(crate) type SharedEngine = Arc<SimulatedEngine>;
@@ -24,8 +24,8 @@ pub(crate) struct Disk {
     pub(crate) vote: Option<(Epoch, Vote<Arc<Layout>>)>,
     /// The terms that it has promised.
     pub(crate) promises: Vec<(Arc<Set>, Term)>,
-    /// What the logs have yet to learn of.
-    pub(crate) damage: Option<Damage>,
+    /// Whether it has rotted, and its sets have not healed all on disk since.
+    pub(crate) has_damaged_logs: bool,
     /// The clock's durable mark.
     pub(crate) mark: Stamp,
     /// The time by which values have expired, as the node has shown.

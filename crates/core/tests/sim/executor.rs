@@ -22,18 +22,24 @@ use thrifty_core::replica::engine::{Engine, StorageError};
 use thrifty_core::replica::store::{ReplicaEngine, ReplicaStore};
 use thrifty_core::request::judge::Judging;
 use thrifty_core::ring::census::Topology;
-use thrifty_core::ring::layout::{Layout, Standing};
+use thrifty_core::ring::layout::{Layout, Phase, Standing};
 use thrifty_core::ring::node::{Liveness, NodeId};
 use thrifty_core::ring::token::Epoch;
 use thrifty_core::sets::{
-    self, Action, Body, Change, Config, DurableStore, FreeSpace, Message, Placement, Recovered, Set, Store,
-    SyncId, founding,
+    self, Action, Body, Change, Config, Coverage, Damage, DurableStore, FreeSpace, Message, Placement,
+    Recovered, Set, Store, Stored, SyncId, founding,
 };
 
 /// How often a busy executor gets a tick.
 const TICK: Micros = 10 * MS;
 
-/// That of the servers.
+/// The same behind the barrier of a backup.
+const BARRIER_TICK: Micros = MS;
+
+/// An executor is idle after this time without work.
+const IDLE_AFTER: Micros = 250 * MS;
+
+/// That of the servers, like the other times here.
 const RESEND_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A node is stalled while a sync has taken longer than this.
@@ -67,7 +73,7 @@ pub(crate) enum ExecutorTimer {
 /// A node's executor, and the inputs that it waits for.
 pub(crate) struct Driver {
     executor: Executor<Tap>,
-    written: Rc<RefCell<Vec<Change>>>,
+    seen: Rc<RefCell<Seen>>,
     inputs: Vec<Input>,
     /// The programs that the node is busy running, with their numbers.
     judgings: Vec<(u64, Judging)>,
@@ -77,17 +83,28 @@ pub(crate) struct Driver {
     promises: Vec<(Arc<Set>, Term)>,
     /// The nodes that have got a message since the last tick, and have sent none back.
     awaited: BTreeSet<NodeId>,
-    /// The epoch for which the ring waits until this node has gathered, and how many segments it has.
-    gathering: Option<(Epoch, usize)>,
+    /// The epoch for which the ring waits until this node has gathered, and the progress that it has reported.
+    gathering: Option<(Epoch, u64)>,
+    /// The number of answers to its fetches.
+    fetched: u64,
+    /// It gets quick ticks until then.
+    busy_until: Micros,
     is_tick_due: bool,
     is_step_due: bool,
     collects_at: Micros,
 }
 
-/// A store that keeps the writes of its logs until the history has seen them.
+/// A store that lets the simulator look on.
 struct Tap {
     store: ReplicaStore<SharedEngine>,
-    written: Rc<RefCell<Vec<Change>>>,
+    seen: Rc<RefCell<Seen>>,
+}
+
+struct Seen {
+    /// The writes of the logs that the history has yet to get.
+    writes: Vec<Change>,
+    /// Whether a log or a copy has yet to heal.
+    is_damaged: bool,
 }
 
 impl Limits {
@@ -125,8 +142,13 @@ impl Store for Tap {
 
     fn write(&mut self, changes: Vec<Change>) -> Result<(), StorageError> {
         let of_logs = changes.iter().filter(|change| matches!(change, Change::Log(..)));
-        self.written.borrow_mut().extend(of_logs.cloned());
-        self.store.write(changes)
+        let mut seen = self.seen.borrow_mut();
+        seen.writes.extend(of_logs.cloned());
+        self.store.write(changes)?;
+        let Stored { logs, holdings } = self.store.stored();
+        seen.is_damaged = logs.values().any(|(_, state)| state.is_damaged())
+            || holdings.values().any(|holding| matches!(holding.coverage, Coverage::Lost(_)));
+        Ok(())
     }
 }
 
@@ -160,23 +182,27 @@ impl Driver {
         // A node doesn't start without a free block.
         disk.engine.set_full(false);
         let store = ReplicaStore::open(replica.clone()).expect("no engine fails here");
+        let lost = Some(disk.engine.lost().slots).filter(|slots| !slots.is_empty());
+        let has_logs = !store.stored().logs.is_empty();
         let recovered = Recovered {
             placement: Arc::new(Placement::new(replica.layout())),
             stored: store.stored().clone(),
             promises: disk.promises.clone(),
-            damage: disk.damage.clone(),
+            damage: lost.map(|slots| if has_logs { Damage::Slots(slots) } else { Damage::Journal }),
         };
-        let written = Rc::<RefCell<_>>::default();
-        let store = Tap { store, written: written.clone() };
+        let seen = Rc::new(RefCell::new(Seen { writes: Vec::new(), is_damaged: disk.has_damaged_logs }));
+        let store = Tap { store, seen: seen.clone() };
         Driver {
             executor: Executor::open(config, store, recovered, env.fresh()).expect("no engine fails here"),
-            written,
+            seen,
             inputs: vec![Input::Tick],
             judgings: Vec::new(),
             sync: None,
             promises: Vec::new(),
             awaited: BTreeSet::new(),
             gathering: None,
+            fetched: 0,
+            busy_until: 0,
             is_tick_due: false,
             is_step_due: false,
             collects_at: env.now + env.rng.below(env.plan.patience.collect_every.as_micros() as Micros),
@@ -201,7 +227,7 @@ impl Driver {
     /// The engine was synced. The promises become durable, too.
     pub(crate) fn synced(&mut self, disk: &mut Disk) {
         save(self.promises.drain(..), disk);
-        disk.damage = None;
+        disk.has_damaged_logs &= self.seen.borrow().is_damaged;
         self.inputs.extend(self.sync.take().map(|(sync, _)| Input::Synced(sync)));
     }
 
@@ -211,9 +237,9 @@ impl Driver {
         save(self.promises.into_iter().take(kept), disk);
     }
 
-    /// Whether it has no calls, no locks and no deferred writes.
-    pub(crate) fn is_at_rest(&self) -> bool {
-        self.executor.is_idle() && !self.has_deferred_writes()
+    /// Whether a sync takes too long.
+    pub(crate) fn is_stalled(&self, now: Micros) -> bool {
+        self.sync.is_some_and(|(_, since)| now > since + STALL)
     }
 
     pub(crate) fn has_deferred_writes(&self) -> bool {
@@ -233,9 +259,16 @@ impl Process {
         self.executor.as_mut().expect("the ring has logs")
     }
 
+    /// Whether it has no requests, no locks and no deferred writes.
+    pub(crate) fn is_at_rest(&self) -> bool {
+        let Some(driver) = &self.executor else { return self.requests.is_idle() };
+        self.requests.coordinator.is_at_rest() && driver.executor.is_idle() && !driver.has_deferred_writes()
+    }
+
     pub(crate) fn receive_for_sets(&mut self, from: NodeId, message: Message) {
         let driver = self.driver();
         driver.awaited.remove(&from);
+        driver.fetched += u64::from(matches!(message.body, Body::Fetched(_)));
         driver.inputs.push(Input::Message(from, message));
     }
 
@@ -253,7 +286,8 @@ impl Process {
         if layout.awaits_gathering(self.id) {
             let again = self.disk.gathered_at.replace(layout.epoch) == Some(layout.epoch);
             env.count(if again { Kind::PullAgain } else { Kind::PullBegun });
-            self.driver().gathering = Some((layout.epoch, 0));
+            let driver = self.driver();
+            driver.gathering = Some((layout.epoch, driver.fetched));
             self.report_gathering(env);
         }
     }
@@ -324,12 +358,20 @@ impl Process {
                 env.counts.add(Kind::Relayed, request.may_relay.into());
             }
         }
-        let is_stalled = driver.sync.is_some_and(|(_, since)| env.now > since + STALL);
         let silent = Vec::from_iter(self.requests.coordinator.silent());
-        let health = |node| match node == me {
-            true if is_stalled => Health::Stalled,
-            false if view.of(node) == Liveness::Down || silent.contains(&node) => Health::Unreachable,
-            _ => Health::Healthy,
+        let distant = self.topology.as_ref().map(|topology| topology.passed_over(self.membership.layout()));
+        let is_stalled = driver.is_stalled(env.now);
+        let health = |node| {
+            let is_said_stalled = || env.vitals.get(&node).is_some_and(|vitals| vitals.disk_hangs);
+            if node != me && (view.of(node) == Liveness::Down || silent.contains(&node)) {
+                Health::Unreachable
+            } else if if node == me { is_stalled } else { is_said_stalled() } {
+                Health::Stalled
+            } else if distant.as_ref().is_some_and(|distant| distant.contains_key(&node)) {
+                Health::Distant
+            } else {
+                Health::Healthy
+            }
         };
         let free_space = |node| {
             let is_said_full = || env.vitals.get(&node).is_some_and(|vitals| vitals.is_full);
@@ -341,14 +383,20 @@ impl Process {
             liveness: &|node| view.of(node),
             round_trip: self.topology.as_ref().map_or(Duration::ZERO, Topology::round_trip),
             memory: env.plan.memory,
+            pauses_writes: self.replica.pauses_writes(env.moment()),
         };
+        let has_work = driver.inputs.iter().any(|input| !matches!(input, Input::Tick));
         let result = driver.executor.step(take(&mut driver.inputs), &now);
+        if has_work || !driver.executor.is_idle() || result.as_ref().is_ok_and(|out| !out.messages.is_empty())
+        {
+            driver.busy_until = env.now + IDLE_AFTER;
+        }
 
         env.checker.judges_by(self.index, time.now_ms);
         for (trace, id) in result.iter().flat_map(|out| &out.traced) {
             env.checker.verify(env.history.began(*trace, *id));
         }
-        for change in driver.written.take() {
+        for change in take(&mut driver.seen.borrow_mut().writes) {
             env.note_write(self.index, change);
         }
         match result {
@@ -371,6 +419,7 @@ impl Process {
             env.send(self.index, index_of(to), Packet::Sets(Box::new(message)));
         }
         for (id, result) in &out.results {
+            result.iter().flat_map(|reply| &reply.record).for_each(|record| env.note_shown(record));
             env.note(|| format!("{} has executed {id:?}: {result:?}", self.index));
             env.counts.add(
                 Kind::Redirected,
@@ -411,28 +460,32 @@ impl Process {
     fn report_gathering(&mut self, env: &mut Env) {
         let driver = self.executor.as_mut().expect("the ring has logs");
         let Some((epoch, reported)) = driver.gathering else { return };
-        let (has, gets) = driver.executor.gathered();
-        if has > reported {
-            driver.gathering = Some((epoch, has));
+        if driver.fetched > reported {
+            driver.gathering = Some((epoch, driver.fetched));
             env.progress.entry(self.index).or_default().push(env.now);
-            self.membership.pulled(epoch, has as u64);
+            self.membership.pulled(epoch, driver.fetched);
         }
-        let member = self.membership.layout().member(self.id);
-        let is_leaving = member.is_some_and(|member| member.standing == Standing::Leaving);
-        if has == gets && !(is_leaving && driver.has_deferred_writes()) {
+        let (has, gets) = driver.executor.gathered();
+        let layout = self.membership.layout();
+        let is_leaving = layout.member(self.id).is_some_and(|member| member.standing == Standing::Leaving);
+        let is_complete = has == gets && !(is_leaving && driver.has_deferred_writes());
+        // A ReadNew can't be given up.
+        let has_no_room = has < gets && self.replica.is_full() && layout.phase == Phase::Dual;
+        if is_complete || has_no_room {
             driver.gathering = None;
-            env.note(|| format!("{} has gathered for {epoch}", self.index));
-            env.count(Kind::PullDone);
-            self.membership.pull_ended(epoch, true);
+            env.note(|| format!("{} ends its handoff for {epoch}: {is_complete}", self.index));
+            env.count(if is_complete { Kind::PullDone } else { Kind::NoRoom });
+            self.membership.pull_ended(epoch, is_complete);
+            self.measure(env);
         }
     }
 
     fn schedule_tick(&mut self, env: &mut Env) {
+        let delay = if self.replica.pauses_writes(env.moment()) { BARRIER_TICK } else { TICK };
         let driver = self.driver();
-        let is_busy = !driver.executor.is_idle() || !driver.awaited.is_empty() || driver.gathering.is_some();
-        if is_busy && !driver.is_tick_due {
+        if env.now < driver.busy_until && !driver.is_tick_due {
             driver.is_tick_due = true;
-            self.wake_after(TICK, Timer::Executor(ExecutorTimer::Tick), env);
+            self.wake_after(delay, Timer::Executor(ExecutorTimer::Tick), env);
         }
     }
 }

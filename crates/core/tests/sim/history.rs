@@ -50,6 +50,8 @@ pub(crate) struct History {
     numbers: BTreeMap<WriteId, u64>,
     /// When each deferred write of each key was acknowledged, on the checker's clock.
     deferred: BTreeMap<(usize, Version), u64>,
+    /// The states that a later write of the same entry has replaced, with their keys.
+    replaced: BTreeMap<Version, (usize, State)>,
 }
 
 struct Key {
@@ -368,6 +370,14 @@ impl Env {
         self.count(kind);
     }
 
+    /// An executor shows a whole record. If a later write of its entry has replaced it, no log has that record.
+    pub(crate) fn note_shown(&mut self, record: &Record) {
+        let Some(&(key, state)) = self.history.replaced.get(&record.shown_version()) else { return };
+        if value(record) == state.value && self.checker.written(key, record.version).is_none() {
+            self.checker.passed(key, record);
+        }
+    }
+
     /// A node's log makes a write.
     pub(crate) fn note_write(&mut self, node: Index, change: Change) {
         let Change::Log(set, write) = change else { return };
@@ -441,9 +451,12 @@ impl Env {
         for sets::Written { key: name, record, .. } in &writes.records {
             self.deals.sent(name, record);
             let Some(at) = self.plan.keys.iter().position(|known| known == name) else { continue };
-            changed.retain(|other| *other != at);
+            let changes = changed.extract_if(.., |other| *other == at).count();
             self.checker.committed(at, record);
             let key = self.history.keys.entry(at).or_default();
+            for state in key.states.iter().rev().take(changes).skip(1) {
+                self.history.replaced.insert(state.version, (at, *state));
+            }
             (key.record, key.set) = (Some(record.clone()), Some(set));
             key.pass_time(time_ms);
             let model = key.present();

@@ -19,6 +19,7 @@ use std::sync::Arc;
 use thrifty_core::request::quorum::majority;
 use thrifty_core::ring::layout::{Layout, Member, Phase, Standing};
 use thrifty_core::ring::node::NodeId;
+use thrifty_core::ring::token::Segment;
 
 /// What a node says about its data.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -61,8 +62,11 @@ pub(crate) fn check_layout(layout: &Layout, env: &mut Env) {
     } else if (before.phase, layout.phase) != (Phase::ReadNew, Phase::Stable) {
         return;
     }
-    let is_behind = |id: &NodeId| env.reached.get(id).is_none_or(|reached| *reached < before.epoch);
-    let skipped = before.segments.all().find(|segment| {
+    // A set stops serving a segment by an entry, for which any layout of the ReadNew is enough.
+    let needed = before.stays.as_ref().and_then(|stays| stays.next_home_since).unwrap_or(before.epoch);
+    let is_behind = |id: &NodeId| env.reached.get(id).is_none_or(|reached| *reached < needed);
+    let moves = |segment: &Segment| !before.has_logs() || before.changes_set(*segment);
+    let skipped = before.segments.all().filter(moves).find(|segment| {
         let owners = || before.current_owners(*segment);
         owners().filter(is_behind).count() >= majority(owners().count())
     });

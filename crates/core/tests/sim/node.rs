@@ -292,6 +292,7 @@ impl Process {
                 || !env.can_call(self.index, index_of(*id))
         };
         vitals.unreachable = Arc::new(self.membership.layout().ids().filter(is_unreachable).collect());
+        vitals.disk_hangs = self.executor.as_ref().is_some_and(|executor| executor.is_stalled(env.now));
         vitals.links = self.probe(env).map(Arc::new);
         self.membership.full(vitals.is_full);
         self.membership.hear_vitals(self.id, Some(vitals.clone()));

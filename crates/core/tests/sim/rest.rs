@@ -8,7 +8,6 @@ use crate::client::{Command, Reply, Wish};
 use crate::cluster::{Cluster, Seat};
 use crate::counts::Kind;
 use crate::env::{Event, Index, MS, Micros, SECOND, index_of};
-use crate::executor::Driver;
 use crate::faults::Theme;
 use crate::node::Process;
 use crate::trees::Trees;
@@ -174,8 +173,7 @@ impl Cluster {
                         process.membership.layout() == layout
                             && process.membership.is_member()
                             && !process.leaving
-                            && process.requests.is_idle()
-                            && process.executor.as_ref().is_none_or(Driver::is_at_rest)
+                            && process.is_at_rest()
                     })
             })
     }
@@ -228,7 +226,17 @@ impl Cluster {
             let layout = seat.process.as_ref().map(Process::layout);
             let at = layout.map(|layout| (layout.epoch, layout.phase, layout.members.len()));
             let Seat { alive, wants_out, dead, gone, .. } = seat;
-            format!("{index}: {at:?} alive {alive} wants out {wants_out} dead {dead} gone {gone}\n")
+            let state = [
+                (!alive, " stopped"),
+                (*wants_out, " leaving"),
+                (*dead, " dead"),
+                (*gone, " gone"),
+                (seat.is_healing(), " healing"),
+                (seat.process.as_ref().is_some_and(|process| !process.is_at_rest()), " busy"),
+            ];
+            let state =
+                String::from_iter(state.into_iter().filter_map(|(holds, word)| holds.then_some(word)));
+            format!("{index}: {at:?}{state}\n")
         };
         self.seats.iter().enumerate().map(seat).collect()
     }

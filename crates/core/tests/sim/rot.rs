@@ -13,8 +13,10 @@ use crate::env::{Index, MS};
 use crate::faults::{Fault, Plan, Theme};
 use bytes::Bytes;
 use check::rng::Rng;
+use thrifty_core::USES_LOG;
 use thrifty_core::record::Record;
 use thrifty_core::replica::engine::Engine;
+use thrifty_core::replica::engine::batch::METADATA_SLOT;
 use thrifty_core::replica::healing::Lost;
 use thrifty_core::ring::layout::Replicas;
 use thrifty_core::ring::token::{Segment, Slot};
@@ -50,7 +52,17 @@ impl Plan {
 impl Seat {
     /// Whether its disk has lost segments.
     pub(crate) fn is_healing(&self) -> bool {
-        !self.gone && self.any_disk().is_some_and(|disk| !disk.engine.lost().slots.is_empty())
+        let has_lost_copies = self
+            .process
+            .as_ref()
+            .is_some_and(|process| process.executor.is_some() && process.replica.is_healing());
+        has_lost_copies
+            || !self.gone && self.any_disk().is_some_and(|disk| !disk.engine.lost().slots.is_empty())
+    }
+
+    /// The same, or one of its logs may lack entries. A set without segments can stay so for ever.
+    pub(crate) fn is_damaged(&self) -> bool {
+        self.is_healing() || !self.gone && self.any_disk().is_some_and(|disk| disk.has_damaged_logs)
     }
 
     /// Its disk, whether it runs or not.
@@ -104,7 +116,7 @@ impl Cluster {
         let has_others = |segment| newest.owner_sets(segment).iter().all(|set| set.owners().len() >= 2);
         let bears = members().filter(|seat| !seat.wants_out).count() >= 2
             && !members().any(|seat| seat.dead || seat.gone)
-            && !self.seats.iter().enumerate().any(|(other, seat)| other != index && seat.is_healing())
+            && !self.seats.iter().enumerate().any(|(other, seat)| other != index && seat.is_damaged())
             && newest.segments.all().all(has_others);
         let lost = process.disk.layout.as_ref().and_then(|layout| Lost::all(layout, process.id));
         let Some(mut lost) = lost.filter(|_| bears) else { return };
@@ -116,10 +128,19 @@ impl Cluster {
         } else {
             Segment(0)..=Segment(u16::MAX)
         };
-        lost.slots.retain(|slot| segments.contains(&slot.segment));
+        // The logs are stored with the first segment, and an engine that loses them gives up all.
+        let loses_logs = USES_LOG && segments.contains(&METADATA_SLOT.segment);
+        lost.slots.retain(|slot| loses_logs || segments.contains(&slot.segment));
         self.env.note(|| format!("{index} loses {lost:?}"));
         self.crash(index);
-        self.seats[index].disk.as_ref().expect("no process has it").engine.lose(lost);
+        let disk = self.seats[index].disk.as_mut().expect("no process has it");
+        disk.has_damaged_logs |= USES_LOG && !lost.slots.is_empty();
+        if loses_logs && !lost.slots.is_empty() {
+            for (slot, _) in disk.engine.slots() {
+                disk.engine.drop_slot(slot).expect("no engine fails here");
+            }
+        }
+        disk.engine.lose(lost);
         // Messages to its former life may still be on their way.
         let within = self.env.rng.pick(&[10 * MS, self.env.plan.down]);
         self.restart_later(index, within);

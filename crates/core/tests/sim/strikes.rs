@@ -240,7 +240,7 @@ impl Cluster {
             let members = || self.seats.iter().filter(|seat| layout.is_member(seat.member.id));
             let staying = members().filter(|seat| !seat.wants_out).count();
             if members().any(|seat| seat.dead) && staying <= 3
-                || members().any(Seat::is_healing) && staying <= 2
+                || members().any(Seat::is_damaged) && staying <= 2
             {
                 return;
             }
@@ -309,7 +309,7 @@ impl Cluster {
     /// Whether no data is lost with a node: each set of owners must keep a majority, now and in a running change, and
     /// no other lost node may still be a member.
     fn keeps_data_without(&self, index: Index, layout: &Layout) -> bool {
-        let counted_on = |seat: &Seat| (seat.dead || seat.is_healing()) && layout.is_member(seat.member.id);
+        let counted_on = |seat: &Seat| (seat.dead || seat.is_damaged()) && layout.is_member(seat.member.id);
         let leaving =
             self.seats.iter().filter(|seat| seat.wants_out && layout.is_member(seat.member.id)).count();
         let enough = match layout.replicas {
