@@ -174,7 +174,9 @@ impl<W: Waiter> Router<W> {
     ) {
         let cx = &mut *local.cx;
         let set = cx.requests[id].set(cx);
-        if set.owner(to).is_some() {
+        // This node's executor names an owner that reaches the leader, or has replaced it. Either can take the request.
+        let names_relay = from == cx.me && cx.requests[id].request.may_relay && !cx.requests[id].is_routed;
+        if set.owner(to).is_some() && !names_relay {
             cx.leaders.redirected(set.id(), to);
         }
         let pending = &mut cx.requests[id];
@@ -189,11 +191,13 @@ impl<W: Waiter> Router<W> {
             return self.end(id, Err(Failure::NotHeld), local, now);
         }
         let is_unreachable = cx.detector.is_silent(to) || (now.liveness)(to) == Liveness::Down;
-        if route.redirects > QUICK_REDIRECTS {
-            pending.place = Place::Router(RouterPlace::Paused(now.moment + ROUTE_AGAIN));
-        } else if is_unreachable && from != cx.me {
+        if names_relay && !is_unreachable && to != cx.me {
+            self.send(id, to, local, now);
+        } else if is_unreachable && from != cx.me && !pending.request.may_relay {
             pending.set_relay(true);
             self.send(id, from, local, now);
+        } else if route.redirects > QUICK_REDIRECTS {
+            pending.place = Place::Router(RouterPlace::Paused(now.moment + ROUTE_AGAIN));
         } else {
             self.route(id, local, now);
         }
