@@ -27,6 +27,30 @@ mutants! {
     EXECUTOR {
         /// A transaction doesn't confirm that its intents were all there at one moment.
         IntentsUnconfirmed,
+        /// A repeat goes to the set that has its key now, which lacks the receipt of its first attempt.
+        RepeatGoesHome,
+        /// A first attempt is carried out by another set than the one that its repeat will ask.
+        MovedWindowAccepted,
+        /// A relay that has lost its link to the leader says that nothing was done.
+        LostRelayUndone,
+        /// A write whose entry may still be committed says that nothing was done.
+        UncommittedWriteUndone,
+        /// A program whose replacement may still be committed runs again.
+        UncommittedBatchRunsAgain,
+        /// Two attempts of one write are judged in one batch.
+        AttemptsShareBatch,
+        /// Locks and programs get stamps that ignore the set's clock.
+        ReservedStampsIgnoreSet,
+        /// One owner takes a conditional write alone.
+        ConditionDeferred,
+        /// A read that finds an intent returns its old content.
+        IntentInspectedAsOld,
+        /// A read says that a decision is missing, and doesn't keep its attempt from committing.
+        MissingDecisionUnfenced,
+        /// An intent whose decision can't be read counts as aborted.
+        UnreadDecisionAborts,
+        /// A hold whose lease is over restores the old content, although its attempt may have committed.
+        SilentAttemptAborts,
     }
     /// The bugs that the simulator has to find.
     SIMULATED {

@@ -1,7 +1,8 @@
 //! The calls in progress, and what each waits for.
 
 use super::Now;
-use crate::coordinator::{Call, Failure, Operation, Reply, Request, RequestId};
+use crate::coordinator::{Call, Failure, Operation, Reply, Request, RequestId, RequestKind};
+use crate::mutants::{Mutant, planted};
 use crate::record::Version;
 use crate::record::clock::at_ms;
 use crate::repeat::WriteId;
@@ -159,6 +160,9 @@ impl Pending {
     /// Whether one owner is enough for it, if its set has no majority.
     pub(super) fn may_go_alone(&self) -> bool {
         let request = &self.request;
+        if planted(Mutant::ConditionDeferred) && matches!(request.kind(), RequestKind::Delete) {
+            return request.consistency == Consistency::One || request.fallback_to_one;
+        }
         (request.consistency == Consistency::One || request.fallback_to_one) && !request.is_conditional()
     }
 

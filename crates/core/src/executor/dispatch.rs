@@ -7,6 +7,7 @@ use super::calls::{CallId, Need, Pending, Place};
 use super::queues::Event;
 use super::{Executor, Now, Task, replies};
 use crate::coordinator::{Declined, Failure, Operation, Reply, RequestKind, WaitResult};
+use crate::mutants::{Mutant, planted};
 use crate::quick::QuickSet;
 use crate::record::Version;
 use crate::record::intent::is_decision;
@@ -45,6 +46,8 @@ impl<S: Store> Executor<S> {
         let home = placement.home(segment);
         let first = pending.window_epoch.map_or(Some(home), |epoch| placement.home_at(segment, epoch));
         let target = match (first, pending.attempt.is_repeat) {
+            (_, true) if planted(Mutant::RepeatGoesHome) => home,
+            (_, false) if planted(Mutant::MovedWindowAccepted) => home,
             (Some(first), true) => first,
             (None, true) => return self.end(id, Err(Failure::InDoubt(None))),
             (first, false) if first == Some(home) => home,
@@ -226,6 +229,13 @@ impl<S: Store> Executor<S> {
         let pending = &mut self.calls[id];
         let request = pending.request.clone();
         let result = match outcome {
+            Outcome::Inspected(Some(record), floor) if planted(Mutant::IntentInspectedAsOld) => {
+                let record = record.intent().map_or(record, |intent| Box::new(intent.old));
+                replies::inspected(&request, Some(record), floor, epoch, 0)
+            }
+            Outcome::Inspected(None, floor) if planted(Mutant::MissingDecisionUnfenced) => {
+                replies::inspected(&request, None, floor, epoch, 0)
+            }
             Outcome::Inspected(Some(record), _) if record.is_intent() => {
                 return self.retry(id, Need::Settling, now);
             }
@@ -269,6 +279,7 @@ impl<S: Store> Executor<S> {
             }
             Outcome::FloorTooLow(_) => Failure::Declined(Declined::Window),
             Outcome::Redirect(next) => Failure::Declined(Declined::Redirect(next)),
+            Outcome::Unknown if planted(Mutant::UncommittedWriteUndone) => replies::unavailable(),
             Outcome::Unknown if has_time && pending.window_epoch.is_some() => {
                 Failure::Declined(Declined::Unfinished)
             }

@@ -11,6 +11,7 @@ use super::calls::{CallId, Place};
 use super::latches::State;
 use super::{Executor, Now, Task, replies};
 use crate::coordinator::{Declined, Excess, Failure, Operation, Reply};
+use crate::mutants::{Mutant, planted};
 use crate::quick::QuickMap;
 use crate::record::database::is_internal;
 use crate::record::intent::{AttemptId, Intent};
@@ -338,7 +339,7 @@ impl<S: Store> Executor<S> {
             return;
         }
         let Hold { attempt, basis, old, new: Some(_), .. } = self.end_hold(key) else { return };
-        if !self.holds.is_aborted(attempt) {
+        if !self.holds.is_aborted(attempt) && !planted(Mutant::SilentAttemptAborts) {
             return self.clean_up(key.clone(), now);
         }
         let replacement =

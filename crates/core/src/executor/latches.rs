@@ -10,6 +10,7 @@ use super::calls::{CallId, Need, Place};
 use super::programs::Batch;
 use super::{Executor, Now, Purpose, Task};
 use crate::coordinator::{Failure, Operation, Reply, Request};
+use crate::mutants::{Mutant, planted};
 use crate::quick::QuickMap;
 use crate::record::intent::Intent;
 use crate::sets::{self, Basis, FreeSpace, Outcome, Replacement, Store};
@@ -198,6 +199,7 @@ impl<S: Store> Executor<S> {
             // Only a commit gives a decision a value, so it needn't be readable.
             Ok(_) | Err(Failure::ValueLost) => true,
             Err(Failure::NotFound) => false,
+            Err(_) if planted(Mutant::UnreadDecisionAborts) => false,
             Err(failure) => {
                 let failure = Failure::Undone(intent.attempt.decision(), Box::new(failure));
                 return self.fail_those_who_need_record(key, &failure);

@@ -33,6 +33,7 @@ use crate::coordinator::{
     AskId, Call, Failure, GracePeriod, MemoryLimits, Operation, Reply, Request, RequestId, TraceId,
 };
 use crate::log::Term;
+use crate::mutants::{Mutant, planted};
 use crate::record::Version;
 use crate::record::clock::{Stamp, at_ms};
 use crate::record::intent::is_decision;
@@ -360,6 +361,7 @@ impl<S: Store> Executor<S> {
 
     /// The version of the last of so many new stamps for a key that was peeked at.
     fn reserve_stamps(&mut self, count: usize, basis: &Basis) -> Version {
+        let basis = if planted(Mutant::ReservedStampsIgnoreSet) { &Basis { clock: 0, ..*basis } } else { basis };
         self.clock = self.clock.max(basis.clock).max(at_ms(basis.time.clock_ms())) + count as u64;
         Version { hlc: self.clock, node: self.me.low() }
     }

@@ -7,6 +7,7 @@ use super::calls::{CallId, Need, Place};
 use super::latches::State;
 use super::{Executor, Now, Task, replies};
 use crate::coordinator::{Failure, Operation};
+use crate::mutants::{Mutant, planted};
 use crate::record::Record;
 use crate::record::intent::is_decision;
 use crate::replica::WORTH_DELETING;
@@ -56,6 +57,9 @@ impl<S: Store> Executor<S> {
         let pending = &self.calls[id];
         let may_share = |other: &CallId| {
             let other = &self.calls[*other];
+            if planted(Mutant::AttemptsShareBatch) {
+                return !other.is_alone && !pending.is_alone;
+            }
             // Two attempts of one write would both find that it has no receipt.
             !other.is_alone && !pending.is_alone && other.attempt.id != pending.attempt.id
         };
@@ -141,6 +145,9 @@ impl<S: Store> Executor<S> {
                 for (id, (_, outcome)) in preempted.into_iter().zip(outcomes) {
                     self.request_ended(id, outcome, now);
                 }
+            }
+            Outcome::Unknown if planted(Mutant::UncommittedBatchRunsAgain) => {
+                calls.into_iter().for_each(|id| self.request_failed(id, Outcome::Conflict, now));
             }
             Outcome::NoSpace if calls.len() > 1 => {
                 for id in calls {

@@ -12,6 +12,7 @@ use super::routing::ROUTE_AGAIN;
 use super::{Local, Router, RouterPlace};
 use crate::coordinator::context::{Context, Pending, Place};
 use crate::coordinator::{Call, Declined, Failure, Need, Now, Operation, Reply, Request, RequestId, Waiter};
+use crate::mutants::{Mutant, planted};
 use crate::request::change::{Change, Edit};
 use crate::ring::node::{Liveness, Moment, NodeId};
 use crate::sets::Set;
@@ -143,6 +144,7 @@ impl<W: Waiter> Router<W> {
             result if pending.is_routed => {
                 let result = result.map_err(|why| match why {
                     Failure::Unsent => Failure::PassedBack(cx.layout.epoch),
+                    Failure::CoordinatorLost(_) if planted(Mutant::LostRelayUndone) => Failure::PassedBack(cx.layout.epoch),
                     Failure::CoordinatorLost(_) => Failure::Declined(Declined::Unfinished),
                     why => why,
                 });
