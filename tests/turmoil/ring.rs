@@ -208,7 +208,8 @@ impl Ring {
     }
 
     pub(crate) fn records(&self, host: usize) -> u64 {
-        self.hosts[host].borrow().engine.slots().iter().map(|(_, stats)| stats.records).sum()
+        let slots = self.hosts[host].borrow().engine.slots();
+        slots.iter().filter(|(slot, _)| is_segment_slot(*slot)).map(|(_, stats)| stats.records).sum()
     }
 
     /// Adds a line to the log, which is printed if the seed fails.

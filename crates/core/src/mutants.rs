@@ -810,6 +810,10 @@ mutants! {
     SETS {
         /// A leader evaluates by an incomplete copy, and fetches nothing.
         IncompleteCopyTrusted,
+        /// A read at one owner misses a write that all owners have acknowledged.
+        ReadAloneSkipsTail,
+        /// The repeat of a write is deferred like a first attempt.
+        DeferredRepeatIgnoresFloor,
         /// A replacement counts although its peek was in an earlier term.
         BasisOutlivesTerm,
         /// A replacement counts although its key has got another record.

@@ -3,6 +3,7 @@
 use super::Upkeep;
 use crate::core::USES_LOG;
 use crate::core::replica::repair::RepairProgress;
+use crate::core::ring::layout::Layout;
 use crate::location::tasks;
 use crate::store::error::StoreError;
 use crate::wire::store::RepairResponse;
@@ -25,7 +26,7 @@ pub(crate) fn on_demand(
         let round = async {
             let layout = upkeep.ring.layout()?;
             if USES_LOG {
-                return Ok(catch_up(&upkeep, layout.slots(upkeep.ring.me).len() as u64, &mut report).await);
+                return Ok(catch_up(&upkeep, &layout, &mut report).await);
             }
             let ended = upkeep.repair.round(&*upkeep, &mut report).await;
             ended.map_err(|setback| StoreError::Unavailable(setback.to_string()))
@@ -39,13 +40,20 @@ pub(crate) fn on_demand(
     WatchStream::new(receiver).filter_map(|progress| progress)
 }
 
-/// Waits until the sets have copied what this node has missed of its `segments`. They begin that by themselves.
-async fn catch_up(upkeep: &Upkeep, segments: u64, report: &mut impl FnMut(RepairProgress)) -> RepairProgress {
+/// Waits until the sets have copied what this node has missed of its segments. They begin that by themselves.
+async fn catch_up(
+    upkeep: &Upkeep,
+    layout: &Layout,
+    report: &mut impl FnMut(RepairProgress),
+) -> RepairProgress {
+    let segments = layout.slots(upkeep.ring.me).len() as u64;
     loop {
+        let unreachable = upkeep.ring.location().census(layout).down.len() as u64;
         let incomplete = upkeep.owner.executor.inspect(|executor| executor.incomplete() as u64).await;
         let compared = segments.saturating_sub(incomplete.unwrap_or(segments));
-        let progress = RepairProgress { compared, to_compare: segments, ..RepairProgress::default() };
-        if compared == segments {
+        let progress =
+            RepairProgress { compared, to_compare: segments, unreachable, ..RepairProgress::default() };
+        if compared == segments || unreachable > 0 {
             return progress;
         }
         report(progress);

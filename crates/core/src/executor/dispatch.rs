@@ -191,7 +191,10 @@ impl<S: Store> Executor<S> {
     fn go_alone(&mut self, id: CallId) {
         let pending = &self.calls[id];
         let operation = match &pending.request.operation {
-            Operation::Change(change) => sets::Operation::Defer(change.edit.clone()),
+            Operation::Change(change) => sets::Operation::Defer(
+                change.edit.clone(),
+                pending.attempt.is_repeat.then_some(pending.attempt.floor),
+            ),
             _ => sets::Operation::ReadAlone,
         };
         self.submit_at(id, None, operation, pending.deadline);

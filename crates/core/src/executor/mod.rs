@@ -361,7 +361,8 @@ impl<S: Store> Executor<S> {
 
     /// The version of the last of so many new stamps for a key that was peeked at.
     fn reserve_stamps(&mut self, count: usize, basis: &Basis) -> Version {
-        let basis = if planted(Mutant::ReservedStampsIgnoreSet) { &Basis { clock: 0, ..*basis } } else { basis };
+        let basis =
+            if planted(Mutant::ReservedStampsIgnoreSet) { &Basis { clock: 0, ..*basis } } else { basis };
         self.clock = self.clock.max(basis.clock).max(at_ms(basis.time.clock_ms())) + count as u64;
         Version { hlc: self.clock, node: self.me.low() }
     }

@@ -1,6 +1,6 @@
 //! What nodes send each other about a set. Any message may be lost, late or duplicated.
 
-use super::{Head, Partition, Set};
+use super::{Action, Head, Partition, Set, Written};
 use crate::log::{self, CommitProof};
 use crate::record::Record;
 use crate::record::clock::Stamp;
@@ -19,6 +19,20 @@ pub struct Message {
     pub set: Arc<Set>,
     /// The rest.
     pub body: Body,
+}
+
+impl Message {
+    /// The records of the entries that a leader sends with it.
+    pub fn appended(&self) -> impl Iterator<Item = &Written> {
+        let entries = match &self.body {
+            Body::Log(log::Message { body: log::Body::Append(append), .. }) => &append.suffix.entries[..],
+            _ => &[],
+        };
+        let commands = entries.iter().filter_map(|entry| entry.command.as_deref());
+        commands.flat_map(
+            |command| if let Action::Write(writes) = &command.action { &writes.records[..] } else { &[] },
+        )
+    }
 }
 
 /// The kinds of messages.

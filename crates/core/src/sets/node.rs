@@ -211,7 +211,7 @@ impl<S: Store, T> Sets<S, T> {
             Outcome::Redirect(self.config.me)
         } else if !self.activate(&request.set) {
             request.outcome_without_set()
-        } else if matches!(request.operation, Operation::ReadAlone | Operation::Defer(_)) {
+        } else if matches!(request.operation, Operation::ReadAlone | Operation::Defer(..)) {
             return self.serve_alone(caller, request, now);
         } else {
             let queue = self.queues.entry(request.set.id()).or_insert_with(|| Queue::new(self.config));
@@ -229,13 +229,13 @@ impl<S: Store, T> Sets<S, T> {
         let outcome = match &request.operation {
             _ if request.is_outdated(data.placement()) => Outcome::Moved,
             _ if now.moment >= request.deadline => Outcome::Late,
-            Operation::Defer(edit) if !(now.free_space)(config.me).allows(edit, None) => Outcome::NoSpace,
-            Operation::Defer(edit) => {
-                let version = backlog.defer(key, edit, replicas, data, now)?;
+            Operation::Defer(edit, _) if !(now.free_space)(config.me).allows(edit, None) => Outcome::NoSpace,
+            Operation::Defer(edit, floor) => {
+                let version = backlog.defer(key, edit, *floor, replicas, data, now)?;
                 backlog.reply_after_sync(caller, version, request.deadline, outbox);
                 return Ok(());
             }
-            _ => backlog.read(key, data, now)?,
+            _ => backlog.read(key, replicas, data, now)?,
         };
         self.results.push((caller, outcome));
         Ok(())

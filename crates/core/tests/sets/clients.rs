@@ -58,7 +58,7 @@ pub(crate) struct Clients {
 }
 
 pub(crate) struct Call {
-    request: Request,
+    pub(crate) request: Request,
     id: WriteId,
     has_repeated: bool,
     resend_at_ms: u64,

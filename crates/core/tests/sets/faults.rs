@@ -302,7 +302,7 @@ fn make_calls(cluster: &mut Cluster, rates: &Rates) {
     if cluster.rng.chance(rates.deferred_writes) {
         let (node, key) = (any_member(cluster), any_key(cluster));
         let operation = match any_change(cluster, &key).edit {
-            edit @ (Edit::Put { .. } | Edit::Delete) => Operation::Defer(edit),
+            edit @ (Edit::Put { .. } | Edit::Delete) => Operation::Defer(edit, None),
             _ => Operation::ReadAlone,
         };
         cluster.call(node, vec![key], operation);

@@ -169,6 +169,12 @@ impl Running {
         if fetched > 0 {
             requests.owner.executor.fetched.fetch_add(fetched as u64, Ordering::Relaxed);
         }
+        if requests.cache.is_in_use() {
+            messages
+                .iter()
+                .flat_map(Message::appended)
+                .for_each(|written| requests.cache.forget(&written.key));
+        }
         self.inputs.extend(messages.into_iter().map(|message| Input::Message(from, message)));
     }
 

@@ -96,7 +96,8 @@ impl Syncer {
 
     /// Notes the syncs that have ended among the inputs of the next step.
     pub(super) fn note(&mut self, inputs: &[Input]) {
-        let synced = inputs.iter().filter_map(|input| if let Input::Synced(id) = input { Some(*id) } else { None });
+        let synced =
+            inputs.iter().filter_map(|input| if let Input::Synced(id) = input { Some(*id) } else { None });
         let synced = synced.max();
         self.running.retain(|(id, _)| Some(*id) > synced);
     }

@@ -1,5 +1,6 @@
 //! A request in progress. It is one allocation, with a part for each role that only that role can open.
 
+use crate::USES_LOG;
 use crate::coordinator::executor::{ExecutorPlace, ExecutorState};
 use crate::coordinator::orchestrator::{OrchestratorPlace, OrchestratorState};
 use crate::coordinator::router::{RouterPlace, RouterState};
@@ -148,6 +149,10 @@ impl<W> Pending<W> {
             Operation::Run(program) => program.len() <= MOST_SENT,
             operation => matches!(operation, Operation::Change(_)),
         };
+        if USES_LOG {
+            // A receipt doesn't show that all owners have the write.
+            return changes && self.request.consistency != Consistency::All;
+        }
         changes && self.request.consistency == Consistency::Quorum && !self.request.fallback_to_one
     }
 }

@@ -144,7 +144,9 @@ impl<W: Waiter> Router<W> {
             result if pending.is_routed => {
                 let result = result.map_err(|why| match why {
                     Failure::Unsent => Failure::PassedBack(cx.layout.epoch),
-                    Failure::CoordinatorLost(_) if planted(Mutant::LostRelayUndone) => Failure::PassedBack(cx.layout.epoch),
+                    Failure::CoordinatorLost(_) if planted(Mutant::LostRelayUndone) => {
+                        Failure::PassedBack(cx.layout.epoch)
+                    }
                     Failure::CoordinatorLost(_) => Failure::Declined(Declined::Unfinished),
                     why => why,
                 });

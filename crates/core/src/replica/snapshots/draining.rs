@@ -53,7 +53,7 @@ pub fn waits_for_barrier<T>(input: &Input<T>) -> bool {
             Operation::Replace(replacement) => replacement.record.is_some(),
             Operation::Read | Operation::Inspect(_) | Operation::Peek | Operation::ReadAlone => false,
             // It changes no segment.
-            Operation::Defer(_) => false,
+            Operation::Defer(..) => false,
         },
         Input::Message(_, message) => matches!(message.body, Body::Fetched(_) | Body::Tombstones(_)),
         _ => false,

@@ -154,6 +154,7 @@ impl<T> Backlog<T> {
         &mut self,
         key: &Key,
         edit: &Edit,
+        floor: Option<Stamp>,
         replicas: &BTreeMap<SetId, Replica>,
         data: &mut Data<S>,
         now: &Now<'_>,
@@ -172,11 +173,13 @@ impl<T> Backlog<T> {
         let record = change::Change { condition: None, edit: edit.clone() }
             .apply(None, version, now.time)
             .expect("it needs no record");
+        let floor = floor.filter(|_| !planted(Mutant::DeferredRepeatIgnoresFloor)).unwrap_or(Stamp::MAX);
         let write = Deferred {
             key: key.name.clone(),
             record,
-            committed,
-            uncommitted: uncommitted.filter(|_| !planted(Mutant::DeferredIgnoresTail)),
+            committed: committed.min(floor),
+            uncommitted: uncommitted
+                .filter(|version| version.hlc <= floor && !planted(Mutant::DeferredIgnoresTail)),
         };
         if data.engine()?.head(DEFERRED_SLOT, &key.name)?.is_none() {
             *self.counts.entry(key.segment).or_default() += 1;
@@ -204,14 +207,21 @@ impl<T> Backlog<T> {
         self.unsynced.push_back((sync, caller, deadline, version));
     }
 
-    /// The value of a key as this node has it, without asking any other.
+    /// The value of a key as this node has it, without asking any other. That includes its tail, because a write that
+    /// all owners have acknowledged may still be there.
     pub(crate) fn read<S: Store>(
         &self,
         key: &Key,
+        replicas: &BTreeMap<SetId, Replica>,
         data: &mut Data<S>,
         now: &Now<'_>,
     ) -> Result<Outcome, StorageError> {
-        let mut record = own_record(key, data)?;
+        let replica =
+            followed_replica(key.segment, replicas, data).filter(|_| !planted(Mutant::ReadAloneSkipsTail));
+        let mut record = match replica.and_then(|replica| replica.tail.get(&key.name)) {
+            Some((_, record)) => Some(record.clone()),
+            None => own_record(key, data)?,
+        };
         if self.has(key.segment)
             && let Some(stored) = data.engine()?.get(DEFERRED_SLOT, &key.name)?
             && let Some(write) = Deferred::from_stored(key.name.clone(), &stored)

@@ -137,7 +137,7 @@ impl<'a, S: Store> Draft<'a, S> {
             Operation::Offer(write, attempt) => {
                 self.once(keys, *attempt, |draft| draft.take_offer(&keys[0], write, attempt.floor))
             }
-            Operation::ReadAlone | Operation::Defer(_) => unreachable!("these need no log"),
+            Operation::ReadAlone | Operation::Defer(..) => unreachable!("these need no log"),
         };
         match result {
             Ok(outcome) => {

@@ -74,11 +74,14 @@ pub enum Operation {
     /// Offers a deferred write of the one key to the leader. It is unmet if the key may have a later one. The
     /// caller has checked its version like a [floor](Attempt::floor).
     Offer(Deferred, Attempt),
-    /// Reads the one key at this owner alone. The value may be stale.
+    /// Reads the one key at this owner alone. The value may be stale, or may never be committed.
     ReadAlone,
     /// Puts or deletes the one key at this owner alone, because the set has no majority. The write is lost if the key
     /// has a record that this owner doesn't know of.
-    Defer(Edit),
+    ///
+    /// If an earlier attempt may be in the log, this has the floor of that. It then replaces no record above the floor,
+    /// so it can't take effect twice.
+    Defer(Edit, Option<Stamp>),
 }
 
 /// The state of a leader at a [peek](Operation::Peek).
@@ -149,7 +152,7 @@ impl Request {
             | Operation::Replace(_)
             | Operation::Offer(..)
             | Operation::ReadAlone => keys.len() == 1,
-            Operation::Defer(edit) => keys.len() == 1 && matches!(edit, Edit::Put { .. } | Edit::Delete),
+            Operation::Defer(edit, _) => keys.len() == 1 && matches!(edit, Edit::Put { .. } | Edit::Delete),
         };
         assert!(fits, "an operation fits its keys");
         assert!(keys.len() <= MAX_KEYS, "the caller has checked the number of keys");

@@ -137,7 +137,7 @@ impl Cluster {
 
     #[track_caller]
     fn defer(&mut self, node: NodeId, key: usize, edit: Edit) {
-        let call = self.call(node, self.key(key), Operation::Defer(edit));
+        let call = self.call(node, self.key(key), Operation::Defer(edit, None));
         assert!(matches!(self.outcome(call), Outcome::Deferred(_)), "a write isn't deferred");
     }
 
