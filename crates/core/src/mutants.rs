@@ -41,6 +41,8 @@ mutants! {
         AttemptsShareBatch,
         /// Locks and programs get stamps that ignore the set's clock.
         ReservedStampsIgnoreSet,
+        /// A write that one owner refuses says that nothing was done, although it is in the log.
+        DoubtForgotten,
         /// One owner takes a conditional write alone.
         ConditionDeferred,
         /// A read that finds an intent returns its old content.

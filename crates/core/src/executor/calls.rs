@@ -42,6 +42,8 @@ pub(super) struct Pending {
     pub(super) need: Need,
     /// Whether it has to be judged without other writes, because there was no space for all of them.
     pub(super) is_alone: bool,
+    /// Whether it asks one owner alone, after its entry has had no result.
+    pub(super) is_in_doubt: bool,
     /// Whether it is a put that has let waiters go first for half of its time.
     pub(super) has_given_way: bool,
     /// The ticket of a waiting put, or of its wait.
@@ -116,6 +118,7 @@ impl Calls {
             place: Place::Parked,
             need,
             is_alone: false,
+            is_in_doubt: false,
             has_given_way: false,
             ticket: 0,
         })

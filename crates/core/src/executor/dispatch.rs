@@ -261,6 +261,7 @@ impl<S: Store> Executor<S> {
                 Ok(Box::new(Reply::new(request.kind(), version, Consistency::One, epoch)))
             }
             Outcome::Late | Outcome::Unknown if pending.place == Place::Sets && pending.goes_alone(now) => {
+                pending.is_in_doubt = outcome == Outcome::Unknown && !planted(Mutant::DoubtForgotten);
                 return self.go_alone(id);
             }
             Outcome::Moved if pending.attempt.is_repeat => Err(Failure::Declined(Declined::Moved(epoch))),
@@ -273,6 +274,7 @@ impl<S: Store> Executor<S> {
     pub(super) fn request_failed(&mut self, id: CallId, outcome: Outcome, now: &Now<'_>) {
         let pending = &mut self.calls[id];
         let has_time = now.moment() < pending.deadline;
+        let outcome = if pending.is_in_doubt { Outcome::Unknown } else { outcome };
         let failure = match outcome {
             Outcome::Moved | Outcome::Conflict | Outcome::Late if has_time => return self.dispatch(id, now),
             Outcome::Moved | Outcome::Conflict | Outcome::Late => replies::unavailable(),
