@@ -43,6 +43,10 @@ mutants! {
         ReservedStampsIgnoreSet,
         /// A write that one owner refuses says that nothing was done, although it is in the log.
         DoubtForgotten,
+        /// A set takes a replacement that follows a peek in the set which the key has left.
+        BasisOutlivesStay,
+        /// A write that has waited for a latch goes to the set that has got its key meanwhile.
+        LatchOutlivesMove,
         /// One owner takes a conditional write alone.
         ConditionDeferred,
         /// A read that finds an intent returns its old content.

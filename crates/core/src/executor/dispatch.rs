@@ -310,6 +310,15 @@ impl<S: Store> Executor<S> {
         placement.home(placement.layout().segments.segment(pending.request.token))
     }
 
+    /// Whether the key of a write has left the set in which a repeat looks for its receipt.
+    pub(super) fn has_left_window(&self, id: CallId) -> bool {
+        let (pending, placement) = (&self.calls[id], self.sets.placement());
+        let segment = placement.layout().segments.segment(pending.request.token);
+        pending
+            .window_epoch
+            .is_some_and(|epoch| placement.home_at(segment, epoch) != Some(placement.home(segment)))
+    }
+
     fn retry(&mut self, id: CallId, need: Need, now: &Now<'_>) {
         self.calls[id].need = need;
         self.dispatch(id, now);

@@ -129,12 +129,16 @@ impl<S: Store> Executor<S> {
         self.latches.by_key.remove(key);
     }
 
-    /// The first call that waits for a key and may still begin. It ends those before that.
+    /// The first call that waits for a key and may still begin. It ends those before that, or
+    /// dispatches them again.
     pub(super) fn first_waiting(&mut self, key: &Bytes, now: &Now<'_>) -> Option<CallId> {
         loop {
             let id = *self.latches.get_mut(key).waiting.front()?;
             if now.moment() >= self.calls[id].deadline {
                 self.time_out(id, now);
+            } else if self.has_left_window(id) && !planted(Mutant::LatchOutlivesMove) {
+                self.latches.get_mut(key).waiting.pop_front();
+                self.dispatch(id, now);
             } else if self.is_lease_over(id, now) {
                 self.latches.get_mut(key).waiting.pop_front();
                 self.end(id, Err(Failure::NotHeld));

@@ -201,11 +201,15 @@ impl<'a, S: Store> Draft<'a, S> {
         self.require(std::slice::from_ref(key), |_| true)?;
         let record = self.record(key)?;
         self.seen = None;
-        Ok(Outcome::Peeked(record.map(Box::new), self.basis()))
+        Ok(Outcome::Peeked(record.map(Box::new), self.basis(key)))
     }
 
     fn replace(&mut self, key: &Key, replacement: &Replacement) -> Result<Outcome, Blocked> {
         let Replacement { basis, record, space, writes } = replacement;
+        // Another set has the receipts of these writes, and the peek may have shown an entry that it never committed.
+        if basis.since != key.since && !planted(Mutant::BasisOutlivesStay) {
+            return Err(Blocked::Refused(Outcome::Conflict));
+        }
         let mut preempted = Vec::new();
         for (at, (attempt, _)) in writes.iter().enumerate() {
             preempted.extend(self.earlier_outcome(*attempt)?.map(|outcome| (at, outcome)));
@@ -235,11 +239,11 @@ impl<'a, S: Store> Draft<'a, S> {
         for (attempt, verdict) in logged {
             self.add_receipt(*attempt, verdict)?;
         }
-        Ok(Outcome::Replaced(self.basis()))
+        Ok(Outcome::Replaced(self.basis(key)))
     }
 
-    fn basis(&self) -> Basis {
-        Basis { term: self.replica.term(), clock: self.clock, time: self.time }
+    fn basis(&self, key: &Key) -> Basis {
+        Basis { since: key.since, term: self.replica.term(), clock: self.clock, time: self.time }
     }
 
     /// Whether a key is as the peek with this basis has shown it.

@@ -86,10 +86,12 @@ pub enum Operation {
 
 /// The state of a leader at a [peek](Operation::Peek).
 ///
-/// It holds for a key while the term lasts, the key gets no record, and its value doesn't expire. So the caller can lock
-/// keys in its memory alone: a lock that was lost only makes a replacement fail.
+/// It holds for a key while the term lasts, the key stays in its set and gets no record, and its value doesn't expire. So
+/// the caller can lock keys in its memory alone: a lock that was lost only makes a replacement fail.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Basis {
+    /// The [stay](Key::since) of the key's segment. The terms of two sets may be equal.
+    pub(crate) since: Epoch,
     pub(crate) term: Term,
     /// The set's clock. Each later record has a higher stamp.
     pub clock: Stamp,
