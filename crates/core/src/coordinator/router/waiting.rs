@@ -263,6 +263,12 @@ impl WaitingPut {
     }
 }
 
+/// Whether this node has relayed a wait to a leader that it no longer reaches. The origin can't see that.
+fn has_lost_leader<W>(wait: &Pending<W>, cx: &Context<W>, now: &Now<'_>) -> bool {
+    let is_lost = |node| cx.detector.is_silent(node) || (now.liveness)(node) == Liveness::Down;
+    wait.is_routed && wait.away_at().is_some_and(|node| node != cx.me && is_lost(node))
+}
+
 impl<W: Waiter> Router<W> {
     /// Goes on with a waiting put, one of whose requests has ended. Returns the put and its result if that has ended, too.
     pub(super) fn continue_waiting(
@@ -324,6 +330,7 @@ impl<W: Waiter> Router<W> {
         let outdated = waits.filter(|(_, it)| {
             self.is_stopping
                 || it.is_waiter_gone()
+                || (USES_LOG && has_lost_leader(it, cx, now))
                 || it.router.waiting.as_deref().is_some_and(&mut has_moved)
         });
         outdated.map(|(id, _)| id).collect()
@@ -334,6 +341,10 @@ impl<W: Waiter> Router<W> {
         let Some(pending) = local.cx.requests.get(id).filter(|pending| pending.place != Place::Event) else {
             return;
         };
+        if USES_LOG && !self.is_stopping && has_lost_leader(pending, local.cx, now) {
+            let result = Err(Failure::Declined(Declined::Redirect(local.cx.me)));
+            return self.end_as(id, result, Decided::Elsewhere, local, now);
+        }
         if USES_LOG && pending.is_routed && pending.is_waiter_gone() {
             let cancel = Request { operation: Operation::Cancel, ..Request::clone(&pending.request) };
             local.cx.ask(cancel, ReplyTo::Nobody, pending.away_at(), now.moment + LONGEST_STEP);
