@@ -283,7 +283,11 @@ impl<W> Context<W> {
         if pending.request.window.is_some() || pending.is_repeat() || !pending.is_repeatable() {
             return;
         }
-        let stamp = (now.clock)().last().max(at_ms(now.node_ms).saturating_sub(1));
+        let stamp = match USES_LOG {
+            // A set's clock passes each floor, so one node's wrong clock must not count.
+            true => at_ms(now.time.clock_ms()).saturating_sub(1),
+            false => (now.clock)().last().max(at_ms(now.node_ms).saturating_sub(1)),
+        };
         let width = at_ms(WIDTH_MS << widenings.min(MOST_WIDENINGS));
         let ceiling = stamp.saturating_add(width).max(at_ms(now.node_ms.saturating_add(REACH_MS)));
         let left = pending.deadline.saturating_sub(now.moment);
