@@ -195,7 +195,11 @@ impl<W: Waiter> Router<W> {
             return self.end(id, Err(Failure::NotHeld), local, now);
         }
         let is_unreachable = cx.detector.is_silent(to) || (now.liveness)(to) == Liveness::Down;
-        if names_relay && !is_unreachable && to != cx.me {
+        if pending.request.reads() && route.first_at == Some(to.low()) && !is_unreachable {
+            // That node still has the read. The others are asked again if it hangs.
+            route.untried.insert(0, from);
+            pending.place = Place::Router(RouterPlace::Away(to));
+        } else if names_relay && !is_unreachable && to != cx.me {
             self.send(id, to, local, now);
         } else if is_unreachable && from != cx.me && !pending.request.may_relay {
             pending.set_relay(true);

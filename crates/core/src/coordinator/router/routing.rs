@@ -34,7 +34,7 @@ pub(super) struct Route {
     pub(super) away: u8,
     /// When the last one got it, in nanoseconds. A [`Moment`] would make each request larger.
     sent_at_ns: u64,
-    /// The node that has the first attempt of a write, by the low half of its id.
+    /// The node that has the first attempt of a write, or a read that has also gone to another node, by the low half of its id.
     pub(super) first_at: Option<u64>,
     /// How often a coordinator has found the window of a write too narrow.
     widenings: u8,
@@ -221,6 +221,8 @@ impl<W: Waiter> Router<W> {
             Ok(_) | Err(Failure::NotFound | Failure::OverAllowance(_)) => {
                 self.end_as(id, result, decided, local, now)
             }
+            // The set has asked all owners for a good copy.
+            Err(Failure::ValueLost) if USES_LOG && reads => self.end_as(id, result, decided, local, now),
             // A transaction holds the key, so another coordinator of this read would only wait until the deadline.
             Err(Failure::PutOff) if reads => self.end_as(id, result, decided, local, now),
             // Another coordinator of this read may have a better result.

@@ -1,6 +1,7 @@
 //! Timeouts: when a request has waited in the router for too long, and what happens to it then.
 
 use super::{Local, Router, RouterPlace};
+use crate::USES_LOG;
 use crate::coordinator::context::{Context, LONGEST_SILENCE, PING_AFTER, Pending, ReplyTo};
 use crate::coordinator::orchestrator::Orchestrator;
 use crate::coordinator::{Declined, Failure, Now, Operation, RequestId, RoundId, Ticket, Waiter};
@@ -118,7 +119,10 @@ impl<W: Waiter> Router<W> {
             RouterPlace::Away(_) if has_time && pending.window.is_some() => {
                 return self.repeat(id, local, now);
             }
-            RouterPlace::Away(_) if has_time && pending.request.reads() => {
+            RouterPlace::Away(node) if has_time && pending.request.reads() => {
+                if USES_LOG {
+                    pending.router.route.first_at.get_or_insert(node.low());
+                }
                 return self.try_next(id, local, now);
             }
             RouterPlace::Away(node) => Failure::CoordinatorSilent(node),
