@@ -22,6 +22,7 @@ use thrifty_core::ring::layout::{Kind as RingKind, Layout, Member, Replicas, Sta
 use thrifty_core::ring::node::RingId;
 use thrifty_core::ring::protocol::Protocols;
 use thrifty_core::ring::token::SegmentCount;
+use thrifty_core::sets::Placement;
 
 /// The most nodes that a run ever creates. Sets of nodes are masks of 32 bits.
 pub(crate) const MOST_NODES: usize = 30;
@@ -34,6 +35,22 @@ const LONGEST_WAIT: Micros = 500 * MS;
 
 /// More events than any run needs. A run that exceeds it is in an endless loop.
 const MOST_EVENTS: u64 = 3_000_000;
+
+/// The owners of a key, in the order in which they get its requests until one of them fails.
+pub(crate) fn owners_in_order(layout: &Arc<Layout>, key: &[u8]) -> Vec<Index> {
+    let segment = layout.segment(key);
+    if layout.has_logs() {
+        return Placement::new(layout.clone())
+            .home(segment)
+            .set
+            .nodes()
+            .iter()
+            .copied()
+            .map(index_of)
+            .collect();
+    }
+    layout.coordinators(segment).into_iter().map(index_of).collect()
+}
 
 /// A place for a node, and what remains of it while no process runs.
 pub(crate) struct Seat {
@@ -240,6 +257,9 @@ impl Cluster {
                     self.join();
                 }
                 self.check_legacy(index, &process.legacy);
+                if process.had_deferred_writes && process.has_deferred_writes() {
+                    self.env.checker.fail(format!("{index} left with writes that it had acknowledged alone"));
+                }
             }
             Ended::DiskFailed => {
                 self.env.count(Kind::DiskFailed);

@@ -225,7 +225,12 @@ impl Driver {
     }
 
     /// The engine was synced. The promises become durable, too.
-    pub(crate) fn synced(&mut self, disk: &mut Disk) {
+    pub(crate) fn synced(&mut self, replica: &Replica<SharedEngine>, disk: &mut Disk) {
+        // The sets have now stored which copies are lost.
+        let lost = Vec::from_iter(disk.engine.lost().slots);
+        if !lost.is_empty() && self.sync.is_some() {
+            replica.healed(&lost).expect("no engine fails here");
+        }
         save(self.promises.drain(..), disk);
         disk.has_damaged_logs &= self.seen.borrow().is_damaged;
         self.inputs.extend(self.sync.take().map(|(sync, _)| Input::Synced(sync)));
@@ -263,6 +268,10 @@ impl Process {
     pub(crate) fn is_at_rest(&self) -> bool {
         let Some(driver) = &self.executor else { return self.requests.is_idle() };
         self.requests.coordinator.is_at_rest() && driver.executor.is_idle() && !driver.has_deferred_writes()
+    }
+
+    pub(crate) fn has_deferred_writes(&self) -> bool {
+        self.executor.as_ref().is_some_and(Driver::has_deferred_writes)
     }
 
     pub(crate) fn receive_for_sets(&mut self, from: NodeId, message: Message) {

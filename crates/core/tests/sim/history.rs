@@ -17,13 +17,13 @@
 //! It covers the keys of the plan, and tells the [checker](crate::checker) of their records, for scans, watches and
 //! backups. [Transactions](crate::transactions), trees and queues have keys and checks of their own.
 
-use crate::client::{Command, Reply as Heard};
+use crate::client::{Command, Reply as Heard, Wish};
 use crate::coordinator::Outcome;
 use crate::counts::Kind;
 use crate::env::{Env, Index};
 use crate::programs::Program;
 use bytes::Bytes;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use thrifty_core::coordinator::{Failure, Operation, Reply, TraceId};
 use thrifty_core::log::{self, Entry, Position, Write};
@@ -57,6 +57,8 @@ pub(crate) struct History {
 struct Key {
     /// The first one is absence, and the last one is the present.
     states: Vec<State>,
+    /// The versions and values that any log has had for it, also in a tail that was lost.
+    appended: BTreeSet<(Version, Value)>,
     /// The last committed record.
     record: Option<Record>,
     /// The set whose time counts for it; `None` during a move.
@@ -100,7 +102,7 @@ fn value(record: &Record) -> Value {
 
 impl Default for Key {
     fn default() -> Self {
-        Key { states: vec![State::default()], record: None, set: None }
+        Key { states: vec![State::default()], appended: BTreeSet::new(), record: None, set: None }
     }
 }
 
@@ -180,6 +182,11 @@ impl Request {
     /// Whether one owner may take it alone.
     fn may_go_alone(&self) -> bool {
         self.command.consistency == Consistency::One || self.command.fallback
+    }
+
+    /// Whether it may be deferred, if it is a write.
+    fn may_be_deferred(&self) -> bool {
+        self.may_go_alone() && matches!(self.command.wish, Wish::Put | Wish::Delete)
     }
 }
 
@@ -272,7 +279,7 @@ impl History {
             return Err(format!("key {at}: the deferred write {version:?} replaces the later {found:?}"));
         }
         let writer = value(record).and_then(|value| self.requests.get(&value.cast_unsigned()));
-        if let Some(writer) = writer.filter(|writer| writer.is_undone || !writer.may_go_alone()) {
+        if let Some(writer) = writer.filter(|writer| writer.is_undone || !writer.may_be_deferred()) {
             return Err(format!("an offer has the value of {writer:?}"));
         }
         key.states.push(State {
@@ -301,7 +308,7 @@ impl History {
                 if !is_logged {
                     self.deferred.insert((command.key, reply.version), time);
                 }
-                is_logged || is_alone
+                is_logged || is_alone && request.may_be_deferred()
             }
             Ok(reply) if is_alone && !writes => return self.check_stale_read(command.key, reply),
             Err(why) if why.is_unknown() => true,
@@ -323,20 +330,16 @@ impl History {
         }
     }
 
-    /// Checks that a read at one owner has returned a committed value, or one that may be deferred.
+    /// Checks that a read at one owner has returned a value that some log has had, or one that may be deferred.
     fn check_stale_read(&self, key: usize, reply: &Reply) -> Result<(), String> {
         let found = number(&reply.value);
         let writer = found.and_then(|value| self.requests.get(&value.cast_unsigned()));
-        if writer
-            .is_some_and(|writer| writer.command.key == key && writer.may_go_alone() && !writer.is_undone)
-            || self.keys[&key]
-                .states
-                .iter()
-                .any(|state| state.value == found && state.version == reply.version)
-        {
-            return Ok(());
+        let is_deferred = writer.is_some_and(|writer| writer.command.key == key && writer.may_be_deferred());
+        let was_appended = self.keys[&key].appended.contains(&(reply.version, found));
+        if !(is_deferred || was_appended) || writer.is_some_and(|writer| writer.is_undone) {
+            return Err(format!("key {key}: a read at ONE returns {reply:?}, which was never written"));
         }
-        Err(format!("key {key}: a read at ONE returns {reply:?}, which was never committed"))
+        Ok(())
     }
 }
 
@@ -373,6 +376,12 @@ impl Env {
     /// An executor shows a whole record. If a later write of its entry has replaced it, no log has that record.
     pub(crate) fn note_shown(&mut self, record: &Record) {
         let Some(&(key, state)) = self.history.replaced.get(&record.shown_version()) else { return };
+        let mut record = record.clone();
+        // A scan of keys leaves the value out.
+        if record.value.as_ref().is_some_and(Bytes::is_empty) {
+            record.value = state.value.map(|value| value.to_string().into());
+        }
+        let record = &record;
         if value(record) == state.value && self.checker.written(key, record.version).is_none() {
             self.checker.passed(key, record);
         }
@@ -385,8 +394,11 @@ impl Env {
             Write::Append(Entry { command: Some(command), .. }) => {
                 let Action::Write(writes) = &command.action else { return };
                 for written in &writes.records {
+                    self.deals.sent(&written.key, &written.record);
                     if let Some(key) = self.plan.keys.iter().position(|known| *known == written.key) {
                         self.checker.appended(key, &written.record);
+                        let shown = (written.record.shown_version(), value(&written.record));
+                        self.history.keys.entry(key).or_default().appended.insert(shown);
                     }
                 }
             }
@@ -449,7 +461,6 @@ impl Env {
         }
         self.counts.add(Kind::Shared, (changed.len() > 1).into());
         for sets::Written { key: name, record, .. } in &writes.records {
-            self.deals.sent(name, record);
             let Some(at) = self.plan.keys.iter().position(|known| known == name) else { continue };
             let changes = changed.extract_if(.., |other| *other == at).count();
             self.checker.committed(at, record);

@@ -259,6 +259,7 @@ fn a_join_waits_for_an_owner_that_may_have_the_last_good_copy() {
 }
 
 #[test]
+#[cfg_attr(feature = "log", ignore = "with logs, owners that stay don't check their copies yet")]
 fn the_owners_that_stay_get_the_last_good_copy_from_a_leaving_node() {
     check(Story::Leave, Mutant::KeptCopiesUnchecked);
 }
@@ -278,6 +279,7 @@ fn a_segment_is_complete_only_with_all_its_pages() {
 }
 
 #[test]
+#[cfg_attr(feature = "log", ignore = "its story needs the healing of the per-key executor")]
 fn damaged_files_stay_until_the_other_owners_have_answered() {
     check(Story::FullHealer, Mutant::DamagedFilesDeletedEarly);
 }

@@ -120,6 +120,12 @@ fn seeds() -> u64 {
     setting("THRIFTY_SIM_SEEDS", 10)
 }
 
+/// Plants a bug of the per-key executor. Returns `false` if this build has logs, which never run that code.
+fn plant_without_logs(mutant: thrifty_core::mutants::Mutant) -> bool {
+    thrifty_core::mutants::plant(Some(mutant).filter(|_| !thrifty_core::USES_LOG));
+    !thrifty_core::USES_LOG
+}
+
 /// Runs one schedule. A panic counts as a failure.
 fn run(schedule: &Schedule, traced: bool) -> (Result<(), String>, Cluster) {
     let mut cluster = Cluster::new(schedule, traced);
@@ -573,6 +579,31 @@ fn list_failures() {
         "links" => Schedule::on_slow_links,
         _ => Schedule::of,
     };
+    if let Ok(name) = std::env::var("THRIFTY_SIM_MUTANT") {
+        use thrifty_core::mutants::Mutant::*;
+        let others = [
+            ReadKeysUnchecked,
+            BasisOutlivesTerm,
+            BasisOutlivesValue,
+            BasisOutlivesRecord,
+            BasisIgnoresFloor,
+            ReplacementIgnoresReceipts,
+            OnlyChangeCommitsItself,
+            UnknownCommitTakenAsAbort,
+            ExpiryUnlogged,
+            TermUnconfirmed,
+            TailShownUncommitted,
+            LostWriteForwardedAgain,
+            FirstAttemptBelieved,
+            RepeatSaysNothingDone,
+            SnapshotReadsOnce,
+            DecisionUnlocked,
+            DecisionDeletedEarly,
+            OfferTrustsClocks,
+        ];
+        let mut all = thrifty_core::mutants::Mutant::EXECUTOR.into_iter().chain(others);
+        thrifty_core::mutants::plant(Some(all.find(|it| format!("{it:?}") == name).unwrap()));
+    }
     let traced = setting("THRIFTY_SIM_TAIL", 0) > 0;
     let first = setting("THRIFTY_SIM_FIRST_SEED", 0);
     let mut counts = Counts::default();
@@ -581,6 +612,7 @@ fn list_failures() {
         let (result, cluster) = run(&schedule_of(seed), traced);
         counts.merge(&cluster.env.counts);
         cluster.env.trace.tail.iter().for_each(|line| println!("{line}"));
+        let failed = result.is_err();
         let plan = &cluster.env.plan;
         let about = format!(
             "{seed} {:?} {}n {:?} t={}",
@@ -593,6 +625,9 @@ fn list_failures() {
             Err(why) => println!("FAIL {about}: {}", why.replace('\n', " | ")),
             Ok(()) if begun.elapsed().as_secs() >= 3 => println!("SLOW {about}: {:?}", begun.elapsed()),
             Ok(()) => {}
+        }
+        if failed && std::env::var("THRIFTY_SIM_MUTANT").is_ok() {
+            break;
         }
     }
     eprint!("{counts}");

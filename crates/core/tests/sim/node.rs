@@ -82,6 +82,8 @@ pub(crate) struct Process {
     pub(crate) leaving: bool,
     /// If it leaves: what it had when the others took over.
     pub(crate) legacy: Vec<(Bytes, Version)>,
+    /// Whether it had deferred writes then.
+    pub(crate) had_deferred_writes: bool,
     pub(crate) ended: Option<Ended>,
     /// Replies that wait for a sync.
     pub(crate) held: Vec<(Index, u64, Answer)>,
@@ -149,6 +151,7 @@ impl Process {
             newcomer: Newcomer::of(index, env),
             leaving: false,
             legacy: Vec::new(),
+            had_deferred_writes: false,
             ended: None,
             held: Vec::new(),
             barred: Vec::new(),
@@ -486,6 +489,7 @@ impl Process {
         let called_down = layout.ids().any(|id| env.gossip.did_call(id, self.id, layout.epoch - 1));
         if self.leaving && layout.phase == Phase::ReadNew && !called_down {
             self.legacy = self.legacy(env);
+            self.had_deferred_writes = self.has_deferred_writes();
         }
         if !planted(Mutant::LayoutNotDurable) {
             self.disk.layout = Some(layout.clone());
@@ -696,7 +700,7 @@ impl Process {
         }
         self.replica.sync().expect("no engine fails here");
         self.keep_mark();
-        self.executor.iter_mut().for_each(|executor| executor.synced(&mut self.disk));
+        self.executor.iter_mut().for_each(|executor| executor.synced(&self.replica, &mut self.disk));
         for (to, ask_id, answer) in std::mem::take(&mut self.held) {
             self.answer(to, ask_id, answer, env);
         }

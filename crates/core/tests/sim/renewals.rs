@@ -7,6 +7,7 @@ use crate::env::{Event, MS, Micros};
 use crate::schedule::Schedule;
 use crate::setting;
 use check::rng::Rng;
+use thrifty_core::USES_LOG;
 use thrifty_core::mutants::{Mutant, plant};
 use thrifty_core::record::ttl::Ttl;
 use thrifty_core::request::quorum::Consistency;
@@ -69,7 +70,9 @@ fn a_value_is_either_renewed_or_read_as_expired() {
 
 #[test]
 fn every_mutant_of_renewals_is_caught() {
-    for mutant in [Mutant::JudgedByEarlyTime, Mutant::ReadByLateTime] {
+    let of_logs = [Mutant::ExpiryUnlogged];
+    let mutants = if USES_LOG { &of_logs[..] } else { &[Mutant::JudgedByEarlyTime, Mutant::ReadByLateTime] };
+    for &mutant in mutants {
         plant(Some(mutant));
         let failure = first_failure(0, setting("THRIFTY_SIM_MUTANT_SEEDS", 3_000));
         plant(None);

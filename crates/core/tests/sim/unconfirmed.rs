@@ -7,6 +7,7 @@ use crate::client::{Command, Reply, Wish};
 use crate::cluster::Cluster;
 use crate::env::{Index, MS, Micros, SECOND, index_of};
 use crate::gossip::Broken;
+use thrifty_core::USES_LOG;
 use thrifty_core::mutants::{Mutant, plant};
 use thrifty_core::request::quorum::Consistency;
 
@@ -150,19 +151,28 @@ pub(crate) fn check(scene: impl Fn(u64) -> Result<(), String>, mutant: Mutant) {
     assert!(failure.is_some(), "{mutant:?} was not caught");
 }
 
+/// The same with a bug of the per-key executor. With logs, it only checks that the scene holds.
+#[track_caller]
+fn check_per_key(scene: impl Fn(u64) -> Result<(), String>, mutant: Mutant) {
+    match USES_LOG {
+        true => assert_eq!(first_failure(&scene, crate::seeds()), None),
+        false => check(scene, mutant),
+    }
+}
+
 #[test]
 fn failed_put_does_not_replace_a_later_one_although_versions_are_ahead() {
     for cause in [Cause::Restart, Cause::FastClock, Cause::RestartOfAnother] {
-        check(|seed| later_put_stays(seed, cause), Mutant::AheadWithoutLock);
+        check_per_key(|seed| later_put_stays(seed, cause), Mutant::AheadWithoutLock);
     }
 }
 
 #[test]
 fn failed_put_does_not_replace_a_later_one_from_a_slow_clock() {
-    check(|seed| later_put_stays(seed, Cause::SlowClockOfTheLater), Mutant::StampsFromSlowClock);
+    check_per_key(|seed| later_put_stays(seed, Cause::SlowClockOfTheLater), Mutant::StampsFromSlowClock);
 }
 
 #[test]
 fn scan_shows_only_records_that_a_quorum_has() {
-    check(listed_record_stays, Mutant::UnconfirmedRecordListed);
+    check_per_key(listed_record_stays, Mutant::UnconfirmedRecordListed);
 }

@@ -3,8 +3,8 @@
 //! Nothing else goes wrong in these runs. Their clients write a few keys all the time, half of them with conditions.
 
 use crate::client::Reply;
-use crate::cluster::Cluster;
-use crate::env::{Event, Index, MS, Micros, SECOND, index_of};
+use crate::cluster::{Cluster, owners_in_order};
+use crate::env::{Event, Index, MS, Micros, SECOND};
 use crate::faults::{CALMED, Plan};
 use crate::gossip::Broken;
 use crate::repeats::Repeats;
@@ -170,7 +170,7 @@ fn a_node_that_stops_finishes_its_writes_of_busy_keys() {
 fn errors_after_a_restart(seed: u64) -> Result<usize, String> {
     let mut cluster = Cluster::without_other_faults(seed, 3);
     let layout = cluster.env.checker.newest().expect("the first ring has a layout");
-    let [first, last] = [0, 2].map(|at| index_of(layout.coordinators(layout.segment(b"a"))[at]));
+    let [first, last] = [0, 2].map(|at| owners_in_order(layout, b"a")[at]);
     cluster.env.plan.keys.truncate(1);
     (cluster.env.plan.lasting, cluster.env.plan.conditional) = (1, 1000);
     cluster.without_clients = Some(last);
@@ -187,8 +187,9 @@ fn errors_after_a_restart(seed: u64) -> Result<usize, String> {
 #[test]
 fn a_node_that_was_just_restarted_knows_what_came_of_a_write() {
     assert_eq!((0..10).map(|seed| errors_after_a_restart(seed).unwrap()).sum::<usize>(), 0);
-    plant(Some(Mutant::MarkKeptAtStop));
-    assert!((0..30).any(|seed| errors_after_a_restart(seed).unwrap() > 0));
+    if crate::plant_without_logs(Mutant::MarkKeptAtStop) {
+        assert!((0..30).any(|seed| errors_after_a_restart(seed).unwrap() > 0));
+    }
 }
 
 /// Two nodes are cut off from each other, and one of the three is full. Returns the errors once the ring knows of both.

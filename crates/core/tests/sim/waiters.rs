@@ -1,9 +1,9 @@
 //! Puts that wait for a lock: in which order [its clients](crate::contenders) get it, and how soon.
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, owners_in_order};
 use crate::contenders::{Contender, Contest, KEY, Manner, change};
 use crate::coordinator::Caller;
-use crate::env::{Event, Index, MS, Micros, SECOND, index_of};
+use crate::env::{Event, Index, MS, Micros, SECOND};
 use crate::faults::{CALMED, Fault, Plan};
 use crate::repeats::Repeats;
 use crate::schedule::Schedule;
@@ -57,7 +57,7 @@ fn calm(seed: u64, ttl: Micros, hold: Micros) -> Result<(Contest, Rng), String> 
 impl Contest {
     fn owners(&self) -> Vec<Index> {
         let layout = self.ring.env.checker.newest().expect("the first ring has a layout");
-        layout.coordinators(layout.segment(KEY)).into_iter().map(index_of).collect()
+        owners_in_order(layout, KEY)
     }
 
     /// Adds clients that arrive one after the other.

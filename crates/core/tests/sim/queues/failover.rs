@@ -2,9 +2,9 @@
 //! none stays behind.
 
 use super::{LISTS, key, scripted_seeds};
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, owners_in_order};
 use crate::counts::{Counts, Kind};
-use crate::env::{Index, MS, Micros, SECOND, index_of};
+use crate::env::{Index, MS, Micros, SECOND};
 use crate::faults::Plan;
 use crate::unnoticed::Trouble;
 use check::rng::Rng;
@@ -39,7 +39,7 @@ impl Stage {
             Plan { segments, collects: seed % 3 == 2, patience, ..plan }
         });
         let layout = ring.env.checker.newest().expect("the first ring has a layout");
-        let faulty = index_of(layout.coordinators(layout.segment(&key(LISTS.start)))[0]);
+        let faulty = owners_in_order(layout, &key(LISTS.start))[0];
         let others = Vec::from_iter((0..nodes).filter(|index| *index != faulty));
         ring.pass(SECOND)?;
         Ok(Stage { ring, faulty, others })
