@@ -47,6 +47,8 @@ mutants! {
         BasisOutlivesStay,
         /// A write that has waited for a latch goes to the set that has got its key meanwhile.
         LatchOutlivesMove,
+        /// A node that leaves takes a write alone.
+        LeaverDefers,
         /// One owner takes a conditional write alone.
         ConditionDeferred,
         /// A read that finds an intent returns its old content.

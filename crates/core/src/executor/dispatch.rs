@@ -14,6 +14,7 @@ use crate::record::intent::is_decision;
 use crate::request::change::{Change, Condition, Edit};
 use crate::request::machine;
 use crate::request::quorum::Consistency;
+use crate::ring::layout::Standing;
 use crate::ring::node::{Liveness, Moment};
 use crate::sets::{self, Assignment, FreeSpace, Key, Outcome, Store};
 use crate::transaction::STEP_TIMEOUT;
@@ -80,7 +81,7 @@ impl<S: Store> Executor<S> {
         let has_enough =
             nodes.iter().filter(|node| (now.liveness)(**node) != Liveness::Down).count() >= needed;
         if reads_alone || (pending.may_go_alone() && !(has_majority && has_enough)) {
-            self.go_alone(id);
+            self.go_alone(id, now);
             return false;
         }
         if request.operation == Operation::Wait {
@@ -188,8 +189,16 @@ impl<S: Store> Executor<S> {
         self.submit_at(id, Some(former), sets::Operation::Write { changes, attempt }, deadline);
     }
 
-    fn go_alone(&mut self, id: CallId) {
-        let pending = &self.calls[id];
+    fn go_alone(&mut self, id: CallId, now: &Now<'_>) {
+        let (pending, layout) = (&self.calls[id], self.sets.placement().layout());
+        // A node that leaves may have reported that it has no deferred writes. Another owner can take this one.
+        let is_leaving = layout.member(self.me).is_some_and(|member| member.standing == Standing::Leaving);
+        if is_leaving && !pending.request.reads() && !planted(Mutant::LeaverDefers) {
+            return match pending.is_in_doubt {
+                true => self.request_failed(id, Outcome::Unknown, now),
+                false => self.end(id, Err(Failure::PassedBack(layout.epoch))),
+            };
+        }
         let operation = match &pending.request.operation {
             Operation::Change(change) => sets::Operation::Defer(
                 change.edit.clone(),
@@ -262,7 +271,7 @@ impl<S: Store> Executor<S> {
             }
             Outcome::Late | Outcome::Unknown if pending.place == Place::Sets && pending.goes_alone(now) => {
                 pending.is_in_doubt = outcome == Outcome::Unknown && !planted(Mutant::DoubtForgotten);
-                return self.go_alone(id);
+                return self.go_alone(id, now);
             }
             Outcome::Moved if pending.attempt.is_repeat => Err(Failure::Declined(Declined::Moved(epoch))),
             outcome => return self.request_failed(id, outcome, now),
