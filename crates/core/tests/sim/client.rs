@@ -153,7 +153,7 @@ fn command(env: &mut Env, key: Option<usize>) -> Command {
     let conditional = env.plan.conditional > 0 && env.rng.chance(env.plan.conditional);
     let wish = match wish {
         Wish::Put if conditional && env.rng.chance(300) => Wish::Increment,
-        Wish::Put if conditional && env.plan.bursts && env.rng.chance(300) => Wish::Run,
+        Wish::Put if conditional && env.plan.bursts && env.rng.chance(env.plan.programs) => Wish::Run,
         Wish::Put if conditional => Wish::PutIf,
         Wish::Delete if conditional => Wish::DeleteIf,
         wish => wish,

@@ -338,6 +338,9 @@ impl Env {
             _ => Plan::random(&mut rng),
         };
         (plan.transacts, plan.orders_scans) = (schedule.transacts, schedule.ordered);
+        if schedule.takeovers {
+            plan.unsettle_leaders(&mut rng);
+        }
         if schedule.trees {
             plan.make_room_for_trees();
         }

@@ -235,6 +235,8 @@ pub(crate) struct Plan {
     pub(crate) down: Micros,
     /// Whether clients send several requests for one key at once, and programs.
     pub(crate) bursts: bool,
+    /// How many of the conditional puts in a thousand are programs then.
+    pub(crate) programs: u64,
     /// How many requests in a thousand go to another owner than the first.
     pub(crate) raced: u64,
     pub(crate) repeats: Repeats,
@@ -327,6 +329,7 @@ impl Plan {
             skew_ms: rng.pick(&[0, 5, 500, 20_000]),
             down: rng.pick(&[100 * MS, 500 * MS, SECOND, 3 * SECOND]),
             bursts: rng.chance(500),
+            programs: 300,
             raced: rng.pick(&[0, 50, 300, 700]),
             repeats: Repeats::random(&mut Rng::new(rng.clone().next() ^ 11)),
             limits: Limits::random(&mut Rng::new(rng.clone().next() ^ 12)),

@@ -37,6 +37,7 @@
 //! | `redis` | publishers, subscribers and Sentinels, and what their clients must get |
 //! | `transactions`, `serial` | transactions beside plain requests, and the one order that they must have |
 //! | `stragglers` | transactions whose steps are slower than collection |
+//! | `takeovers` | programs and transactions that are slower than their leaders; the planted bugs of the executor |
 //! | `trees` | large collections that are changed, renamed and swept; no page is missing, and none is left |
 //! | `queues` | producers and blocked consumers; no element is popped twice, and no wake-up is lost |
 //! | `repeats`, `unnoticed` | writes that are sent again; one node fails, and no client of the others gets an error |
@@ -90,6 +91,7 @@ mod shrink;
 mod slow_links;
 mod stragglers;
 mod strikes;
+mod takeovers;
 mod transactions;
 mod trees;
 mod trouble;
@@ -237,6 +239,15 @@ fn simulate_backups() {
 #[test]
 fn simulate_repeats() {
     check_seeds(Schedule::repeating);
+}
+
+#[test]
+#[cfg_attr(not(feature = "log"), ignore = "no test, but with the feature `log`")]
+fn simulate_takeovers() {
+    let (first, many) = (setting("THRIFTY_SIM_FIRST_SEED", 0), seeds());
+    if let (Some((seed, why)), _) = run_all(Schedule::with_takeovers, first, many) {
+        panic!("seed {seed}: {why}\nshrunk: {}", report_failure(&shrunk(Schedule::with_takeovers(seed))));
+    }
 }
 
 #[test]
@@ -576,6 +587,10 @@ fn list_failures() {
         "repeating" => Schedule::repeating,
         "resizing" => Schedule::resizing,
         "listing" => Schedule::listing,
+        "take" => Schedule::with_takeovers,
+        "takeP" => |seed| Schedule::with_takeovers(2 * seed),
+        "takeT" => |seed| Schedule::with_takeovers(2 * seed + 1),
+        "strag" => |seed| Schedule::transacting(8 * seed),
         "links" => Schedule::on_slow_links,
         _ => Schedule::of,
     };

@@ -55,6 +55,8 @@ pub(crate) struct Schedule {
     pub(crate) backs_up: bool,
     /// Whether most writes are [repeated](crate::repeats).
     pub(crate) repeating: bool,
+    /// Whether [leaders change](crate::takeovers) often, in a run with repeats.
+    pub(crate) takeovers: bool,
     /// Whether operators change the number of replicas.
     pub(crate) resizes: bool,
     /// Whether [links](crate::links) become slow, narrow or broken.
@@ -108,6 +110,11 @@ impl Schedule {
     /// What a seed generates for a ring in which most writes are repeated. Some of these have transactions.
     pub(crate) fn repeating(seed: u64) -> Self {
         Schedule { repeating: true, transacts: seed % 8 == 7, ..Schedule::of(seed) }
+    }
+
+    /// What a seed generates for a ring whose leaders change often. Half of these have transactions.
+    pub(crate) fn with_takeovers(seed: u64) -> Self {
+        Schedule { repeating: true, takeovers: true, transacts: seed % 2 == 1, ..Schedule::of(seed) }
     }
 
     /// One of the other kinds with data, and with backups. Half of them have transactions.
@@ -168,6 +175,7 @@ impl Schedule {
                 "surveys" => schedule.surveys = true,
                 "shares" => schedule.shares = true,
                 "backs-up" => schedule.backs_up = true,
+                "takeovers" => schedule.takeovers = true,
                 "repeating" => schedule.repeating = true,
                 "resizes" => schedule.resizes = true,
                 "slow-links" => schedule.slow_links = true,
@@ -230,6 +238,9 @@ impl fmt::Display for Schedule {
         if self.backs_up {
             writeln!(f, "backs-up")?;
         }
+        if self.takeovers {
+            writeln!(f, "takeovers")?;
+        }
         if self.repeating {
             writeln!(f, "repeating")?;
         }
@@ -266,6 +277,7 @@ fn schedule_survives_formatting_and_parsing() {
     let whole = Schedule {
         seed: 5,
         salt: 2,
+        takeovers: true,
         watched: true,
         no_data: true,
         rotting: true,

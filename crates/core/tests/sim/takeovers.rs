@@ -1,0 +1,56 @@
+//! Runs in which programs and transactions are slower than their leaders: terms end, and keys move to other sets, while
+//! calls wait for latches and hold them. These runs have to find the planted bugs of the executor.
+
+use crate::env::{MS, SECOND};
+use crate::executor::Limits;
+use crate::faults::{Fault, Plan};
+use crate::schedule::Schedule;
+use crate::{run, setting};
+use check::rng::Rng;
+use thrifty_core::mutants::{Mutant, plant};
+use thrifty_core::ring::layout::Replicas;
+
+/// The schedule of a seed in one kind of run.
+type Kind = fn(u64) -> Schedule;
+
+/// Each planted bug with the kind of run that finds it, and a seed that has done so. After a change of the simulator, the
+/// search goes on from there, and prints the new seed.
+const FINDERS: &[(Mutant, Kind, u64)] = &[(Mutant::SilentAttemptAborts, Schedule::transacting, 0)];
+
+impl Plan {
+    /// Changes a plan of [repeaters](Plan::of_repeaters).
+    pub(crate) fn unsettle_leaders(&mut self, rng: &mut Rng) {
+        (self.nodes, self.replicas) = (rng.range(3, 6) as usize, Replicas::Count(3));
+        (self.bursts, self.conditional, self.programs) = (true, 700, 900);
+        (self.lost, self.lost_writes, self.lost_layouts) = (0, rng.pick(&[0, 0, 200]), 0);
+        (self.late, self.lateness) = (rng.pick(&[10, 50]), rng.pick(&[100 * MS, 600 * MS]));
+        (self.delay, self.sync_delay) = (MS, rng.pick(&[MS, 10 * MS]));
+        (self.duration, self.deadlines) = (4 * SECOND, &[2 * SECOND]);
+        (self.clients, self.think) = (rng.range(3, 7) as usize, rng.pick(&[5 * MS, 20 * MS]));
+        self.segments = if self.transacts { 16 } else { 1 };
+        self.churn_every = rng.pick(&[0, 200 * MS]);
+        (self.fault_every, self.down) = (200 * MS, 50 * MS);
+        self.weights =
+            [Fault::Crash, Fault::Cut, Fault::CutOneWay, Fault::Doubt, Fault::Mistake, Fault::Pause]
+                .map(|fault| (fault, rng.pick(&[1, 4])))
+                .into();
+        self.limits = Limits::GENEROUS;
+    }
+}
+
+#[test]
+#[cfg_attr(not(feature = "log"), ignore = "no test, but with the feature `log`")]
+fn planted_bugs_of_the_executor_are_found() {
+    let many = setting("THRIFTY_SIM_MUTANT_SEEDS", 3_000);
+    for &(mutant, kind, first) in FINDERS {
+        plant(Some(mutant));
+        let failure = (first..first + many).find_map(|seed| Some((seed, run(&kind(seed), false).0.err()?)));
+        plant(None);
+        let (seed, why) = failure.unwrap_or_else(|| panic!("{mutant:?} was not found"));
+        eprintln!("{:<28} seed {seed:>6}  {why:.100}", format!("{mutant:?}"));
+        assert_eq!(run(&kind(seed), false).0, Ok(()), "seed {seed} fails without {mutant:?}");
+    }
+    for mutant in Mutant::EXECUTOR {
+        assert!(FINDERS.iter().any(|(known, ..)| *known == mutant), "no run finds {mutant:?}");
+    }
+}
