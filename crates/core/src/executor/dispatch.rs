@@ -80,7 +80,8 @@ impl<S: Store> Executor<S> {
         let has_majority = target.set.has_reachable_majority(&now.sets);
         let has_enough =
             nodes.iter().filter(|node| (now.liveness)(**node) != Liveness::Down).count() >= needed;
-        if reads_alone || (pending.may_go_alone() && !(has_majority && has_enough)) {
+        let may_go_alone = pending.may_go_alone() && target == self.home(pending);
+        if reads_alone || (may_go_alone && !(has_majority && has_enough)) {
             self.go_alone(id, now);
             return false;
         }
@@ -273,7 +274,9 @@ impl<S: Store> Executor<S> {
                 pending.is_in_doubt = outcome == Outcome::Unknown && !planted(Mutant::DoubtForgotten);
                 return self.go_alone(id, now);
             }
-            Outcome::Moved if pending.attempt.is_repeat => Err(Failure::Declined(Declined::Moved(epoch))),
+            Outcome::Moved if pending.attempt.is_repeat && pending.place == Place::Sets => {
+                Err(Failure::Declined(Declined::Moved(epoch)))
+            }
             outcome => return self.request_failed(id, outcome, now),
         };
         self.end(id, result);
