@@ -208,7 +208,45 @@ impl Kind {
     ];
 
     /// The events that a ring with logs doesn't have.
-    const WITHOUT_LOGS: &[Kind] = &[];
+    const WITHOUT_LOGS: &[Kind] = &[
+        // Rounds, repair and collection of the per-key executor.
+        Kind::AnswersLost,
+        Kind::DiskFull,
+        Kind::Stalled,
+        Kind::AboveCeiling,
+        Kind::Repeated,
+        Kind::Recalled,
+        Kind::Healed,
+        Kind::Mended,
+        Kind::Resumed,
+        Kind::UpkeepLate,
+        Kind::Offered,
+        Kind::Compared,
+        Kind::Differing,
+        Kind::CaughtUp,
+        Kind::WriteBack,
+        Kind::FoundDeleted,
+        Kind::FoundExpired,
+        Kind::FoundForgotten,
+        Kind::Collecting,
+        Kind::FreedExpired,
+        Kind::UpdateWritten,
+        Kind::UpdateUnknown,
+        Kind::Renewed,
+        Kind::Unlocked,
+        Kind::LeaverUnlocked,
+        Kind::CollectorUnlocked,
+        Kind::Swept,
+        Kind::HeldBack,
+        // Logs have no forced removal yet.
+        Kind::Forced,
+        Kind::ForcedTwice,
+        Kind::ForcedWrongly,
+        Kind::Dropped,
+        Kind::Followed,
+        Kind::NotFollowed,
+        Kind::SetAside,
+    ];
 
     /// Whether it can happen with the executor of this build.
     pub(crate) fn is_possible(self) -> bool {

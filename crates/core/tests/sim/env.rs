@@ -262,9 +262,6 @@ impl Trace {
         for byte in text.bytes() {
             self.hash = (self.hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
         }
-        if self.most == 1 {
-            println!("{text}"); // TEMP
-        }
         if self.tail.len() >= self.most {
             self.tail.pop_front();
         }
@@ -395,7 +392,7 @@ impl Env {
             lock_answers: BTreeMap::new(),
             counts: Counts::default(),
             trace: Trace {
-                on: traced || crate::setting("THRIFTY_SIM_TAIL", 0) == 1, // TEMP
+                on: traced,
                 most: crate::setting("THRIFTY_SIM_TAIL", 150) as usize,
                 ..Trace::default()
             },

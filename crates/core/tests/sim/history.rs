@@ -351,6 +351,7 @@ impl Env {
         self.checker.verify(self.history.hears(command, result, time));
         self.counts.add(Kind::Deferred, (self.history.deferred.len() - deferred) as u64);
 
+        self.counts.add(Kind::ValueLost, (*result == Err(Failure::ValueLost)).into());
         let operation = &self.history.requests[&command.number].operation;
         let reads = !matches!(operation, Operation::Change(_) | Operation::Run(_));
         let is_alone = result.as_ref().is_ok_and(|reply| reply.consistency == Consistency::One);

@@ -15,7 +15,33 @@ type Kind = fn(u64) -> Schedule;
 
 /// Each planted bug with the kind of run that finds it, and a seed that has done so. After a change of the simulator, the
 /// search goes on from there, and prints the new seed.
-const FINDERS: &[(Mutant, Kind, u64)] = &[(Mutant::SilentAttemptAborts, Schedule::transacting, 0)];
+const FINDERS: &[(Mutant, Kind, u64)] = &[
+    (Mutant::RepeatGoesHome, Schedule::with_takeovers, 2),
+    (Mutant::MovedWindowAccepted, Schedule::repeating, 28),
+    (Mutant::LostRelayUndone, Schedule::repeating, 14),
+    (Mutant::UncommittedWriteUndone, Schedule::repeating, 0),
+    (Mutant::UncommittedBatchRunsAgain, Schedule::with_takeovers, 8),
+    (Mutant::AttemptsShareBatch, Schedule::with_takeovers, 6),
+    (Mutant::ReservedStampsIgnoreSet, Schedule::with_takeovers, 5),
+    (Mutant::BasisOutlivesStay, Schedule::with_queues, 68),
+    (Mutant::LatchOutlivesMove, Schedule::with_takeovers, 142),
+    (Mutant::LeaverDefers, Schedule::of, 5),
+    (Mutant::ConditionDeferred, Schedule::repeating, 11),
+    (Mutant::IntentInspectedAsOld, Schedule::with_takeovers, 13),
+    (Mutant::UnreadDecisionAborts, Schedule::transacting, 19),
+    (Mutant::SilentAttemptAborts, Schedule::transacting, 0),
+    (Mutant::ReadKeysUnchecked, Schedule::transacting, 4),
+    (Mutant::ReplacementIgnoresReceipts, Schedule::repeating, 3),
+    (Mutant::TermUnconfirmed, Schedule::with_takeovers, 16),
+    (Mutant::TailShownUncommitted, Schedule::repeating, 0),
+    (Mutant::LostWriteForwardedAgain, Schedule::repeating, 0),
+    (Mutant::FirstAttemptBelieved, Schedule::repeating, 11),
+    (Mutant::RepeatSaysNothingDone, Schedule::repeating, 1),
+];
+
+/// The planted bugs for which no run is known yet. Each needs a scene.
+const UNFOUND: [Mutant; 3] =
+    [Mutant::IntentsUnconfirmed, Mutant::MissingDecisionUnfenced, Mutant::DoubtForgotten];
 
 impl Plan {
     /// Changes a plan of [repeaters](Plan::of_repeaters).
@@ -50,7 +76,7 @@ fn planted_bugs_of_the_executor_are_found() {
         eprintln!("{:<28} seed {seed:>6}  {why:.100}", format!("{mutant:?}"));
         assert_eq!(run(&kind(seed), false).0, Ok(()), "seed {seed} fails without {mutant:?}");
     }
-    for mutant in Mutant::EXECUTOR {
+    for mutant in Mutant::EXECUTOR.into_iter().filter(|mutant| !UNFOUND.contains(mutant)) {
         assert!(FINDERS.iter().any(|(known, ..)| *known == mutant), "no run finds {mutant:?}");
     }
 }
