@@ -124,7 +124,7 @@ fn seeds() -> u64 {
 
 /// Plants a bug of the per-key executor. Returns `false` if this build has logs, which never run that code.
 fn plant_without_logs(mutant: thrifty_core::mutants::Mutant) -> bool {
-    thrifty_core::mutants::plant(Some(mutant).filter(|_| !thrifty_core::USES_LOG));
+    thrifty_core::mutants::plant((!thrifty_core::USES_LOG).then_some(mutant));
     !thrifty_core::USES_LOG
 }
 
