@@ -177,6 +177,10 @@ impl<W: Waiter> Router<W> {
         now: &Now<'_>,
     ) {
         let cx = &mut *local.cx;
+        if cx.is_given_up(id) {
+            // Its client may have written a newer value meanwhile.
+            return self.end(id, Err(Failure::Late), local, now);
+        }
         let set = cx.requests[id].set(cx);
         // This node's executor names an owner that reaches the leader, or has replaced it. Either can take the request.
         let names_relay = from == cx.me && cx.requests[id].request.may_relay && !cx.requests[id].is_routed;
