@@ -269,6 +269,8 @@ fn store_seeds() -> Vec<Seed> {
     let ask = |number, ask| sp::Question { number, ask: Some(ask) };
     let forwarded = |request| {
         question::Ask::Forward(Box::new(sp::ForwardedRequest {
+            may_relay: false,
+            offer: None,
             turn: None,
             allowance: None,
             window: None,
