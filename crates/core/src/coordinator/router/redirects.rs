@@ -199,7 +199,8 @@ impl<W: Waiter> Router<W> {
             // That node still has the read. The others are asked again if it hangs.
             route.untried.insert(0, from);
             pending.place = Place::Router(RouterPlace::Away(to));
-        } else if names_relay && !is_unreachable && to != cx.me {
+        } else if names_relay && !is_unreachable && to != cx.me && route.first_at != Some(to.low()) {
+            // A result doesn't name its attempt, so the node with the first one gets no repeat.
             self.send(id, to, local, now);
         } else if is_unreachable && from != cx.me && !pending.request.may_relay {
             pending.set_relay(true);
