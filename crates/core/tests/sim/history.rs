@@ -71,6 +71,8 @@ struct State {
     value: Value,
     /// The version that clients see.
     version: Version,
+    /// Whether a copy of that value has rotted. A program may then find it empty.
+    is_damaged: bool,
     /// When its write began, on the checker's clock; 0 for a deferred one.
     begun: u64,
 }
@@ -126,6 +128,11 @@ impl State {
         self.value.map(|_| self.version)
     }
 
+    /// Whether a program may find and return this.
+    fn shows(self, output: &[u8]) -> bool {
+        number(output) == self.value || (self.is_damaged && output.is_empty())
+    }
+
     /// What an operation leaves; `None` if it changes nothing.
     fn changed_by(self, operation: &Operation) -> Option<Value> {
         let change = match operation {
@@ -156,7 +163,7 @@ impl State {
             && match verdict {
                 Verdict::Written { sums, .. } => sums.iter().all(|sum| left == Some(Some(*sum))),
                 Verdict::Unmet { version, .. } => *version == self.shown(),
-                Verdict::Ran { output, .. } => output.as_deref().and_then(number) == self.value,
+                Verdict::Ran { output, .. } => output.as_deref().is_some_and(|output| self.shows(output)),
             }
     }
 
@@ -166,7 +173,7 @@ impl State {
             return false;
         }
         match (operation, result) {
-            (Operation::Run(_), Ok(reply)) => number(&reply.value) == self.value,
+            (Operation::Run(_), Ok(reply)) => self.shows(&reply.value),
             (Operation::Change(_), Ok(_)) => false,
             (_, Ok(reply)) => {
                 let record = reply.clone().into_record();
@@ -226,6 +233,12 @@ impl History {
         self.requests.insert(command.number, request);
     }
 
+    /// A copy of the value with this version has rotted.
+    pub(crate) fn damaged(&mut self, key: usize, version: Version) {
+        let states = self.keys.get_mut(&key).into_iter().flat_map(|key| &mut key.states);
+        states.filter(|state| state.version == version).for_each(|state| state.is_damaged = true);
+    }
+
     /// An owner offers a deferred write. Returns the trace id for that request.
     pub(crate) fn offered(&mut self, number: u64, write: &Deferred, keys: &[Bytes]) -> Option<TraceId> {
         let key = keys.iter().position(|known| *known == write.key)?;
@@ -267,7 +280,7 @@ impl History {
             return Err(format!("request {number} gets {version:?} after {found:?}"));
         }
         let value = found.changed_by(&request.operation).flatten();
-        key.states.push(State { value, version, begun: request.begun });
+        key.states.push(State { value, version, is_damaged: false, begun: request.begun });
         Ok(())
     }
 
@@ -285,6 +298,7 @@ impl History {
         key.states.push(State {
             value: record.visible(time_ms).and_then(|it| number(it)),
             version,
+            is_damaged: false,
             begun: 0,
         });
         Ok(())

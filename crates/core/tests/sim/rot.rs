@@ -87,6 +87,7 @@ impl Cluster {
         for (engine, slot, record) in self.copies_of(&key) {
             if record.value.is_some() && self.env.rng.chance(share) {
                 self.env.checker.damaged.insert(record.version);
+                self.env.history.damaged(number, record.shown_version());
                 engine.replace(slot, &key, &record.lost()).expect("no engine fails here");
             }
         }
