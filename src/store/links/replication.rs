@@ -7,7 +7,7 @@
 //! that they delay no append. A queue keeps its order. The transport takes all that is queued as one **batch**, and
 //! encodes it outside the thread of the sets. A batch is one frame, unless it is too large for that.
 //!
-//! While frames arrive, the receiver acknowledges them twice a second. Without that, the sender connects anew. After a
+//! While frames arrive, the receiver acknowledges them twice a second. Without that, the sender reconnects. After a
 //! partition, TCP would otherwise wait for about as long as that has lasted. An idle stream carries nothing.
 
 use super::{Links, client, greeting};

@@ -49,7 +49,7 @@ pub(in crate::store) type Deliver = Arc<dyn Fn(NodeId, Vec<Message>, Held) + Sen
 pub(super) struct Inbound {
     deliver: Deliver,
     budget: Arc<Budget>,
-    /// They are counted apart from the links. Otherwise a node that connects anew could push out one of those.
+    /// They are counted apart from the links. Otherwise a node that reconnects could push out one of those.
     streams: InboundLinks,
 }
 

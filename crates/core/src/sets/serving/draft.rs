@@ -193,7 +193,7 @@ impl<'a, S: Store> Draft<'a, S> {
     }
 
     fn peek(&mut self, key: &Key) -> Result<Outcome, Blocked> {
-        // The caller has given the key to the next one, who must see that replacement.
+        // A call releases its latch before its replacement commits. The next call must see that replacement.
         if self.replacing.contains(&key.name) && !planted(Mutant::PeekOvertakesReplacement) {
             return Err(Blocked::Waits);
         }
