@@ -107,6 +107,8 @@ pub(super) struct RingClock {
     /// Those of them that are not stale.
     fresh: Vec<i64>,
     jump: Option<Jump>,
+    /// Whether a second clock has jumped with this node's, and some clocks are still stale.
+    is_amid_step: bool,
     step: Step,
     /// When the time of a lone node was read last.
     read_at: Moment,
@@ -135,6 +137,7 @@ impl RingClock {
             sorted: Vec::new(),
             fresh: Vec::new(),
             jump: None,
+            is_amid_step: false,
             step: Step::resume(0),
             read_at: now,
             behind: None,
@@ -176,6 +179,7 @@ impl RingClock {
         {
             // One of the two clocks may have gone wrong meanwhile.
             self.upper_ms = self.upper_ms.map(|upper| upper.saturating_add(own_ms.max(gained_ms)));
+            self.is_amid_step = true;
         }
         reading.is_stale = may_be_late || reading.is_stale && !is_news;
         self.sort();
@@ -271,6 +275,7 @@ impl RingClock {
         self.fresh.clear();
         self.fresh.extend(self.others.values().filter(|it| !it.is_stale).map(|reading| reading.ahead_ms));
         self.fresh.sort_unstable();
+        self.is_amid_step &= self.fresh.len() < self.sorted.len();
         // The lower median is then that of fresh clocks.
         if self.fresh.len() >= self.sorted.len().min(self.sorted.len() / 2 + 1) {
             self.jump = None;
@@ -345,7 +350,7 @@ impl RingClock {
         }
         let (least, most) = medians(others, own);
         let before_ms = self.step.length_ms();
-        self.step.follow(least, most);
+        self.step.follow(least, most, self.is_amid_step);
         let grown_ms = self.step.length_ms().saturating_sub(before_ms);
         // The upper bound jumps with the clocks, sooner or later.
         self.upper_ms = self.upper_ms.map(|upper| upper.saturating_sub(grown_ms));

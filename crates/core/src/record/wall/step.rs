@@ -42,15 +42,16 @@ impl Step {
         self.limit_ms
     }
 
-    /// Follows the lower and the upper median of the clocks.
-    pub(super) fn follow(&mut self, least_ms: i64, most_ms: i64) {
+    /// Follows the lower and the upper median of the clocks. Amid a step, these may show only a small part of it,
+    /// because they come from a slow clock.
+    pub(super) fn follow(&mut self, least_ms: i64, most_ms: i64, is_amid_step: bool) {
         if planted(Mutant::StepEndsTimesToLive) {
             return;
         }
         let Some(limit_ms) = self.limit_ms else { return };
         let needed_ms = least_ms.saturating_sub(limit_ms);
         // A late message makes a step look shorter, and the next one shows the rest.
-        let allowed_ms = if self.length_ms == 0 { JUMP_MS } else { MESSAGE_MS };
+        let allowed_ms = if self.length_ms == 0 && !is_amid_step { JUMP_MS } else { MESSAGE_MS };
         if needed_ms > self.length_ms.saturating_add(allowed_ms) {
             self.length_ms = needed_ms;
             return;

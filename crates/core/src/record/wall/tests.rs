@@ -237,6 +237,18 @@ fn so_do_clocks_that_are_corrected_one_after_the_other() {
 }
 
 #[test]
+fn a_slow_clock_that_is_heard_first_does_not_hide_a_step() {
+    const SLOW: i64 = -4_300;
+    let mut ring = Ring::started(&[0, SLOW, 0]);
+    ring.ring_off();
+    [0, SLOW, 0].into_iter().enumerate().for_each(|(node, off)| ring.set(node, off + 5_000));
+    ring.tell(1, 0);
+    assert!(ring.ring_off()[0].0 <= 100, "{:?}", ring.ring_off());
+    ring.run(3);
+    assert_eq!(ring.steps(), [5_000; 3]);
+}
+
+#[test]
 fn a_step_that_is_undone_leaves_no_trace() {
     let mut ring = Ring::started(&[0, 0, 0]);
     ring.ring_off();
