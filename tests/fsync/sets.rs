@@ -68,6 +68,7 @@ impl<'a> Owner<'a> {
         let now = Now {
             moment: Duration::ZERO,
             time: Time::new(1, 1),
+            knows_time: true,
             health: &|_| Health::Healthy,
             free_space: &|_| FreeSpace::Plenty,
         };

@@ -840,6 +840,10 @@ mutants! {
         ReadSkipsTail,
         /// A page of a scan doesn't show which keys have a record in a tail.
         PageIgnoresTail,
+        /// A page of a scan doesn't show the deferred writes of its node.
+        PageIgnoresDeferred,
+        /// A scan at QUORUM takes a deferred write for a committed one.
+        DeferredListedAsCommitted,
         /// A replica that has restarted doesn't know what its tails have.
         TailsEmptyAtStart,
         /// In a ReadNew, a scan, a count or a backup needs a majority of only one set.
@@ -872,6 +876,8 @@ mutants! {
         ExpiryUnlogged,
         /// A replica evaluates by its own clock, although the log has a later time.
         TimeOfOwnClock,
+        /// A set keeps a time that is far ahead of the corrected clocks.
+        TimeNeverReset,
         /// A write is evaluated although its receipt may have been dropped.
         HorizonIgnored,
         /// A write gets a stamp that is not above its floor.
@@ -938,6 +944,8 @@ mutants! {
         FloorOfMajority,
         /// A floor forgets expired values, and no entry has that time.
         FloorAheadOfTime,
+        /// Tombstones stay while the clock of their set is ahead of the time.
+        FloorWaitsForTime,
         /// An owner reports an incomplete copy for a floor.
         IncompleteCopyReported,
         /// An owner reports a segment for a floor, although a new owner is copying it.

@@ -216,6 +216,11 @@ impl Record {
         self.value.as_ref().filter(|_| !expired)
     }
 
+    /// Whether it expires, and at another time than the value that it has replaced.
+    pub fn has_new_expiry(&self, replaced_at_ms: Option<u64>) -> bool {
+        self.expires_at_ms.is_some() && self.expires_at_ms != replaced_at_ms
+    }
+
     /// What a read has found at the time `now_ms`, for a watch. A key without a record has a tombstone of version
     /// [`Version::ABSENT`]. A record that has expired has no value, but keeps its time.
     pub fn as_read(found: Option<Record>, now_ms: u64) -> Record {

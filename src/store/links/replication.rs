@@ -155,7 +155,10 @@ impl Links {
         let address = location.address_of(to).ok_or_else(|| StoreError::unavailable("no address"))?;
         let hello = greeting::hello(self.ring.me, to, self.ring.layout()?.ring);
         let hello = ReplicateRequest { hello: Some(hello), ..ReplicateRequest::default() };
-        let frames = stream::iter([hello]).chain(Frames::new(queue.clone()));
+        let clocks = location.clone();
+        let with_time =
+            move |frame| ReplicateRequest { time_bound_ms: clocks.time_bound_ms().unwrap_or(0), ..frame };
+        let frames = stream::iter([hello]).chain(Frames::new(queue.clone()).map(with_time));
         let connection = ResetOnDrop(Connections::default());
         let channel =
             channel::lazy_resettable(&address, location.tls(), connection.0.clone(), Received::default());
@@ -303,7 +306,11 @@ impl Stream for Frames {
         } else {
             std::mem::take(unsent)
         };
-        Poll::Ready(Some(ReplicateRequest { hello: None, part, following_bytes: unsent.len() as u32 }))
+        Poll::Ready(Some(ReplicateRequest {
+            part,
+            following_bytes: unsent.len() as u32,
+            ..ReplicateRequest::default()
+        }))
     }
 }
 

@@ -159,6 +159,7 @@ impl Receiver<'_> {
                     "only a member may send a batch of several frames".into(),
                 ));
             }
+            let bound_ms = first.time_bound_ms;
             let (batch, held) = self.read_batch(first).await?;
             let layout = self.peers.ring.layout()?;
             if layout.ring != ring_id {
@@ -172,6 +173,8 @@ impl Receiver<'_> {
             let mut messages = self.decode(from, batch, &mut context)?;
             if !layout.is_member(from) {
                 messages.retain(|message| message.epoch > layout.epoch);
+            } else if bound_ms > 0 {
+                self.peers.ring.location().hear_time_bound(bound_ms);
             }
             if !messages.is_empty() {
                 held.resize(bytes + size_of_val(&messages[..]));

@@ -34,8 +34,8 @@ fn writes_accepted_by_one_owner_alone_reach_the_others() {
         )
         .await;
         join_all([1, 2].map(|away| rig.restart(away))).await;
+        until_true("the last one has them", || rig.records(2) == 100).await;
         rig.identical(&hosts).await;
-        assert_eq!(rig.records(2), 100);
     });
 }
 

@@ -63,6 +63,8 @@ pub(super) enum Place {
     Sets,
     /// The same, but it has asked only this owner.
     Alone,
+    /// A [witness](super::witness), which watches its deadline.
+    Witness,
     /// Its turn in the queue of its key.
     Queue,
     /// The end of another put's turn.

@@ -5,6 +5,7 @@
 
 use super::calls::{CallId, Need, Pending, Place};
 use super::queues::Event;
+use super::witness::Start;
 use super::{Executor, Now, Task, replies};
 use crate::coordinator::{Declined, Failure, Operation, Reply, RequestKind, WaitResult};
 use crate::mutants::{Mutant, planted};
@@ -101,6 +102,9 @@ impl<S: Store> Executor<S> {
             return self.end(id, Err(Failure::Declined(Declined::Redirect(next))));
         }
         if request.operation == Operation::Wait {
+            if !self.may_queue(home, now) {
+                return;
+            }
             let (pending, wait) = (&mut self.calls[id], request.wait.as_deref().copied().unwrap_or_default());
             pending.ticket = self.queues.wait(&request.key, id, &wait, now);
             pending.deadline = pending.deadline.min(now.moment() + wait.time);
@@ -115,6 +119,12 @@ impl<S: Store> Executor<S> {
         } else {
             self.wait_for_latch(id);
         }
+    }
+
+    /// Whether waits for the keys of a set belong to this node. A second queue would give turns out of order. Without a
+    /// majority, no put succeeds anyway.
+    fn may_queue(&self, home: &Assignment, now: &Now<'_>) -> bool {
+        self.sets.leads(&home.set) || !home.set.has_reachable_majority(&now.sets)
     }
 
     /// Whether a change may go on, although puts may wait for its key.
@@ -265,7 +275,8 @@ impl<S: Store> Executor<S> {
             Outcome::Read(mut records) => replies::read_alone(pending, records.pop().flatten(), epoch, now),
             Outcome::Evaluated(verdict) => {
                 self.queues.written(&request.key, now);
-                replies::evaluated(&request, verdict, epoch)
+                let start = verdict.ttl_start_ms().map(|at_ms| Start { at_ms, arrived: pending.since });
+                return self.acknowledge(id, replies::evaluated(&request, verdict, epoch), start, now);
             }
             Outcome::Deferred(version) => {
                 Ok(Box::new(Reply::new(request.kind(), version, Consistency::One, epoch)))
@@ -378,7 +389,7 @@ impl<S: Store> Executor<S> {
 
     fn is_overdue(&self, pending: &Pending, now: &Now<'_>) -> bool {
         match pending.place {
-            Place::Sets | Place::Alone => false,
+            Place::Sets | Place::Alone | Place::Witness => false,
             _ if now.moment() >= pending.deadline => true,
             // Its sender has to hear in time that it can begin again.
             Place::Latch => {
@@ -388,7 +399,8 @@ impl<S: Store> Executor<S> {
             }
             Place::Turn => now.moment() >= pending.after_quarters(2),
             Place::Memory(bytes) => self.holds.has_free(bytes, now),
-            Place::Parked | Place::Judging | Place::Queue => false,
+            Place::Queue => !self.may_queue(self.home(pending), now),
+            Place::Parked | Place::Judging => false,
         }
     }
 
@@ -397,7 +409,7 @@ impl<S: Store> Executor<S> {
         let pending = &mut self.calls[id];
         let request = pending.request.clone();
         let result = match pending.place {
-            Place::Sets | Place::Alone => return,
+            Place::Sets | Place::Alone | Place::Witness => return,
             Place::Turn if now.moment() < pending.deadline => {
                 pending.has_given_way = true;
                 return self.dispatch(id, now);

@@ -9,6 +9,7 @@
 
 use super::calls::{CallId, Place};
 use super::latches::State;
+use super::witness::Start;
 use super::{Executor, Now, Task, replies};
 use crate::coordinator::{Declined, Excess, Failure, Operation, Reply};
 use crate::mutants::{Mutant, planted};
@@ -48,6 +49,8 @@ struct Hold {
     lock: LockStep,
     /// That of its peek, and later that of its intent.
     basis: Basis,
+    /// No time to live in its intent starts before this.
+    start: Start,
     /// The content that the key had, with the version of the lock.
     old: Record,
     /// The content that its intent proposes, once that was sent.
@@ -167,9 +170,9 @@ impl<S: Store> Executor<S> {
         }
         let version = self.reserve_stamps(lock.stamps.into(), &basis);
         let old = renewed(base.as_ref(), version);
-        self.holds
-            .by_key
-            .insert(key.clone(), Hold { attempt, lock, basis, old, new: None, is_proposing: false });
+        let start = Start { at_ms: basis.time.latest_ms, arrived: self.calls[id].since };
+        let hold = Hold { attempt, lock, basis, start, old, new: None, is_proposing: false };
+        self.holds.by_key.insert(key.clone(), hold);
         self.holds.lease(attempt).held.insert(key.clone());
         let latch = self.latches.get_mut(key);
         latch.state = State::Held;
@@ -241,10 +244,11 @@ impl<S: Store> Executor<S> {
         let request = self.calls[id].request.clone();
         let Operation::Step(attempt, step) = &request.operation else { unreachable!("it is a step") };
         let key = &request.key;
-        let mut value_bytes = step.bytes();
-        if let Step::Propose(_) = **step {
+        let (mut value_bytes, mut start) = (step.bytes(), None);
+        if let Step::Propose(new) = &**step {
             let hold = self.holds.by_key.get_mut(key).expect("a hold stays while it proposes");
             (hold.is_proposing, value_bytes) = (false, hold.bytes());
+            start = new.has_new_expiry(hold.old.expires_at_ms).then_some(hold.start);
             match outcome {
                 Outcome::Replaced(basis) => hold.basis = basis,
                 _ => _ = self.end_hold(key),
@@ -258,7 +262,7 @@ impl<S: Store> Executor<S> {
             Outcome::Replaced(_) => {
                 self.grace.wrote(now.moment().saturating_sub(self.calls[id].since), now.moment());
                 let reply = replies::stepped(Version::ABSENT, self.sets.placement().epoch());
-                self.end(id, Ok(Box::new(Reply { value_bytes, ..reply })));
+                self.acknowledge(id, Ok(Box::new(Reply { value_bytes, ..reply })), start, now);
             }
             Outcome::Unknown | Outcome::NoSpace => self.request_failed(id, outcome, now),
             _ => self.end(id, Err(Failure::NotHeld)),

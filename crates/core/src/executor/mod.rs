@@ -19,6 +19,7 @@
 //! | `programs` | how the programs that have waited for a key share one replacement |
 //! | `holds` | how a transaction keeps a latch between its steps |
 //! | `queues` | which of the puts that wait for a free key tries next |
+//! | `witness` | how a write learns that its time to live has started too early |
 //! | `replies` | records and verdicts as replies |
 
 mod calls;
@@ -28,6 +29,7 @@ mod latches;
 mod programs;
 mod queues;
 mod replies;
+mod witness;
 
 use crate::coordinator::{
     AskId, Call, Failure, GracePeriod, MemoryLimits, Operation, Reply, Request, RequestId, TraceId,
@@ -46,7 +48,7 @@ use crate::ring::layout::Phase;
 use crate::ring::node::{Liveness, Moment, NodeId};
 use crate::ring::token::{Epoch, Segment};
 use crate::sets::{
-    self, Assignment, Basis, Config, Message, Outcome, Placement, Recovered, Set, Sets, Store, SyncId,
+    self, Assignment, Basis, Body, Config, Message, Outcome, Placement, Recovered, Set, Sets, Store, SyncId,
 };
 use crate::transaction::STEP_TIMEOUT;
 use bytes::Bytes;
@@ -59,6 +61,7 @@ use std::collections::BTreeMap;
 use std::mem::take;
 use std::sync::Arc;
 use std::time::Duration;
+use witness::Unwitnessed;
 
 /// The most leftovers that a node cleans up at a time. The next collection finds the others again.
 const MAX_CLEANUPS: usize = 256;
@@ -78,6 +81,7 @@ pub struct Executor<S> {
     latches: Latches,
     holds: Holds,
     queues: Queues,
+    unwitnessed: Unwitnessed,
     grace: GracePeriod,
     /// The [patience](sets::Request::patience) of the requests of this step.
     patience: Moment,
@@ -194,6 +198,7 @@ impl<S: Store> Executor<S> {
             latches: Latches::default(),
             holds: Holds::default(),
             queues: Queues::default(),
+            unwitnessed: Unwitnessed::new(),
             grace: GracePeriod::default(),
             patience: Moment::ZERO,
             clock: 0,
@@ -274,6 +279,10 @@ impl<S: Store> Executor<S> {
             }
             Input::Judged(key, judged) => self.judged(&key, judged, now),
             Input::Answered(id, result) => self.answered(id, result, now),
+            Input::Message(from, Message { epoch, set, body: Body::AskTime(write) }) => {
+                self.out.messages.push((from, Message { epoch, set, body: Body::Time(write) }));
+            }
+            Input::Message(_, Message { body: Body::Time(write), .. }) => self.witnessed(write, now),
             Input::Message(from, message) => self.inputs.push(sets::Input::Message(from, message)),
             Input::Synced(sync) => self.inputs.push(sets::Input::Synced(sync)),
             Input::Install(placement) => {
@@ -287,6 +296,7 @@ impl<S: Store> Executor<S> {
                 self.inputs.push(sets::Input::Tick);
                 self.tick_calls(now);
                 self.tick_holds(now);
+                self.tick_witnesses(now);
                 self.queues.tick(now);
             }
         }

@@ -5,6 +5,7 @@
 
 use super::calls::{CallId, Need, Place};
 use super::latches::State;
+use super::witness::Start;
 use super::{Executor, Now, Task, replies};
 use crate::coordinator::{Failure, Operation};
 use crate::mutants::{Mutant, planted};
@@ -26,8 +27,17 @@ pub(super) struct Batch {
     calls: Vec<CallId>,
     /// The size of the key's value before them; `None` if it has no record.
     base_bytes: Option<usize>,
+    /// When that value expires.
+    base_expiry: Option<u64>,
     /// What they have made of that, once they are judged.
     judged: Option<Judged>,
+}
+
+impl Batch {
+    /// When the time to live of its new record starts, if that has a new one.
+    fn ttl_start_ms(&self, record: &Record) -> Option<u64> {
+        record.has_new_expiry(self.base_expiry).then_some(self.basis.time.latest_ms)
+    }
 }
 
 impl<S: Store> Executor<S> {
@@ -44,7 +54,8 @@ impl<S: Store> Executor<S> {
         let floor = calls.iter().map(|id| self.calls[*id].attempt.floor).fold(basis.clock, Ord::max);
         let version = self.reserve_stamps(calls.len(), &Basis { clock: floor, ..basis });
         let base_bytes = base.as_ref().map(Record::value_bytes);
-        let batch = Batch { key: key.clone(), basis, calls, base_bytes, judged: None };
+        let base_expiry = base.as_ref().and_then(|base| base.expires_at_ms);
+        let batch = Batch { key: key.clone(), basis, calls, base_bytes, base_expiry, judged: None };
         let judging = Judging { key: key.clone(), mutations, base, version, time: basis.time };
         if judging.programs().next().is_none() {
             return self.replace(batch, judging.judge(|_, _| None), now);
@@ -100,7 +111,10 @@ impl<S: Store> Executor<S> {
         };
         let write = |(id, effect): (&CallId, &Effect)| {
             let pending = &self.calls[*id];
-            Some((pending.attempt, replies::verdict(&pending.request, effect)?))
+            Some((
+                pending.attempt,
+                replies::verdict(&pending.request, effect, batch.ttl_start_ms(&judged.record))?,
+            ))
         };
         let writes = batch.calls.iter().zip(&judged.effects).filter_map(write).collect();
         Replacement { basis: batch.basis, record, space, writes }
@@ -121,21 +135,22 @@ impl<S: Store> Executor<S> {
     }
 
     /// Goes on with the calls of a batch whose replacement has ended.
-    pub(super) fn batch_ended(&mut self, batch: Batch, outcome: Outcome, now: &Now<'_>) {
-        let Batch { key, calls, judged, .. } = batch;
-        let Judged { record, effects, .. } = judged.expect("a replacement follows the judging");
+    pub(super) fn batch_ended(&mut self, mut batch: Batch, outcome: Outcome, now: &Now<'_>) {
+        let Judged { record, effects, .. } = batch.judged.take().expect("a replacement follows the judging");
+        let ttl_start_ms = batch.ttl_start_ms(&record);
+        let Batch { key, calls, .. } = batch;
         match outcome {
             Outcome::Replaced(_) => {
                 self.queues.learn(&key, &record, now);
                 let value_bytes = record.value_bytes() / calls.len();
                 for (id, effect) in calls.into_iter().zip(effects) {
-                    self.call_judged(id, effect, &record, value_bytes, now);
+                    self.call_judged(id, effect, &record, value_bytes, ttl_start_ms, now);
                 }
                 self.queues.advance(&key, now);
             }
             Outcome::Preempted(outcomes) => {
                 let is_write = |(id, effect): &(&CallId, &Effect)| {
-                    replies::verdict(&self.calls[**id].request, effect).is_some()
+                    replies::verdict(&self.calls[**id].request, effect, ttl_start_ms).is_some()
                 };
                 let writes = Vec::from_iter(calls.iter().zip(&effects).filter(is_write).map(|(id, _)| *id));
                 let preempted = Vec::from_iter(outcomes.iter().map(|(at, _)| writes[*at]));
@@ -174,6 +189,7 @@ impl<S: Store> Executor<S> {
         effect: Effect,
         record: &Record,
         value_bytes: usize,
+        ttl_start_ms: Option<u64>,
         now: &Now<'_>,
     ) {
         let pending = &mut self.calls[id];
@@ -182,12 +198,14 @@ impl<S: Store> Executor<S> {
             pending.need = Need::Nothing;
             return self.submit_call(id);
         }
+        let start =
+            ttl_start_ms.filter(|_| effect.changes()).map(|at_ms| Start { at_ms, arrived: pending.since });
         let result = match (effect, &request.wait) {
             (Effect::Unmet(..), Some(wait)) => {
                 Err(self.queues.refuse(&request.key, pending.ticket.max(wait.ticket), record, now))
             }
             (effect, _) => replies::judged(&request, effect, value_bytes, self.sets.placement().epoch()),
         };
-        self.end(id, result);
+        self.acknowledge(id, result, start, now);
     }
 }

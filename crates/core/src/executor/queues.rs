@@ -147,7 +147,7 @@ impl Queue {
     fn call_next(&mut self, events: &mut VecDeque<Event>, now: &Now<'_>) {
         let free_since = *self.free_since.get_or_insert(now.moment());
         // Waiters that never return must not keep the key free, however many of them come.
-        let skips = now.moment() >= free_since + RETURN_WITHIN + now.round_trip;
+        let skips = now.moment() >= free_since.max(self.opens_at) + RETURN_WITHIN + now.round_trip;
         while let Some(first) = self.waiters.first_entry().filter(|_| now.moment() >= self.opens_at) {
             match *first.get() {
                 State::Present(id) => {

@@ -88,10 +88,10 @@ pub(super) fn read_alone(pending: &Pending, record: Option<Record>, epoch: Epoch
 pub(super) fn evaluated(request: &Request, verdict: Verdict, epoch: Epoch) -> Result {
     let reply = |version| Reply::new(request.kind(), version, request.consistency, epoch);
     match (verdict, &request.wait) {
-        (Verdict::Written { version, sums }, _) => {
+        (Verdict::Written { version, sums, .. }, _) => {
             Ok(Box::new(Reply { sum: sums.first().copied().unwrap_or(0), ..reply(version) }))
         }
-        (Verdict::Ran { version, output: Some(value) }, _) => {
+        (Verdict::Ran { version, output: Some(value), .. }, _) => {
             Ok(Box::new(Reply { value, ..reply(version.unwrap_or(Version::ABSENT)) }))
         }
         (Verdict::Ran { output: None, .. }, _) => Err(Failure::InDoubt(None)),
@@ -104,14 +104,15 @@ pub(super) fn evaluated(request: &Request, verdict: Verdict, epoch: Epoch) -> Re
 
 /// The result of a write that was judged, and had this effect.
 pub(super) fn judged(request: &Request, effect: Effect, value_bytes: usize, epoch: Epoch) -> Result {
-    let mut reply = evaluated(request, whole_verdict(request, effect).ok_or(Failure::ValueLost)?, epoch)?;
+    let mut reply =
+        evaluated(request, whole_verdict(request, effect, None).ok_or(Failure::ValueLost)?, epoch)?;
     reply.value_bytes = value_bytes;
     Ok(reply)
 }
 
 /// What the receipt of a request keeps of this effect, if it may get one.
-pub(super) fn verdict(request: &Request, effect: &Effect) -> Option<Verdict> {
-    let mut verdict = whole_verdict(request, effect.clone()).filter(|_| !request.reads())?;
+pub(super) fn verdict(request: &Request, effect: &Effect, ttl_start_ms: Option<u64>) -> Option<Verdict> {
+    let mut verdict = whole_verdict(request, effect.clone(), ttl_start_ms).filter(|_| !request.reads())?;
     if let Verdict::Ran { output, .. } = &mut verdict {
         output.take_if(|output| output.len() > MAX_KEPT_OUTPUT_BYTES);
     }
@@ -119,16 +120,18 @@ pub(super) fn verdict(request: &Request, effect: &Effect) -> Option<Verdict> {
 }
 
 /// `None` if the request needs a value that is lost.
-fn whole_verdict(request: &Request, effect: Effect) -> Option<Verdict> {
+fn whole_verdict(request: &Request, effect: Effect, ttl_start_ms: Option<u64>) -> Option<Verdict> {
     let sum = |output: &Bytes| str::from_utf8(output).ok()?.parse::<i64>().ok();
     Some(match (effect, &request.operation) {
         (Effect::Changed(version, output), Operation::Change(_)) => {
-            Verdict::Written { version, sums: Vec::from_iter(sum(&output)) }
+            Verdict::Written { version, sums: Vec::from_iter(sum(&output)), ttl_start_ms }
         }
         (Effect::Changed(version, output), _) => {
-            Verdict::Ran { version: Some(version), output: Some(output) }
+            Verdict::Ran { version: Some(version), output: Some(output), ttl_start_ms }
         }
-        (Effect::Unchanged(output), _) => Verdict::Ran { version: None, output: Some(output) },
+        (Effect::Unchanged(output), _) => {
+            Verdict::Ran { version: None, output: Some(output), ttl_start_ms: None }
+        }
         (Effect::Unmet(why, version), _) => Verdict::Unmet { at: 0, why, version },
         (Effect::ValueLost, _) => return None,
         (Effect::Earlier(_), _) => unreachable!("only a replacement looks for receipts"),

@@ -161,7 +161,13 @@ impl<E: Engine> Replica<E> {
         let (layout, mut in_a_row) = (self.layout(), 0);
         for segment in layout.segments.all() {
             match self.whole_slot(&layout, segment).filter(|_| in_a_row < DENSE) {
-                Some(slot) if !in_tails.contains(segment) && self.lacks(slot, prefix) => in_a_row = 0,
+                Some(slot)
+                    if !in_tails.contains(segment)
+                        && !self.has_deferred(segment)
+                        && self.lacks(slot, prefix) =>
+                {
+                    in_a_row = 0
+                }
                 sought => {
                     in_a_row += usize::from(sought.is_some());
                     bitmap.empty().remove(segment);

@@ -107,7 +107,9 @@ impl<E: Engine> Replica<E> {
         }
         // All owners take their digests at about the same moment, so that few writes come between.
         let mut digests = Vec::with_capacity(segments.len());
-        for &segment in segments.iter().filter(|segment| !in_tails.contains(**segment)) {
+        for &segment in
+            segments.iter().filter(|segment| !in_tails.contains(**segment) && !self.has_deferred(**segment))
+        {
             match self.digest(epoch, segment) {
                 Err(Refusal::Lost(_)) => {}
                 digest => digests.push((segment, digest?)),

@@ -35,7 +35,8 @@
 //! which segments to skip. `trees` tells sweeps where to look for garbage.
 //!
 //! With [replica sets](crate::sets), all changes come through the [`store`] instead, and the replica only serves scans,
-//! counts, watches, sweeps and backups. `tails` has the records that the sets have yet to commit.
+//! counts, watches, sweeps and backups. `tails` has the records that the sets have yet to commit, and
+//! `deferred` those that only this node has.
 //!
 //! This code is synchronous, and both a server and the simulator drive it. Queues, threads and group commit are in
 //! `store::commit`. A replica knows nothing about other nodes.
@@ -46,6 +47,7 @@ pub mod bitmaps;
 pub mod change_log;
 pub mod collection;
 pub mod count;
+mod deferred;
 pub mod digest;
 pub mod engine;
 pub mod handoff;

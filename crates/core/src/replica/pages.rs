@@ -4,7 +4,7 @@ use super::{Handled, Refusal, Replica, SnapshotPage};
 use crate::mutants::{Mutant, planted};
 use crate::record::{Record, Version};
 use crate::replica::digest::Fingerprints;
-use crate::replica::engine::{Engine, StorageError};
+use crate::replica::engine::{Engine, StorageError, codec};
 use crate::replica::handoff::Wanted;
 use crate::request::question::{Answer, ScanPage, Stretch};
 use crate::ring::layout::{Layout, Phase};
@@ -15,17 +15,31 @@ use std::ops::Bound;
 /// A sample has the size of a page divided by this. It shows whether another node lacks most of the next records.
 const SAMPLE: usize = 128;
 
+/// Ends a page at the size of its stretch. It keeps its first record in any case.
+pub(super) fn cut_to_size(ScanPage { mut records, last }: ScanPage, stretch: &Stretch) -> ScanPage {
+    let mut bytes = 0;
+    let fitting = records.iter().take_while(|(key, record)| {
+        bytes += codec::paged_len(key, &[]) + codec::encoded_len(record);
+        bytes <= stretch.max_bytes
+    });
+    let count = fitting.count().max(1);
+    let last = last && count >= records.len();
+    records.truncate(count);
+    ScanPage { records, last }
+}
+
 impl<E: Engine> Replica<E> {
-    /// Reads a page of a part of a segment. Only the keys that have a record in a [tail](super::tails) are locked in it.
+    /// Reads a page of a part of a segment. Only [deferred](super::deferred) writes and the keys that have a record in a
+    /// [tail](super::tails) are locked in it.
     pub(super) fn page(
         &self,
         slot: Slot,
         stretch: &Stretch,
         allowance: usize,
     ) -> Result<Handled, StorageError> {
-        let in_tails = self.keys_in_tails(stretch);
+        let (deferred, in_tails) = (self.deferred_page(stretch)?, self.keys_in_tails(stretch));
         let page = match self.engine.page_within(slot, stretch, allowance)? {
-            Ok(page) => in_tails.mark(self.for_scan(slot, stretch, page)?, stretch),
+            Ok(page) => in_tails.mark(self.for_scan(slot, stretch, page, deferred)?, stretch),
             Err(size) => return Ok(Handled::Now(Answer::OverAllowance(size as u32))),
         };
         let durable = {
@@ -41,12 +55,19 @@ impl<E: Engine> Replica<E> {
 
     /// Reads such a page whatever its size, and whether or not its records are durable.
     pub(super) fn scan_page(&self, slot: Slot, stretch: &Stretch) -> Result<ScanPage, StorageError> {
-        let in_tails = self.keys_in_tails(stretch);
-        Ok(in_tails.mark(self.for_scan(slot, stretch, self.engine.page(slot, stretch)?)?, stretch))
+        let (deferred, in_tails) = (self.deferred_page(stretch)?, self.keys_in_tails(stretch));
+        let page = self.for_scan(slot, stretch, self.engine.page(slot, stretch)?, deferred)?;
+        Ok(in_tails.mark(page, stretch))
     }
 
-    /// Turns a page of the engine into what a scan may see.
-    fn for_scan(&self, slot: Slot, stretch: &Stretch, page: ScanPage) -> Result<ScanPage, StorageError> {
+    /// Turns a page of the engine into what a scan may see, with the deferred writes of that stretch.
+    fn for_scan(
+        &self,
+        slot: Slot,
+        stretch: &Stretch,
+        page: ScanPage,
+        deferred: Option<ScanPage>,
+    ) -> Result<ScanPage, StorageError> {
         let ScanPage { mut records, last } = page;
         for (key, record) in &mut records {
             // The value of an intent says whether the key has a value.
@@ -60,7 +81,11 @@ impl<E: Engine> Replica<E> {
                 record.content_type.clear();
             }
         }
-        Ok(ScanPage { records, last })
+        let page = ScanPage { records, last };
+        Ok(match deferred {
+            Some(deferred) => cut_to_size(ScanPage::merge(vec![page, deferred], stretch.direction), stretch),
+            None => page,
+        })
     }
 
     /// A page of a segment, for a node that pulls it. It contains at least every write that was accepted before this

@@ -8,6 +8,7 @@
 //! | An entry is appended | It adds the records to its tails, takes their segments out of its bitmaps, and logs hints |
 //! | An entry is committed | It notes expiries and roots, and removes the records from its tails |
 //! | Records are copied | It updates its bitmaps, notes expiries and roots, and logs hints |
+//! | A write is deferred | It notes the segment, and takes that out of its bitmaps |
 //! | Records are forgotten | It logs them as collected |
 //! | A copy is lost or has healed | It stops or begins to answer for the segment |
 //!
@@ -15,7 +16,7 @@
 //!
 //! A hint can't wait for the commit. The leader may reply and die before another owner learns of that.
 //!
-//! The logs, the receipts and the deferred writes are in slots of their own, which the replica never reads.
+//! The logs and the receipts are in slots of their own, which the replica never reads.
 //!
 //! The caller [installs](Replica::install) each layout in the replica before it gives the sets that placement. So a
 //! replica that answers at an epoch has acknowledged no entry of a later one.
@@ -35,11 +36,12 @@ use crate::record::clock::Stamp;
 use crate::request::question::{ScanPage, Stretch};
 use crate::ring::token::{Segment, Slot};
 use crate::sets::{
-    Change, Coverage, DurableStore, Partition, SetId, Store, Stored, Written, is_segment_slot,
+    Change, Coverage, DurableStore, Partition, SetId, Store, Stored, Written, is_deferred_slot,
+    is_segment_slot,
 };
 use crate::watch::hint::{Hint, HintKind};
 use bytes::Bytes;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, Range};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -63,6 +65,8 @@ pub struct ReplicaEngine<E>(Arc<Replica<E>>);
 #[derive(Debug, Default)]
 pub(super) struct Logs {
     tails: Mutex<Tails>,
+    /// The segments that may have [deferred](super::deferred) writes.
+    deferred: Mutex<BTreeSet<Segment>>,
     /// The slots of the copies that are [lost](Coverage::Lost).
     lost: Mutex<BTreeMap<Segment, Slot>>,
 }
@@ -168,6 +172,10 @@ impl Logs {
         self.tails.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    pub(super) fn deferred(&self) -> MutexGuard<'_, BTreeSet<Segment>> {
+        self.deferred.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn lost(&self) -> MutexGuard<'_, BTreeMap<Segment, Slot>> {
         self.lost.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -206,6 +214,8 @@ impl<E: Engine> Replica<E> {
         let _no_writes = self.writing.write().unwrap_or_else(PoisonError::into_inner);
         let logs = self.logs.get_or_init(Logs::default);
         *logs.tails() = Tails::of(stored);
+        let slots = self.engine.estimates().into_iter().map(|(slot, _)| slot);
+        *logs.deferred() = slots.filter(|slot| is_deferred_slot(*slot)).map(|slot| slot.segment).collect();
         for (partition, holding) in &stored.holdings {
             if let Partition::Segment(segment) = partition {
                 logs.note_coverage(*segment, holding.coverage);
@@ -228,7 +238,7 @@ impl<E: Engine> Replica<E> {
         let logs = self.logs.get().expect("the store has opened them");
         let _writing = self.writing.read().unwrap_or_else(PoisonError::into_inner);
         let of_segments = || entries.iter().filter(|entry| is_segment_slot(entry.slot));
-        self.note_before_write(&effects, entries);
+        self.note_before_write(logs, &effects, entries);
 
         let noting = self.noting.read().unwrap_or_else(PoisonError::into_inner);
         let merged = write();
@@ -253,7 +263,7 @@ impl<E: Engine> Replica<E> {
     }
 
     /// Does what has to be done before a reader can see the records of a write.
-    fn note_before_write(&self, effects: &Effects, entries: &[Entry]) {
+    fn note_before_write(&self, logs: &Logs, effects: &Effects, entries: &[Entry]) {
         let segments = self.installed.load().segments;
         let stored = entries.iter().map(|entry| &entry.record);
         let records = stored.chain(effects.appended().map(|written| &written.record));
@@ -264,8 +274,12 @@ impl<E: Engine> Replica<E> {
         let appended = effects.appended().map(|written| segments.segment(written.token));
         self.shelf.note_changes(appended.chain(of_segments.clone().map(|entry| entry.slot.segment)));
 
+        let deferred = entries.iter().filter(|entry| is_deferred_slot(entry.slot));
+        for entry in deferred.clone() {
+            logs.deferred().insert(entry.slot.segment);
+        }
         let bitmaps = self.bitmaps();
-        bitmaps.note(of_segments);
+        bitmaps.note(of_segments.chain(deferred));
         if planted(Mutant::BitmapMissesAppends) {
             return;
         }
@@ -309,6 +323,11 @@ impl<E: Engine> Engine for ReplicaEngine<E> {
     fn forget(&self, dead: &[Dead]) -> Result<(), StorageError> {
         let _writing = self.0.writing.read().unwrap_or_else(PoisonError::into_inner);
         self.inner().forget(dead)?;
+        for Dead { slot, .. } in dead.iter().filter(|dead| is_deferred_slot(dead.slot)) {
+            if self.inner().outline(*slot, Bound::Unbounded, 0)?.is_empty() {
+                self.0.logs.get().expect("the store has opened them").deferred().remove(&slot.segment);
+            }
+        }
         if planted(Mutant::PurgeGivesNoHint) {
             return Ok(());
         }

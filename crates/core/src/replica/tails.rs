@@ -7,7 +7,8 @@
 //! A record leaves its tail after the engine has got it. So a reader that looks at the tails *first* misses no record.
 
 use super::Replica;
-use super::engine::{Engine, codec};
+use super::engine::Engine;
+use super::pages::cut_to_size;
 use crate::log::{Entry, Index, Write};
 use crate::mutants::{Mutant, planted};
 use crate::record::{Record, Version};
@@ -86,22 +87,15 @@ impl TailKeys {
         for (key, version) in self.0 {
             if end.as_ref().is_none_or(|end| stretch.direction.compare(&key, end).is_le()) {
                 let record = all.remove(&key).unwrap_or(Record::tombstone(Version::ABSENT));
-                all.insert(key, record.with_lock(Some(version)));
+                let lock = record.promised.max(Some(version));
+                all.insert(key, record.with_lock(lock));
             }
         }
         let mut records = Vec::from_iter(all);
         if stretch.direction == Direction::Backward {
             records.reverse();
         }
-        let mut bytes = 0;
-        let fitting = records.iter().take_while(|(key, record)| {
-            bytes += codec::paged_len(key, &[]) + codec::encoded_len(record);
-            bytes <= stretch.max_bytes
-        });
-        let count = fitting.count().max(1);
-        let last = page.last && count >= records.len();
-        records.truncate(count);
-        ScanPage { records, last }
+        cut_to_size(ScanPage { records, last: page.last }, stretch)
     }
 }
 

@@ -1,7 +1,7 @@
 //! A node's copies of its partitions: which records of the logs go into them, and when they count as complete.
 
 use super::serving::receipts;
-use super::store::{DEFERRED_SLOT, receipts_slot};
+use super::store::{is_deferred_slot, receipts_slot};
 use super::{
     Action, Change, Command, Coverage, Damage, Head, Holding, Partition, Placement, Reach, Set, SetId, Store,
 };
@@ -287,9 +287,10 @@ impl<S: Store> Data<S> {
         &mut self,
         sets: impl Iterator<Item = SetId>,
     ) -> Result<Vec<Slot>, StorageError> {
-        let others = Vec::from_iter(sets.map(receipts_slot).chain([DEFERRED_SLOT, METADATA_SLOT]));
+        let others = Vec::from_iter(sets.map(receipts_slot).chain([METADATA_SLOT]));
         let mut slots = Vec::from_iter(self.engine()?.estimates().into_iter().map(|(slot, _)| slot));
         slots.retain(|slot| self.slots[slot.segment.index()] != Some(*slot) && !others.contains(slot));
+        slots.retain(|slot| !is_deferred_slot(*slot));
         Ok(slots)
     }
 

@@ -22,7 +22,7 @@ use crate::record::clock::{Stamp, at_ms};
 use crate::record::intent::is_decision;
 use crate::record::wall::Time;
 use crate::replica::engine::{Dead, Engine, StorageError};
-use crate::ring::node::NodeId;
+use crate::ring::node::{Moment, NodeId};
 use crate::ring::token::{Epoch, Segment, Token};
 use bytes::Bytes;
 use std::collections::{BTreeMap, VecDeque};
@@ -38,6 +38,25 @@ pub(super) struct Gc {
     lag: Duration,
     has_asked: bool,
     reports: BTreeMap<NodeId, (Stamp, Vec<(Segment, Epoch)>)>,
+}
+
+/// Which clock a set had some time ago. Stamps don't show their age while that clock is ahead of the time.
+#[derive(Default, Debug)]
+pub(super) struct Aging {
+    aged: Stamp,
+    /// The clock that is next, and when the set had it.
+    noted: Option<(Stamp, Moment)>,
+}
+
+impl Aging {
+    /// Notes the present clock, and returns one that is at least `lag` old.
+    fn clock(&mut self, present: Stamp, lag: Duration, now: Moment) -> Stamp {
+        if let Some((clock, _)) = self.noted.take_if(|(_, at)| now >= *at + lag) {
+            self.aged = clock;
+        }
+        self.noted.get_or_insert((present, now));
+        if planted(Mutant::FloorWaitsForTime) { 0 } else { self.aged }
+    }
 }
 
 impl Gc {
@@ -86,35 +105,31 @@ impl Gc {
         if reaches_all && !has_reports {
             return false;
         }
-        let time_ms = replica.tip.time_ms.max(now.time.now_ms);
-        let floors = if has_reports {
-            self.floors(&replica.tip, Time { now_ms: time_ms, ..now.time })
-        } else {
-            Vec::new()
-        };
+        let time = replica.tip.time(now);
+        let aged = replica.aging.clock(replica.committed.clock, self.lag, now.moment);
+        let floors = if has_reports { self.floors(&replica.tip, time, aged) } else { Vec::new() };
         let mut command = replica.command(Action::Forget(floors));
         command.horizon = command.horizon.max(receipts::horizon_by_age(command.clock, config, now));
         if !planted(Mutant::FloorAheadOfTime) {
-            command.time_ms = time_ms;
+            command.time_ms = time.now_ms;
         }
         replica.propose(command, data, outbox, now)
     }
 
-    /// The new floors of the segments that all reports have.
-    fn floors(&self, head: &Head, time: Time) -> Vec<(Segment, Floor)> {
+    /// The new floors of the segments that all reports have. The set's clock was at `aged` at least a lag ago.
+    fn floors(&self, head: &Head, time: Time, aged: Stamp) -> Vec<(Segment, Floor)> {
         let time_ms = time.now_ms.saturating_sub(self.lag.as_millis() as u64);
-        let clock =
-            self.reports.values().map(|(clock, _)| *clock).fold(at_ms(time.date_ms(time_ms)), Stamp::min);
+        let old_enough = at_ms(time.date_ms(time_ms)).max(aged);
+        let clock = self.reports.values().map(|(clock, _)| *clock).fold(old_enough, Stamp::min);
         let mut floors = Vec::new();
         for (segment, Tenure { since, floor, .. }) in
             head.tenures.iter().filter(|(_, tenure)| !tenure.is_released)
         {
             if self.reports.values().all(|(_, segments)| segments.binary_search(&(*segment, *since)).is_ok())
             {
-                floors.push((
-                    *segment,
-                    Floor { clock: clock.max(floor.clock), time_ms: time_ms.max(floor.time_ms) },
-                ));
+                // After a reset of the time, the old floor would forget values that have yet to expire.
+                let time_ms = if floor.time_ms > time.now_ms { time_ms } else { time_ms.max(floor.time_ms) };
+                floors.push((*segment, Floor { clock: clock.max(floor.clock), time_ms }));
             }
         }
         floors

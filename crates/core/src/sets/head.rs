@@ -1,10 +1,11 @@
 //! The commands in a set's log, and the state that they leave in each replica, also in one that skips.
 
-use super::Partition;
+use super::{Now, Partition};
 use crate::log::{self, CommitProof};
 use crate::mutants::{Mutant, planted};
 use crate::record::Record;
 use crate::record::clock::Stamp;
+use crate::record::wall::{APART_MS, Time};
 use crate::replica::engine::codec;
 use crate::ring::token::{Epoch, Segment, Token};
 use bytes::Bytes;
@@ -19,7 +20,8 @@ const SEGMENT_BYTES: usize = 40;
 pub struct Head {
     /// No record of this set has a higher stamp.
     pub clock: Stamp,
-    /// The ring's time, in milliseconds since 1970. A value that has expired by then has expired for good.
+    /// The ring's time, in milliseconds since 1970. A value that has expired by then has expired for good, unless
+    /// an entry [resets](Head::time) it.
     pub time_ms: u64,
     /// The receipts up to this stamp may be dropped.
     pub horizon: Stamp,
@@ -128,6 +130,18 @@ pub struct Adopted {
 }
 
 impl Head {
+    /// The time for the next entry. It only goes back if the head's is far ahead of the ring's, because the clocks were
+    /// wrong and have been corrected. Otherwise no value would expire until they had caught up.
+    pub fn time(&self, now: &Now<'_>) -> Time {
+        let is_reset =
+            now.knows_time && self.time_ms > now.time.latest_ms.saturating_add(APART_MS.unsigned_abs());
+        if is_reset && !planted(Mutant::TimeNeverReset) {
+            return now.time;
+        }
+        let now_ms = now.time.now_ms.max(self.time_ms);
+        Time { now_ms, latest_ms: now.time.latest_ms.max(now_ms), ..now.time }
+    }
+
     /// The floor of a segment; the lowest one if the set has never had it.
     pub(super) fn floor(&self, segment: Segment) -> Floor {
         self.tenures.get(&segment).map(|tenure| tenure.floor).unwrap_or_default()

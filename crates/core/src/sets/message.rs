@@ -4,6 +4,7 @@ use super::{Action, Head, Partition, Set, Written};
 use crate::log::{self, CommitProof};
 use crate::record::Record;
 use crate::record::clock::Stamp;
+use crate::repeat::WriteId;
 use crate::replica::digest::Digest;
 use crate::ring::node::Generation;
 use crate::ring::token::{Epoch, Segment};
@@ -75,6 +76,11 @@ pub enum Body {
     },
     /// Another owner answers.
     Tombstones(Tombstones),
+
+    /// The [executor](crate::executor) of a set of one asks any member to be the witness of this write.
+    AskTime(WriteId),
+    /// That member answers. Like any message, this arrives with its sender's bound of the ring's time.
+    Time(WriteId),
 }
 
 /// See [`Body::Tombstones`].

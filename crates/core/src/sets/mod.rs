@@ -9,7 +9,8 @@
 //! - **The engine has only committed records**, and each entry as a whole. A leader also looks at its tail, but no
 //!   reply shows what is uncommitted. A read waits for what the tail has for its keys, so it shows the final result of
 //!   a write whose outcome was [unknown](Outcome::Unknown).
-//! - **Versions and time never go back** for a key, also across terms, skips and moves. So an expiry is final.
+//! - **Versions and time never go back** for a key, also across terms, skips and moves. So an expiry is final. Only a
+//!   correction of the clocks by more than an hour [resets](Head::time) the time.
 //! - **A write takes effect once**, however often it is repeated. Its entry has a [receipt](receipts).
 //! - **Any majority serves at once.** A replica that has skipped entries is *incomplete*. As a leader, it **fetches**
 //!   each key that it needs from a majority. In the background, it **copies** what it lacks.
@@ -78,6 +79,7 @@ pub use serving::request::{
 pub use space::FreeSpace;
 pub use store::is_segment_slot;
 pub use store::{Change, Coverage, DurableStore, Holding, Partition, Store, Stored, founding};
+pub(crate) use store::{deferred_slot, is_deferred_slot};
 
 use crate::log::{Health, Term};
 use crate::record::Version;
@@ -151,6 +153,8 @@ pub struct Now<'a> {
     pub moment: Moment,
     /// The ring's time. Safety doesn't depend on it.
     pub time: Time,
+    /// Whether other clocks have [confirmed](crate::record::wall::WallClock::knows_time) it.
+    pub knows_time: bool,
     /// See [`log::Now`](crate::log::Now::health).
     pub health: &'a dyn Fn(NodeId) -> Health,
     /// The free space of each node, as far as this one knows. It needn't show in the health.

@@ -154,6 +154,11 @@ impl<S: Store, T> Sets<S, T> {
         Some(set.nodes()[next])
     }
 
+    /// Whether this node leads a set, as far as it knows.
+    pub fn leads(&self, set: &Set) -> bool {
+        self.replicas.get(&set.id()).is_some_and(|replica| replica.log.is_serving())
+    }
+
     /// Lets the deadlines of some requests pass, so that the next step ends them.
     pub fn expire(&mut self, is_expired: impl Fn(&T) -> bool) {
         for (id, queue) in &mut self.queues {
@@ -328,6 +333,7 @@ impl<S: Store, T> Sets<S, T> {
             Body::Fetched(_) | Body::Released { .. } | Body::Tombstones(_) => {
                 unreachable!("answers go to any node")
             }
+            Body::AskTime(_) | Body::Time(_) => unreachable!("these are for the executor"),
         }
         Ok(())
     }

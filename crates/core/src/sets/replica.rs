@@ -1,6 +1,7 @@
 //! A node's replica of one set: its log, and what the entries of that amount to.
 
 use super::data::Data;
+use super::floors::Aging;
 use super::outbox::{Outbox, SyncId};
 use super::{Action, Body, Change, Command, Config, FreeSpace, Head, Key, Now, Partition, Set, Store};
 use crate::log::{self, Entry, Head as _, Health, Log, Position, State, SyncPoint, Term, Write};
@@ -29,6 +30,7 @@ pub(super) struct Replica {
     pub(super) unpurged: BTreeSet<Partition>,
     /// The highest stamp of the tombstones that a full node has [stored](super::space) without their entries.
     pub(super) reclaimed: Stamp,
+    pub(super) aging: Aging,
     syncs: VecDeque<(SyncId, SyncPoint)>,
 }
 
@@ -54,6 +56,7 @@ impl Replica {
             tip: Head::default(),
             tail: QuickMap::default(),
             reclaimed: 0,
+            aging: Aging::default(),
             syncs: VecDeque::new(),
         };
         replica.read_tail();

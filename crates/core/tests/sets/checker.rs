@@ -11,7 +11,7 @@ use std::slice::Iter;
 use std::sync::Arc;
 use thrifty_core::log::{Entry, Index, Position};
 use thrifty_core::record::clock::Stamp;
-use thrifty_core::record::wall::Time;
+use thrifty_core::record::wall::{APART_MS, Time};
 use thrifty_core::record::{Record, Version};
 use thrifty_core::repeat::WriteId;
 use thrifty_core::request::change::{Change, Edit, number};
@@ -294,7 +294,7 @@ impl Checker {
             self.stays.iter().zip(&mut state.times_ms).filter(|(stay, _)| stay.is_with(set))
         {
             assert!(
-                command.time_ms >= *time_ms,
+                command.time_ms >= *time_ms || command.time_ms + APART_MS.unsigned_abs() < *time_ms,
                 "the time of a segment goes back, in its stay {}",
                 stay.since
             );
@@ -431,16 +431,20 @@ impl State {
 
     /// Makes the changes of a write, and also adds their records to `written`.
     fn write(&mut self, write: &Write, version: Version, written: &mut BTreeMap<Bytes, Record>) -> Verdict {
-        let mut sums = Vec::new();
+        let (mut sums, mut ttl_start_ms) = (Vec::new(), None);
         for (key, change) in write.changes().filter(|(_, change)| change.edit != Edit::Nothing) {
             let time = Time::new(self.time_ms(key), self.time_ms(key));
             let record = change.apply(self.value(key), version, time).unwrap();
             if matches!(change.edit, Edit::Increment { .. }) {
                 sums.push(number(&record).unwrap());
             }
+            let is_blind = change.condition.is_none() && matches!(change.edit, Edit::Put { .. });
+            if record.has_new_expiry(self.value(key).filter(|_| !is_blind).and_then(|it| it.expires_at_ms)) {
+                ttl_start_ms = Some(time.latest_ms);
+            }
             self.store(key, record, written);
         }
-        Verdict::Written { version, sums }
+        Verdict::Written { version, sums, ttl_start_ms }
     }
 
     fn store(&mut self, key: &Key, record: Record, written: &mut BTreeMap<Bytes, Record>) {

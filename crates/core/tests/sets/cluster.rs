@@ -385,6 +385,7 @@ impl Cluster {
         let now = Now {
             moment: Duration::from_millis(ms),
             time: self.time(id),
+            knows_time: true,
             health: &|node| health[&node],
             free_space: &space,
         };

@@ -109,6 +109,7 @@ impl Filter {
             Body::AwaitRelease | Body::Released { .. } => Kind::Move,
             Body::AskTombstones { .. } | Body::Tombstones(_) => Kind::Tombstones,
             Body::AskCoverage | Body::Coverage { .. } => Kind::Coverage,
+            Body::AskTime(_) | Body::Time(_) => unreachable!("only an executor sends these"),
         };
         self.from.is_none_or(|wanted| wanted == *from)
             && self.to.is_none_or(|wanted| wanted == *to)

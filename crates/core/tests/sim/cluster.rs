@@ -367,7 +367,7 @@ impl Cluster {
                     return self.deliver_to_redis(from, to, *packet);
                 }
                 if self.env.replies_have_time
-                    && matches!(*packet, Packet::Answer { .. } | Packet::Done { .. })
+                    && matches!(*packet, Packet::Answer { .. } | Packet::Done { .. } | Packet::Sets(_))
                 {
                     self.tell_bound(from, to);
                 }

@@ -300,6 +300,9 @@ pub(crate) struct Env {
     pub(crate) backups: Option<Backups>,
     /// Until when the requests that each node forwards, and their results, are held up.
     pub(crate) stalled: BTreeMap<Index, Micros>,
+    /// Which forwarded requests the network keeps until a scene [releases](Env::release) them.
+    pub(crate) holds_back: Option<fn(&Request) -> bool>,
+    held: Vec<(Index, Index, Packet)>,
     /// When each node has made progress with a handoff.
     pub(crate) progress: BTreeMap<Index, Vec<Micros>>,
     /// The newest epoch that each node has installed.
@@ -381,6 +384,8 @@ impl Env {
             queues: schedule.queues.then(|| queues::Ledger::new(schedule.seed)),
             backups: schedule.backs_up.then(Backups::default),
             stalled: BTreeMap::new(),
+            holds_back: None,
+            held: Vec::new(),
             plan,
             rng,
             fate,
@@ -473,7 +478,20 @@ impl Env {
         self.transmit(from, to, packet);
     }
 
+    /// Sends the requests on that were held back.
+    pub(crate) fn release(&mut self) {
+        self.holds_back = None;
+        for (from, to, packet) in std::mem::take(&mut self.held) {
+            self.transmit(from, to, packet);
+        }
+    }
+
     fn transmit(&mut self, from: Index, to: Index, packet: Packet) {
+        if let (Packet::Forward(forward), Some(is_held)) = (&packet, self.holds_back)
+            && is_held(&forward.request)
+        {
+            return self.held.push((from, to, packet));
+        }
         let of_layouts = matches!(
             packet,
             Packet::Membership(_)

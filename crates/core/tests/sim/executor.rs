@@ -388,7 +388,13 @@ impl Process {
             if is_full { FreeSpace::Reserve } else { FreeSpace::Plenty }
         };
         let now = Now {
-            sets: sets::Now { moment: env.moment(), time, health: &health, free_space: &free_space },
+            sets: sets::Now {
+                moment: env.moment(),
+                time,
+                knows_time: self.wall.knows_time(),
+                health: &health,
+                free_space: &free_space,
+            },
             liveness: &|node| view.of(node),
             round_trip: self.topology.as_ref().map_or(Duration::ZERO, Topology::round_trip),
             memory: env.plan.memory,

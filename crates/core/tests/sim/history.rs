@@ -200,10 +200,10 @@ impl Request {
 /// Whether a reply says what a receipt says.
 fn tells(reply: &Reply, verdict: &Verdict) -> bool {
     match verdict {
-        Verdict::Written { version, sums } => {
+        Verdict::Written { version, sums, .. } => {
             reply.version == *version && reply.sum == sums.first().copied().unwrap_or(0)
         }
-        Verdict::Ran { version, output } => {
+        Verdict::Ran { version, output, .. } => {
             Some(reply.version) == *version && Some(&reply.value) == output.as_ref()
         }
         Verdict::Unmet { .. } => false,

@@ -334,7 +334,6 @@ fn a_lock_has_one_holder_whatever_one_clock_shows() {
 }
 
 #[test]
-#[cfg_attr(feature = "log", ignore = "in seed 4, the ring's time leaps by 784 ms; the cause is not known")]
 fn a_lock_has_one_holder_after_a_suspension_of_the_ring() {
     check(Trouble::Suspensions);
 }

@@ -1,10 +1,13 @@
 //! Runs in which programs and transactions are slower than their leaders: terms end, and keys move to other sets, while
 //! calls wait for latches and hold them. These runs have to find the planted bugs of the executor.
 
+mod scenes;
+
 use crate::env::{MS, SECOND};
 use crate::executor::Limits;
 use crate::faults::{Fault, Plan};
 use crate::schedule::Schedule;
+use crate::unconfirmed::check;
 use crate::{run, setting};
 use check::rng::Rng;
 use thrifty_core::mutants::{Mutant, plant};
@@ -39,9 +42,14 @@ const FINDERS: &[(Mutant, Kind, u64)] = &[
     (Mutant::RepeatSaysNothingDone, Schedule::repeating, 1),
 ];
 
-/// The planted bugs for which no run is known yet. Each needs a scene.
-const UNFOUND: [Mutant; 3] =
-    [Mutant::IntentsUnconfirmed, Mutant::MissingDecisionUnfenced, Mutant::DoubtForgotten];
+type Scene = fn(u64) -> Result<(), String>;
+
+/// The other planted bugs, each with the scene that finds it.
+const SCENES: [(Mutant, Scene); 3] = [
+    (Mutant::IntentsUnconfirmed, scenes::put_between_two_intents),
+    (Mutant::MissingDecisionUnfenced, scenes::get_before_the_commit),
+    (Mutant::DoubtForgotten, scenes::fallback_at_a_full_leader),
+];
 
 impl Plan {
     /// Changes a plan of [repeaters](Plan::of_repeaters).
@@ -66,7 +74,6 @@ impl Plan {
 
 #[test]
 #[cfg_attr(not(feature = "log"), ignore = "no test, but with the feature `log`")]
-#[cfg_attr(feature = "log", ignore = "its seeds are outdated, so the search takes minutes")]
 fn planted_bugs_of_the_executor_are_found() {
     let many = setting("THRIFTY_SIM_MUTANT_SEEDS", 3_000);
     for &(mutant, kind, first) in FINDERS {
@@ -77,7 +84,16 @@ fn planted_bugs_of_the_executor_are_found() {
         eprintln!("{:<28} seed {seed:>6}  {why:.100}", format!("{mutant:?}"));
         assert_eq!(run(&kind(seed), false).0, Ok(()), "seed {seed} fails without {mutant:?}");
     }
-    for mutant in Mutant::EXECUTOR.into_iter().filter(|mutant| !UNFOUND.contains(mutant)) {
-        assert!(FINDERS.iter().any(|(known, ..)| *known == mutant), "no run finds {mutant:?}");
+    let found = FINDERS.iter().map(|(mutant, ..)| *mutant).chain(SCENES.map(|(mutant, _)| mutant));
+    for mutant in Mutant::EXECUTOR {
+        assert!(found.clone().any(|known| known == mutant), "no run finds {mutant:?}");
+    }
+}
+
+#[test]
+#[cfg_attr(not(feature = "log"), ignore = "no test, but with the feature `log`")]
+fn scenes_hold_and_find_their_planted_bugs() {
+    for (mutant, scene) in SCENES {
+        check(scene, mutant);
     }
 }

@@ -488,6 +488,28 @@ impl Cluster {
         id
     }
 
+    /// Sends a deal that reads some accounts, and then puts some. Only several items make a transaction. Returns its
+    /// number.
+    pub(crate) fn send_gets_and_puts(&mut self, node: Index, gets: &[usize], puts: &[usize]) -> u64 {
+        let id = self.env.fresh();
+        let put = || Change { condition: None, edit: edit(Some(id)) };
+        let (key, operation) = match (gets, puts) {
+            ([at], []) => (account(*at), Operation::Get),
+            ([], [at]) => (account(*at), Operation::Change(put())),
+            _ => {
+                let gets = gets.iter().map(|at| (account(*at), Item::Get));
+                let items = gets.chain(puts.iter().map(|at| (account(*at), Item::Change(put()))));
+                (Bytes::new(), Operation::Transact(Arc::new(Transaction::of(items.collect()))))
+            }
+        };
+        let request = Request::new(key, operation, Consistency::Quorum);
+        let writes = puts.iter().map(|at| (*at, Some(id))).collect();
+        let sending = Sending { node, patience: 2 * SECOND, sequence: None };
+        self.submit_deal(id, request, sending, Asked::Gets(gets.to_vec()), (Vec::new(), writes));
+        self.begin_deals(node);
+        id
+    }
+
     fn submit_deal(
         &mut self,
         id: u64,

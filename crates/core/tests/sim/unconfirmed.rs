@@ -153,7 +153,7 @@ pub(crate) fn check(scene: impl Fn(u64) -> Result<(), String>, mutant: Mutant) {
 
 /// The same with a bug of the per-key executor. With logs, it only checks that the scene holds.
 #[track_caller]
-fn check_per_key(scene: impl Fn(u64) -> Result<(), String>, mutant: Mutant) {
+pub(crate) fn check_per_key(scene: impl Fn(u64) -> Result<(), String>, mutant: Mutant) {
     match USES_LOG {
         true => assert_eq!(first_failure(&scene, crate::seeds()), None),
         false => check(scene, mutant),

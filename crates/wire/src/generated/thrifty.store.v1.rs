@@ -1343,6 +1343,9 @@ pub struct ReplicateRequest {
     /// How many bytes of this batch are in the following parts.
     #[prost(uint32, tag = "3")]
     pub following_bytes: u32,
+    /// See `LinkResponse.time_bound_ms`.
+    #[prost(uint64, tag = "4")]
+    pub time_bound_ms: u64,
 }
 /// Shows that a stream works. The called node sends one twice a second, unless the stream is idle.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -163,7 +163,7 @@ fn batch_of(messages: &[Message]) -> Bytes {
 }
 
 fn frame(part: impl Into<Bytes>, following_bytes: u32) -> ReplicateRequest {
-    ReplicateRequest { hello: None, part: part.into(), following_bytes }
+    ReplicateRequest { part: part.into(), following_bytes, ..ReplicateRequest::default() }
 }
 
 #[tokio::test]

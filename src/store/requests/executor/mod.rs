@@ -198,13 +198,9 @@ impl Running {
         let own_space = self.syncer.free_space();
         let free_space = |node| if node == me { own_space } else { self.members.free_space(node) };
         let (limits, of_others) = (shares().coordinator, requests.budget.held() - self.held.bytes());
+        let (time, knows_time) = location.read_time();
         let now = Now {
-            sets: sets::Now {
-                moment,
-                time: location.read_time().0,
-                health: &health,
-                free_space: &free_space,
-            },
+            sets: sets::Now { moment, time, knows_time, health: &health, free_space: &free_space },
             liveness: &liveness,
             round_trip: location.round_trip(),
             pauses_writes: requests.owner.pauses_writes(),

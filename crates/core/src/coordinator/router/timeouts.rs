@@ -8,7 +8,7 @@ use crate::coordinator::{Declined, Failure, Now, Operation, RequestId, RoundId, 
 use crate::repeat::upload_time;
 use crate::request::question::Ask;
 use crate::request::read::HEDGE;
-use crate::ring::node::NodeId;
+use crate::ring::node::{Liveness, NodeId};
 use crate::ring::token::Token;
 
 /// The key of a ping. Its epoch is 0, so a replica of any version refuses it without a look.
@@ -91,7 +91,9 @@ fn leaves<W>(
         let time = upload_time(request.bytes()).min(LONGEST_SILENCE);
         now.moment < router.route.sent_at() + time || cx.detector.has_heard(node, time, now.moment)
     };
-    cx.detector.is_silent(node)
+    // A node that gossip has given up gets no pings, so it may never count as silent.
+    let is_down = USES_LOG && (now.liveness)(node) == Liveness::Down;
+    (cx.detector.is_silent(node) || is_down)
         && request.operation != Operation::Cancel
         && may_leave()
         && !may_be_sending()

@@ -58,6 +58,8 @@ enums! {
         6 => Coverage { clock, segments },
         7 => AskTombstones { segment, after },
         8 => Tombstones(tombstones),
+        20 => AskTime(write),
+        21 => Time(write),
     }
     LogBody {
         0 => Append(append),

@@ -45,7 +45,7 @@ impl Checks<'_> {
             Body::Log(message) => self.log(message),
             Body::Fetch(fetch) => self.fetch(fetch),
             Body::Fetched(fetched) => self.records(&fetched.records),
-            Body::AwaitRelease | Body::AskCoverage => Ok(()),
+            Body::AwaitRelease | Body::AskCoverage | Body::AskTime(_) | Body::Time(_) => Ok(()),
             Body::Released { head, proof } => {
                 self.head(head)?;
                 self.history(&proof.history)

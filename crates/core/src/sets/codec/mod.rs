@@ -113,6 +113,7 @@ pub fn estimate(message: &Message) -> usize {
         Body::Released { head, .. } => of_head(head),
         Body::Coverage { segments, .. } => size_of_val(&segments[..]),
         Body::AwaitRelease | Body::AskCoverage | Body::AskTombstones { .. } => 0,
+        Body::AskTime(_) | Body::Time(_) => 0,
     };
     MESSAGE_BYTES + content
 }

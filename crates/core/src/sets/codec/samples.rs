@@ -93,6 +93,8 @@ fn of_sets(set: &Set) -> Vec<Body> {
         Body::AwaitRelease,
         Body::Released { head: head(), proof: proof() },
         Body::AskCoverage,
+        Body::AskTime(13),
+        Body::Time(13),
         Body::Coverage { clock: 12, segments: vec![(SEGMENT, 1)] },
         Body::AskTombstones { segment: SEGMENT, after: reach() },
         Body::Tombstones(Tombstones { segment: SEGMENT, records: tombstones, reach: Reach::End }),
@@ -122,7 +124,11 @@ fn suffix(skip: Option<Checkpoint<Head>>, actions: Vec<Option<Action>>) -> Suffi
 fn writes(records: Vec<(Bytes, Record)>) -> Action {
     let written = |(key, record): (Bytes, _)| Written { token: Token::of(&key), key, record };
     let mut receipts = Vec::new();
-    receipts::encode(1, &Verdict::Written { version: VERSION, sums: vec![2] }, &mut receipts);
+    receipts::encode(
+        1,
+        &Verdict::Written { version: VERSION, sums: vec![2], ttl_start_ms: Some(3) },
+        &mut receipts,
+    );
     let records = records.into_iter().map(written).collect();
     Action::Write(Writes { records, receipts: receipts.into(), repeated: 4 })
 }

@@ -1,7 +1,7 @@
 //! Deferred writes: how one owner takes a write while its set has no majority. That is hinted handoff.
 //!
 //! The owner keeps such a write on disk, apart from its segments, so that these have only committed records. Its own
-//! reads show the write meanwhile. When it reaches a majority again, it **offers** the write to the leader.
+//! reads and pages show the write meanwhile. When it reaches a majority again, it **offers** the write to the leader.
 //!
 //! The leader takes an offer only if the owner knew of the key's present record. Any other write of the log may be the
 //! later one, and no clock can tell for sure. Only among deferred writes that both follow that record does the higher
@@ -21,7 +21,7 @@ use crate::sets::catch_up::source;
 use crate::sets::data::Data;
 use crate::sets::outbox::{Outbox, SyncId};
 use crate::sets::replica::Replica;
-use crate::sets::store::DEFERRED_SLOT;
+use crate::sets::store::{deferred_slot, is_deferred_slot};
 use crate::sets::{Change, Config, Head, Key, Now, Outcome, Partition, Reach, SetId, Store};
 use bytes::{Buf, BufMut, Bytes};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -78,7 +78,7 @@ impl Deferred {
     }
 
     /// `None` if the record is damaged.
-    fn from_stored(key: Bytes, stored: &Record) -> Option<Self> {
+    pub(crate) fn from_stored(key: Bytes, stored: &Record) -> Option<Self> {
         let mut value = stored.value.as_deref()?;
         let committed = value.try_get_u64().ok()?;
         let uncommitted = Version { hlc: value.try_get_u64().ok()?, node: value.try_get_u64().ok()? };
@@ -112,7 +112,7 @@ pub(crate) struct Backlog<T> {
     /// The callers that wait for a sync, with their deadlines.
     unsynced: VecDeque<(SyncId, T, Moment, Version)>,
     /// How far the offers have got. They go round, a page at a time.
-    offered: Reach,
+    offered: (Segment, Reach),
     /// The keys of the last page that have had no result, and when the next page is due in any case.
     unsettled: BTreeSet<Bytes>,
     next_page_at: Moment,
@@ -125,18 +125,21 @@ impl<T> Backlog<T> {
             counts: BTreeMap::new(),
             clock: 0,
             unsynced: VecDeque::new(),
-            offered: Reach::Start,
+            offered: (Segment(0), Reach::Start),
             unsettled: BTreeSet::new(),
             next_page_at: Moment::ZERO,
         };
-        let mut after = Reach::Start;
-        while after != Reach::End {
-            let (page, reach) = source::outline(data.engine()?, DEFERRED_SLOT, &after, config.page_bytes)?;
-            for (key, record) in page {
-                *backlog.counts.entry(data.placement().layout().segment(&key)).or_default() += 1;
-                backlog.clock = backlog.clock.max(record.version.hlc);
+        let engine = data.engine()?;
+        for (slot, _) in engine.estimates().into_iter().filter(|(slot, _)| is_deferred_slot(*slot)) {
+            let mut after = Reach::Start;
+            while after != Reach::End {
+                let (page, reach) = source::outline(engine, slot, &after, config.page_bytes)?;
+                for (_, record) in page {
+                    *backlog.counts.entry(slot.segment).or_default() += 1;
+                    backlog.clock = backlog.clock.max(record.version.hlc);
+                }
+                after = reach;
             }
-            after = reach;
         }
         Ok(backlog)
     }
@@ -181,16 +184,12 @@ impl<T> Backlog<T> {
             uncommitted: uncommitted
                 .filter(|version| version.hlc <= floor && !planted(Mutant::DeferredIgnoresTail)),
         };
-        if data.engine()?.head(DEFERRED_SLOT, &key.name)?.is_none() {
+        let slot = deferred_slot(key.segment);
+        if data.engine()?.head(slot, &key.name)?.is_none() {
             *self.counts.entry(key.segment).or_default() += 1;
         }
-        let entry = Entry {
-            slot: DEFERRED_SLOT,
-            token: key.token,
-            record: write.stored(),
-            key: write.key,
-            sender: Sender::Owner,
-        };
+        let entry =
+            Entry { slot, token: key.token, record: write.stored(), key: write.key, sender: Sender::Owner };
         data.change(Change::Merge(vec![entry]));
         Ok(version)
     }
@@ -223,7 +222,7 @@ impl<T> Backlog<T> {
             None => own_record(key, data)?,
         };
         if self.has(key.segment)
-            && let Some(stored) = data.engine()?.get(DEFERRED_SLOT, &key.name)?
+            && let Some(stored) = data.engine()?.get(deferred_slot(key.segment), &key.name)?
             && let Some(write) = Deferred::from_stored(key.name.clone(), &stored)
             && write.replaces(record.as_ref(), 0)
         {
@@ -255,27 +254,36 @@ impl<T> Backlog<T> {
         data: &mut Data<S>,
         now: &Now<'_>,
     ) -> Result<Vec<Deferred>, StorageError> {
-        let placement = data.placement().clone();
-        let can_commit = |segment| placement.home(segment).set.has_reachable_majority(now);
-        if now.moment < self.next_page_at || !self.counts.keys().copied().any(can_commit) {
+        if self.is_empty() || now.moment < self.next_page_at {
             return Ok(Vec::new());
         }
-        let (page, reach) =
-            source::outline(data.engine()?, DEFERRED_SLOT, &self.offered, self.config.page_bytes)?;
-        self.offered = if reach == Reach::End { Reach::Start } else { reach };
-        let mut offers = Vec::new();
-        let mut bytes = 0;
-        for (key, _) in page.into_iter().filter(|(key, _)| can_commit(placement.layout().segment(key))) {
-            let Some(stored) = data.engine()?.get(DEFERRED_SLOT, &key)? else { continue };
-            match Deferred::from_stored(key.clone(), &stored) {
-                Some(write) => offers.push(write),
-                None => self.settle(&key, stored.version, data)?,
+        let placement = data.placement().clone();
+        let (first, after) = self.offered.clone();
+        let segments =
+            self.counts.range(first..).chain(self.counts.range(..first)).map(|(segment, _)| *segment);
+        let can_commit = |segment: &Segment| placement.home(*segment).set.has_reachable_majority(now);
+        let (mut offers, mut bytes) = (Vec::new(), 0);
+        'page: for segment in Vec::from_iter(segments.filter(can_commit)) {
+            let (slot, after) =
+                (deferred_slot(segment), if segment == first { &after } else { &Reach::Start });
+            let (keys, reach) = source::outline(data.engine()?, slot, after, self.config.page_bytes)?;
+            for (key, _) in keys {
+                let Some(stored) = data.engine()?.get(slot, &key)? else { continue };
+                match Deferred::from_stored(key.clone(), &stored) {
+                    Some(write) => offers.push(write),
+                    None => self.settle(&key, stored.version, data)?,
+                }
+                bytes += key.len() + stored.value_bytes();
+                if bytes >= self.config.page_bytes {
+                    self.offered = (segment, Reach::Key(key));
+                    break 'page;
+                }
             }
-            bytes += stored.value_bytes();
-            if bytes >= self.config.page_bytes {
-                self.offered = Reach::Key(key);
+            if reach != Reach::End {
+                self.offered = (segment, reach);
                 break;
             }
+            self.offered = (Segment(segment.0.wrapping_add(1)), Reach::Start);
         }
         self.unsettled = offers.iter().map(|write| write.key.clone()).collect();
         if !offers.is_empty() {
@@ -295,14 +303,9 @@ impl<T> Backlog<T> {
             self.next_page_at = Moment::ZERO;
         }
         let segment = data.placement().layout().segment(key);
-        let engine = data.engine()?;
-        if engine.head(DEFERRED_SLOT, key)?.is_some_and(|head| head.version == version) {
-            engine.forget(&[Dead {
-                slot: DEFERRED_SLOT,
-                token: Token::of(key),
-                key: key.clone(),
-                version,
-            }])?;
+        let (slot, engine) = (deferred_slot(segment), data.engine()?);
+        if engine.head(slot, key)?.is_some_and(|head| head.version == version) {
+            engine.forget(&[Dead { slot, token: Token::of(key), key: key.clone(), version }])?;
             if let Some(count) = self.counts.remove(&segment).filter(|count| *count > 1) {
                 self.counts.insert(segment, count - 1);
             }

@@ -89,8 +89,6 @@ impl<'a, S: Store> Draft<'a, S> {
         index: &'a mut Option<Index>,
         now: &Now<'_>,
     ) -> Self {
-        let earliest_ms = if planted(Mutant::TimeOfOwnClock) { 0 } else { replica.tip.time_ms };
-        let now_ms = now.time.now_ms.max(earliest_ms);
         Draft {
             replica,
             data,
@@ -99,7 +97,7 @@ impl<'a, S: Store> Draft<'a, S> {
             position: replica.log.next_position().ok(),
             space: FreeSpace::of_set(&replica.set, me, now),
             is_needed: false,
-            time: Time { now_ms, latest_ms: now.time.latest_ms.max(now_ms), ..now.time },
+            time: if planted(Mutant::TimeOfOwnClock) { now.time } else { replica.tip.time(now) },
             clock: replica.tip.clock,
             repeated: replica.tip.repeated,
             records: Vec::new(),
@@ -336,7 +334,7 @@ impl<'a, S: Store> Draft<'a, S> {
             return Err(Blocked::Refused(Outcome::NoSpace));
         }
         let version = Version { hlc: self.stamp(floor), node: self.author() };
-        let mut sums = Vec::new();
+        let (mut sums, mut starts_ttl) = (Vec::new(), false);
         for ((key, change), value) in keys.iter().zip(changes).zip(&values) {
             if change.edit == Edit::Nothing {
                 continue;
@@ -345,9 +343,11 @@ impl<'a, S: Store> Draft<'a, S> {
             if matches!(change.edit, Edit::Increment { .. }) {
                 sums.extend(change::number(&record));
             }
+            let before = value.as_ref().filter(|_| !is_blind(change));
+            starts_ttl |= record.has_new_expiry(before.and_then(|value| value.expires_at_ms));
             self.add_record(key, record);
         }
-        Ok(Verdict::Written { version, sums })
+        Ok(Verdict::Written { version, sums, ttl_start_ms: starts_ttl.then_some(self.time.latest_ms) })
     }
 
     fn take_offer(&mut self, key: &Key, write: &Deferred, floor: Stamp) -> Result<Verdict, Blocked> {
@@ -366,7 +366,7 @@ impl<'a, S: Store> Draft<'a, S> {
         let taken = write.taken(self.stamp(floor.max(write.record.version.hlc)), record.as_ref(), forgotten);
         let version = taken.version;
         self.add_record(key, taken);
-        Ok(Verdict::Written { version, sums: Vec::new() })
+        Ok(Verdict::Written { version, sums: Vec::new(), ttl_start_ms: None })
     }
 
     fn add_record(&mut self, key: &Key, record: Record) {
@@ -505,8 +505,9 @@ impl<'a, S: Store> Draft<'a, S> {
     /// Whether a record has a value that has not expired. An expiry is final, although the next leader's clock may be
     /// behind. So it needs an entry with that time.
     fn has_value(&mut self, record: &Record) -> Result<bool, Blocked> {
-        // A full owner has freed this value, by an entry that this replica has yet to apply.
+        // A full owner has freed this value, by an entry that this follower has yet to apply.
         if record.value.is_none()
+            && !self.replica.log.is_serving()
             && record.expires_at_ms.is_some_and(|at_ms| at_ms > self.replica.committed.time_ms)
         {
             return Err(Blocked::Waits);

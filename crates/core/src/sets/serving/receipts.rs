@@ -10,7 +10,8 @@
 //! | bytes | a receipt, in big-endian numbers |
 //! | --- | --- |
 //! | 8 | the id of the write |
-//! | 1 | 0 if it was written, and from 1 to 4 why not; 5 for a program, and 6 if its output is not kept |
+//! | 1 | 0 if it was written, and from 1 to 4 why not; 5 for a program, and 6 if its output is not kept; 128 more if it has started a time to live |
+//! | 8 | only then: the time of that start |
 //! | 16 | the new version; otherwise that of the value which was in the way, or zeros |
 //! | 4 | the number of its sums, the place of the first change that could not be made, or the size of the output |
 //! | the rest | 8 bytes for each sum, or the output |
@@ -44,6 +45,7 @@ const REASONS: [Unmet; 4] = [Unmet::Condition, Unmet::NotANumber, Unmet::Structu
 
 const RAN: usize = 5;
 const RAN_WITHOUT_OUTPUT: usize = 6;
+const STARTS_TTL: u8 = 128;
 
 /// The record of an entry's receipts, with its key.
 pub(crate) fn record(clock: Stamp, receipts: Bytes) -> (Bytes, Record) {
@@ -161,17 +163,23 @@ impl Index {
 
 pub(crate) fn encode(id: WriteId, verdict: &Verdict, out: &mut Vec<u8>) {
     let (kind, version, number) = match verdict {
-        Verdict::Written { version, sums } => (0, Some(*version), sums.len()),
+        Verdict::Written { version, sums, .. } => (0, Some(*version), sums.len()),
         Verdict::Unmet { at, why, version } => {
             let reason = REASONS.iter().position(|reason| reason == why).expect("each reason is listed");
             (1 + reason, *version, *at)
         }
-        Verdict::Ran { version, output: Some(output) } => (RAN, *version, output.len()),
-        Verdict::Ran { version, output: None } => (RAN_WITHOUT_OUTPUT, *version, 0),
+        Verdict::Ran { version, output: Some(output), .. } => (RAN, *version, output.len()),
+        Verdict::Ran { version, output: None, .. } => (RAN_WITHOUT_OUTPUT, *version, 0),
     };
     let version = version.unwrap_or(Version::ABSENT);
     out.put_u64(id);
-    out.put_u8(kind as u8);
+    match verdict.ttl_start_ms() {
+        Some(start_ms) => {
+            out.put_u8(kind as u8 | STARTS_TTL);
+            out.put_u64(start_ms);
+        }
+        None => out.put_u8(kind as u8),
+    }
     out.put_u64(version.hlc);
     out.put_u64(version.node);
     out.put_u32(number as u32);
@@ -187,20 +195,22 @@ pub fn decode(mut from: &[u8]) -> Option<Vec<(WriteId, Verdict)>> {
     let mut receipts = Vec::new();
     while from.has_remaining() {
         let id = from.try_get_u64().ok()?;
-        let kind = usize::from(from.try_get_u8().ok()?);
+        let kind = from.try_get_u8().ok()?;
+        let ttl_start_ms = if kind & STARTS_TTL == 0 { None } else { Some(from.try_get_u64().ok()?) };
         let version = Version { hlc: from.try_get_u64().ok()?, node: from.try_get_u64().ok()? };
         let number = from.try_get_u32().ok()? as usize;
         let present = Some(version).filter(|version| *version != Version::ABSENT);
-        let verdict = match kind {
+        let verdict = match usize::from(kind & !STARTS_TTL) {
             0 => Verdict::Written {
                 version,
                 sums: (0..number).map(|_| from.try_get_i64().ok()).collect::<Option<_>>()?,
+                ttl_start_ms,
             },
             RAN => {
                 let output = Bytes::copy_from_slice(from.split_off(..number)?);
-                Verdict::Ran { version: present, output: Some(output) }
+                Verdict::Ran { version: present, output: Some(output), ttl_start_ms }
             }
-            RAN_WITHOUT_OUTPUT => Verdict::Ran { version: present, output: None },
+            RAN_WITHOUT_OUTPUT => Verdict::Ran { version: present, output: None, ttl_start_ms },
             reason => Verdict::Unmet { at: number, why: *REASONS.get(reason - 1)?, version: present },
         };
         receipts.push((id, verdict));
@@ -218,8 +228,8 @@ mod tests {
         let version = || (1_u64.., any::<u64>()).prop_map(|(hlc, node)| Version { hlc, node });
         let unmet = (0..1000usize, proptest::sample::select(&REASONS[..]), proptest::option::of(version()));
         prop_oneof![
-            (version(), vec(any::<i64>(), 0..4))
-                .prop_map(|(version, sums)| Verdict::Written { version, sums }),
+            (version(), vec(any::<i64>(), 0..4), any::<Option<u64>>())
+                .prop_map(|(version, sums, ttl_start_ms)| Verdict::Written { version, sums, ttl_start_ms }),
             unmet.prop_map(|(at, why, version)| Verdict::Unmet { at, why, version }),
         ]
     }

@@ -241,6 +241,8 @@ pub enum Verdict {
         version: Version,
         /// The result of each increment.
         sums: Vec<i64>,
+        /// See [`Verdict::ttl_start_ms`].
+        ttl_start_ms: Option<u64>,
     },
     /// No change was made.
     Unmet {
@@ -257,10 +259,20 @@ pub enum Verdict {
         version: Option<Version>,
         /// What it has returned; `None` if that is not kept.
         output: Option<Bytes>,
+        /// See [`Verdict::ttl_start_ms`].
+        ttl_start_ms: Option<u64>,
     },
 }
 
 impl Verdict {
+    /// The time at which the write has started a time to live, if it has.
+    pub fn ttl_start_ms(&self) -> Option<u64> {
+        match self {
+            Verdict::Written { ttl_start_ms, .. } | Verdict::Ran { ttl_start_ms, .. } => *ttl_start_ms,
+            Verdict::Unmet { .. } => None,
+        }
+    }
+
     /// Whether the write has changed a key.
     pub fn has_changed(&self) -> bool {
         matches!(self, Verdict::Written { .. } | Verdict::Ran { version: Some(_), .. })

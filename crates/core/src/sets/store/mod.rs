@@ -72,8 +72,14 @@ pub enum Partition {
     Segment(Segment),
 }
 
-/// The slot of a node's deferred writes. No layout reaches its epoch.
-pub(super) const DEFERRED_SLOT: Slot = Slot { segment: Segment(0), acquired: (1 << 63) - 1 };
+/// The slot of a node's deferred writes for a segment. No layout reaches its epoch.
+pub(crate) fn deferred_slot(segment: Segment) -> Slot {
+    Slot { segment, acquired: (1 << 63) - 1 }
+}
+
+pub(crate) fn is_deferred_slot(slot: Slot) -> bool {
+    slot == deferred_slot(slot.segment)
+}
 
 /// The same for a set's receipts.
 pub(super) fn receipts_slot(set: SetId) -> Slot {

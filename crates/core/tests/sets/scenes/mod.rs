@@ -32,6 +32,7 @@ macro_rules! scenes {
 }
 
 mod backups;
+mod clocks;
 mod costs;
 mod damage;
 mod deferred;
@@ -48,6 +49,7 @@ type Scene = (&'static str, fn());
 pub(crate) fn all() -> impl Iterator<Item = &'static Scene> {
     [
         costs::ALL,
+        clocks::ALL,
         repeats::ALL,
         replacements::ALL,
         delays::ALL,

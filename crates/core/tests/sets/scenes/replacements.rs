@@ -29,8 +29,11 @@ fn shown_version(basis: Basis) -> Version {
 
 /// The replacement by one program, which stores this record if there is one.
 fn replacement(basis: Basis, record: Option<Record>) -> Operation {
-    let verdict =
-        Verdict::Ran { version: record.as_ref().map(|record| record.version), output: Some("ok".into()) };
+    let verdict = Verdict::Ran {
+        version: record.as_ref().map(|record| record.version),
+        output: Some("ok".into()),
+        ttl_start_ms: None,
+    };
     let writes = vec![(Attempt { id: 0, floor: 0, is_repeat: false }, verdict)];
     Operation::Replace(Replacement { basis, record, space: FreeSpace::Plenty, writes }.into())
 }
@@ -107,7 +110,8 @@ fn repeated_replacement_gets_its_receipt() {
     cluster.pass(5);
     cluster.crash(A);
     cluster.send(call, Some(B), true);
-    let verdict = Verdict::Ran { version: Some(shown_version(basis)), output: Some("ok".into()) };
+    let verdict =
+        Verdict::Ran { version: Some(shown_version(basis)), output: Some("ok".into()), ttl_start_ms: None };
     assert_eq!(cluster.outcome(call), Outcome::Preempted(vec![(0, Outcome::Evaluated(verdict))]));
 }
 

@@ -12,6 +12,7 @@ scenes! {
     a_scan_reads_a_key_again_whose_write_is_only_in_tails,
     pages_have_the_keys_of_the_tails_in_order_at_any_size,
     a_scan_at_one_shows_only_committed_records,
+    a_scan_shows_deferred_writes_at_one_and_reads_them_again_at_quorum,
     a_scan_shows_no_intent_that_a_tail_replaces,
     a_replaced_tail_leaves_no_trace,
     a_segment_with_a_record_in_a_tail_is_neither_empty_nor_counted,
@@ -93,6 +94,32 @@ fn a_scan_at_one_shows_only_committed_records() {
     let scanned = cluster.scan(&[B], whole(Segment(0)), Consistency::One).unwrap();
     assert!(scanned.unconfirmed.is_empty());
     assert_eq!(Vec::from_iter(scanned.records.into_values().filter_map(|record| record.value)), ["old"]);
+}
+
+fn a_scan_shows_deferred_writes_at_one_and_reads_them_again_at_quorum() {
+    let mut cluster = ring(GENEROUS, &[A, B, C], 4);
+    cluster.fill(A, 0..3, "old");
+    cluster.become_idle();
+    assert!(cluster.is_empty_at(C, "k3"));
+    cluster.isolate(C);
+    for (key, edit) in [(0, Edit::Delete), (2, put("new")), (3, put("new"))] {
+        cluster.defer(C, key, edit);
+    }
+    for max_bytes in [1, 1 << 20] {
+        assert!(!cluster.is_empty_at(C, "k3") && cluster.count_at(C).is_none());
+        let scanned =
+            cluster.scan(&[C], Stretch { max_bytes, ..whole(Segment(0)) }, Consistency::One).unwrap();
+        let values = Vec::from_iter(scanned.records.into_values().filter_map(|record| record.value));
+        assert_eq!(values, ["old", "new", "new"]);
+        assert_eq!(
+            Vec::from_iter(cluster.scan_by(&[B, C]).unwrap().unconfirmed.into_keys()),
+            ["k0", "k2", "k3"]
+        );
+        cluster.without(C, |_| ());
+    }
+    cluster.network.heal();
+    cluster.become_idle();
+    assert_eq!(cluster.count_at(C), Some(3));
 }
 
 fn a_scan_shows_no_intent_that_a_tail_replaces() {

@@ -82,15 +82,19 @@ fn an_owner_that_has_skipped_names_what_it_copies_and_forgets() {
 fn receipts_and_deferred_writes_are_no_keys() {
     let mut cluster = ring(Config { max_receipt_age: Duration::from_millis(60), ..GENEROUS }, &[A, B, C], 2);
     let position = cluster.log_end(A);
-    assert!(cluster.nodes[&A].replica().empty_segments(cluster.placement().epoch(), b"k1").is_ok());
+    let is_empty = |cluster: &Cluster| {
+        let empty = cluster.nodes[&A].replica().empty_segments(cluster.placement().epoch(), b"k1");
+        empty.unwrap().contains(Segment(0))
+    };
+    assert!(is_empty(&cluster));
     cluster.write(A, 0, put("x"));
     cluster.become_idle();
     cluster.collect();
+    assert!(is_empty(&cluster));
     cluster.isolate(A);
     cluster.defer(A, 1, put("y"));
     let replica = cluster.nodes[&A].replica();
     assert_eq!(cluster.log_end(A).changes, position.changes + 1);
-    assert!(replica.empty_segments(cluster.placement().epoch(), b"k1").unwrap().contains(Segment(0)));
     assert_eq!(replica.totals().records, 1);
     assert_eq!(replica.unneeded(&replica.layout()), []);
 }

@@ -8,8 +8,9 @@ use crate::faults::{CALMED, Plan};
 use crate::repeats::Repeats;
 use crate::schedule::Schedule;
 use crate::transactions::account;
-use crate::unconfirmed::check;
+use crate::unconfirmed::{check, check_per_key};
 use check::rng::Rng;
+use thrifty_core::USES_LOG;
 use thrifty_core::mutants::Mutant;
 use thrifty_core::record::ttl::Ttl;
 use thrifty_core::record::wall::JUMP_MS;
@@ -196,13 +197,28 @@ fn repeat_after_a_short_pause(seed: u64) -> Result<(), String> {
     let mut ring = ring(seed, 3, 3)?;
     let paused = ring.coordinator();
     let origin = (paused + 1) % 3;
+    // A takeover would bring the time.
+    if USES_LOG {
+        ring.writes(paused, Wish::Put, 1000 * TTL)?;
+        ring.pass(SECOND)?;
+    }
     // After a longer pause, the window of the put would be so far ahead that it takes the lock.
     ring.pause_machine(paused, 1_300);
     let sent_ms = ring.env.wall_ms(0);
     let number = ring.begin_write(origin, Wish::Put, TTL);
-    ring.run_until_checking(1, |ring| ring.record_at(origin, KEY).is_some())?;
+    if USES_LOG {
+        // The engine gets the record only after the reply.
+        ring.run_until_checking(1, |ring| {
+            ring.seats[paused].process.as_ref().is_some_and(|it| !it.is_at_rest())
+        })?;
+        let dies_at = ring.env.now + Rng::new(seed).range(1, 2 * MS);
+        ring.run_until_checking(1, |ring| ring.env.now >= dies_at)?;
+    } else {
+        ring.run_until_checking(1, |ring| ring.record_at(origin, KEY).is_some())?;
+    }
     ring.crash(paused);
     if ring.is_acknowledged(number)? {
+        ring.pass(SECOND)?;
         ring.check_expiry(sent_ms, TTL, JUMP_MS.unsigned_abs())
     } else {
         Ok(())
@@ -231,7 +247,6 @@ fn values_of_a_lone_node_go_on_expiring_after_its_clock_was_set_back() {
 }
 
 #[test]
-#[cfg_attr(feature = "log", ignore = "logs don't notice yet that a time to live has started too early")]
 fn only_owner_acknowledges_no_early_expiry_after_a_pause() {
     for wish in [Wish::Put, Wish::Lock] {
         check(|seed| pause_of_the_only_owner(seed, wish), Mutant::NoWitness);
@@ -239,7 +254,6 @@ fn only_owner_acknowledges_no_early_expiry_after_a_pause() {
 }
 
 #[test]
-#[cfg_attr(feature = "log", ignore = "logs don't notice yet that a time to live has started too early")]
 fn transaction_at_the_only_owner_acknowledges_no_early_expiry_after_a_pause() {
     for is_internal in [false, true] {
         check(|seed| transaction_after_a_pause_of_the_only_owner(seed, is_internal), Mutant::NoWitness);
@@ -247,7 +261,6 @@ fn transaction_at_the_only_owner_acknowledges_no_early_expiry_after_a_pause() {
 }
 
 #[test]
-#[cfg_attr(feature = "log", ignore = "logs don't notice yet that a time to live has started too early")]
 fn only_owner_acknowledges_no_time_to_live_by_its_own_clock_alone() {
     for wish in [Wish::Put, Wish::Lock] {
         check(|seed| lonely_start_with_a_slow_clock(seed, wish), Mutant::UnknownTimeTrusted);
@@ -255,9 +268,7 @@ fn only_owner_acknowledges_no_time_to_live_by_its_own_clock_alone() {
 }
 
 #[test]
-#[cfg_attr(feature = "log", ignore = "logs don't notice yet that a time to live has started too early")]
 fn repeat_acknowledges_no_early_expiry_after_a_short_pause() {
-    for mutant in [Mutant::RepeatIgnoresEarlyExpiry, Mutant::RepeatForgetsItsAge] {
-        check(repeat_after_a_short_pause, mutant);
-    }
+    check(repeat_after_a_short_pause, Mutant::RepeatIgnoresEarlyExpiry);
+    check_per_key(repeat_after_a_short_pause, Mutant::RepeatForgetsItsAge);
 }

@@ -1,0 +1,47 @@
+//! The [deferred writes](Deferred) of a node, as its pages show them.
+//!
+//! A scan at ONE lists such a write like any other record. But the write may never be committed. So its record is
+//! [locked](Record::is_locked) in a page, and a scan at QUORUM reads its key through the log.
+
+use super::Replica;
+use super::engine::{Engine, StorageError, codec};
+use crate::mutants::{Mutant, planted};
+use crate::record::{Record, Version};
+use crate::request::question::{ScanPage, Stretch};
+use crate::ring::token::Segment;
+use crate::sets::{Deferred, deferred_slot};
+
+impl<E: Engine> Replica<E> {
+    /// Whether this node may have deferred writes for a segment.
+    pub(super) fn has_deferred(&self, segment: Segment) -> bool {
+        self.logs.get().is_some_and(|logs| logs.deferred().contains(&segment))
+    }
+
+    /// The first deferred writes of a stretch; `None` if its segment has none.
+    pub(super) fn deferred_page(&self, stretch: &Stretch) -> Result<Option<ScanPage>, StorageError> {
+        if !self.has_deferred(stretch.segment) || planted(Mutant::PageIgnoresDeferred) {
+            return Ok(None);
+        }
+        let slot = deferred_slot(stretch.segment);
+        let keys = self.engine.page(slot, &Stretch { keys_only: true, ..stretch.clone() })?;
+        let (mut records, mut bytes) = (Vec::new(), 0);
+        for (key, _) in keys.records {
+            if bytes > stretch.max_bytes {
+                return Ok(Some(ScanPage { records, last: false }));
+            }
+            // If it has been settled meanwhile, a tombstone keeps its place in the page.
+            let write = self.engine.get(slot, &key)?.and_then(|it| Deferred::from_stored(key.clone(), &it));
+            let record = write.map_or(Record::tombstone(Version::ABSENT), |write| locked(write.record));
+            let record = if stretch.keys_only { record.without_value() } else { record };
+            bytes += codec::paged_len(&key, &[]) + codec::encoded_len(&record);
+            records.push((key, record));
+        }
+        Ok(Some(ScanPage { records, last: keys.last }))
+    }
+}
+
+/// Locks a record for the lowest version that its offer can get.
+fn locked(record: Record) -> Record {
+    let offered = Version { hlc: record.version.hlc + 1, node: 0 };
+    record.with_lock(Some(offered).filter(|_| !planted(Mutant::DeferredListedAsCommitted)))
+}
