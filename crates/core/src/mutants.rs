@@ -842,8 +842,8 @@ mutants! {
         PageIgnoresTail,
         /// A page of a scan doesn't show the deferred writes of its node.
         PageIgnoresDeferred,
-        /// A scan at QUORUM takes a deferred write for a committed one.
-        DeferredListedAsCommitted,
+        /// A scan at QUORUM takes an uncommitted record for a committed one.
+        UncommittedUnlocked,
         /// A replica that has restarted doesn't know what its tails have.
         TailsEmptyAtStart,
         /// In a ReadNew, a scan, a count or a backup needs a majority of only one set.

@@ -1,10 +1,8 @@
 //! The [deferred writes](Deferred) of a node, as its pages show them.
-//!
-//! A scan at ONE lists such a write like any other record. But the write may never be committed. So its record is
-//! [locked](Record::is_locked) in a page, and a scan at QUORUM reads its key through the log.
 
 use super::Replica;
 use super::engine::{Engine, StorageError, codec};
+use super::pages::uncommitted;
 use crate::mutants::{Mutant, planted};
 use crate::record::{Record, Version};
 use crate::request::question::{ScanPage, Stretch};
@@ -31,17 +29,11 @@ impl<E: Engine> Replica<E> {
             }
             // If it has been settled meanwhile, a tombstone keeps its place in the page.
             let write = self.engine.get(slot, &key)?.and_then(|it| Deferred::from_stored(key.clone(), &it));
-            let record = write.map_or(Record::tombstone(Version::ABSENT), |write| locked(write.record));
-            let record = if stretch.keys_only { record.without_value() } else { record };
+            let record =
+                write.map_or(Record::tombstone(Version::ABSENT), |write| uncommitted(write.record, stretch));
             bytes += codec::paged_len(&key, &[]) + codec::encoded_len(&record);
             records.push((key, record));
         }
         Ok(Some(ScanPage { records, last: keys.last }))
     }
-}
-
-/// Locks a record for the lowest version that its offer can get.
-fn locked(record: Record) -> Record {
-    let offered = Version { hlc: record.version.hlc + 1, node: 0 };
-    record.with_lock(Some(offered).filter(|_| !planted(Mutant::DeferredListedAsCommitted)))
 }

@@ -15,6 +15,14 @@ use std::ops::Bound;
 /// A sample has the size of a page divided by this. It shows whether another node lacks most of the next records.
 const SAMPLE: usize = 128;
 
+/// An uncommitted record as a page shows it. A scan at ONE lists it like any other. The lock makes a scan at QUORUM read
+/// its key through the log.
+pub(super) fn uncommitted(record: Record, stretch: &Stretch) -> Record {
+    let lock = Version { hlc: record.version.hlc + 1, node: 0 };
+    let record = if stretch.keys_only { record.without_value() } else { record };
+    record.with_lock(Some(lock).filter(|_| !planted(Mutant::UncommittedUnlocked)))
+}
+
 /// Ends a page at the size of its stretch. It keeps its first record in any case.
 pub(super) fn cut_to_size(ScanPage { mut records, last }: ScanPage, stretch: &Stretch) -> ScanPage {
     let mut bytes = 0;
@@ -29,17 +37,26 @@ pub(super) fn cut_to_size(ScanPage { mut records, last }: ScanPage, stretch: &St
 }
 
 impl<E: Engine> Replica<E> {
-    /// Reads a page of a part of a segment. Only [deferred](super::deferred) writes and the keys that have a record in a
-    /// [tail](super::tails) are locked in it.
+    /// Reads a page of a part of a segment, for a scan. It also has the uncommitted records, which are those of the
+    /// [tails](super::tails) and the [deferred](super::deferred) writes. Only these are locked in it.
     pub(super) fn page(
         &self,
         slot: Slot,
         stretch: &Stretch,
         allowance: usize,
     ) -> Result<Handled, StorageError> {
-        let (deferred, in_tails) = (self.deferred_page(stretch)?, self.keys_in_tails(stretch));
+        let in_tails = self.records_in_tails(stretch).into_page(stretch);
+        let mut pages = Vec::from_iter(self.deferred_page(stretch)?.into_iter().chain(in_tails));
         let page = match self.engine.page_within(slot, stretch, allowance)? {
-            Ok(page) => in_tails.mark(self.for_scan(slot, stretch, page, deferred)?, stretch),
+            Ok(page) if pages.is_empty() => Ok(self.for_scan(slot, stretch, page)?),
+            Ok(page) => {
+                pages.push(self.for_scan(slot, stretch, page)?);
+                cut_to_size(ScanPage::merge(pages, stretch.direction), stretch).within(allowance)
+            }
+            Err(size) => Err(size),
+        };
+        let page = match page {
+            Ok(page) => page,
             Err(size) => return Ok(Handled::Now(Answer::OverAllowance(size as u32))),
         };
         let durable = {
@@ -53,21 +70,15 @@ impl<E: Engine> Replica<E> {
         Ok(if durable { Handled::Now(answer) } else { Handled::AfterSync(answer) })
     }
 
-    /// Reads such a page whatever its size, and whether or not its records are durable.
+    /// Reads a page of the committed records, whatever its size, and whether or not they are durable. The keys that have
+    /// a record in a tail are locked in it.
     pub(super) fn scan_page(&self, slot: Slot, stretch: &Stretch) -> Result<ScanPage, StorageError> {
-        let (deferred, in_tails) = (self.deferred_page(stretch)?, self.keys_in_tails(stretch));
-        let page = self.for_scan(slot, stretch, self.engine.page(slot, stretch)?, deferred)?;
-        Ok(in_tails.mark(page, stretch))
+        let in_tails = self.records_in_tails(stretch);
+        Ok(in_tails.mark(self.for_scan(slot, stretch, self.engine.page(slot, stretch)?)?, stretch))
     }
 
-    /// Turns a page of the engine into what a scan may see, with the deferred writes of that stretch.
-    fn for_scan(
-        &self,
-        slot: Slot,
-        stretch: &Stretch,
-        page: ScanPage,
-        deferred: Option<ScanPage>,
-    ) -> Result<ScanPage, StorageError> {
+    /// Turns a page of the engine into what a scan may see.
+    fn for_scan(&self, slot: Slot, stretch: &Stretch, page: ScanPage) -> Result<ScanPage, StorageError> {
         let ScanPage { mut records, last } = page;
         for (key, record) in &mut records {
             // The value of an intent says whether the key has a value.
@@ -81,11 +92,7 @@ impl<E: Engine> Replica<E> {
                 record.content_type.clear();
             }
         }
-        let page = ScanPage { records, last };
-        Ok(match deferred {
-            Some(deferred) => cut_to_size(ScanPage::merge(vec![page, deferred], stretch.direction), stretch),
-            None => page,
-        })
+        Ok(ScanPage { records, last })
     }
 
     /// A page of a segment, for a node that pulls it. It contains at least every write that was accepted before this

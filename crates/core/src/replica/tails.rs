@@ -1,14 +1,14 @@
 //! The records in the tails of a node's [logs](crate::log). The engine gets them only when they are committed.
 //!
 //! An acknowledged write may be only in the tails of a majority. But a tail may also have records that are never
-//! committed. So a replica shows none of them. It only says which keys or segments have one, and the asker reads these
-//! keys through the log.
+//! committed. So a replica marks their keys or segments, and an asker that needs a quorum reads these keys through the
+//! log.
 //!
 //! A record leaves its tail after the engine has got it. So a reader that looks at the tails *first* misses no record.
 
 use super::Replica;
 use super::engine::Engine;
-use super::pages::cut_to_size;
+use super::pages::{cut_to_size, uncommitted};
 use crate::log::{Entry, Index, Write};
 use crate::mutants::{Mutant, planted};
 use crate::record::{Record, Version};
@@ -33,8 +33,8 @@ pub(super) enum TailChange {
     Truncate(Index),
 }
 
-/// The keys of a stretch that have a record in a tail, each with the newest version there.
-pub(super) struct TailKeys(BTreeMap<Bytes, Version>);
+/// The newest record in a tail for each key of a stretch that has one.
+pub(super) struct TailRecords(BTreeMap<Bytes, Record>);
 
 impl<E: Engine> Replica<E> {
     /// The segments in which a tail has a key with this prefix.
@@ -48,21 +48,21 @@ impl<E: Engine> Replica<E> {
             .collect()
     }
 
-    pub(super) fn keys_in_tails(&self, stretch: &Stretch) -> TailKeys {
-        let mut keys = BTreeMap::new();
+    pub(super) fn records_in_tails(&self, stretch: &Stretch) -> TailRecords {
+        let mut newest: BTreeMap<Bytes, Record> = BTreeMap::new();
         for command in self.uncommitted() {
             let segments = self.installed.load().segments;
             for Written { token, key, record } in records_of(&command) {
                 if segments.segment(*token) == stretch.segment
                     && key.starts_with(&stretch.prefix)
                     && stretch.direction.compare(key, &stretch.after).is_gt()
+                    && newest.get(key).is_none_or(|other| other.version < record.version)
                 {
-                    let newest = keys.entry(key.clone()).or_insert(record.version);
-                    *newest = record.version.max(*newest);
+                    newest.insert(key.clone(), record.clone());
                 }
             }
         }
-        TailKeys(keys)
+        TailRecords(newest)
     }
 
     /// The commands of all tails. The caller reads them without the lock, which each write needs.
@@ -72,23 +72,32 @@ impl<E: Engine> Replica<E> {
     }
 }
 
-impl TailKeys {
-    /// Shows these keys in a page of the engine as [locked](Record::is_locked) for their versions. The page may end
+impl TailRecords {
+    /// These records as a page, unless there are none.
+    pub(super) fn into_page(self, stretch: &Stretch) -> Option<ScanPage> {
+        if self.0.is_empty() || planted(Mutant::PageIgnoresTail) {
+            return None;
+        }
+        let mut records =
+            Vec::from_iter(self.0.into_iter().map(|(key, record)| (key, uncommitted(record, stretch))));
+        if stretch.direction == Direction::Backward {
+            records.reverse();
+        }
+        Some(ScanPage { records, last: true })
+    }
+
+    /// Shows their keys in a page of the engine as [locked](Record::is_locked) for their versions. The page may end
     /// earlier then, so that it stays within the size of its stretch.
     pub(super) fn mark(self, page: ScanPage, stretch: &Stretch) -> ScanPage {
         if self.0.is_empty() {
             return page;
         }
-        if planted(Mutant::PageIgnoresTail) {
-            return page;
-        }
         let end = page.records.last().filter(|_| !page.last).map(|(key, _)| key.clone());
         let mut all = BTreeMap::from_iter(page.records);
-        for (key, version) in self.0 {
+        for (key, Record { version, .. }) in self.0 {
             if end.as_ref().is_none_or(|end| stretch.direction.compare(&key, end).is_le()) {
                 let record = all.remove(&key).unwrap_or(Record::tombstone(Version::ABSENT));
-                let lock = record.promised.max(Some(version));
-                all.insert(key, record.with_lock(lock));
+                all.insert(key, record.with_lock(Some(version)));
             }
         }
         let mut records = Vec::from_iter(all);

@@ -73,8 +73,8 @@ impl Stretch {
 /// The first records of a [`Stretch`] on one replica.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ScanPage {
-    /// The records in key order, without gaps. Deleted and expired ones are included. If the tail of a log has a newer
-    /// record of a key, the committed one is [locked](Record::is_locked) for that version.
+    /// The records in key order, without gaps. Deleted and expired ones are included. A record that may not be
+    /// committed is [locked](Record::is_locked).
     pub records: Vec<(Bytes, Record)>,
     /// Whether the stretch ends after them.
     pub last: bool,

@@ -12,10 +12,10 @@
 //! the coordinator asks the other owners as well. It [names](Scan::unconfirmed) the records that no quorum of the read
 //! set has even then, and their keys are read like any other.
 //!
-//! With [replica sets](crate::sets), pages have only committed records, and an acknowledged write may be only in the
-//! tails of the logs. So an owner shows each key that has a record in its tail as [locked](Record::is_locked) for that
-//! version. Unless another owner has committed that version, the key is unconfirmed, too. A committed record still
-//! needs a quorum, because another owner may have forgotten its tombstone since. [`sources`] says whom the scan asks.
+//! With [replica sets](crate::sets), an acknowledged write may be only in the tails of the logs. So an owner also shows
+//! its uncommitted records, each [locked](Record::is_locked). Unless another owner has a newer one, their keys are
+//! unconfirmed, too. A committed record still needs a quorum,
+//! because another owner may have forgotten its tombstone since. [`sources`] says whom the scan asks.
 //!
 //! Writes that were acknowledged before the scan are always included. The read set alone would be enough for that, if
 //! there were no forced removals. The members that a forced removal drops may still have a majority and continue up to

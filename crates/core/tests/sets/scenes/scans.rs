@@ -11,7 +11,7 @@ use thrifty_core::request::quorum::Consistency;
 scenes! {
     a_scan_reads_a_key_again_whose_write_is_only_in_tails,
     pages_have_the_keys_of_the_tails_in_order_at_any_size,
-    a_scan_at_one_shows_only_committed_records,
+    a_scan_at_one_shows_acknowledged_writes_that_are_only_in_tails,
     a_scan_shows_deferred_writes_at_one_and_reads_them_again_at_quorum,
     a_scan_shows_no_intent_that_a_tail_replaces,
     a_replaced_tail_leaves_no_trace,
@@ -86,14 +86,17 @@ fn pages_have_the_keys_of_the_tails_in_order_at_any_size() {
     }
 }
 
-fn a_scan_at_one_shows_only_committed_records() {
+fn a_scan_at_one_shows_acknowledged_writes_that_are_only_in_tails() {
     let mut cluster = ring(GENEROUS, &[A, B, C], 2);
     cluster.write(A, 0, put("old"));
     cluster.become_idle();
     cluster.write_to_tails(&[0, 1], &put("new"));
     let scanned = cluster.scan(&[B], whole(Segment(0)), Consistency::One).unwrap();
     assert!(scanned.unconfirmed.is_empty());
-    assert_eq!(Vec::from_iter(scanned.records.into_values().filter_map(|record| record.value)), ["old"]);
+    assert_eq!(
+        Vec::from_iter(scanned.records.into_values().filter_map(|record| record.value)),
+        ["new", "new"]
+    );
 }
 
 fn a_scan_shows_deferred_writes_at_one_and_reads_them_again_at_quorum() {
