@@ -14,8 +14,8 @@
 //!
 //! With [replica sets](crate::sets), an acknowledged write may be only in the tails of the logs. So an owner also shows
 //! its uncommitted records, each [locked](Record::is_locked). Unless another owner has a newer one, their keys are
-//! unconfirmed, too. A committed record still needs a quorum,
-//! because another owner may have forgotten its tombstone since. [`sources`] says whom the scan asks.
+//! unconfirmed, too. A committed record still needs a quorum, because another owner may have forgotten its tombstone
+//! since. [`sources`] says whom the scan asks.
 //!
 //! Writes that were acknowledged before the scan are always included. The read set alone would be enough for that, if
 //! there were no forced removals. The members that a forced removal drops may still have a majority and continue up to
