@@ -59,6 +59,8 @@ pub(super) struct WaitingPut {
     never_expires: bool,
     /// The first candidate for its key when its present wait began.
     coordinator: Option<NodeId>,
+    /// How many of its waits it has given up since the last one that was answered. They may still arrive.
+    strays: u8,
     /// `None` unless its call is kept alive.
     last_sign: Option<SignOfLife>,
 }
@@ -108,6 +110,7 @@ impl WaitingPut {
             ticket: wait.ticket,
             never_expires: false,
             coordinator: None,
+            strays: 0,
             last_sign: waiter.calls_begun().map(|calls_begun| SignOfLife { calls_begun, at: now }),
         }))
     }
@@ -180,7 +183,7 @@ impl WaitingPut {
         let wait_result = match result {
             Ok(reply) => reply.wait_result.expect("a wait replies with its result"),
             // A wait changes nothing, so it can be sent again.
-            Err(why) if why.is_unknown() || matches!(why, Failure::Declined(_)) => return Progress::Queued,
+            Err(why) if why.is_unknown() || matches!(why, Failure::Declined(_)) => WaitResult::Interrupted,
             Err(why) => return Progress::Ended(Err(why)),
         };
         match wait_result {
@@ -189,9 +192,20 @@ impl WaitingPut {
                 Ok(()) => Progress::Granted,
                 Err(denied) => Progress::Ended(Err(denied)),
             },
-            WaitResult::Queued { ticket, never_expires } => self.queue(ticket, never_expires),
+            WaitResult::Queued { ticket, never_expires } => {
+                self.strays = 0;
+                self.queue(ticket, never_expires)
+            }
+            // One of its own waits may have taken its place, by a slower way.
+            WaitResult::Superseded if self.strays > 0 => {
+                self.strays -= 1;
+                Progress::Queued
+            }
             WaitResult::Superseded => Progress::Ended(Err(Failure::Unmet(Unmet::Condition, None))),
-            WaitResult::Interrupted => Progress::Queued,
+            WaitResult::Interrupted => {
+                self.strays = self.strays.saturating_add(1);
+                Progress::Queued
+            }
         }
     }
 
