@@ -324,7 +324,9 @@ impl History {
                 }
                 is_logged || is_alone && request.may_be_deferred()
             }
-            Ok(reply) if is_alone && !writes => return self.check_stale_read(command.key, reply),
+            Ok(reply) if is_alone && !writes => {
+                return self.check_stale_read(command.key, reply.version, &reply.value);
+            }
             Err(why) if why.is_unknown() => true,
             Err(Failure::NotFound | Failure::PerhapsNotFound) if is_alone => request.may_go_alone(),
             Ok(_) | Err(Failure::NotFound | Failure::Unmet(..)) => {
@@ -345,13 +347,15 @@ impl History {
     }
 
     /// Checks that a read at one owner has returned a value that some log has had, or one that may be deferred.
-    fn check_stale_read(&self, key: usize, reply: &Reply) -> Result<(), String> {
-        let found = number(&reply.value);
+    pub(crate) fn check_stale_read(&self, key: usize, version: Version, value: &[u8]) -> Result<(), String> {
+        let found = number(value);
         let writer = found.and_then(|value| self.requests.get(&value.cast_unsigned()));
         let is_deferred = writer.is_some_and(|writer| writer.command.key == key && writer.may_be_deferred());
-        let was_appended = self.keys[&key].appended.contains(&(reply.version, found));
+        let was_appended = self.keys[&key].appended.contains(&(version, found));
         if !(is_deferred || was_appended) || writer.is_some_and(|writer| writer.is_undone) {
-            return Err(format!("key {key}: a read at ONE returns {reply:?}, which was never written"));
+            return Err(format!(
+                "key {key}: a read at ONE returns {found:?} as {version:?}, which was never written"
+            ));
         }
         Ok(())
     }

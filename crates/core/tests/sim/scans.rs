@@ -11,6 +11,7 @@ use bytes::Bytes;
 use check::rng::Rng;
 use std::collections::BTreeMap;
 use std::ops::Bound;
+use thrifty_core::USES_LOG;
 use thrifty_core::coordinator::{Operation, Request, Scanning};
 use thrifty_core::record::{Record, Version};
 use thrifty_core::replica::engine::Engine;
@@ -227,6 +228,17 @@ impl Process {
             // What the key held in the old ring when the scan began says nothing about a new ring.
             let floor = (scan.least > Consistency::One && account == *began_in).then_some(*floor);
             let found = scan.met.get(&env.plan.keys[*key]).cloned().and_then(Record::unlocked);
+            // Like a read, a scan at ONE may show a record that is not committed.
+            let is_uncommitted = |found: &&Record| env.checker.written(account, found.version).is_none();
+            if let Some(found) = found.as_ref().filter(is_uncommitted)
+                && USES_LOG
+                && scan.least == Consistency::One
+            {
+                if let Some(value) = found.value.as_ref().filter(|_| !scan.stretch.keys_only) {
+                    env.checker.verify(env.history.check_stale_read(*key, found.shown_version(), value));
+                }
+                continue;
+            }
             // A key that was read again has no value if that has expired.
             let found = found.map(|found| match env.checker.written(account, found.version) {
                 Some(written) if found.value.is_none() && found.expires_at_ms.is_some() => {
