@@ -992,6 +992,38 @@ mutants! {
         ExpiredValuesKept,
         /// A full owner doesn't complete its copy of a segment that is moving.
         FullOwnerBlocksMove,
+        /// An even set that loses a dead owner gets no tie-breaker.
+        TieUnbroken,
+        /// Either half of a set with a tie-breaker commits by itself.
+        AnyHalfCommits,
+        /// A fetch takes the half of a set that lacks the tie-breaker for enough.
+        FetchIgnoresTie,
+        /// An owner doesn't say that it has lost its copy.
+        LostCopyIsSilent,
+        /// A fetch that has met a damaged value waits for all owners that are down.
+        DownOwnerAwaited,
+        /// It waits for none, although the Dual takes the segment from one.
+        DownGiverSkipped,
+        /// An owner that stays doesn't ask for good copies of its damaged values.
+        DamagedValuesUnchecked,
+        /// It reports its check before the good copies are on disk.
+        CheckedBeforeSync,
+        /// A recovery ignores the tails of the former logs.
+        FormerTailsDropped,
+        /// A recovery applies the tails of all former logs, also entries that the best one contradicts.
+        FormerTailsMerged,
+        /// A recovery copies only from as many owners as any other fetch.
+        RecoveredFromMajority,
+        /// A set begins after a forced removal with a clock and a time of its own.
+        RecoveredWithoutClock,
+        /// A leader hands over without waiting for its tail.
+        HandoverLeavesTail,
+        /// An owner asks for the lead although it is incomplete.
+        IncompleteOwnerAsksLead,
+        /// Each set has the whole budget for its tail and its buffer.
+        BudgetUnshared,
+        /// A leader believes a follower that claims entries which don't exist.
+        AckBeyondLogTrusted,
         /// An owner with hardly any space keeps the lead among full ones.
         ExhaustedOwnerLeads,
         /// A fetch without answers doesn't wake its set.
@@ -1157,6 +1189,8 @@ mutants! {
         SurplusNotOffered,
         /// A node that heals deletes its damaged files before the other owners have answered.
         DamagedFilesDeletedEarly,
+        /// With logs, the damaged files go as soon as the sets have noted the loss.
+        HealedAtFirstSync,
         /// A joining node keeps a locked leftover that no owner has.
         LockedLeftoverKept,
         /// It uses its old slots before it is durable what it has dropped from them.

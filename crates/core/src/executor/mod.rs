@@ -157,6 +157,10 @@ pub enum Input {
         /// See there.
         lag: Duration,
     },
+    /// See [`sets::Input::Check`].
+    Check(Epoch),
+    /// See [`sets::Input::Stop`].
+    Stop,
     /// See [`sets::Input::Tick`].
     Tick,
 }
@@ -254,6 +258,21 @@ impl<S: Store> Executor<S> {
         self.sets.has_deferred_writes()
     }
 
+    /// See [`Sets::has_checked`].
+    pub fn has_checked(&self) -> bool {
+        self.sets.has_checked()
+    }
+
+    /// See [`Sets::may_delete_damaged_files`].
+    pub fn may_delete_damaged_files(&self) -> bool {
+        self.sets.may_delete_damaged_files()
+    }
+
+    /// See [`Sets::is_handing_over`].
+    pub fn is_handing_over(&self) -> bool {
+        self.sets.is_handing_over()
+    }
+
     /// Whether it has no calls and no locks. It needs few ticks then.
     pub fn is_idle(&self) -> bool {
         self.calls.is_empty() && self.paused.is_empty() && self.holds.is_empty() && self.queues.is_empty()
@@ -283,7 +302,12 @@ impl<S: Store> Executor<S> {
                 self.dispatch_parked(now);
             }
             Input::Collect { lag } => self.inputs.push(sets::Input::Collect { lag }),
+            Input::Check(epoch) => self.inputs.push(sets::Input::Check(epoch)),
+            Input::Stop => self.inputs.push(sets::Input::Stop),
             Input::Tick => {
+                let members = self.sets.placement().layout().ids();
+                let down = members.filter(|node| (now.liveness)(*node) == Liveness::Down).collect();
+                self.inputs.push(sets::Input::Down(down));
                 self.inputs.push(sets::Input::Tick);
                 self.tick_calls(now);
                 self.tick_holds(now);

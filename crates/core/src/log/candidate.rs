@@ -66,28 +66,30 @@ impl<H: Head> Candidate<H> {
         }
     }
 
-    pub(super) fn has_won(&self, config: &Config) -> bool {
-        let is_promise = |answer: &&Answer| matches!(answer, Answer::Promised { .. });
-        let is_undamaged = |answer: &&Answer| matches!(answer, Answer::Promised { is_damaged: false });
-        let promises = self.answers.iter().filter(is_promise).count();
-        let undamaged = self.answers.iter().filter(is_undamaged).count();
+    pub(super) fn has_won(&self, config: &Config, now: &Now<'_>) -> bool {
+        let has_promised = |owner: Owner| matches!(self.answers[owner], Answer::Promised { .. });
+        let is_undamaged =
+            |owner: Owner| matches!(self.answers[owner], Answer::Promised { is_damaged: false });
 
         // Without its own promise on disk, a replica could lead the same term again after a crash.
-        if !is_promise(&&self.answers[config.me]) && !planted(Mutant::LeadsWithoutOwnPromise) {
+        if !has_promised(config.me) && !planted(Mutant::LeadsWithoutOwnPromise) {
             return false;
         }
         // Earlier leaders must no longer find a majority.
-        if promises < config.majority() {
+        if !config.is_enough(now, has_promised) {
             return false;
         }
         // Each committed entry must be in one of the logs. If all owners have answered, there is no better one to wait for.
-        undamaged + config.majority() > config.owners || promises == config.owners
+        !config.is_quorum(|owner| !is_undamaged(owner)) || (0..config.owners).all(has_promised)
     }
 
     pub(super) fn adopt_best_log(&mut self, journal: &mut Journal<H>) -> Result<(), Outdated> {
         if let Some((last, suffix)) = self.best.take() {
             journal.follow(suffix)?;
-            assert_eq!(journal.state().last(), last, "a promise has all entries that the candidate lacks");
+            // Only a faulty owner's promise lacks entries.
+            if journal.state().last() != last {
+                return Err(Outdated);
+            }
         }
         Ok(())
     }

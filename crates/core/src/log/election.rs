@@ -5,7 +5,8 @@
 //! relays the asker's requests. So one broken link starts no duel, and a node that was cut off deposes no leader.
 //!
 //! A leader **hands over** by promising a term that names its successor. That needs no disk, so a stalled leader can do
-//! it. The successor is then in the place of a leader that has restarted: all owners agree to its takeover.
+//! it. The successor is then in the place of a leader that has restarted: all owners agree to its takeover. A leader that
+//! has time [prepares](Log::prepare_handover) that, so that no write ends with an unknown outcome.
 
 use super::candidate::Candidate;
 use super::timer::Timer;
@@ -106,6 +107,47 @@ impl<H: Head> Log<H> {
         }
     }
 
+    /// Lets a leader stop appending, so that it can [hand over](Log::finish_handover) with an empty tail. Its successor is
+    /// this owner, or else the one that is fittest. It keeps the lead if that is less healthy than itself.
+    pub fn prepare_handover(&mut self, successor: Option<Owner>, now: &Now<'_>) {
+        let is_ready = self.is_serving() && !self.is_handing_over();
+        let (Role::Leader(leader), true) = (&mut self.role, is_ready) else { return };
+        let fitness = |owner: &Owner| (now.health[*owner], leader.acknowledged_by(*owner));
+        let successor = successor.or_else(|| self.config.others().max_by_key(fitness));
+        let is_fit =
+            |owner: &Owner| *owner != self.config.me && now.health[*owner] >= now.health[self.config.me];
+        if let Some(successor) = successor.filter(is_fit) {
+            let mut timeout = Timer::default();
+            timeout.restart(now.moment, self.config.resend_interval);
+            leader.successor = Some((successor, timeout));
+        }
+    }
+
+    /// Whether a handover is prepared, and has not ended.
+    pub fn is_handing_over(&self) -> bool {
+        matches!(&self.role, Role::Leader(leader) if leader.successor.is_some())
+    }
+
+    /// Carries out a prepared handover, once all reachable owners have the whole log. After a resend interval, an empty
+    /// tail is enough, and a leader without one goes on. The caller has replied to the requests that are committed.
+    pub fn finish_handover(&mut self, now: &Now<'_>) {
+        let Role::Leader(leader) = &mut self.role else { return };
+        let Some((successor, timeout)) = leader.successor else { return };
+        let state = self.journal.state();
+        let has_all = |owner| leader.acknowledged_by(owner) == state.last().index || !now.reaches(owner);
+        let is_drained = state.tail().is_empty() && self.config.others().all(has_all);
+        if planted(Mutant::HandoverLeavesTail) {
+            return self.hand_over(successor);
+        }
+        if !is_drained && !timeout.is_due(now.moment) {
+            return;
+        }
+        leader.successor = None;
+        if state.tail().is_empty() {
+            self.hand_over(successor);
+        }
+    }
+
     pub(super) fn woken(&mut self, from: Owner, reaches_majority: bool, now: &Now<'_>) {
         // The owners that reach this one would refuse every pre-vote.
         if reaches_majority
@@ -134,7 +176,7 @@ impl<H: Head> Log<H> {
             return;
         }
         self.election.votes[from] = Some(is_granted);
-        if self.election.votes.iter().filter(|vote| **vote == Some(true)).count() >= self.config.majority() {
+        if self.config.is_enough(now, |owner| self.election.votes[owner] == Some(true)) {
             self.enter(self.term().next(self.config.me));
             self.role = Role::Candidate(Candidate::begin(&self.config, &self.journal, &mut self.outbox, now));
         }
@@ -187,6 +229,6 @@ impl<H: Head> Log<H> {
     }
 
     fn reaches_majority(&self, now: &Now<'_>) -> bool {
-        (0..self.config.owners).filter(|owner| now.reaches(*owner)).count() >= self.config.majority()
+        self.config.is_quorum(|owner| now.reaches(owner))
     }
 }

@@ -7,6 +7,8 @@ use std::collections::VecDeque;
 
 /// The other log lacks an entry that this replica has committed, so its term has ended. This replica may not have promised
 /// the later one: a [proof](CommitProof) carries no term, and a crash can keep a commit but lose the promise before it.
+///
+/// The log of a faulty owner counts as outdated, too.
 #[derive(Debug)]
 pub(super) struct Outdated;
 
@@ -44,6 +46,10 @@ impl<H: Head> Journal<H> {
         self.tail_bytes
     }
 
+    pub(super) fn buffer_bytes(&self) -> usize {
+        self.buffer_bytes
+    }
+
     /// The sync that makes the present state durable.
     pub(super) fn written(&self) -> SyncPoint {
         self.written
@@ -75,6 +81,14 @@ impl<H: Head> Journal<H> {
         Suffix { history, commit, skip, entries }: Suffix<H>,
     ) -> Result<(), Outdated> {
         if history.contradicts(self.state.commit()) && !planted(Mutant::OutdatedLogFollowed) {
+            return Err(Outdated);
+        }
+        // The history may begin behind the commit index, or behind the skip.
+        let committed = self.state.commit();
+        let skipped = skip.as_ref().map(|skip| skip.position);
+        let mut positions = skipped.into_iter().chain(entries.iter().map(|entry| entry.position));
+        let goes_back = positions.any(|position| position.index > committed.index && position < committed);
+        if goes_back || skipped.is_some_and(|position| history.contradicts(position)) {
             return Err(Outdated);
         }
         if !planted(Mutant::ContradictedEntriesKept) {
@@ -134,7 +148,11 @@ impl<H: Head> Journal<H> {
             self.buffer.push_back(entry.clone());
             self.write(Write::Commit(entry));
         }
-        while self.buffer_bytes > self.max_buffer_bytes {
+        self.shrink_buffer(self.max_buffer_bytes);
+    }
+
+    pub(super) fn shrink_buffer(&mut self, bytes: usize) {
+        while self.buffer_bytes > bytes {
             self.drop_oldest();
         }
     }

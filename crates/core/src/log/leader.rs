@@ -13,7 +13,7 @@ use super::outbox::Outbox;
 use super::rounds::{self, Rounds};
 use super::state::entry_bytes;
 use super::timer::Timer;
-use super::{Append, Body, Config, Head, Health, Index, Now, Owner, ReadIndex, Round, State, Suffix};
+use super::{Append, Body, Config, Head, Health, Index, Now, Owner, Quorum, ReadIndex, Round, State, Suffix};
 use crate::mutants::{Mutant, planted};
 use smallvec::SmallVec;
 use std::collections::VecDeque;
@@ -24,6 +24,8 @@ pub(super) struct Leader {
     first: Index,
     /// For each owner, this one included.
     progress: Vec<Progress>,
+    /// The owner to which it is about to hand over, and how long it waits for the followers. It appends nothing meanwhile.
+    pub(super) successor: Option<(Owner, Timer)>,
 }
 
 /// What the leader knows about one owner.
@@ -66,7 +68,8 @@ impl Leader {
     /// Begins a term with an empty entry. Its commit also commits all entries of earlier terms.
     pub(super) fn begin<H: Head>(config: &Config, journal: &mut Journal<H>) -> Self {
         let first = journal.append(None).index;
-        Leader { first, progress: vec![Progress { sent: first - 1, ..Progress::default() }; config.owners] }
+        let progress = vec![Progress { sent: first - 1, ..Progress::default() }; config.owners];
+        Leader { first, progress, successor: None }
     }
 
     /// Whether it has applied everything that earlier leaders have committed.
@@ -82,11 +85,21 @@ impl Leader {
         commit: Index,
         config: &Config,
         journal: &mut Journal<H>,
+        now: &Now<'_>,
     ) {
         assert!(last <= journal.state().last().index, "a follower's log is a prefix of the leader's");
         self.progress[from].acknowledge(last, commit);
+        self.commit(config, journal, now);
+    }
+
+    /// The index up to which an owner has the log on disk.
+    pub(super) fn acknowledged_by(&self, owner: Owner) -> Index {
+        self.progress[owner].acknowledged
+    }
+
+    fn commit<H: Head>(&self, config: &Config, journal: &mut Journal<H>, now: &Now<'_>) {
         // An entry of an earlier term can be on a majority, and still lose against a log with a higher term.
-        let on_majority = self.reached_by_majority(config, |progress| progress.acknowledged);
+        let on_majority = self.reached_by_majority(config, now, |progress| progress.acknowledged);
         if on_majority >= self.first || planted(Mutant::EarlierTermCommitted) {
             journal.commit(on_majority);
         }
@@ -119,7 +132,10 @@ impl Leader {
         rounds::enqueue(&mut self.progress[from].reads, FollowerRead { round, after });
     }
 
-    pub(super) fn tick(&mut self) {
+    pub(super) fn tick<H: Head>(&mut self, config: &Config, journal: &mut Journal<H>, now: &Now<'_>) {
+        if config.quorum(now) == Quorum::AllReachable {
+            self.commit(config, journal, now);
+        }
         for progress in &mut self.progress {
             progress.has_ticked = true;
         }
@@ -164,7 +180,7 @@ impl Leader {
         }
 
         if self.is_serving(state) {
-            self.answer_reads(config, state, rounds, outbox);
+            self.answer_reads(config, state, rounds, outbox, now);
         }
     }
 
@@ -174,8 +190,9 @@ impl Leader {
         state: &State<H>,
         rounds: &mut Rounds,
         outbox: &mut Outbox<H>,
+        now: &Now<'_>,
     ) {
-        let confirmed = self.reached_by_majority(config, |progress| progress.confirmed);
+        let confirmed = self.reached_by_majority(config, now, |progress| progress.confirmed);
         if let Some(round) = confirmed {
             rounds.confirm(round);
         }
@@ -192,7 +209,16 @@ impl Leader {
     }
 
     /// The highest value that a majority has reached.
-    fn reached_by_majority<T: Ord + Copy>(&self, config: &Config, value: impl Fn(&Progress) -> T) -> T {
+    fn reached_by_majority<T: Ord + Copy>(
+        &self,
+        config: &Config,
+        now: &Now<'_>,
+        value: impl Fn(&Progress) -> T,
+    ) -> T {
+        if config.quorum(now) == Quorum::AllReachable {
+            let reachable = (0..config.owners).filter(|owner| now.reaches(*owner));
+            return reachable.map(|owner| value(&self.progress[owner])).min().expect("a quorum has an owner");
+        }
         let mut values: SmallVec<T, 8> = self.progress.iter().map(value).collect();
         values.sort_unstable();
         values[config.owners - config.majority()]

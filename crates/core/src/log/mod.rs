@@ -50,6 +50,12 @@
 //! damaged log is still a true earlier log, so the candidate adopts it if it is the best. The replica may lack any
 //! committed entry, so it counts for no data until the caller has copied that again.
 //!
+//! # Ties
+//!
+//! Half of an even set has each committed entry, but is no majority. A set that is about to end may get a
+//! [tie-breaker](Log::set_tie_breaker), so that it can commit its last entries without a dead owner. The half with that
+//! owner then counts as a majority. Such a half intersects every majority, and every other such half.
+//!
 //! # The caller's loop
 //!
 //! The log has no clock and no I/O. For each batch of events, the caller does this:
@@ -144,6 +150,8 @@ pub struct Config {
     pub max_in_flight_bytes: usize,
     /// The most bytes of committed entries that a replica keeps for others.
     pub max_buffer_bytes: usize,
+    /// See [`Log::set_tie_breaker`].
+    pub tie_breaker: Option<Owner>,
 }
 
 impl Config {
@@ -151,10 +159,42 @@ impl Config {
         self.owners / 2 + 1
     }
 
+    /// Whether these owners could commit an entry.
+    fn is_quorum(&self, is_among: impl Fn(Owner) -> bool) -> bool {
+        let count = (0..self.owners).filter(|owner| is_among(*owner)).count();
+        let breaks_tie =
+            self.tie_breaker.is_some_and(|owner| is_among(owner) || planted(Mutant::AnyHalfCommits));
+        count >= self.majority() || (2 * count == self.owners && breaks_tie)
+    }
+
+    /// How many owners have to agree now. Half of them suffice only while the others are unreachable.
+    fn quorum(&self, now: &Now<'_>) -> Quorum {
+        let reaches = |owner| now.reaches(owner);
+        let is_tie = self.tie_breaker.is_some()
+            && 2 * (0..self.owners).filter(|owner| reaches(*owner)).count() == self.owners;
+        if is_tie && self.is_quorum(reaches) { Quorum::AllReachable } else { Quorum::Majority }
+    }
+
+    /// Whether the agreement of these owners is enough now.
+    fn is_enough(&self, now: &Now<'_>, has_agreed: impl Fn(Owner) -> bool) -> bool {
+        let agreed = (0..self.owners).filter(|owner| has_agreed(*owner)).count();
+        agreed >= self.majority()
+            || (self.quorum(now) == Quorum::AllReachable
+                && (0..self.owners).all(|owner| has_agreed(owner) || !now.reaches(owner)))
+    }
+
     fn others(&self) -> impl Iterator<Item = Owner> + use<> {
         let me = self.me;
         (0..self.owners).filter(move |owner| *owner != me)
     }
+}
+
+/// See [`Config::quorum`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Quorum {
+    Majority,
+    /// They are half of the owners, and the tie-breaker is among them.
+    AllReachable,
 }
 
 /// The time, and what the node knows about the owners.
@@ -230,6 +270,9 @@ pub enum ProposeError {
     /// The caller tries again after the next commit.
     #[error("too many bytes of the log are uncommitted")]
     TailFull,
+    /// The caller asks for the route again after the next step or tick.
+    #[error("this replica is about to hand its set over")]
+    HandingOver,
 }
 
 impl<H: Head> Log<H> {
@@ -260,8 +303,39 @@ impl<H: Head> Log<H> {
         self.enter(term.next(term.leader));
     }
 
-    /// Handles a message of another owner. The caller has checked that its terms name owners of this set.
+    /// Names the owner that breaks [ties](self#ties), for the rest of the set's life. All replicas get the same one. A
+    /// replica that has none yet must get no message from one that has.
+    pub fn set_tie_breaker(&mut self, owner: Option<Owner>) {
+        self.config.tie_breaker = owner;
+    }
+
+    /// Changes [`Config::max_tail_bytes`]. A leader with an empty tail takes a command in any case.
+    pub fn limit_tail(&mut self, bytes: usize) {
+        self.config.max_tail_bytes = bytes.max(1);
+    }
+
+    /// Drops the oldest committed entries, until the buffer has at most this many bytes.
+    pub fn shrink_buffer(&mut self, bytes: usize) {
+        self.journal.shrink_buffer(bytes);
+    }
+
+    /// The size of the entries in the tail.
+    pub fn tail_bytes(&self) -> usize {
+        self.journal.tail_bytes()
+    }
+
+    /// The size of the committed entries that it keeps for others.
+    pub fn buffer_bytes(&self) -> usize {
+        self.journal.buffer_bytes()
+    }
+
+    /// Handles a message of another owner. The caller has checked that its terms name owners of this set. A message that
+    /// doesn't fit this log is from a faulty owner, and is dropped.
     pub fn step(&mut self, from: Owner, Message { term, body }: Message<H>, now: &Now<'_>) {
+        let is_of_leader = matches!(body, Body::Append(_) | Body::Prepare(_));
+        if from == self.config.me || (is_of_leader && from != term.leader) {
+            return;
+        }
         if term > self.term() {
             self.enter(term);
         }
@@ -283,10 +357,12 @@ impl<H: Head> Log<H> {
     /// commit index with the next entries, or at a tick.
     pub fn tick(&mut self, now: &Now<'_>) {
         self.tick_election(now);
+        // The health of the owners may have caused a tie.
+        self.lead_if_won(now);
         match &mut self.role {
             Role::Follower(_) => {}
             Role::Candidate(candidate) => candidate.ask(&self.config, &mut self.outbox, now),
-            Role::Leader(leader) => leader.tick(),
+            Role::Leader(leader) => leader.tick(&self.config, &mut self.journal, now),
         }
     }
 
@@ -300,6 +376,9 @@ impl<H: Head> Log<H> {
     pub fn next_position(&self) -> Result<Position, ProposeError> {
         if !self.is_serving() {
             return Err(ProposeError::NotLeader);
+        }
+        if self.is_handing_over() {
+            return Err(ProposeError::HandingOver);
         }
         if self.journal.tail_bytes() >= self.config.max_tail_bytes && !planted(Mutant::TailUnbounded) {
             return Err(ProposeError::TailFull);
@@ -398,13 +477,28 @@ impl<H: Head> Log<H> {
         self.outbox.enter(term);
     }
 
+    fn lead_if_won(&mut self, now: &Now<'_>) {
+        if let Role::Candidate(candidate) = &mut self.role
+            && candidate.has_won(&self.config, now)
+        {
+            self.role = match candidate.adopt_best_log(&mut self.journal) {
+                Ok(()) => Role::Leader(Leader::begin(&self.config, &mut self.journal)),
+                Err(Outdated) => Role::Follower(Follower::default()),
+            };
+        }
+    }
+
     /// Handles a message of the present term.
     fn handle(&mut self, from: Owner, body: Body<H>, now: &Now<'_>) {
         let Log { config, journal, role, rounds, outbox, .. } = self;
         match (body, role) {
+            // A follower's log is a prefix of the leader's.
+            (Body::Ack { last, .. } | Body::Gap { last, .. }, _)
+                if last > journal.state().last().index && !planted(Mutant::AckBeyondLogTrusted) => {}
+
             (Body::Append(append), Role::Follower(_)) => follower::append(append, journal, outbox),
             (Body::Ack { last, commit }, Role::Leader(leader)) => {
-                leader.acknowledged(from, last, commit, config, journal);
+                leader.acknowledged(from, last, commit, config, journal, now);
             }
             (Body::Gap { last, attempt }, Role::Leader(leader)) => leader.rewind(from, last, attempt),
 
@@ -427,12 +521,7 @@ impl<H: Head> Log<H> {
             }
             (Body::Promise(promise), Role::Candidate(candidate)) => {
                 candidate.add(from, promise);
-                if candidate.has_won(config) {
-                    self.role = match candidate.adopt_best_log(journal) {
-                        Ok(()) => Role::Leader(Leader::begin(config, journal)),
-                        Err(Outdated) => Role::Follower(Follower::default()),
-                    };
-                }
+                self.lead_if_won(now);
             }
 
             // Answers for a role that this replica no longer has. `Stale` only carries a term.

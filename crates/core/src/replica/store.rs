@@ -202,6 +202,21 @@ impl<E: Engine> Replica<E> {
         self.lost.store(Arc::new(lost));
     }
 
+    /// Tells the engine which of its lost slots the sets have healed, or no longer need. It keeps its damaged files until
+    /// that holds for all. The caller does this after each sync of the sets. Blocks.
+    pub fn note_healed(&self) -> Result<(), StorageError> {
+        let mut slots = Vec::from_iter(self.engine.lost().slots);
+        let Some(logs) = self.logs.get().filter(|_| !slots.is_empty()) else { return Ok(()) };
+        let layout = self.layout();
+        let is_lost = |slot: &Slot| {
+            logs.lost().get(&slot.segment) == Some(slot) && layout.slot(self.me, slot.segment) == Some(*slot)
+        };
+        if !planted(Mutant::HealedAtFirstSync) {
+            slots.retain(|slot| !is_lost(slot));
+        }
+        if slots.is_empty() { Ok(()) } else { self.healed(&slots) }
+    }
+
     fn open_logs(&self, stored: &Stored) {
         let _no_writes = self.writing.write().unwrap_or_else(PoisonError::into_inner);
         let logs = self.logs.get_or_init(Logs::default);

@@ -111,7 +111,22 @@ impl<S: Store> Data<S> {
     /// The segment's home, if this node's copy follows the log of that.
     pub(super) fn serving_set(&self, segment: Segment) -> Option<&Arc<Set>> {
         let home = self.placement.home(segment);
-        (self.holding(Partition::Segment(segment)).since == home.since).then_some(&home.set)
+        let is_followed = self.holding(Partition::Segment(segment)).since == home.since;
+        (is_followed && home.set.owner(self.me).is_some()).then_some(&home.set)
+    }
+
+    /// The partitions whose holdings say that they are lost. The node may have given their slots up since.
+    pub(super) fn ever_lost(&self) -> impl Iterator<Item = Partition> {
+        let lost = self.holdings.iter().filter(|(_, holding)| matches!(holding.coverage, Coverage::Lost(_)));
+        lost.map(|(partition, _)| *partition)
+    }
+
+    /// Whether this node has yet to see its set [recover](super::recovery) a segment.
+    pub(super) fn awaits_recovery(&self, segment: Segment) -> bool {
+        let current = self.placement.current(segment);
+        self.placement.is_forced(segment)
+            && current.set.owner(self.me).is_some()
+            && self.holding(Partition::Segment(segment)).since < current.since
     }
 
     /// Whether the copy has every record that this set has committed here.
@@ -164,11 +179,15 @@ impl<S: Store> Data<S> {
         std::mem::take(&mut self.changed)
     }
 
-    /// Stores the records that a fetch has got.
+    /// Stores the records that a fetch has got. Only a faulty owner sends one that doesn't belong into the partition.
     pub(super) fn store_fetched(&mut self, partition: Partition, records: Vec<(Bytes, Record)>) {
         let Some(slot) = self.slot(partition).filter(|_| !records.is_empty()) else { return };
         let entries = records.into_iter().map(|(key, record)| entry(slot, Token::of(&key), key, record));
-        self.change(Change::Merge(entries.collect()));
+        let belongs = |entry: &Entry| match partition {
+            Partition::Receipts(_) => receipts::is_record(&entry.key, &entry.record),
+            Partition::Segment(segment) => self.placement.layout().segments.segment(entry.token) == segment,
+        };
+        self.change(Change::Merge(entries.filter(belongs).collect()));
     }
 
     pub(super) fn note_fetched_key(&mut self, partition: Partition, key: Bytes) {
@@ -226,7 +245,9 @@ impl<S: Store> Data<S> {
                     let holding = self.holding(Partition::Segment(*segment));
                     let has_ignored_entries =
                         self.is_over(*segment, head) && !planted(Mutant::LateReleaseCounts);
-                    if holding.since == head.tenures[segment].since && !has_ignored_entries {
+                    let is_of_stay =
+                        head.tenures.get(segment).is_some_and(|tenure| tenure.since == holding.since);
+                    if is_of_stay && !has_ignored_entries {
                         self.hold(Partition::Segment(*segment), Holding { is_released: true, ..holding });
                     }
                 }
@@ -294,7 +315,7 @@ impl<S: Store> Data<S> {
     }
 
     /// Changes a holding. What was fetched for the earlier one no longer counts.
-    fn hold(&mut self, partition: Partition, holding: Holding) {
+    pub(super) fn hold(&mut self, partition: Partition, holding: Holding) {
         let is_same_stay = self.holding(partition) == holding;
         self.store_holding(partition, holding);
         if !(is_same_stay && planted(Mutant::CopySurvivesSkip)) {
@@ -311,10 +332,10 @@ impl<S: Store> Data<S> {
 
     /// Whether a Stable layout has ended the stay that this head has for a segment.
     fn is_over(&self, segment: Segment, head: &Head) -> bool {
-        head.tenures[&segment].since < self.placement.current(segment).since
+        head.tenures.get(&segment).is_none_or(|tenure| tenure.since < self.placement.current(segment).since)
     }
 
-    fn slot_to_apply(&self, partition: Partition, is_replayed: bool) -> Option<Slot> {
+    pub(super) fn slot_to_apply(&self, partition: Partition, is_replayed: bool) -> Option<Slot> {
         // Its tombstone may be forgotten, because this node has once reported that it has that.
         if is_replayed && self.is_lost(partition) && !planted(Mutant::LostCopyReplays) {
             return None;

@@ -156,10 +156,11 @@ impl Head {
         self.has_adopted(segment, since) && !self.serves(segment, since)
     }
 
-    fn tenure_mut(&mut self, segment: Segment) -> &mut Tenure {
-        Arc::make_mut(&mut self.tenures)
-            .get_mut(&segment)
-            .expect("a set changes only segments that it serves")
+    /// Only the entry of a faulty leader names a segment that the set has never had. That has no effect.
+    fn change_tenure(&mut self, segment: Segment, change: impl FnOnce(&mut Tenure)) {
+        if let Some(tenure) = Arc::make_mut(&mut self.tenures).get_mut(&segment) {
+            change(tenure);
+        }
     }
 }
 
@@ -174,7 +175,7 @@ impl log::Head for Head {
             Action::Write(writes) => self.repeated = writes.repeated,
             Action::Release(segments) => {
                 for segment in segments {
-                    self.tenure_mut(*segment).is_released = true;
+                    self.change_tenure(*segment, |tenure| tenure.is_released = true);
                 }
             }
             Action::Adopt { release, segments } => {
@@ -186,7 +187,7 @@ impl log::Head for Head {
             }
             Action::Forget(floors) => {
                 for (segment, floor) in floors {
-                    self.tenure_mut(*segment).floor = *floor;
+                    self.change_tenure(*segment, |tenure| tenure.floor = *floor);
                 }
             }
         }

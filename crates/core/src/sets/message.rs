@@ -1,7 +1,7 @@
 //! What nodes send each other about a set. Any message may be lost, late or duplicated.
 
-use super::{Action, Head, Partition, Set, Written};
-use crate::log::{self, CommitProof};
+use super::{Action, Head, Partition, Set, SetId, Written};
+use crate::log::{self, CommitProof, History, Position};
 use crate::record::Record;
 use crate::record::clock::Stamp;
 use crate::replica::digest::Digest;
@@ -45,6 +45,8 @@ pub enum Body {
     Fetch(Fetch),
     /// The owner answers.
     Fetched(Fetched),
+    /// It answers that damage has taken its copy, or the one value that was wanted.
+    NoCopy(FetchId),
 
     /// The leader of another set waits for segments of this one.
     AwaitRelease,
@@ -75,6 +77,52 @@ pub enum Body {
     },
     /// Another owner answers.
     Tombstones(Tombstones),
+
+    /// The preferred leader asks the present one to hand over.
+    AskLead,
+
+    /// After a forced removal, the leader asks an owner for a step of the recovery.
+    Recover(Recover),
+    /// The owner has taken it.
+    Recovered(Recovery),
+}
+
+/// See [`Body::Recover`].
+#[derive(Clone, Debug)]
+pub enum Recover {
+    /// Report the ends of the former logs.
+    Report,
+    /// Store the records of the entries that are in these logs.
+    Apply(Vec<LogEnd>),
+    /// Copy all records of the other owners.
+    Copy,
+}
+
+/// See [`Body::Recovered`].
+#[derive(Clone, Debug)]
+pub enum Recovery {
+    /// Its former logs end here.
+    Reported(Vec<LogEnd>),
+    /// It has the records of their entries on disk.
+    Applied,
+    /// It has all records of the set on disk.
+    Copied {
+        /// None of them has a higher stamp.
+        clock: Stamp,
+        /// The latest time of its former logs.
+        time_ms: u64,
+    },
+}
+
+/// The end of a log from before a forced removal.
+#[derive(Clone, Debug)]
+pub struct LogEnd {
+    /// Its set.
+    pub set: SetId,
+    /// Its last entry.
+    pub last: Position,
+    /// Its terms.
+    pub history: History,
 }
 
 /// See [`Body::Tombstones`].

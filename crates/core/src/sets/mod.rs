@@ -26,10 +26,15 @@
 //! | ReadNew | The old set releases the segment. The new one adopts it, and serves. A fetch needs both. | When a majority of the new set [is complete](Sets::is_complete_on_disk) |
 //! | Stable | The old owners delete their copies. All ignore what the old log still brings. | |
 //!
+//! A set of two or four can release its segments without an owner that the ring removes: it gets a
+//! [tie-breaker](Placement::tie_breaker). A ReadNew that has lost any other quorum for good needs a forced removal.
+//! That ends all logs, and the new sets *recover* their segments from all that the survivors have.
+//!
 //! # Damage
 //!
 //! The copies that [damage](Damage) has taken are *lost*: they count in no fetch until they are complete again. A
-//! single damaged value is fetched when a request meets it. Damaged receipts count as dropped.
+//! single damaged value is fetched when a request meets it. Damaged receipts count as dropped. Before a segment gets
+//! fewer copies, the owners that stay [check](Input::Check) theirs.
 //!
 //! # The caller's loop
 //!
@@ -46,27 +51,34 @@
 //! | `catch_up` | fetches and copies |
 //! | `serving` | requests, repeats and deferred writes |
 //! | `moves`, `floors`, `space` | how segments change their sets; when tombstones are forgotten; full disks |
+//! | `recovery` | how the logs begin again after a forced removal |
+//! | `leaders`, `budget` | which owner should lead, and handovers; the memory that all logs share |
 //! | `node` | the order of all these in a step |
 //!
 //! `crates/core/tests/sets` has the simulator. It finds a planted bug for each rule.
 
+mod budget;
 mod catch_up;
 pub mod codec;
 mod data;
 mod floors;
 mod head;
+mod leaders;
 mod message;
 mod moves;
 mod node;
 mod outbox;
 mod placement;
+mod recovery;
 mod replica;
 mod serving;
 mod space;
 mod store;
 
 pub use head::{Action, Adopted, Command, Floor, Head, Tenure, Writes, Written};
-pub use message::{Body, Fetch, FetchId, Fetched, Message, Reach, Scope, Tombstones};
+pub use message::{
+    Body, Fetch, FetchId, Fetched, LogEnd, Message, Reach, Recover, Recovery, Scope, Tombstones,
+};
 pub use node::Sets;
 pub use outbox::SyncId;
 pub use placement::{Assignment, Placement, Set, SetId};
@@ -83,7 +95,7 @@ use crate::log::{Health, Term};
 use crate::record::Version;
 use crate::record::wall::Time;
 use crate::ring::node::{Generation, Moment, NodeId};
-use crate::ring::token::Slot;
+use crate::ring::token::{Epoch, Slot};
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -98,11 +110,11 @@ pub struct Config {
     pub generation: Generation,
     /// How long it waits for an answer before it asks again.
     pub resend_interval: Duration,
-    /// See [`log::Config`](crate::log::Config::max_tail_bytes).
+    /// See [`log::Config`](crate::log::Config::max_tail_bytes). All sets that the node leads share four times as much.
     pub max_tail_bytes: usize,
     /// See [`log::Config`](crate::log::Config::max_in_flight_bytes).
     pub max_in_flight_bytes: usize,
-    /// See [`log::Config`](crate::log::Config::max_buffer_bytes).
+    /// See [`log::Config`](crate::log::Config::max_buffer_bytes). All sets of the node share it.
     pub max_buffer_bytes: usize,
     /// The size of a page that it copies or purges.
     pub page_bytes: usize,
@@ -136,6 +148,18 @@ pub enum Damage {
 }
 
 impl Damage {
+    /// What the sets have yet to note of the slots that an engine has lost. It names them until they have healed.
+    pub fn of(mut lost: BTreeSet<Slot>, stored: &Stored) -> Option<Damage> {
+        if !lost.is_empty() && stored.logs.is_empty() {
+            return Some(Damage::Journal);
+        }
+        lost.retain(|slot| {
+            let holding = stored.holdings.get(&Partition::Segment(slot.segment));
+            holding.is_none_or(|holding| holding.coverage != Coverage::Lost(*slot))
+        });
+        (!lost.is_empty()).then_some(Damage::Slots(lost))
+    }
+
     fn has_taken(&self, slot: Slot) -> bool {
         match self {
             Damage::Slots(slots) => slots.contains(&slot),
@@ -176,6 +200,13 @@ pub enum Input<T> {
     },
     /// The [offer](Outputs::offers) with this key and this version was evaluated.
     Settled(Bytes, Version),
+    /// The engine has found all its damaged values, in the Dual of this epoch. The node now asks the other owners for
+    /// good copies, until it [has checked](Sets::has_checked) them all.
+    Check(Epoch),
+    /// Gossip calls these nodes down now. Unlike an unreachable one, such an owner isn't awaited for a good copy.
+    Down(BTreeSet<NodeId>),
+    /// The node is about to stop, so it [hands over](Sets::is_handing_over) the sets that it leads.
+    Stop,
     /// Time has passed. It comes several times in each [`Config::resend_interval`].
     Tick,
 }

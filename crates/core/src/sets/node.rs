@@ -1,12 +1,16 @@
 //! All sets of one node, and the order in which a step lets their parts act.
 
+use super::budget::{self, Tails};
+use super::catch_up::checks::Checks;
 use super::catch_up::copies::Copies;
 use super::catch_up::fetches::Fetches;
 use super::catch_up::source;
 use super::data::Data;
 use super::floors::{self, Gc, Purger};
+use super::leaders::{self, Balancer};
 use super::moves::Moves;
 use super::outbox::Outbox;
+use super::recovery::Recoveries;
 use super::replica::Replica;
 use super::serving::deferred::Backlog;
 use super::serving::queue::Queue;
@@ -39,7 +43,10 @@ pub struct Sets<S, T> {
     fetches: Fetches,
     fetched_keys_expire_at: Moment,
     copies: Copies,
+    checks: Checks,
     moves: Moves,
+    recoveries: Recoveries,
+    balancer: Balancer,
     gcs: BTreeMap<SetId, Gc>,
     purger: Purger,
     backlog: Backlog<T>,
@@ -67,8 +74,8 @@ impl<S: Store, T> Sets<S, T> {
                 stored.logs.entry(set.id()).or_insert_with(|| (set, State::new(Head::default())));
             state.apply(&Write::Promise(term));
         }
-        let open = |(id, (set, state))| (id, Replica::open(set, state, &config));
-        let mut data = Data::new(config.me, store, placement, stored.holdings);
+        let open = |(id, (set, state))| (id, Replica::open(set, state, &config, &placement));
+        let mut data = Data::new(config.me, store, placement.clone(), stored.holdings);
         let mut sets = Sets {
             config,
             outbox: Outbox::new(config.me, data.placement().epoch()),
@@ -81,7 +88,10 @@ impl<S: Store, T> Sets<S, T> {
             fetches: Fetches::new(&config),
             fetched_keys_expire_at: Moment::ZERO,
             copies: Copies::new(&config),
+            checks: Checks::default(),
             moves: Moves::new(config.resend_interval),
+            recoveries: Recoveries::new(&config),
+            balancer: Balancer::new(&config),
             gcs: BTreeMap::new(),
             purger: Purger::default(),
             results: Vec::new(),
@@ -123,6 +133,7 @@ impl<S: Store, T> Sets<S, T> {
                 self.receive(self.config.me, message, now)?;
             }
         }
+        budget::limit_buffers(&mut self.replicas, self.config.max_buffer_bytes);
         self.backlog.reply(&self.outbox, &mut self.results, now);
         let offers = self.backlog.offers(&mut self.data, now)?;
         self.data.write()?;
@@ -175,6 +186,29 @@ impl<S: Store, T> Sets<S, T> {
             && self.copies.is_synced(partition, &self.outbox)
     }
 
+    /// Whether it has no [check](Input::Check) left in the present layout, and the good copies are on disk.
+    pub fn has_checked(&self) -> bool {
+        self.checks.has_checked(&self.outbox)
+            || self.placement().layout().checks(self.config.me).next().is_none()
+    }
+
+    /// Whether this node is full, and has found that enough other owners have each segment that it has lost. It then
+    /// needs the space of its damaged files more than their records.
+    pub fn may_delete_damaged_files(&self) -> bool {
+        self.checks.has_probed_all()
+    }
+
+    /// Whether a set that it leads is about to get another leader. That takes at most one resend interval.
+    pub fn is_handing_over(&self) -> bool {
+        self.replicas.values().any(|replica| replica.log.is_handing_over())
+    }
+
+    /// The size of the tails of all its logs, and that of their buffers.
+    pub fn log_bytes(&self) -> (usize, usize) {
+        let logs = self.replicas.values().map(|replica| &replica.log);
+        (logs.clone().map(Log::tail_bytes).sum(), logs.map(Log::buffer_bytes).sum())
+    }
+
     /// Whether it has deferred writes that no leader has evaluated. It should not leave the ring with these.
     pub fn has_deferred_writes(&self) -> bool {
         !self.backlog.is_empty()
@@ -192,7 +226,7 @@ impl<S: Store, T> Sets<S, T> {
                     }
                 }
             }
-            Input::Install(placement) => self.install(placement)?,
+            Input::Install(placement) => self.install(placement, now)?,
             Input::Collect { lag } => {
                 let begin =
                     |(id, replica): (&SetId, &Replica)| Some((*id, Gc::new(&replica.committed, lag)?));
@@ -201,6 +235,15 @@ impl<S: Store, T> Sets<S, T> {
                 self.reclaim.begin(self.data.placement(), now);
             }
             Input::Settled(key, version) => self.backlog.settle(&key, version, &mut self.data)?,
+            Input::Check(epoch) if epoch == self.outbox.epoch => {
+                self.checks.begin(self.config.me, &mut self.data)?
+            }
+            Input::Check(_) => {}
+            Input::Down(nodes) => self.fetches.down = nodes,
+            Input::Stop => {
+                self.balancer.stop(&mut self.replicas, now);
+                self.active.extend(self.replicas.keys());
+            }
             Input::Tick => self.tick(now)?,
         }
         Ok(())
@@ -252,7 +295,10 @@ impl<S: Store, T> Sets<S, T> {
             }
         }
         self.active.extend(self.replicas.keys());
-        self.fetches.tick(&mut self.outbox, now);
+        self.fetches.tick(self.data.placement(), &mut self.outbox, now);
+        self.checks.tick(self.config.me, &mut self.fetches, &self.data, &mut self.outbox, now);
+        self.recoveries.close_former_logs(&mut self.data);
+        self.balancer.tick(&self.replicas, &self.data, &mut self.outbox, now);
         if now.moment >= self.fetched_keys_expire_at {
             self.fetched_keys_expire_at = now.moment + FETCHED_KEYS_TIME;
             self.data.forget_fetched_keys();
@@ -274,6 +320,7 @@ impl<S: Store, T> Sets<S, T> {
         }
         match body {
             Body::Fetched(fetched) => self.fetches.add_answer(from, set.id(), fetched),
+            Body::NoCopy(id) => self.fetches.add_no_copy(from, set.id(), id),
             Body::Released { head, proof } => {
                 if self.moves.add_release(&set, head, proof, self.data.placement()) {
                     self.active.extend(self.replicas.keys());
@@ -308,10 +355,10 @@ impl<S: Store, T> Sets<S, T> {
                 let has_reached = fetch.proof.as_ref().is_none_or(|proof| replica.log.learn(proof));
                 replica.flush(data, outbox, now);
                 let is_own = from == config.me;
-                if let Some(fetched) =
+                if let Some(answer) =
                     source::answer(&fetch, replica, has_reached, is_own, data, config.page_bytes)?
                 {
-                    outbox.send(from, set, Body::Fetched(fetched));
+                    outbox.send(from, set, answer);
                 }
             }
             Body::AwaitRelease => self.moves.add_asker(from, replica, data.placement(), now),
@@ -325,7 +372,10 @@ impl<S: Store, T> Sets<S, T> {
                 let page = space::tombstones(replica, segment, &after, data, config.page_bytes)?;
                 outbox.send(from, set, Body::Tombstones(page));
             }
-            Body::Fetched(_) | Body::Released { .. } | Body::Tombstones(_) => {
+            Body::AskLead => leaders::hand_over(from, replica, data.placement(), now),
+            Body::Recover(step) => self.recoveries.take_step(from, set, step, &mut self.copies, data, outbox),
+            Body::Recovered(step) => self.recoveries.add_answer(from, set, step),
+            Body::Fetched(_) | Body::NoCopy(_) | Body::Released { .. } | Body::Tombstones(_) => {
                 unreachable!("answers go to any node")
             }
         }
@@ -348,9 +398,13 @@ impl<S: Store, T> Sets<S, T> {
         }
         let pages = fetches.advance(replicas, active, data, outbox, now);
         copies.advance(pages, replicas, fetches, data, outbox, now)?;
+        self.checks.advance(fetches, data, outbox)?;
 
+        let mut tails = Tails::of(replicas, config.max_tail_bytes);
         for id in take(active) {
             let replica = replicas.get_mut(&id).expect("an active set is open");
+            tails.lend(replica);
+            self.recoveries.lead(replica, &fetches.down, data, outbox, now);
             moves.lead(replica, data, outbox, now);
             if self.gcs.get_mut(&id).is_some_and(|gc| gc.advance(replica, config, data, outbox, now)) {
                 self.gcs.remove(&id);
@@ -358,31 +412,54 @@ impl<S: Store, T> Sets<S, T> {
             if let Some(queue) = self.queues.get_mut(&id) {
                 queue.advance(replica, fetches, data, outbox, &mut self.results, now)?;
             }
+            if replica.log.is_handing_over() {
+                replica.with_log(now, Log::finish_handover);
+            }
             replica.flush(data, outbox, now);
+            tails.count(replica);
             moves.answer(replica, data.placement(), outbox);
         }
         Ok(())
     }
 
-    fn install(&mut self, placement: Arc<Placement>) -> Result<(), StorageError> {
+    fn install(&mut self, placement: Arc<Placement>, now: &Now<'_>) -> Result<(), StorageError> {
         assert!(placement.epoch() > self.outbox.epoch, "layouts never go back");
+        // A forced removal ends all logs, and a recovery must find them as they are stored.
+        if placement.layout().ring != self.placement().layout().ring {
+            for replica in self.replicas.values_mut() {
+                replica.flush(&mut self.data, &mut self.outbox, now);
+            }
+        }
         self.outbox.epoch = placement.epoch();
         self.data.install(placement);
         self.fetches.cancel_all();
         self.copies.installed();
+        self.checks = Checks::default();
         self.moves = Moves::new(self.config.resend_interval);
+        self.recoveries.installed();
+        // The caller tells its engine after a sync which lost slots it no longer needs.
+        if self.data.ever_lost().next().is_some() {
+            self.outbox.request_sync();
+        }
         self.follow_placement()
     }
 
     /// Opens the sets that serve segments, closes those that are gone for good, and deletes the unused records.
     fn follow_placement(&mut self) -> Result<(), StorageError> {
         let placement = self.data.placement().clone();
-        for (id, _) in self.replicas.extract_if(.., |_, replica| !placement.is_possible(&replica.set)) {
-            self.data.close(id);
+        for (id, replica) in self.replicas.extract_if(.., |_, replica| !placement.is_possible(&replica.set)) {
+            if placement.is_former(&replica.set) {
+                self.recoveries.keep(&replica);
+            } else {
+                self.data.close(id);
+            }
             self.gcs.remove(&id);
             if let Some(queue) = self.queues.remove(&id) {
                 queue.close(&mut self.results);
             }
+        }
+        for replica in self.replicas.values_mut() {
+            replica.log.set_tie_breaker(placement.tie_breaker(&replica.set));
         }
         self.active = self.replicas.keys().copied().collect();
         for segment in placement.layout().segments.all() {
@@ -402,7 +479,8 @@ impl<S: Store, T> Sets<S, T> {
             if set.owner(self.config.me).is_none() || !self.data.placement().is_possible(set) {
                 return false;
             }
-            let replica = Replica::open(set.clone(), State::new(Head::default()), &self.config);
+            let replica =
+                Replica::open(set.clone(), State::new(Head::default()), &self.config, self.data.placement());
             self.replicas.insert(set.id(), replica);
         }
         self.active.insert(set.id());

@@ -1,8 +1,9 @@
 //! Which replica set has each segment, and since when.
 
-use super::Now;
+use super::{Now, leaders};
 use crate::log::{Health, Owner};
-use crate::ring::layout::{Layout, Phase};
+use crate::mutants::{Mutant, planted};
+use crate::ring::layout::{Layout, Phase, Standing};
 use crate::ring::node::{NodeId, RingId};
 use crate::ring::token::{Epoch, Segment, Token};
 use std::collections::BTreeMap;
@@ -168,9 +169,42 @@ impl Placement {
         self.moving.iter().map(|segment| (*segment, self.current(*segment), self.home(*segment)))
     }
 
-    /// Whether a later layout could still give a segment to this set. A node that has left never returns.
+    /// Whether a later layout could still give a segment to this set. A node that has left never returns, and neither
+    /// does a former ring.
     pub fn is_possible(&self, set: &Set) -> bool {
-        set.nodes.iter().all(|node| self.layout.is_member(*node))
+        set.nodes.iter().all(|node| self.layout.is_member(*node)) && !self.is_former(set)
+    }
+
+    /// Whether a set is from before a forced removal.
+    pub(super) fn is_former(&self, set: &Set) -> bool {
+        !self.layout.former.is_empty() && Set::new(self.layout.ring, set.nodes.iter().copied()).id != set.id
+    }
+
+    /// Whether a segment has had its current assignment since a forced removal, so that no other set releases it.
+    pub(super) fn is_forced(&self, segment: Segment) -> bool {
+        let row = &self.rows[segment.index()];
+        !self.layout.former.is_empty() && row.current.since == row.home_since
+    }
+
+    /// Whether a node is not in the next table.
+    pub(super) fn is_leaving(&self, node: NodeId) -> bool {
+        self.layout.member(node).is_some_and(|member| member.standing == Standing::Leaving)
+    }
+
+    /// The [tie-breaker](crate::log#ties) of an even set that ends with this ReadNew: its first owner that stays a
+    /// member. So a set of two can release its segments after the ring has given one owner up.
+    pub fn tie_breaker(&self, set: &Set) -> Option<Owner> {
+        let is_ending =
+            self.layout.phase == Phase::ReadNew && set.nodes.iter().any(|node| self.is_leaving(*node));
+        if !is_ending || !set.nodes.len().is_multiple_of(2) || planted(Mutant::TieUnbroken) {
+            return None;
+        }
+        set.nodes.iter().position(|node| !self.is_leaving(*node))
+    }
+
+    /// The owner that should lead each set that serves segments, so that the nodes share the work.
+    pub fn preferred_leaders(&self) -> BTreeMap<SetId, NodeId> {
+        leaders::spread(self.layout.segments.all().map(|segment| &*self.home(segment).set))
     }
 }
 
@@ -232,12 +266,19 @@ mod tests {
     }
 
     #[test]
-    fn each_node_is_the_first_owner_of_some_of_its_sets_and_not_of_all() {
-        let placement = first(ring_of(10, 3, 1024));
-        for node in placement.layout.ids() {
-            let slots = placement.layout.slots(node);
-            let led = slots.iter().filter(|slot| placement.home(slot.segment).set.nodes()[0] == node).count();
-            assert!((1..slots.len()).contains(&led), "{node:?} leads {led} of {}", slots.len());
+    fn each_node_should_lead_a_sixth_to_a_half_of_its_segments() {
+        for nodes in [4, 5, 6, 10, 30] {
+            let placement = first(ring_of(nodes, 3, 1024));
+            let leaders = placement.preferred_leaders();
+            for node in placement.layout.ids() {
+                let slots = placement.layout.slots(node);
+                let led = slots
+                    .iter()
+                    .filter(|slot| leaders[&placement.home(slot.segment).set.id()] == node)
+                    .count();
+                let fair = slots.len() / 6..=slots.len() / 2;
+                assert!(fair.contains(&led), "of {nodes} nodes, {node:?} leads {led} of {}", slots.len());
+            }
         }
     }
 

@@ -2,7 +2,9 @@
 
 use super::data::Data;
 use super::outbox::{Outbox, SyncId};
-use super::{Action, Body, Change, Command, Config, FreeSpace, Head, Key, Now, Partition, Set, Store};
+use super::{
+    Action, Body, Change, Command, Config, FreeSpace, Head, Key, Now, Partition, Placement, Set, Store,
+};
 use crate::log::{self, Entry, Head as _, Health, Log, Position, State, SyncPoint, Term, Write};
 use crate::mutants::{Mutant, planted};
 use crate::quick::QuickMap;
@@ -33,7 +35,7 @@ pub(super) struct Replica {
 }
 
 impl Replica {
-    pub(super) fn open(set: Arc<Set>, state: State<Head>, config: &Config) -> Self {
+    pub(super) fn open(set: Arc<Set>, state: State<Head>, config: &Config, placement: &Placement) -> Self {
         let me = config.me;
         let config = log::Config {
             owners: set.nodes().len(),
@@ -43,6 +45,7 @@ impl Replica {
             max_tail_bytes: config.max_tail_bytes,
             max_in_flight_bytes: config.max_in_flight_bytes,
             max_buffer_bytes: config.max_buffer_bytes,
+            tie_breaker: placement.tie_breaker(&set),
         };
         let mut replica = Replica {
             me,

@@ -18,6 +18,7 @@ pub(crate) const ROOMY: Config = Config {
     max_tail_bytes: 1 << 20,
     max_in_flight_bytes: 1 << 20,
     max_buffer_bytes: 1 << 20,
+    tie_breaker: None,
 };
 
 /// The number of a client's request. Each attempt has the same one.

@@ -263,6 +263,37 @@ impl Checker {
         self.raise_horizon(set, Stamp::MAX);
     }
 
+    /// Notes the records with which a set begins after a forced removal, unless that is known. If the segment `is_whole`,
+    /// they have all committed writes. They may also have some whose outcome was open.
+    pub(crate) fn recover(
+        &mut self,
+        adopted: &Adopted,
+        records: Vec<(Bytes, Option<Record>)>,
+        is_whole: bool,
+    ) {
+        let stay = &mut self.stays[adopted.segment.index()];
+        if stay.since >= adopted.since {
+            return;
+        }
+        stay.since = adopted.released_since;
+        stay.is_released = true;
+        let mut state = self.states.last().unwrap().clone();
+        if !is_whole {
+            state.times_ms[adopted.segment.index()] = 0;
+        }
+        for (key, record) in records {
+            let truth = state.records.remove(&key).filter(|truth| is_whole && !stay.floor.covers(truth));
+            assert!(
+                truth.is_none_or(|truth| record
+                    .as_ref()
+                    .is_some_and(|record| record.version >= truth.version)),
+                "a forced removal loses a write of {key:?}"
+            );
+            state.records.extend(record.map(|record| (key, record)));
+        }
+        self.states.push(state);
+    }
+
     /// Notes that a replica has committed an entry. Returns whether it is the first to do that.
     pub(crate) fn commit(&mut self, set: SetId, entry: &Entry<Arc<Command>>) -> bool {
         let log = self.logs.entry(set).or_default();

@@ -1,6 +1,6 @@
 //! Clients: how a call is sent and repeated, and which replies its client believes.
 
-use crate::checker::Start;
+use crate::checker::{Checker, Start};
 use crate::cluster::{Cluster, Event};
 use crate::network::Packet;
 use bytes::Bytes;
@@ -41,6 +41,13 @@ pub(crate) struct Ticket {
     id: WriteId,
     is_repeat: bool,
     start: Start,
+}
+
+impl Ticket {
+    /// For a request whose reply nobody looks at.
+    pub(crate) fn unchecked(checker: &Checker) -> Self {
+        Ticket { number: 0, call: 0, id: 0, is_repeat: false, start: checker.start(0) }
+    }
 }
 
 #[derive(Default)]

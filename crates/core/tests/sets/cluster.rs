@@ -16,7 +16,7 @@ use thrifty_core::record::wall::Time;
 use thrifty_core::replica::engine::Engine;
 use thrifty_core::replica::snapshots::waits_for_barrier;
 use thrifty_core::ring::layout::{Cell, Layout, Phase, Table};
-use thrifty_core::ring::node::NodeId;
+use thrifty_core::ring::node::{NodeId, RingId};
 use thrifty_core::ring::token::{Segment, Slot};
 use thrifty_core::sets::*;
 
@@ -58,7 +58,7 @@ macro_rules! events {
 events! {
     Read, Written, Unmet, EvaluatedAfterRepeat, Unknown, Forgotten, Late, FloorTooLow, Moved, MovedAfterRepeat,
     Entry, Takeover, Skip, Release, Adopt, Forget, Close, KeyFetch, PageFetch, FetchedRecord, Damage, DamagedValue,
-    NoSpace, Deferred, OfferTaken, OfferRefused, Transition, Abort, Message, Sync
+    NoSpace, Deferred, OfferTaken, OfferRefused, Transition, Abort, Forced, Message, Sync
 }
 
 pub(crate) type Counts = BTreeMap<Event, u64>;
@@ -104,6 +104,10 @@ fn transmitted(message: Message, layout: &Layout) -> Message {
     match codec::decode(bytes.into(), &mut codec::Context::new(layout.ring, layout.segments, u64::MAX)) {
         Ok(decoded) => decoded,
         Err(_) if Mutant::SETS.into_iter().any(planted) => message,
+        // A real link would drop one of a former ring. The sets must not depend on that.
+        Err(_) if Set::new(layout.ring, message.set.nodes().iter().copied()).id() != message.set.id() => {
+            message
+        }
         Err(error) => panic!("{error}: {message:?}"),
     }
 }
@@ -118,6 +122,8 @@ pub(crate) struct Cluster {
     placement: Arc<Placement>,
     /// The nodes that have reported a segment as complete on disk, at that placement.
     reports: BTreeSet<(Segment, NodeId)>,
+    /// The segments that lose nothing by the last forced removal.
+    whole: BTreeSet<Segment>,
     pub(crate) network: Network,
     pub(crate) faults: Faults,
     pub(crate) clients: Clients,
@@ -137,6 +143,7 @@ impl Cluster {
             checker: Checker::new(&placement),
             placement,
             reports: BTreeSet::new(),
+            whole: BTreeSet::new(),
             network: Network::default(),
             faults: Faults::default(),
             clients: Clients::default(),
@@ -242,6 +249,51 @@ impl Cluster {
         self.placement = Arc::new(Placement::new(layout.into()));
         self.reports.clear();
         self.add_members(false);
+    }
+
+    /// Destroys these members, and lets the others go on as a new ring.
+    pub(crate) fn force(&mut self, gone: &[NodeId]) {
+        let layout = self.placement.layout().clone();
+        let gone = BTreeSet::from_iter(gone.iter().copied());
+        for node in &gone {
+            self.stop(*node);
+        }
+        let is_intact = self.counted(Event::Damage) == 0 && layout.former.is_empty();
+        let segments = layout.segments.all();
+        self.whole = segments.filter(|segment| is_intact && layout.remains_whole(*segment, &gone)).collect();
+        self.choose(layout.forced(RingId(layout.ring.0 + 1), &gone).unwrap());
+        self.count(Event::Forced);
+    }
+
+    /// Whether all members have adopted the segments that they own since a forced removal.
+    pub(crate) fn has_recovered(&self) -> bool {
+        self.members().iter().all(|node| {
+            let stored = self.nodes[node].disk.stored();
+            let is_former = |set: &Set| {
+                Set::new(self.placement.layout().ring, set.nodes().iter().copied()).id() != set.id()
+            };
+            let is_adopted = |segment| {
+                let current = self.placement.current(segment);
+                let since = stored.holdings.get(&Partition::Segment(segment)).map(|holding| holding.since);
+                current.set.owner(*node).is_none() || since >= Some(current.since)
+            };
+            self.placement.layout().segments.all().all(is_adopted)
+                && !stored.logs.values().any(|(set, _)| is_former(set))
+        })
+    }
+
+    /// Tells the checker what a node has when it commits the adopt of a recovery.
+    fn note_recovery(&mut self, id: NodeId, change: &Change) {
+        let Change::Log(_, Write::Commit(Entry { command: Some(command), .. })) = change else { return };
+        let Action::Adopt { release, segments } = &command.action else { return };
+        let node = &self.nodes[&id];
+        let layout = node.placement.layout();
+        for adopted in segments.iter().filter(|_| release.index == 0) {
+            let Some(slot) = layout.slot(id, adopted.segment) else { continue };
+            let keys = self.keys.iter().filter(|key| layout.segment(key) == adopted.segment);
+            let records = keys.map(|key| (key.clone(), node.disk.engine().get(slot, key).unwrap())).collect();
+            self.checker.recover(adopted, records, self.whole.contains(&adopted.segment));
+        }
     }
 
     pub(crate) fn inform(&mut self, id: NodeId) {
@@ -402,6 +454,7 @@ impl Cluster {
     fn note_changes(&mut self, id: NodeId) {
         let changes = self.nodes[&id].disk.take_fresh();
         for change in &changes {
+            self.note_recovery(id, change);
             let event = match change {
                 Change::Log(set, Write::Commit(entry)) if self.checker.commit(set.id(), entry) => {
                     match entry.command.as_ref().map(|command| &command.action) {

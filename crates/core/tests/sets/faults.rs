@@ -1,6 +1,7 @@
 //! A run with random faults. It has three parts:
 //!
-//! 1. **A storm**, in which everything fails and the ring keeps changing. Each seed has its own ring, faults and limits.
+//! 1. **A storm**, in which everything fails and the ring keeps changing. Each seed has its own ring, faults and limits. Some
+//!    have forced removals.
 //! 2. **A calm**, in which a minority of each set is down. All calls must end soon, and so must a transition.
 //! 3. **A recovery**, in which all members run. All copies must become complete, and keep nothing that is deleted.
 
@@ -19,7 +20,7 @@ use thrifty_core::replica::engine::batch::MIN_SHARED_BYTES;
 use thrifty_core::request::change::{Change, Condition, Edit};
 use thrifty_core::ring::layout::{Layout, Phase};
 use thrifty_core::ring::node::{Moment, NodeId};
-use thrifty_core::sets::{Config, FreeSpace, Input, Operation, Outcome, Request};
+use thrifty_core::sets::{Assignment, Config, FreeSpace, Input, Operation, Outcome, Request};
 use thrifty_core::testing::{member, ring_of};
 
 const STORM_MS: u64 = 800;
@@ -71,6 +72,7 @@ struct Rates {
     skews: u64,
     transitions: u64,
     shuffles: u64,
+    forced_removals: u64,
     delayed_layouts: u64,
     collections: u64,
     deferred_writes: u64,
@@ -96,6 +98,7 @@ fn storm(cluster: &mut Cluster) {
         skews: rng.pick(&[0, 20]),
         transitions: rng.pick(&[0, 20, 200, 200]),
         shuffles: rng.pick(&[0, 0, 200]),
+        forced_removals: if has_rot { 0 } else { rng.pick(&[0, 0, 0, 3]) },
         delayed_layouts: rng.pick(&[0, 40]),
         collections: rng.pick(&[0, 100, 500]),
         deferred_writes: rng.pick(&[0, 0, 150]),
@@ -136,13 +139,16 @@ fn any_key(cluster: &mut Cluster) -> Bytes {
     cluster.keys[cluster.rng.below(cluster.keys.len() as u64) as usize].clone()
 }
 
-/// Whether each segment has several owners, by the last placement and by that of this node.
+/// Whether each segment has several owners, by the last placement and by that of this node. A tie-breaker may be the only
+/// one that has an entry.
 fn has_several_owners(cluster: &Cluster, node: NodeId) -> bool {
     [cluster.placement(), &cluster.nodes[&node].placement].into_iter().all(|placement| {
         let segments = placement.layout().segments.all();
         let mut assignments =
             segments.flat_map(|segment| [placement.current(segment), placement.home(segment)]);
-        assignments.all(|assignment| assignment.set.nodes().len() > 1)
+        assignments.all(|Assignment { set, .. }| {
+            set.nodes().len() > 1 && placement.tie_breaker(set).is_none_or(|owner| set.nodes()[owner] != node)
+        })
     })
 }
 
@@ -236,6 +242,12 @@ fn break_links(cluster: &mut Cluster, rates: &Rates) {
 fn change_ring(cluster: &mut Cluster, rates: &Rates) {
     let layout = cluster.placement().layout().clone();
     match layout.phase {
+        _ if layout.members.len() > 1 && cluster.rng.chance(rates.forced_removals) => {
+            let survivor = any_member(cluster);
+            let mut gone = Vec::from_iter((0..cluster.rng.pick(&[1, 1, 2, 4])).map(|_| any_member(cluster)));
+            gone.retain(|node| *node != survivor);
+            cluster.force(&gone);
+        }
         // So segments return to sets that they have left, and sets change their sizes.
         Phase::Stable if cluster.rng.chance(rates.shuffles) => {
             let rng = &mut cluster.rng;
@@ -362,6 +374,9 @@ fn end_faults(cluster: &mut Cluster) {
 
 fn calm(cluster: &mut Cluster) {
     end_faults(cluster);
+    if cluster.counted(Event::Forced) > 0 {
+        cluster.until(FIRST_CALLS_MS, "a recovery doesn't end", Cluster::has_recovered);
+    }
     let has_full_disks = cluster.rng.chance(200);
     let is_intact = !is_any_damaged(cluster) && cluster.counted(Event::DamagedValue) == 0;
     for _ in 0..3 {
@@ -386,9 +401,10 @@ fn keeps_majorities_without(cluster: &Cluster, node: NodeId) -> bool {
     let segments = placement.layout().segments.all();
     segments.flat_map(|segment| [Some(placement.current(segment)), placement.planned(segment)]).flatten().all(
         |assignment| {
-            let others =
-                assignment.set.nodes().iter().filter(|other| **other != node && cluster.nodes[other].is_up());
-            2 * others.count() > assignment.set.nodes().len()
+            let nodes = assignment.set.nodes();
+            let is_up = |other: &NodeId| *other != node && cluster.nodes[other].is_up();
+            let breaks_tie = placement.tie_breaker(&assignment.set).is_some_and(|owner| is_up(&nodes[owner]));
+            2 * nodes.iter().filter(|other| is_up(other)).count() + usize::from(breaks_tie) > nodes.len()
         },
     )
 }

@@ -102,11 +102,11 @@ impl Filter {
         let Packet::Message { from, to, message } = packet else { return false };
         let kind = match &message.body {
             Body::Log(log::Message { body: log::Body::Append(_), .. }) => Kind::Append,
-            Body::Log(_) => Kind::Log,
+            Body::Log(_) | Body::AskLead => Kind::Log,
             Body::Fetch(Fetch { scope: Scope::Key(_), .. }) => Kind::KeyFetch,
             Body::Fetch(_) => Kind::PageFetch,
-            Body::Fetched(_) => Kind::Fetched,
-            Body::AwaitRelease | Body::Released { .. } => Kind::Move,
+            Body::Fetched(_) | Body::NoCopy(_) => Kind::Fetched,
+            Body::AwaitRelease | Body::Released { .. } | Body::Recover(_) | Body::Recovered(_) => Kind::Move,
             Body::AskTombstones { .. } | Body::Tombstones(_) => Kind::Tombstones,
             Body::AskCoverage | Body::Coverage { .. } => Kind::Coverage,
         };

@@ -238,14 +238,6 @@ impl Kind {
         Kind::CollectorUnlocked,
         Kind::Swept,
         Kind::HeldBack,
-        // Logs have no forced removal yet.
-        Kind::Forced,
-        Kind::ForcedTwice,
-        Kind::ForcedWrongly,
-        Kind::Dropped,
-        Kind::Followed,
-        Kind::NotFollowed,
-        Kind::SetAside,
     ];
 
     /// Whether it can happen with the executor of this build.

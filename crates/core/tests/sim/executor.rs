@@ -6,8 +6,10 @@ use crate::counts::Kind;
 use crate::disk::{Disk, SharedEngine};
 use crate::env::{Env, MS, Micros, Packet, Timer, index_of};
 use crate::node::{Ended, Process};
+use crate::upkeep::Shell;
 use crate::{programs, queues};
 use check::rng::Rng;
+use futures_util::FutureExt;
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::mem::take;
@@ -29,6 +31,7 @@ use thrifty_core::sets::{
     self, Action, Body, Change, Config, Coverage, Damage, DurableStore, FreeSpace, Message, Placement,
     Recovered, Set, Store, Stored, SyncId, founding,
 };
+use thrifty_core::upkeep::handoff;
 
 /// How often a busy executor gets a tick.
 const TICK: Micros = 10 * MS;
@@ -182,13 +185,11 @@ impl Driver {
         // A node doesn't start without a free block.
         disk.engine.set_full(false);
         let store = ReplicaStore::open(replica.clone()).expect("no engine fails here");
-        let lost = Some(disk.engine.lost().slots).filter(|slots| !slots.is_empty());
-        let has_logs = !store.stored().logs.is_empty();
         let recovered = Recovered {
             placement: Arc::new(Placement::new(replica.layout())),
             stored: store.stored().clone(),
             promises: disk.promises.clone(),
-            damage: lost.map(|slots| if has_logs { Damage::Slots(slots) } else { Damage::Journal }),
+            damage: Damage::of(disk.engine.lost().slots, store.stored()),
         };
         let seen = Rc::new(RefCell::new(Seen { writes: Vec::new(), is_damaged: disk.has_damaged_logs }));
         let store = Tap { store, seen: seen.clone() };
@@ -227,9 +228,8 @@ impl Driver {
     /// The engine was synced. The promises become durable, too.
     pub(crate) fn synced(&mut self, replica: &Replica<SharedEngine>, disk: &mut Disk) {
         // The sets have now stored which copies are lost.
-        let lost = Vec::from_iter(disk.engine.lost().slots);
-        if !lost.is_empty() && self.sync.is_some() {
-            replica.healed(&lost).expect("no engine fails here");
+        if self.sync.is_some() {
+            replica.note_healed().expect("no engine fails here");
         }
         save(self.promises.drain(..), disk);
         disk.has_damaged_logs &= self.seen.borrow().is_damaged;
@@ -297,6 +297,9 @@ impl Process {
             env.count(if again { Kind::PullAgain } else { Kind::PullBegun });
             let driver = self.driver();
             driver.gathering = Some((layout.epoch, driver.fetched));
+            if layout.checks(self.id).next().is_some() {
+                self.upkeep.spawn(|shell| scrub_and_check(shell, layout).boxed());
+            }
             self.report_gathering(env);
         }
     }
@@ -451,6 +454,9 @@ impl Process {
         if let Some(node) = out.newer_layout_at {
             self.fetch(index_of(node), self.layout().epoch + 1, env);
         }
+        if self.driver().executor.may_delete_damaged_files() {
+            self.disk.engine.delete_damaged_files().expect("no engine fails here");
+        }
         self.report_gathering(env);
         self.schedule_tick(env);
     }
@@ -477,7 +483,8 @@ impl Process {
         let (has, gets) = driver.executor.gathered();
         let layout = self.membership.layout();
         let is_leaving = layout.member(self.id).is_some_and(|member| member.standing == Standing::Leaving);
-        let is_complete = has == gets && !(is_leaving && driver.has_deferred_writes());
+        let is_complete =
+            has == gets && driver.executor.has_checked() && !(is_leaving && driver.has_deferred_writes());
         // A ReadNew can't be given up.
         let has_no_room = has < gets && self.replica.is_full() && layout.phase == Phase::Dual;
         if is_complete || has_no_room {
@@ -496,6 +503,15 @@ impl Process {
             driver.is_tick_due = true;
             self.wake_after(delay, Timer::Executor(ExecutorTimer::Tick), env);
         }
+    }
+}
+
+async fn scrub_and_check(shell: Arc<Shell>, dual: Arc<Layout>) {
+    if handoff::scrub_kept_copies(&*shell, &dual, &Arc::default()).await {
+        shell.queue(move |process, env| {
+            process.driver().hand_back(Input::Check(dual.epoch));
+            process.drain_executor(env);
+        });
     }
 }
 

@@ -79,6 +79,7 @@ impl Cluster {
                 seat.dead |= dropped && !seat.alive && self.env.rng.chance(rate);
             }
             self.env.count(Kind::Forced);
+            self.env.history.is_forced = true;
             self.env.checker.forced(&before, &layout, &self.env.plan.keys);
             if let Some(process) = &mut self.seats[index].process {
                 process.survive(layout.clone(), &mut self.env);

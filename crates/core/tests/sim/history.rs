@@ -14,6 +14,9 @@
 //!
 //! The first five rules make each key linearizable. A read at `ONE` must only return something that was written.
 //!
+//! After a forced removal, two rings may serve a key, and only the first rule is checked. The simulator of the sets checks
+//! what a single ring recovers.
+//!
 //! It covers the keys of the plan, and tells the [checker](crate::checker) of their records, for scans, watches and
 //! backups. [Transactions](crate::transactions), trees and queues have keys and checks of their own.
 
@@ -52,6 +55,8 @@ pub(crate) struct History {
     deferred: BTreeMap<(usize, Version), u64>,
     /// The states that a later write of the same entry has replaced, with their keys.
     replaced: BTreeMap<Version, (usize, State)>,
+    /// Whether an operator has forced a removal.
+    pub(crate) is_forced: bool,
 }
 
 struct Key {
@@ -314,6 +319,9 @@ impl History {
             Err(why) => *why == Failure::PerhapsNotFound || command.consistency == Consistency::One,
         };
         request.has_ended = true;
+        if self.is_forced {
+            return Ok(());
+        }
         let is_right = match result {
             Ok(reply) if reply.content_type == LOST_CONTENT_TYPE => false,
             Ok(_) if is_alone && !request.may_go_alone() => false,
@@ -440,6 +448,9 @@ impl Env {
         };
         self.count(Kind::Entry);
         self.checker.latest_shown_ms = self.checker.latest_shown_ms.max(command.time_ms);
+        if self.history.is_forced {
+            return Ok(());
+        }
         self.pass_time(set, command.time_ms);
         match &command.action {
             Action::Write(writes) => self.commit_writes(set, writes, command.time_ms)?,

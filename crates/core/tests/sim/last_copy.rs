@@ -4,13 +4,14 @@
 //! arrange that.
 
 use crate::cluster::Cluster;
-use crate::disk::SharedEngine;
+use crate::disk::{Disk, SharedEngine};
 use crate::env::{Env, Event, Index, MS, Micros, SECOND, index_of};
 use crate::faults::{CALMED, Theme};
 use crate::node::Process;
 use crate::schedule::Schedule;
 use crate::upkeep::FEW_FINGERPRINTS;
 use bytes::Bytes;
+use thrifty_core::USES_LOG;
 use thrifty_core::mutants::{Mutant, plant};
 use thrifty_core::record::{Record, Version};
 use thrifty_core::replica::engine::Engine;
@@ -55,18 +56,18 @@ enum Story {
 }
 
 impl Cluster {
-    fn wait_for(&mut self, what: &str, is_done: impl Fn(&Cluster) -> bool) -> Result<(), String> {
+    pub(crate) fn wait_for(&mut self, what: &str, is_done: impl Fn(&Cluster) -> bool) -> Result<(), String> {
         let latest = self.env.now + WITHIN;
         self.run_until_checking(1, |cluster| cluster.env.now >= latest || is_done(cluster))?;
         if is_done(self) { Ok(()) } else { Err(format!("{what} does not come:\n{}", self.describe())) }
     }
 
-    fn newest(&self) -> &Layout {
+    pub(crate) fn newest(&self) -> &Layout {
         self.env.checker.newest().expect("the first ring has a layout")
     }
 
     /// Lets the clients write, and then the owners become equal.
-    fn fill(&mut self) -> Result<(), String> {
+    pub(crate) fn fill(&mut self) -> Result<(), String> {
         self.start_clients();
         self.pass(SECOND)?;
         (self.env.healed, self.env.plan.duration) = (true, self.env.now);
@@ -192,8 +193,10 @@ impl Cluster {
     }
 
     fn heal_without_space(&mut self) -> Result<(), String> {
-        let has_files =
-            |cluster: &Cluster| cluster.seats[0].any_disk().is_some_and(|it| it.engine.has_damaged_files());
+        // An engine deletes them by itself when no slot is lost any more.
+        let keeps_files =
+            |disk: &Disk| disk.engine.has_damaged_files() && !disk.engine.lost().slots.is_empty();
+        let has_files = |cluster: &Cluster| cluster.seats[0].any_disk().is_some_and(keeps_files);
         self.rot(0);
         self.crash(1);
         self.env.after(MS, Event::Restart(0));
@@ -259,7 +262,6 @@ fn a_join_waits_for_an_owner_that_may_have_the_last_good_copy() {
 }
 
 #[test]
-#[cfg_attr(feature = "log", ignore = "with logs, owners that stay don't check their copies yet")]
 fn the_owners_that_stay_get_the_last_good_copy_from_a_leaving_node() {
     check(Story::Leave, Mutant::KeptCopiesUnchecked);
 }
@@ -279,7 +281,9 @@ fn a_segment_is_complete_only_with_all_its_pages() {
 }
 
 #[test]
-#[cfg_attr(feature = "log", ignore = "its story needs the healing of the per-key executor")]
 fn damaged_files_stay_until_the_other_owners_have_answered() {
     check(Story::FullHealer, Mutant::DamagedFilesDeletedEarly);
+    if USES_LOG {
+        check(Story::FullHealer, Mutant::HealedAtFirstSync);
+    }
 }

@@ -50,6 +50,7 @@
 //! gRPC, files and threads are left out on purpose: other tests cover them with real processes.
 
 mod backups;
+mod changes;
 mod checker;
 mod client;
 mod cluster;

@@ -35,19 +35,11 @@ impl Plan {
         let others = plan.weights.iter().map(|(_, weight)| weight).sum::<u64>().max(1);
         plan.weights.extend([(Fault::Rot, 2 * others), (Fault::Crash, others / 2)]);
         plan.weights.extend(rng.chance(300).then_some((Fault::RotValues, 2 * others)));
-        // A copy that meets a damaged value waits for all other owners. A lost one never answers, and can't heal once it
-        // has released the segment. So the move never ends, and a run with logs has only one kind of damage.
-        if USES_LOG && plan.rots_values() {
-            plan.weights.retain(|(fault, _)| *fault != Fault::Rot);
-        }
         plan.fault_every = plan.fault_every.min(rng.pick(&[150 * MS, 500 * MS]));
         if rng.chance(500) {
             // A node rots while others copy from it, and while its writes are on their way to the other owners.
             (plan.ambush, plan.ambushes, plan.ambush_within) = (700, &[Fault::Rot], 5 * MS);
             (plan.late, plan.lost_writes) = (300, 400);
-            if USES_LOG && plan.rots_values() {
-                plan.ambushes = &[Fault::RotValues];
-            }
         }
         plan
     }

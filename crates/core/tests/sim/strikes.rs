@@ -15,7 +15,6 @@ use crate::schedule::Strike;
 use check::rng::Rng;
 use std::sync::Arc;
 use std::time::Duration;
-use thrifty_core::USES_LOG;
 use thrifty_core::request::quorum::{Consistency, all_meet};
 use thrifty_core::ring::layout::{Layout, Phase, Replicas};
 use thrifty_core::ring::token::Segment;
@@ -154,8 +153,6 @@ impl Cluster {
             Fault::Join => (0..=self.env.rng.below(3)).for_each(|_| self.join()),
             Fault::Leave => self.some_leave(),
             Fault::LeaveAll => running.into_iter().for_each(|index| self.leave(index)),
-            // Logs have no forced removal yet.
-            Fault::ForcedRemoval if USES_LOG => {}
             Fault::ForcedRemoval => self.lose_majority(),
             Fault::Users => self.change_users(victim),
             Fault::Replicas => {

@@ -6,10 +6,13 @@
 //!
 //! In a Dual, a node that will get a segment copies it *ahead*, from a set that it is not in. That makes nothing
 //! complete. But the move then leaves little to copy, while its fetches still need both sets.
+//!
+//! In a [recovery](crate::sets::recovery), a node copies from all other owners of its set.
 
-use super::fetches::{Fetches, Page, Sources, Target};
+use super::fetches::{Fetches, Page, Purpose, Sources, Target};
 use super::source;
 use crate::mutants::{Mutant, planted};
+use crate::record::clock::Stamp;
 use crate::replica::engine::StorageError;
 use crate::ring::layout::Phase;
 use crate::ring::node::NodeId;
@@ -42,6 +45,10 @@ pub(crate) struct Copies {
     unadopted: BTreeSet<SetId>,
     /// The segments that were copied ahead, at the present placement.
     copied_ahead: BTreeSet<Segment>,
+    /// The sets whose recoveries have asked for copies, at the present placement.
+    recovering: BTreeSet<SetId>,
+    /// The segments of these that were copied, each with its highest stamp.
+    recovered: BTreeMap<Segment, Stamp>,
     /// The sync after which each partition that has lately become complete is so on disk.
     unsynced: BTreeMap<Partition, SyncId>,
 }
@@ -51,7 +58,7 @@ struct Copy {
     partition: Partition,
     set: Arc<Set>,
     origin: Origin,
-    is_ahead: bool,
+    purpose: Purpose,
 }
 
 impl Copy {
@@ -60,6 +67,7 @@ impl Copy {
         match self.partition {
             // They have a limit, and repeats need them.
             Partition::Receipts(_) => FreeSpace::Scarce,
+            Partition::Segment(_) if self.purpose == Purpose::Recovery => FreeSpace::Reserve,
             // A ReadNew can't be given up, and its end may be what frees space.
             Partition::Segment(_) if home != current && !planted(Mutant::FullOwnerBlocksMove) => {
                 FreeSpace::Reserve
@@ -79,6 +87,8 @@ impl Copies {
             running: BTreeMap::new(),
             unadopted: BTreeSet::new(),
             copied_ahead: BTreeSet::new(),
+            recovering: BTreeSet::new(),
+            recovered: BTreeMap::new(),
             unsynced: BTreeMap::new(),
         }
     }
@@ -87,6 +97,8 @@ impl Copies {
     pub(crate) fn installed(&mut self) {
         self.running.clear();
         self.copied_ahead.clear();
+        self.recovering.clear();
+        self.recovered.clear();
         self.unsynced.retain(|partition, _| matches!(partition, Partition::Segment(_)));
         self.is_outdated = true;
     }
@@ -102,6 +114,16 @@ impl Copies {
 
     pub(crate) fn has_copied_ahead(&self, segment: Segment) -> bool {
         self.copied_ahead.contains(&segment)
+    }
+
+    /// Begins the copies for a set's recovery, unless they have begun.
+    pub(crate) fn recover(&mut self, set: SetId) {
+        self.is_outdated |= self.recovering.insert(set);
+    }
+
+    /// The highest stamp in a segment, once its recovery has copied it.
+    pub(crate) fn recovered(&self, segment: Segment) -> Option<Stamp> {
+        self.recovered.get(&segment).copied()
     }
 
     /// Whether the last change of a complete partition's holding is on disk.
@@ -130,10 +152,13 @@ impl Copies {
         for Page { partition, reach, sources } in pages {
             let copy = self.running.remove(&partition).expect("only a copy fetches pages");
             match partition {
-                Partition::Segment(segment) if copy.is_ahead && reach == Reach::End => {
+                Partition::Segment(segment) if copy.purpose == Purpose::Ahead && reach == Reach::End => {
                     self.copied_ahead.insert(segment);
                 }
-                _ if copy.is_ahead => {}
+                Partition::Segment(segment) if copy.purpose == Purpose::Recovery && reach == Reach::End => {
+                    self.recovered.insert(segment, source::highest_stamp(partition, data, self.page_bytes)?);
+                }
+                _ if copy.purpose != Purpose::Exact => {}
                 _ if reach == Reach::End => {
                     data.note_copied(partition, Reach::End);
                     self.unsynced.insert(partition, outbox.request_sync());
@@ -160,15 +185,17 @@ impl Copies {
             let running = self.running.values().chain(next_pages.iter().map(|(copy, ..)| copy));
             let free = limit.saturating_sub(running.filter(|copy| copy.origin == *origin).count());
             for copy in std::iter::from_fn(|| waiting.pop_front_if(|copy| has_space(copy))).take(free) {
-                let after = data.copied(copy.partition).filter(|_| !copy.is_ahead).cloned();
+                let after = data.copied(copy.partition).filter(|_| copy.purpose == Purpose::Exact).cloned();
                 next_pages.push((copy, after, Sources::default()));
             }
         }
         self.waiting.retain(|_, waiting| !waiting.is_empty());
         for (copy, after, sources) in next_pages {
             let scope = source::next_scope(copy.partition, after, data, self.page_bytes)?;
-            let target =
-                if copy.is_ahead { Target::Ahead(&copy.set) } else { Target::Own(&replicas[&copy.set.id()]) };
+            let target = match copy.purpose {
+                Purpose::Exact => Target::Own(&replicas[&copy.set.id()]),
+                purpose => Target::Owners(&copy.set, purpose),
+            };
             fetches.begin(target, (copy.partition, scope), sources, data, outbox, now);
             self.running.insert(copy.partition, copy);
         }
@@ -191,7 +218,7 @@ impl Copies {
                 partition: Partition::Receipts(*id),
                 set: replica.set.clone(),
                 origin: [*id; 2],
-                is_ahead: false,
+                purpose: Purpose::Exact,
             });
         }
         let placement = data.placement();
@@ -205,11 +232,22 @@ impl Copies {
             let will_get = placement.layout().phase == Phase::Dual
                 && placement.planned(segment).is_some_and(|planned| is_own(&planned.set))
                 && !is_own(&home.set);
-            let origin = [home.set.id(), placement.current(segment).set.id()];
+            let current = placement.current(segment);
+            let origin = [home.set.id(), current.set.id()];
             if will_get && !self.copied_ahead.contains(&segment) {
-                needed.push(Copy { partition, set: home.set.clone(), origin, is_ahead: true });
+                needed.push(Copy { partition, set: home.set.clone(), origin, purpose: Purpose::Ahead });
+            } else if self.recovering.contains(&current.set.id()) && data.awaits_recovery(segment) {
+                if !self.recovered.contains_key(&segment) {
+                    let origin = [current.set.id(); 2];
+                    needed.push(Copy {
+                        partition,
+                        set: current.set.clone(),
+                        origin,
+                        purpose: Purpose::Recovery,
+                    });
+                }
             } else if let Some(set) = data.serving_set(segment).filter(|_| is_incomplete(partition)) {
-                needed.push(Copy { partition, set: set.clone(), origin, is_ahead: false });
+                needed.push(Copy { partition, set: set.clone(), origin, purpose: Purpose::Exact });
             }
         }
         for copy in needed {

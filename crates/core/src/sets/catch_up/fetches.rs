@@ -11,8 +11,11 @@
 //! the [floor](crate::sets::floors) at its beginning. An owner with a higher one doesn't answer, and the fetch begins
 //! again when the asker's own rises.
 //!
+//! An answer may have a damaged value, and any other owner may have the good one. The fetch then waits for all of them,
+//! apart from those that are down. A Dual also waits for such an owner if it would take the segment from it.
+//!
 //! A leader fetches single keys for its requests. A [copy](super::copies) fetches all keys of a partition, page by
-//! page.
+//! page. [`Purpose`] has the other kinds.
 
 use super::source;
 use crate::log::{CommitProof, Health};
@@ -24,7 +27,8 @@ use crate::sets::data::Data;
 use crate::sets::outbox::Outbox;
 use crate::sets::replica::Replica;
 use crate::sets::{
-    Body, Config, Fetch, FetchId, Fetched, Key, Now, Partition, Reach, Scope, Set, SetId, Store, floors,
+    Body, Config, Fetch, FetchId, Fetched, Key, Now, Partition, Placement, Reach, Scope, Set, SetId, Store,
+    floors,
 };
 use bytes::Bytes;
 use std::collections::btree_map::Entry;
@@ -50,10 +54,38 @@ pub(crate) struct Fetches {
     answered: BTreeSet<FetchId>,
     /// The single keys among them.
     keys: BTreeSet<(Partition, Bytes)>,
+    /// The nodes that gossip calls down.
+    pub(crate) down: BTreeSet<NodeId>,
+    /// The mends and the probes that have ended, until the [checks](super::checks) take them.
+    pub(crate) checked: Vec<Checked>,
+}
+
+/// What a fetch is for. That decides which answers are enough.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Purpose {
+    /// It makes records exact, as of the asker's commit index.
+    Exact,
+    /// The asker will get the segment, and copies the records as they are.
+    Ahead,
+    /// It is part of a [recovery](crate::sets::recovery), which needs all owners.
+    Recovery,
+    /// It asks all owners for a good copy of a damaged value.
+    Mend,
+    /// It finds out whether enough owners have a segment that the asker has lost.
+    Probe,
+}
+
+/// A mend or a probe that has ended. Its records are not stored.
+#[derive(Debug)]
+pub(crate) struct Checked {
+    pub(crate) partition: Partition,
+    pub(crate) scope: Scope,
+    pub(crate) records: Vec<(Bytes, Record)>,
 }
 
 #[derive(Debug)]
 struct Running {
+    purpose: Purpose,
     partition: Partition,
     scope: Scope,
     floor: Stamp,
@@ -75,8 +107,11 @@ struct Asked {
     /// Those of owners that are not complete.
     answers: BTreeMap<NodeId, Reach>,
     complete: Option<(NodeId, Reach)>,
-    /// Whether an answer has a damaged value. All other owners then have to answer, because any may have the good one.
+    /// The owners that have answered that they have no copy.
+    without_copy: BTreeSet<NodeId>,
+    /// Whether an answer has a damaged value.
     has_damage: bool,
+    tie_breaker: Option<NodeId>,
 }
 
 /// The complete owners that have answered the last fetch of a partition. The next one goes only to these at first.
@@ -98,8 +133,8 @@ pub(crate) struct Page {
 pub(crate) enum Target<'a> {
     /// From the set of this replica, as of its commit index.
     Own(&'a Replica),
-    /// From a set that this node is not in, as they are. The node will get the segment, and copies ahead.
-    Ahead(&'a Arc<Set>),
+    /// From the owners of this set, as they are.
+    Owners(&'a Arc<Set>, Purpose),
 }
 
 impl Fetches {
@@ -112,6 +147,8 @@ impl Fetches {
             running: BTreeMap::new(),
             answered: BTreeSet::new(),
             keys: BTreeSet::new(),
+            down: BTreeSet::new(),
+            checked: Vec::new(),
         }
     }
 
@@ -141,18 +178,26 @@ impl Fetches {
         outbox: &mut Outbox,
         now: &Now<'_>,
     ) {
-        let (own, old, floor) = match target {
+        let (purpose, own, old, floor) = match target {
             Target::Own(replica) => {
-                let own = Asked::new(&replica.set, Some(replica.log.commit_proof()));
-                (own, old_set(replica, partition, data), replica.committed.floor_clock(partition))
+                let own = Asked::new(&replica.set, Some(replica.log.commit_proof()), data.placement());
+                (
+                    Purpose::Exact,
+                    own,
+                    old_set(replica, partition, data),
+                    replica.committed.floor_clock(partition),
+                )
             }
-            // A floor can rise in a Dual only by reports from before it.
-            Target::Ahead(set) => (Asked::new(set, None), None, Stamp::MAX),
+            // A floor can rise in a Dual only by reports from before it, and not at all before a recovery.
+            Target::Owners(set, purpose) => {
+                (purpose, Asked::new(set, None, data.placement()), None, Stamp::MAX)
+            }
         };
         let id = FetchId { generation: self.generation, number: self.next_number };
         self.next_number += 1;
         let resend_at = now.moment + self.resend_interval;
         let running = Running {
+            purpose,
             partition,
             scope,
             floor,
@@ -167,15 +212,28 @@ impl Fetches {
         self.running.insert(id, running);
     }
 
+    /// Whether a fetch with this purpose is running.
+    pub(crate) fn has(&self, purpose: Purpose) -> bool {
+        self.running.values().any(|running| running.purpose == purpose)
+    }
+
+    pub(crate) fn add_no_copy(&mut self, from: NodeId, set: SetId, id: FetchId) {
+        if let Some(asked) = self.running.get_mut(&id).and_then(|running| running.asked(from, set))
+            && asked.without_copy.insert(from)
+        {
+            self.answered.insert(id);
+        }
+    }
+
     pub(crate) fn add_answer(&mut self, from: NodeId, set: SetId, fetched: Fetched) {
         let Some(running) = self.running.get_mut(&fetched.id) else { return };
-        let mut asked = std::iter::once(&mut running.own).chain(&mut running.old);
-        let Some(asked) = asked.find(|asked| asked.set.id() == set) else { return };
+        let is_one_enough = matches!(running.purpose, Purpose::Exact | Purpose::Ahead);
+        let Some(asked) = running.asked(from, set) else { return };
         if asked.complete.is_some() || asked.answers.contains_key(&from) {
             return;
         }
         asked.has_damage |= source::has_damaged_value(&fetched.records);
-        if fetched.is_complete {
+        if fetched.is_complete && is_one_enough {
             asked.complete = Some((from, fetched.reach));
         } else {
             asked.answers.insert(from, fetched.reach);
@@ -199,13 +257,14 @@ impl Fetches {
     }
 
     /// Sends the fetches again that have had too few answers in time.
-    pub(crate) fn tick(&mut self, outbox: &mut Outbox, now: &Now<'_>) {
+    pub(crate) fn tick(&mut self, placement: &Placement, outbox: &mut Outbox, now: &Now<'_>) {
         self.running.retain(|id, running| {
             if now.moment < running.resend_at {
                 return true;
             }
             // A request that still waits for the key begins another fetch.
             if let Scope::Key(key) = &running.scope
+                && running.purpose == Purpose::Exact
                 && running.resends == MAX_BACKOFF_DOUBLINGS
             {
                 self.keys.remove(&(running.partition, key.clone()));
@@ -213,10 +272,10 @@ impl Fetches {
             }
             running.resends = (running.resends + 1).min(MAX_BACKOFF_DOUBLINGS);
             running.resend_at = now.moment + self.resend_interval * (1 << running.resends);
-            if running.reach(self.me).is_none() {
+            if running.reach(self.me, &self.down, placement).is_none() {
                 running.send(*id, Sources::default(), outbox, now);
             }
-            // The reason may be that the floor has risen.
+            // The floor may have risen, or an owner may be down by now.
             self.answered.insert(*id);
             true
         });
@@ -236,7 +295,8 @@ impl Fetches {
         for id in std::mem::take(&mut self.answered) {
             let Entry::Occupied(mut entry) = self.running.entry(id) else { continue };
             let running = entry.get_mut();
-            let replica = replicas.get_mut(&running.own.set.id());
+            let replica =
+                replicas.get_mut(&running.own.set.id()).filter(|_| running.purpose == Purpose::Exact);
             if let Some(replica) = &replica
                 && replica.committed.floor_clock(running.partition) > running.floor
                 && !planted(Mutant::FetchOutlivesFloor)
@@ -245,7 +305,7 @@ impl Fetches {
                 self.begin(Target::Own(replica), (partition, scope), Sources::default(), data, outbox, now);
                 continue;
             }
-            let Some(reach) = running.reach(self.me) else {
+            let Some(reach) = running.reach(self.me, &self.down, data.placement()) else {
                 // The others may have a higher floor, and no leader may be there to bring it.
                 if let Some(replica) =
                     replica.filter(|_| running.resends > 0 && !planted(Mutant::StuckFetchWakesNoLeader))
@@ -274,8 +334,12 @@ impl Fetches {
     }
 
     fn end<S: Store>(&mut self, running: Running, reach: Reach, data: &mut Data<S>) -> Option<Page> {
-        let Running { partition, scope, own, old, mut records, .. } = running;
-        let is_ahead = own.proof.is_none();
+        let Running { purpose, partition, scope, own, old, mut records, .. } = running;
+        if let Purpose::Mend | Purpose::Probe = purpose {
+            self.checked.push(Checked { partition, scope, records });
+            return None;
+        }
+        let is_ahead = purpose == Purpose::Ahead;
         // A damaged value behind that would keep the good one from being sent, because both have one fingerprint.
         records.retain(|(key, _)| reach.includes(key) || planted(Mutant::StoredBeyondPage));
         // No other owner need have applied its entry yet. The copy after the move gets the good value.
@@ -294,24 +358,53 @@ impl Fetches {
 /// The set that a segment is leaving for that of this replica, with the proof of its release.
 fn old_set<S: Store>(replica: &Replica, partition: Partition, data: &Data<S>) -> Option<Asked> {
     let Partition::Segment(segment) = partition else { return None };
-    let tenure = &replica.committed.tenures[&segment];
+    let tenure = replica.committed.tenures.get(&segment)?;
     let current = data.placement().current(segment);
     if tenure.since <= current.since || planted(Mutant::NewSetAlone) {
         return None;
     }
-    Some(Asked::new(&current.set, tenure.release.as_deref().cloned()))
+    Some(Asked::new(&current.set, tenure.release.as_deref().cloned(), data.placement()))
 }
 
 impl Running {
+    /// The set of an owner that has answered.
+    fn asked(&mut self, owner: NodeId, set: SetId) -> Option<&mut Asked> {
+        let mut asked = std::iter::once(&mut self.own).chain(&mut self.old);
+        asked.find(|asked| asked.set.id() == set && asked.set.owner(owner).is_some())
+    }
+
     /// How far the answers are enough, if they are.
-    fn reach(&self, me: NodeId) -> Option<Reach> {
+    fn reach(&self, me: NodeId, down: &BTreeSet<NodeId>, placement: &Placement) -> Option<Reach> {
+        let is_needed =
+            |node| node != me && (!down.contains(&node) || self.waits_while_down(node, placement));
+        match self.purpose {
+            Purpose::Exact | Purpose::Ahead => {}
+            Purpose::Recovery if planted(Mutant::RecoveredFromMajority) => {}
+            Purpose::Recovery | Purpose::Mend => {
+                let reach = self.own.answers.values().min().cloned().unwrap_or(Reach::End);
+                return self.own.has_heard_all(is_needed).then_some(reach);
+            }
+            Purpose::Probe => return self.own.has_overlap().then_some(Reach::End),
+        }
         // The only owner has skipped nothing. Its copy may be lost, but only from before the move.
         let is_only_owner = self.old.is_some() && self.own.set.nodes() == [me];
-        let own = if is_only_owner { Reach::End } else { self.own.reach(me)? };
+        let own = if is_only_owner { Reach::End } else { self.own.reach(is_needed)? };
         match &self.old {
-            Some(old) if self.own.complete.is_none() => Some(own.min(old.reach(me)?)),
+            Some(old) if self.own.complete.is_none() => Some(own.min(old.reach(is_needed)?)),
             _ => Some(own),
         }
+    }
+
+    /// Whether a fetch that needs all owners also waits for this one, which is down.
+    fn waits_while_down(&self, node: NodeId, placement: &Placement) -> bool {
+        if planted(Mutant::DownOwnerAwaited) {
+            return true;
+        }
+        let Partition::Segment(segment) = self.partition else { return false };
+        if self.purpose == Purpose::Recovery {
+            return !placement.is_leaving(node);
+        }
+        placement.layout().givers(segment).any(|giver| giver == node) && !planted(Mutant::DownGiverSkipped)
     }
 
     fn send(&self, id: FetchId, sources: Sources, outbox: &mut Outbox, now: &Now<'_>) {
@@ -340,20 +433,41 @@ impl Running {
 }
 
 impl Asked {
-    fn new(set: &Arc<Set>, proof: Option<CommitProof>) -> Self {
-        Asked { set: set.clone(), proof, answers: BTreeMap::new(), complete: None, has_damage: false }
+    fn new(set: &Arc<Set>, proof: Option<CommitProof>, placement: &Placement) -> Self {
+        Asked {
+            set: set.clone(),
+            proof,
+            answers: BTreeMap::new(),
+            complete: None,
+            without_copy: BTreeSet::new(),
+            has_damage: false,
+            tie_breaker: placement.tie_breaker(set).map(|owner| set.nodes()[owner]),
+        }
     }
 
-    fn reach(&self, me: NodeId) -> Option<Reach> {
+    /// Whether the answers include one owner of each quorum that may have committed an entry.
+    fn has_overlap(&self) -> bool {
+        let lacks_tie_breaker = self.tie_breaker.is_some_and(|node| !self.answers.contains_key(&node));
+        if lacks_tie_breaker && !planted(Mutant::FetchIgnoresTie) {
+            return self.answers.len() > self.set.overlap();
+        }
+        self.answers.len() >= self.set.overlap() - usize::from(planted(Mutant::FetchFromMinority))
+    }
+
+    fn has_heard_all(&self, is_needed: impl Fn(NodeId) -> bool) -> bool {
+        let has_answered =
+            |node: &NodeId| self.answers.contains_key(node) || self.without_copy.contains(node);
+        self.set.nodes().iter().all(|node| has_answered(node) || !is_needed(*node))
+    }
+
+    fn reach(&self, is_needed: impl Fn(NodeId) -> bool) -> Option<Reach> {
         if let Some((_, reach)) = &self.complete {
             return Some(reach.clone());
         }
         if planted(Mutant::FetchNeedsCompleteOwner) {
             return None;
         }
-        let needed = self.set.overlap() - usize::from(planted(Mutant::FetchFromMinority));
-        let is_awaited = |node: &NodeId| *node != me && !self.answers.contains_key(node);
-        if self.answers.len() < needed || (self.has_damage && self.set.nodes().iter().any(is_awaited)) {
+        if !self.has_overlap() || (self.has_damage && !self.has_heard_all(is_needed)) {
             return None;
         }
         if planted(Mutant::FurthestAnswerCounts) {

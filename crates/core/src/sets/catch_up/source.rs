@@ -2,19 +2,20 @@
 
 use crate::mutants::{Mutant, planted};
 use crate::record::Record;
+use crate::record::clock::Stamp;
 use crate::replica::digest::fingerprint;
 use crate::replica::engine::{Engine, StorageError, codec};
 use crate::ring::token::{Slot, Token};
 use crate::sets::data::Data;
 use crate::sets::replica::Replica;
-use crate::sets::{Fetch, Fetched, Partition, Reach, Scope, Store};
+use crate::sets::{Body, Fetch, Fetched, Partition, Reach, Scope, Store};
 use bytes::Bytes;
 use std::ops::Bound;
 
 type Records = Vec<(Bytes, Record)>;
 
-/// The answer of an owner whose replica `has_reached` the fetch's proof, or has not. `None` if the asker can't rely on
-/// it. A node that asks itself needs no records, and only counts.
+/// The answer of an owner whose replica `has_reached` the fetch's proof, or has not. `None` if the asker has to catch
+/// up first. A node that asks itself needs no records, and only counts.
 pub(crate) fn answer<S: Store>(
     fetch: &Fetch,
     replica: &Replica,
@@ -22,11 +23,17 @@ pub(crate) fn answer<S: Store>(
     is_own: bool,
     data: &mut Data<S>,
     page_bytes: usize,
-) -> Result<Option<Fetched>, StorageError> {
-    let is_lost = data.is_lost(fetch.partition) && !planted(Mutant::LostCopyAnswers);
+) -> Result<Option<Body>, StorageError> {
+    let no_copy = || (!planted(Mutant::LostCopyIsSilent)).then_some(Body::NoCopy(fetch.id));
+    // A recovery takes whatever is left.
+    let is_recovered = fetch.proof.is_none()
+        && matches!(fetch.partition, Partition::Segment(segment) if data.awaits_recovery(segment));
+    if data.is_lost(fetch.partition) && !is_recovered && !planted(Mutant::LostCopyAnswers) {
+        return Ok(no_copy());
+    }
     let has_forgotten_more =
         replica.committed.floor_clock(fetch.partition) > fetch.floor && !planted(Mutant::PurgedSourceAnswers);
-    let Some(slot) = data.slot(fetch.partition).filter(|_| !is_lost && !has_forgotten_more) else {
+    let Some(slot) = data.slot(fetch.partition).filter(|_| !has_forgotten_more) else {
         return Ok(None);
     };
     let has_reached = has_reached || planted(Mutant::LaggingSourceIsComplete);
@@ -34,7 +41,7 @@ pub(crate) fn answer<S: Store>(
     let engine = data.engine()?;
     let (records, reach) = match &fetch.scope {
         Scope::Key(key) => match engine.get(slot, key)? {
-            Some(record) if record.is_lost() => return Ok(None),
+            Some(record) if record.is_lost() => return Ok(no_copy()),
             record => {
                 (Vec::from_iter(record.filter(|_| !is_own).map(|record| (key.clone(), record))), Reach::End)
             }
@@ -47,7 +54,7 @@ pub(crate) fn answer<S: Store>(
         }
     };
     let is_complete = is_complete && !has_damaged_value(&records);
-    Ok(Some(Fetched { id: fetch.id, is_complete, records, reach }))
+    Ok(Some(Body::Fetched(Fetched { id: fetch.id, is_complete, records, reach })))
 }
 
 pub(crate) fn has_damaged_value(records: &[(Bytes, Record)]) -> bool {
@@ -69,6 +76,23 @@ pub(crate) fn next_scope<S: Store>(
         Vec::from_iter(own.iter().map(|(key, record)| fingerprint(Token::of(key), record)));
     fingerprints.sort_unstable();
     Ok(Scope::Range { after, until, fingerprints: fingerprints.into() })
+}
+
+/// The highest stamp among the records of a partition that this node has.
+pub(crate) fn highest_stamp<S: Store>(
+    partition: Partition,
+    data: &mut Data<S>,
+    page_bytes: usize,
+) -> Result<Stamp, StorageError> {
+    let slot = data.slot(partition).expect("a node copies only what it owns");
+    let mut highest = 0;
+    let mut after = Reach::Start;
+    while after != Reach::End {
+        let (page, reach) = outline(data.engine()?, slot, &after, page_bytes)?;
+        highest = page.iter().map(|(_, record)| record.version.hlc).fold(highest, Stamp::max);
+        after = reach;
+    }
+    Ok(highest)
 }
 
 /// A page of the records behind `after`, without their values, and how far it reaches.

@@ -7,7 +7,10 @@ use crate::replica::digest::Digest;
 use crate::replica::engine::codec;
 use crate::sets::store::encoding::{decode_command, put_command};
 use crate::sets::store::parts::{Malformed, Part, get, get_length, put_length, put_list, structs, take};
-use crate::sets::{Body, Command, Fetch, FetchId, Fetched, Head, Partition, Reach, Scope, SetId, Tombstones};
+use crate::sets::{
+    Body, Command, Fetch, FetchId, Fetched, Head, LogEnd, Partition, Reach, Recover, Recovery, Scope, SetId,
+    Tombstones,
+};
 use bytes::{BufMut, Bytes};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -58,6 +61,20 @@ enums! {
         6 => Coverage { clock, segments },
         7 => AskTombstones { segment, after },
         8 => Tombstones(tombstones),
+        9 => NoCopy(id),
+        10 => AskLead,
+        11 => Recover(step),
+        12 => Recovered(step),
+    }
+    Recover {
+        0 => Report,
+        1 => Apply(ends),
+        2 => Copy,
+    }
+    Recovery {
+        0 => Reported(ends),
+        1 => Applied,
+        2 => Copied { clock, time_ms },
     }
     LogBody {
         0 => Append(append),
@@ -105,6 +122,7 @@ structs! {
     FetchId { generation, number }
     Fetched { id, is_complete, records, reach }
     Tombstones { segment, records, reach }
+    LogEnd { set, last, history }
     SetId { 0 }
     Digest { 0 }
 }

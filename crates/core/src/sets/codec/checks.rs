@@ -5,12 +5,17 @@ use crate::log::{self, Entry, History, Index, Position, Promise, Suffix, Term};
 use crate::record::clock::Stamp;
 use crate::record::{MAX_KEY_BYTES, MAX_STORED_BYTES, Record};
 use crate::ring::token::{Epoch, Segment};
-use crate::sets::{Action, Body, Command, Fetch, Head, Message, Partition, Scope, Set, Writes, receipts};
+use crate::sets::{
+    Action, Body, Command, Fetch, Head, Message, Partition, Recover, Recovery, Scope, Set, Writes, receipts,
+};
 use bytes::Bytes;
 use std::sync::Arc;
 
 /// The highest index, and the highest number of a term. No log reaches it, and counting on from it can't overflow.
 const MAX_NUMBER: u64 = 1 << 62;
+
+/// The latest time of a set. It is in the year 6429, and a stamp can count on from it.
+const MAX_TIME_MS: u64 = 1 << 47;
 
 type Checked = Result<(), DecodeError>;
 
@@ -32,6 +37,10 @@ fn index(index: Index) -> Checked {
     ensure(index <= MAX_NUMBER, "an index is out of range")
 }
 
+fn time(time_ms: u64) -> Checked {
+    ensure(time_ms <= MAX_TIME_MS, "a time is out of range")
+}
+
 /// The checks of one message, which is about this set and has this epoch.
 struct Checks<'a> {
     context: &'a Context,
@@ -45,7 +54,14 @@ impl Checks<'_> {
             Body::Log(message) => self.log(message),
             Body::Fetch(fetch) => self.fetch(fetch),
             Body::Fetched(fetched) => self.records(&fetched.records),
-            Body::AwaitRelease | Body::AskCoverage => Ok(()),
+            Body::Recovered(Recovery::Copied { clock, time_ms }) => {
+                self.stamp(*clock)?;
+                time(*time_ms)
+            }
+            // The ends of other logs are only compared.
+            Body::Recover(Recover::Report | Recover::Apply(_) | Recover::Copy)
+            | Body::Recovered(Recovery::Reported(_) | Recovery::Applied) => Ok(()),
+            Body::NoCopy(_) | Body::AwaitRelease | Body::AskCoverage | Body::AskLead => Ok(()),
             Body::Released { head, proof } => {
                 self.head(head)?;
                 self.history(&proof.history)
@@ -150,6 +166,7 @@ impl Checks<'_> {
 
     fn command(&self, command: &Command) -> Checked {
         self.stamp(command.clock)?;
+        time(command.time_ms)?;
         match &command.action {
             Action::Write(writes) => self.writes(writes),
             Action::Release(segments) => segments.iter().try_for_each(|segment| self.segment(*segment)),
@@ -178,6 +195,7 @@ impl Checks<'_> {
 
     fn head(&self, head: &Head) -> Checked {
         self.stamp(head.clock)?;
+        time(head.time_ms)?;
         head.tenures.iter().try_for_each(|(segment, tenure)| self.stay(*segment, tenure.since))
     }
 

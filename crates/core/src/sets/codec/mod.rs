@@ -5,8 +5,8 @@
 //! fields. `bodies` has the numbers of the kinds and the order of the fields.
 //!
 //! Messages come from outside. So [`decode`] allocates at most a fixed multiple of its input, computes the tokens of
-//! keys itself, and refuses what `checks` finds wrong. It can't see whether a message fits the receiver's log. For that,
-//! the sets trust the members of their ring.
+//! keys itself, and refuses what `checks` finds wrong. It can't see whether a message fits the receiver's log. The sets
+//! drop one that doesn't. So a faulty member stops no other node, although it can spoil the data of its own sets.
 //!
 //! A large command or record is a slice of the input. A small one is copied, because the log keeps its entries for a
 //! while, and each would keep a whole frame in memory.
@@ -17,7 +17,7 @@ mod checks;
 pub mod samples;
 
 use super::store::parts::{Malformed, Part, get, get_length, put_length, put_list, take, whole};
-use super::{Body, Head, Message, Scope, Set, SetId};
+use super::{Body, Head, Message, Recover, Recovery, Scope, Set, SetId};
 use crate::log::{self, Append, Promise, Term};
 use crate::record::Record;
 use crate::record::clock::Stamp;
@@ -112,7 +112,16 @@ pub fn estimate(message: &Message) -> usize {
         Body::Tombstones(tombstones) => of_records(&tombstones.records),
         Body::Released { head, .. } => of_head(head),
         Body::Coverage { segments, .. } => size_of_val(&segments[..]),
-        Body::AwaitRelease | Body::AskCoverage | Body::AskTombstones { .. } => 0,
+        Body::Recover(Recover::Apply(ends)) | Body::Recovered(Recovery::Reported(ends)) => {
+            ends.len() * ITEM_BYTES
+        }
+        Body::NoCopy(_)
+        | Body::AwaitRelease
+        | Body::AskCoverage
+        | Body::AskTombstones { .. }
+        | Body::AskLead
+        | Body::Recover(_)
+        | Body::Recovered(_) => 0,
     };
     MESSAGE_BYTES + content
 }

@@ -7,7 +7,10 @@ use crate::replica::digest::Digest;
 use crate::ring::layout::Layout;
 use crate::ring::token::{Segment, Token};
 use crate::sets::{Action, Adopted, Body, Command, Fetch, FetchId, Fetched, Floor, Head, Message, Partition};
-use crate::sets::{Reach, Scope, Set, Tenure, Tombstones, Verdict, Writes, Written, receipts};
+use crate::sets::{
+    LogEnd, Reach, Recover, Recovery, Scope, Set, SetId, Tenure, Tombstones, Verdict, Writes, Written,
+    receipts,
+};
 use bytes::Bytes;
 use std::sync::Arc;
 
@@ -80,6 +83,7 @@ fn of_log() -> Vec<log::Body<Head>> {
 }
 
 fn of_sets(set: &Set) -> Vec<Body> {
+    let end = || LogEnd { set: SetId(7), last: position(9), history: proof().history };
     let fetch =
         |proof, partition, scope| Body::Fetch(Fetch { id: FETCH_ID, proof, partition, scope, floor: 9 });
     let reach = || Reach::Key("k".into());
@@ -96,6 +100,14 @@ fn of_sets(set: &Set) -> Vec<Body> {
         Body::Coverage { clock: 12, segments: vec![(SEGMENT, 1)] },
         Body::AskTombstones { segment: SEGMENT, after: reach() },
         Body::Tombstones(Tombstones { segment: SEGMENT, records: tombstones, reach: Reach::End }),
+        Body::NoCopy(FETCH_ID),
+        Body::AskLead,
+        Body::Recover(Recover::Report),
+        Body::Recover(Recover::Apply(vec![end()])),
+        Body::Recover(Recover::Copy),
+        Body::Recovered(Recovery::Reported(vec![end()])),
+        Body::Recovered(Recovery::Applied),
+        Body::Recovered(Recovery::Copied { clock: 12, time_ms: 13 }),
     ]
 }
 

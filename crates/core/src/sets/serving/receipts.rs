@@ -159,6 +159,12 @@ impl Index {
     }
 }
 
+/// Whether [`record`] can have made this, although it may be damaged by now.
+pub(crate) fn is_record(key: &[u8], record: &Record) -> bool {
+    key == record.version.hlc.to_be_bytes()
+        && (record.is_lost() || record.value.as_deref().and_then(decode).is_some())
+}
+
 pub(crate) fn encode(id: WriteId, verdict: &Verdict, out: &mut Vec<u8>) {
     let (kind, version, number) = match verdict {
         Verdict::Written { version, sums } => (0, Some(*version), sums.len()),

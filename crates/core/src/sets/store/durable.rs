@@ -183,7 +183,7 @@ impl Pending {
         self.remove(MetadataKey::Entry(set, position));
     }
 
-    /// A head never loses a tenure, and most entries change none.
+    /// Most entries change no tenure.
     fn change_tenures(&mut self, set: SetId, before: &Arc<Tenures>, after: &Arc<Tenures>) {
         if Arc::ptr_eq(before, after) {
             return;
@@ -191,6 +191,10 @@ impl Pending {
         for (segment, tenure) in after.iter().filter(|(segment, tenure)| before.get(segment) != Some(tenure))
         {
             self.put(MetadataKey::Tenure(set, *segment), encoding::encode_tenure(tenure));
+        }
+        // Only the skip of a faulty owner loses one.
+        for segment in before.keys().filter(|segment| !after.contains_key(segment)) {
+            self.remove(MetadataKey::Tenure(set, *segment));
         }
     }
 

@@ -1,8 +1,10 @@
 //! What requests, copies and moves may cost.
 
 use super::*;
+use std::collections::BTreeMap;
 
 scenes! {
+    the_sets_of_a_node_share_one_budget,
     writes_that_arrive_together_share_one_entry_and_one_round,
     reads_need_no_sync,
     large_values_and_receipts_are_written_once,
@@ -118,4 +120,40 @@ fn a_request_fetches_thousands_of_keys_and_reads_a_bounded_amount() {
     );
     assert_eq!(cluster.outcome(too_large), Outcome::TooLarge);
     assert!(!cluster.is_complete(C));
+}
+
+fn the_sets_of_a_node_share_one_budget() {
+    const BYTES: usize = 10_000;
+    const ENTRY_BYTES: usize = 1_300;
+    let config = Config { max_tail_bytes: BYTES, max_buffer_bytes: BYTES, ..GENEROUS };
+    let mut cluster = Cluster::new(config, ring_of(7, 3, 256), 400, Rng::new(0));
+    cluster.clients.are_scripted = true;
+    cluster.prefer(A);
+    let home = |key: usize| {
+        cluster.placement().home(cluster.placement().layout().segment(&cluster.keys[key])).set.clone()
+    };
+    let keys = BTreeMap::from_iter(
+        (0..400).filter(|key| home(*key).owner(A).is_some()).map(|key| (home(key).id(), key)),
+    );
+    assert!(keys.len() > 10);
+
+    // The sets with B keep their entries for it.
+    cluster.stop(B);
+    for key in std::iter::repeat_n(keys.values(), 10).flatten() {
+        cluster.write(A, *key, put(vec![7; 1_000]));
+    }
+    assert!(
+        (BYTES / 2..=BYTES).contains(&cluster.sets(A).log_bytes().1),
+        "the buffers don't fit their budget"
+    );
+
+    cluster.network.dropped.push(to(A, Kind::Log));
+    for _ in 0..20 {
+        for key in keys.values() {
+            cluster.call(A, cluster.key(*key), always(put(vec![7; 1_000])));
+        }
+        cluster.pass(1);
+    }
+    let budget = 4 * BYTES..=4 * BYTES + keys.len() * ENTRY_BYTES;
+    assert!(budget.contains(&cluster.sets(A).log_bytes().0), "the tails don't fit their budget");
 }

@@ -1,8 +1,9 @@
 //! Schedules that chance seldom finds, and what a request or a copy may cost. The checker watches them like any other
 //! run.
 
-use crate::clients::{CallId, write};
+use crate::clients::{CallId, Ticket, write};
 use crate::cluster::{Cluster, Event, GENEROUS, RESEND_MS, reassigned};
+use crate::disk::Mounted;
 use crate::network::{Filter, Kind};
 use bytes::Bytes;
 use check::rng::Rng;
@@ -12,6 +13,7 @@ use thrifty_core::record::ttl::Ttl;
 use thrifty_core::record::{MAX_VALUE_BYTES, Record};
 use thrifty_core::replica::engine::Engine;
 use thrifty_core::request::change::{Change, Edit};
+use thrifty_core::ring::layout::Standing;
 use thrifty_core::ring::node::NodeId;
 use thrifty_core::ring::token::Segment;
 use thrifty_core::sets::{Config, FreeSpace, Input, Operation, Outcome, SetId, Sets, Verdict};
@@ -36,10 +38,15 @@ mod costs;
 mod damage;
 mod deferred;
 mod delays;
+mod faulty;
+mod forced;
 mod full_disks;
+mod last_copy;
+mod leaders;
 mod repeats;
 mod replacements;
 mod scans;
+mod ties;
 mod watches;
 
 /// A scene with its name.
@@ -57,6 +64,11 @@ pub(crate) fn all() -> impl Iterator<Item = &'static Scene> {
         scans::ALL,
         watches::ALL,
         backups::ALL,
+        last_copy::ALL,
+        ties::ALL,
+        forced::ALL,
+        leaders::ALL,
+        faulty::ALL,
     ]
     .into_iter()
     .flatten()
@@ -174,6 +186,33 @@ impl Cluster {
     fn move_to(&mut self, owners: &[NodeId]) {
         self.choose(reassigned(self.placement().layout(), |_| owners.to_vec()));
         self.finish_transition(LIMIT_MS);
+    }
+
+    /// Begins a transition to these owners, in which these members leave the ring.
+    fn begin_dual(&mut self, owners: &[NodeId], leaving: &[NodeId]) {
+        let mut dual = reassigned(self.placement().layout(), |_| owners.to_vec());
+        for member in dual.members.iter_mut().filter(|member| leaving.contains(&member.id)) {
+            member.standing = Standing::Leaving;
+        }
+        self.choose(dual);
+        self.inform_all();
+    }
+
+    fn begin_read_new(&mut self) {
+        self.choose(self.placement().layout().read_new());
+        self.inform_all();
+    }
+
+    /// Stops a node, and lets gossip tell the others.
+    fn kill(&mut self, node: NodeId) {
+        self.stop(node);
+        for other in self.nodes.values_mut().filter(|other| other.is_up()) {
+            other.inbox.push(Input::Down([node].into()));
+        }
+    }
+
+    fn sets(&self, node: NodeId) -> &Sets<Mounted, Ticket> {
+        self.nodes[&node].sets.as_ref().unwrap()
     }
 
     fn collect(&mut self) {
