@@ -1022,6 +1022,8 @@ mutants! {
         IncompleteOwnerAsksLead,
         /// Each set has the whole budget for its tail and its buffer.
         BudgetUnshared,
+        /// A node deletes all segments that it has given up in one step.
+        UnusedSlotsDroppedAtOnce,
         /// A leader believes a follower that claims entries which don't exist.
         AckBeyondLogTrusted,
         /// An owner with hardly any space keeps the lead among full ones.

@@ -273,8 +273,11 @@ impl<S: Store> Executor<S> {
         self.sets.is_handing_over()
     }
 
-    /// Whether it has no calls and no locks. It needs few ticks then.
+    /// Whether it has no calls, no locks and no segments to delete. It needs few ticks then.
     pub fn is_idle(&self) -> bool {
+        if self.sets.has_unused_slots() {
+            return false;
+        }
         self.calls.is_empty() && self.paused.is_empty() && self.holds.is_empty() && self.queues.is_empty()
     }
 

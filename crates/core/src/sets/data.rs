@@ -1,7 +1,7 @@
 //! A node's copies of its partitions: which records of the logs go into them, and when they count as complete.
 
 use super::serving::receipts;
-use super::store::{DEFERRED_SLOT, receipts_slot};
+use super::store::{DEFERRED_SLOT, is_segment_slot, receipts_slot};
 use super::{
     Action, Change, Command, Coverage, Damage, Head, Holding, Partition, Placement, Reach, Set, SetId, Store,
 };
@@ -16,6 +16,9 @@ use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+/// What the deletion of a record counts beside its size. A mebibyte then takes a few milliseconds.
+const RECORD_BYTES: u64 = 256;
+
 pub(super) struct Data<S> {
     me: NodeId,
     store: S,
@@ -29,6 +32,8 @@ pub(super) struct Data<S> {
     changed: BTreeSet<Partition>,
     /// What the store has yet to get. One write takes the changes of many sets.
     unwritten: Vec<Change>,
+    /// The slots that it has yet to delete, with their sizes.
+    unused: Vec<(Slot, usize)>,
 }
 
 /// The keys of an incomplete partition that are exact, because they were fetched since its last skip.
@@ -56,6 +61,7 @@ impl<S: Store> Data<S> {
             fetched: BTreeMap::new(),
             changed: BTreeSet::new(),
             unwritten: Vec::new(),
+            unused: Vec::new(),
         }
     }
 
@@ -303,15 +309,38 @@ impl<S: Store> Data<S> {
         self.change(Change::Close(set));
     }
 
-    /// The slots of the engine whose segments this node doesn't have, and the receipts of other sets than these.
-    pub(super) fn unused_slots(
-        &mut self,
-        sets: impl Iterator<Item = SetId>,
-    ) -> Result<Vec<Slot>, StorageError> {
+    /// Deletes the receipts of other sets than these, and lists the slots of the segments that this node has given up.
+    pub(super) fn find_unused(&mut self, sets: impl Iterator<Item = SetId>) -> Result<(), StorageError> {
         let others = Vec::from_iter(sets.map(receipts_slot).chain([DEFERRED_SLOT, METADATA_SLOT]));
-        let mut slots = Vec::from_iter(self.engine()?.estimates().into_iter().map(|(slot, _)| slot));
-        slots.retain(|slot| self.slots[slot.segment.index()] != Some(*slot) && !others.contains(slot));
-        Ok(slots)
+        self.unused.clear();
+        for (slot, stats) in self.engine()?.estimates() {
+            if self.slots[slot.segment.index()] == Some(slot) || others.contains(&slot) {
+                continue;
+            }
+            if is_segment_slot(slot) {
+                self.unused.push((slot, (stats.bytes + stats.records * RECORD_BYTES) as usize));
+            } else {
+                // A set of one may begin again at once.
+                self.engine()?.drop_slot(slot)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes unused slots until that has taken about so many bytes. All requests of the node wait meanwhile.
+    pub(super) fn drop_unused(&mut self, max_bytes: usize) -> Result<(), StorageError> {
+        let mut dropped = 0;
+        while (dropped < max_bytes || planted(Mutant::UnusedSlotsDroppedAtOnce))
+            && let Some((slot, bytes)) = self.unused.pop()
+        {
+            self.engine()?.drop_slot(slot)?;
+            dropped += bytes;
+        }
+        Ok(())
+    }
+
+    pub(super) fn has_unused(&self) -> bool {
+        !self.unused.is_empty()
     }
 
     /// Changes a holding. What was fetched for the earlier one no longer counts.

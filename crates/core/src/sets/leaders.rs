@@ -65,7 +65,9 @@ pub(super) fn hand_over(to: NodeId, replica: &mut Replica, placement: &Placement
 pub(super) struct Balancer {
     me: NodeId,
     look_every: Duration,
-    look_at: Moment,
+    /// `None` until the node is fit.
+    look_at: Option<Moment>,
+    is_stopping: bool,
     /// The sets that it was fit to lead at the last look, with their commit indexes.
     wanted: BTreeMap<SetId, Index>,
 }
@@ -75,14 +77,15 @@ impl Balancer {
         Balancer {
             me: config.me,
             look_every: config.resend_interval * LOOK_INTERVALS,
-            look_at: Moment::ZERO,
+            look_at: None,
+            is_stopping: false,
             wanted: BTreeMap::new(),
         }
     }
 
     /// Prepares the handover of all sets that this node leads. It asks for none again.
     pub(super) fn stop(&mut self, replicas: &mut BTreeMap<SetId, Replica>, now: &Now<'_>) {
-        self.look_at = Moment::MAX;
+        self.is_stopping = true;
         for replica in replicas.values_mut() {
             replica.with_log(now, |log, now| log.prepare_handover(None, now));
         }
@@ -97,13 +100,14 @@ impl Balancer {
     ) {
         let is_fit =
             (now.health)(self.me) == Health::Healthy && (now.free_space)(self.me) == FreeSpace::Plenty;
-        if !is_fit || data.placement().layout().phase != Phase::Stable {
+        if !is_fit || self.is_stopping || data.placement().layout().phase != Phase::Stable {
+            self.look_at = None;
             return self.wanted.clear();
         }
-        if now.moment < self.look_at {
+        if now.moment < *self.look_at.get_or_insert(now.moment + self.look_every) {
             return;
         }
-        self.look_at = now.moment + self.look_every;
+        self.look_at = Some(now.moment + self.look_every);
         let before = std::mem::take(&mut self.wanted);
         for (id, preferred) in data.placement().preferred_leaders() {
             let Some(replica) = replicas.get(&id).filter(|_| preferred == self.me) else { continue };

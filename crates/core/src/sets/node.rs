@@ -203,6 +203,11 @@ impl<S: Store, T> Sets<S, T> {
         self.replicas.values().any(|replica| replica.log.is_handing_over())
     }
 
+    /// Whether it has yet to delete segments that it has given up. Each tick deletes some.
+    pub fn has_unused_slots(&self) -> bool {
+        self.data.has_unused()
+    }
+
     /// The size of the tails of all its logs, and that of their buffers.
     pub fn log_bytes(&self) -> (usize, usize) {
         let logs = self.replicas.values().map(|replica| &replica.log);
@@ -303,6 +308,7 @@ impl<S: Store, T> Sets<S, T> {
             self.fetched_keys_expire_at = now.moment + FETCHED_KEYS_TIME;
             self.data.forget_fetched_keys();
         }
+        self.data.drop_unused(self.config.page_bytes)?;
         self.purger.tick(&self.replicas, &mut self.data, self.config.page_bytes)
     }
 
@@ -444,7 +450,7 @@ impl<S: Store, T> Sets<S, T> {
         self.follow_placement()
     }
 
-    /// Opens the sets that serve segments, closes those that are gone for good, and deletes the unused records.
+    /// Opens the sets that serve segments, closes those that are gone for good, and begins to delete the unused records.
     fn follow_placement(&mut self) -> Result<(), StorageError> {
         let placement = self.data.placement().clone();
         for (id, replica) in self.replicas.extract_if(.., |_, replica| !placement.is_possible(&replica.set)) {
@@ -466,10 +472,8 @@ impl<S: Store, T> Sets<S, T> {
             self.activate(&placement.current(segment).set);
             self.activate(&placement.home(segment).set);
         }
-        for slot in self.data.unused_slots(self.replicas.keys().copied())? {
-            self.data.engine()?.drop_slot(slot)?;
-        }
-        Ok(())
+        self.data.find_unused(self.replicas.keys().copied())?;
+        self.data.drop_unused(self.config.page_bytes)
     }
 
     /// Marks a set as active, and opens it if that is needed. Returns `false` if this node is not in it, or if it is

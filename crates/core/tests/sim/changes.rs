@@ -97,7 +97,7 @@ impl Cluster {
     }
 
     /// Lets an operator remove the dead members, by force if that is needed, and reads all keys.
-    fn end_with_operator(&mut self) -> Result<(), String> {
+    fn remove_dead_and_end(&mut self) -> Result<(), String> {
         self.env.plan.duration = self.env.now;
         self.end()
     }
@@ -133,7 +133,7 @@ fn the_dead_half_of_an_even_set_is_removed_without_force() {
     for (nodes, replicas) in [(3, 2), (5, 4)] {
         check(nodes, replicas, |cluster| {
             (1..=usize::from(replicas / 2)).for_each(|index| cluster.destroy(index));
-            cluster.end_with_operator()
+            cluster.remove_dead_and_end()
         });
     }
 }
@@ -146,6 +146,6 @@ fn a_read_new_whose_new_set_has_no_majority_ends_by_force() {
         cluster.wait_for("a ReadNew", |cluster| cluster.newest().phase == Phase::ReadNew)?;
         cluster.destroy(3);
         cluster.forcing = true;
-        cluster.end_with_operator()
+        cluster.remove_dead_and_end()
     });
 }

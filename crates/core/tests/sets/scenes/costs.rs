@@ -4,6 +4,7 @@ use super::*;
 use std::collections::BTreeMap;
 
 scenes! {
+    a_node_deletes_the_segments_that_it_has_given_up_bit_by_bit,
     the_sets_of_a_node_share_one_budget,
     writes_that_arrive_together_share_one_entry_and_one_round,
     reads_need_no_sync,
@@ -156,4 +157,15 @@ fn the_sets_of_a_node_share_one_budget() {
     }
     let budget = 4 * BYTES..=4 * BYTES + keys.len() * ENTRY_BYTES;
     assert!(budget.contains(&cluster.sets(A).log_bytes().0), "the tails don't fit their budget");
+}
+
+fn a_node_deletes_the_segments_that_it_has_given_up_bit_by_bit() {
+    let layout = reassigned(&ring_of(2, 1, 16), |_| vec![A]).read_new().settled();
+    let mut cluster = Cluster::new(Config { page_bytes: 1_000, ..GENEROUS }, layout, 100, Rng::new(0));
+    cluster.fill(A, 0..100, "x");
+    cluster.move_to(&[B]);
+    cluster.pass(1);
+    assert!(cluster.stored_keys(A).len() > 50, "one step deletes all segments");
+    cluster.until(LIMIT_MS, "a segment stays", |cluster| !cluster.sets(A).has_unused_slots());
+    assert!(cluster.stored_keys(A).iter().all(|(_, key)| !cluster.keys.contains(key)));
 }

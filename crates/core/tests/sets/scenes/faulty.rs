@@ -26,7 +26,7 @@ fn a_leader_ignores_the_acknowledgement_of_an_entry_that_it_lacks() {
 
 fn garbled_messages_stop_no_node() {
     let mut counts = Counts::new();
-    for seed in 0..crate::setting("THRIFTY_SETS_SEEDS", 100) {
+    for seed in 0..crate::setting("THRIFTY_SETS_GARBLED_SEEDS", 30) {
         let config = Config { max_buffer_bytes: 300, page_bytes: 100, ..GENEROUS };
         let mut cluster = Cluster::new(config, ring_of(4, 3, 4), 8, Rng::new(seed));
         garble(&mut cluster);

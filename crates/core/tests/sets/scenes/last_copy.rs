@@ -51,6 +51,7 @@ fn a_check_ends_although_no_owner_has_a_good_copy() {
     let mut cluster = damaged_at(&[A, B, C]);
     cluster.begin_dual(&[A, B], &[C]);
     cluster.begin_check(B);
+    cluster.pass(1);
     cluster.until(LIMIT_MS, "a check doesn't end", |cluster| cluster.sets(B).has_checked());
 }
 
