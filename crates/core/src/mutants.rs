@@ -1016,6 +1016,8 @@ mutants! {
         RecoveredFromMajority,
         /// A set begins after a forced removal with a clock and a time of its own.
         RecoveredWithoutClock,
+        /// A copy counts in scans before it is recovered.
+        UnrecoveredCopyScanned,
         /// A leader hands over without waiting for its tail.
         HandoverLeavesTail,
         /// An owner asks for the lead although it is incomplete.

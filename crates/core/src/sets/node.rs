@@ -10,7 +10,7 @@ use super::floors::{self, Gc, Purger};
 use super::leaders::{self, Balancer};
 use super::moves::Moves;
 use super::outbox::Outbox;
-use super::recovery::Recoveries;
+use super::recovery::{self, Recoveries};
 use super::replica::Replica;
 use super::serving::deferred::Backlog;
 use super::serving::queue::Queue;
@@ -472,6 +472,7 @@ impl<S: Store, T> Sets<S, T> {
             self.activate(&placement.current(segment).set);
             self.activate(&placement.home(segment).set);
         }
+        recovery::distrust_copies(&mut self.data);
         self.data.find_unused(self.replicas.keys().copied())?;
         self.data.drop_unused(self.config.page_bytes)
     }

@@ -11,6 +11,8 @@
 //! The leader then adopts the segments, with a clock and a time that are above all that the owners have. Each step can
 //! be repeated, so a new leader or a new layout begins with the first. The receipts are lost.
 //!
+//! Until its last step, a copy counts as [lost](Coverage::Lost). So no scan or backup relies on a majority of these.
+//!
 //! A new set has all survivors of the former sets of its segments. So all new sets find the same best log. Only an
 //! owner that is down, and that the ring is removing, is left out.
 
@@ -281,6 +283,20 @@ impl Progress {
             command.time_ms = command.time_ms.max(self.time_ms);
         }
         command
+    }
+}
+
+/// Marks the copies as lost that have yet to be recovered.
+pub(super) fn distrust_copies<S: Store>(data: &mut Data<S>) {
+    for segment in data.placement().layout().segments.all() {
+        let partition = Partition::Segment(segment);
+        let holding = data.holding(partition);
+        let is_copied = holding.since == stay_before(data.placement().current(segment).since);
+        if let Some(slot) = data.slot(partition).filter(|_| data.awaits_recovery(segment) && !is_copied)
+            && !planted(Mutant::UnrecoveredCopyScanned)
+        {
+            data.hold(partition, Holding { coverage: Coverage::Lost(slot), ..holding });
+        }
     }
 }
 

@@ -38,7 +38,9 @@ pub(crate) fn whole(segment: Segment) -> Stretch {
 impl Cluster {
     /// Scans a segment now and then, without one of the nodes. It draws no random number, so it changes no run.
     pub(crate) fn check_a_scan(&self) {
-        if !self.ms.is_multiple_of(SCAN_INTERVAL_MS) {
+        // The checker learns only from the adopt what a recovery has found.
+        let is_recovering = || !self.placement().layout().former.is_empty() && !self.has_recovered();
+        if !self.ms.is_multiple_of(SCAN_INTERVAL_MS) || is_recovering() {
             return;
         }
         let number = (self.ms / SCAN_INTERVAL_MS) as usize;

@@ -385,8 +385,11 @@ impl Checker {
 
     /// Records that a log has this record in its tail.
     pub(crate) fn appended(&mut self, key: usize, record: &Record) {
-        if self.keys[key].written.insert(record.version, record.clone()).is_some_and(|known| known != *record)
-        {
+        let mut known = None;
+        for state in self.keys.iter_mut().filter(|state| state.of == key) {
+            known = state.written.insert(record.version, record.clone());
+        }
+        if known.is_some_and(|known| known != *record) {
             self.fail(format!("key {key}: version {:?} was given to two writes", record.version));
         }
     }
@@ -411,6 +414,14 @@ impl Checker {
     /// Records that a floor covers this version, so that each owner may drop it.
     pub(crate) fn forgotten(&mut self, key: usize, version: Version) {
         self.keys[key].forgotten.insert(version);
+    }
+
+    /// The same for all records of a key that a floor covers, in any ring.
+    pub(crate) fn all_forgotten(&mut self, key: usize, is_covered: impl Fn(&Record) -> bool) {
+        for Key { written, forgotten, .. } in self.keys.iter_mut().filter(|state| state.of == key) {
+            forgotten
+                .extend(written.values().filter(|record| is_covered(record)).map(|record| record.version));
+        }
     }
 
     /// The newest version that the key is known to have, as clients see it; `None` if it has no value.

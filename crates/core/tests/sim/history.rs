@@ -14,8 +14,8 @@
 //!
 //! The first five rules make each key linearizable. A read at `ONE` must only return something that was written.
 //!
-//! After a forced removal, two rings may serve a key, and only the first rule is checked. The simulator of the sets checks
-//! what a single ring recovers.
+//! After a forced removal, two rings may serve a key, and only the first rule is checked. Scans still have to find the
+//! earlier writes that it promises to keep. The simulator of the sets checks all rules for a single ring.
 //!
 //! It covers the keys of the plan, and tells the [checker](crate::checker) of their records, for scans, watches and
 //! backups. [Transactions](crate::transactions), trees and queues have keys and checks of their own.
@@ -449,6 +449,12 @@ impl Env {
         self.count(Kind::Entry);
         self.checker.latest_shown_ms = self.checker.latest_shown_ms.max(command.time_ms);
         if self.history.is_forced {
+            let Action::Forget(floors) = &command.action else { return Ok(()) };
+            for (segment, floor) in floors {
+                for key in self.keys_in(*segment) {
+                    self.checker.all_forgotten(key, |record| floor.covers(record));
+                }
+            }
             return Ok(());
         }
         self.pass_time(set, command.time_ms);

@@ -125,6 +125,11 @@ impl Checks {
         let mut unprobed = Vec::new();
         for partition in data.ever_lost().filter(|partition| data.is_lost(*partition)) {
             let Partition::Segment(segment) = partition else { continue };
+            // No other owner counts yet.
+            if data.awaits_recovery(segment) {
+                self.has_probed_all = false;
+                return Vec::new();
+            }
             if self.probed.contains(&segment) || planted(Mutant::DamagedFilesDeletedEarly) {
                 self.has_probed_all = true;
             } else {

@@ -1,6 +1,8 @@
 //! Forced removals: what the survivors recover.
 
 use super::*;
+use crate::scans::whole;
+use thrifty_core::request::quorum::Consistency;
 
 scenes! {
     the_only_survivor_keeps_an_acknowledged_write_of_its_tail,
@@ -49,6 +51,7 @@ fn a_record_of_one_survivor_gets_to_all_others() {
     cluster.network.dropped.clear();
     cluster.network.held.push(to(C, Kind::PageFetch));
     cluster.pass(10 * RESEND_MS);
+    assert!(cluster.scan(&[D, E], whole(Segment(0)), Consistency::Quorum).is_none());
     cluster.network.heal();
     cluster.until(LIMIT_MS, "a recovery doesn't end", Cluster::has_recovered);
     cluster.stop(C);
