@@ -1018,6 +1018,8 @@ mutants! {
         RecoveredWithoutClock,
         /// A copy counts in scans before it is recovered.
         UnrecoveredCopyScanned,
+        /// A recovery ends although the copies of its owners differ.
+        RecoveredCopiesDiffer,
         /// A leader hands over without waiting for its tail.
         HandoverLeavesTail,
         /// An owner asks for the lead although it is incomplete.

@@ -9,15 +9,19 @@ use crate::mutants::{Mutant, planted};
 use crate::quick::QuickSet;
 use crate::record::Record;
 use crate::replica::engine::batch::METADATA_SLOT;
-use crate::replica::engine::{Engine, Entry, Sender, StorageError};
+use crate::replica::engine::{Dead, Engine, Entry, Sender, SlotStats, StorageError};
 use crate::ring::node::NodeId;
 use crate::ring::token::{Segment, Slot, Token};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 use std::sync::Arc;
 
 /// What the deletion of a record counts beside its size. A mebibyte then takes a few milliseconds.
-const RECORD_BYTES: u64 = 256;
+const RECORD_BYTES: usize = 256;
+
+/// The outline of a record with receipts is about this many times smaller than that.
+const RECEIPTS_SHARE: usize = 8;
 
 pub(super) struct Data<S> {
     me: NodeId,
@@ -309,32 +313,56 @@ impl<S: Store> Data<S> {
         self.change(Change::Close(set));
     }
 
-    /// Deletes the receipts of other sets than these, and lists the slots of the segments that this node has given up.
+    /// Lists the slots of the segments that this node has given up, and the receipts of other sets than these.
     pub(super) fn find_unused(&mut self, sets: impl Iterator<Item = SetId>) -> Result<(), StorageError> {
         let others = Vec::from_iter(sets.map(receipts_slot).chain([DEFERRED_SLOT, METADATA_SLOT]));
-        self.unused.clear();
-        for (slot, stats) in self.engine()?.estimates() {
-            if self.slots[slot.segment.index()] == Some(slot) || others.contains(&slot) {
-                continue;
-            }
-            if is_segment_slot(slot) {
-                self.unused.push((slot, (stats.bytes + stats.records * RECORD_BYTES) as usize));
-            } else {
-                // A set of one may begin again at once.
+        let mut slots = self.engine()?.estimates();
+        slots.retain(|(slot, _)| self.slots[slot.segment.index()] != Some(*slot) && !others.contains(slot));
+        let size = |stats: &SlotStats| (stats.bytes + stats.records * RECORD_BYTES as u64) as usize;
+        self.unused = slots.iter().map(|(slot, stats)| (*slot, size(stats))).collect();
+        Ok(())
+    }
+
+    /// Deletes the receipts of other sets than these at once. After a start, such a set may begin again.
+    pub(super) fn drop_receipts_without(
+        &mut self,
+        sets: impl Iterator<Item = SetId>,
+    ) -> Result<(), StorageError> {
+        self.find_unused(sets)?;
+        for (slot, _) in std::mem::take(&mut self.unused) {
+            if !is_segment_slot(slot) {
                 self.engine()?.drop_slot(slot)?;
             }
         }
         Ok(())
     }
 
-    /// Deletes unused slots until that has taken about so many bytes. All requests of the node wait meanwhile.
+    /// Deletes about so many bytes of the unused slots. All requests of the node wait meanwhile.
     pub(super) fn drop_unused(&mut self, max_bytes: usize) -> Result<(), StorageError> {
         let mut dropped = 0;
         while (dropped < max_bytes || planted(Mutant::UnusedSlotsDroppedAtOnce))
             && let Some((slot, bytes)) = self.unused.pop()
         {
-            self.engine()?.drop_slot(slot)?;
-            dropped += bytes;
+            let engine = self.engine()?;
+            if is_segment_slot(slot) {
+                engine.drop_slot(slot)?;
+                dropped += bytes;
+                continue;
+            }
+            // One slot has a record for each entry of a minute.
+            let page = engine.outline(slot, Bound::Unbounded, max_bytes / RECEIPTS_SHARE)?;
+            let dead = |(key, record): (Bytes, Record)| Dead {
+                slot,
+                token: Token::of(&key),
+                key,
+                version: record.version,
+            };
+            let dead = Vec::from_iter(page.into_iter().map(dead));
+            engine.forget(&dead)?;
+            dropped += dead.len() * RECORD_BYTES;
+            if !dead.is_empty() {
+                self.unused.push((slot, bytes));
+            }
         }
         Ok(())
     }

@@ -107,6 +107,8 @@ pub enum Recovery {
     Applied,
     /// It has all records of the set on disk.
     Copied {
+        /// Their digest.
+        digest: Digest,
         /// None of them has a higher stamp.
         clock: Stamp,
         /// The latest time of its former logs.

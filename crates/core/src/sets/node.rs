@@ -21,7 +21,7 @@ use super::{
 };
 use crate::log::{Log, Route, State, Write};
 use crate::mutants::{Mutant, planted};
-use crate::replica::engine::{Engine, StorageError};
+use crate::replica::engine::StorageError;
 use crate::ring::node::{Moment, NodeId};
 use crate::ring::token::Segment;
 use std::collections::{BTreeMap, BTreeSet};
@@ -103,6 +103,7 @@ impl<S: Store, T> Sets<S, T> {
         for (id, _) in sets.replicas.extract_if(.., begins_again) {
             sets.data.close(id);
         }
+        sets.data.drop_receipts_without(sets.replicas.keys().copied())?;
         sets.follow_placement()?;
         if let Some(damage) = damage {
             for replica in sets.replicas.values_mut().filter(|_| damage == Damage::Journal) {
@@ -203,7 +204,7 @@ impl<S: Store, T> Sets<S, T> {
         self.replicas.values().any(|replica| replica.log.is_handing_over())
     }
 
-    /// Whether it has yet to delete segments that it has given up. Each tick deletes some.
+    /// Whether it has yet to delete segments that it has given up, or the receipts of sets that are gone. Each tick deletes some.
     pub fn has_unused_slots(&self) -> bool {
         self.data.has_unused()
     }
@@ -360,9 +361,8 @@ impl<S: Store, T> Sets<S, T> {
             Body::Fetch(fetch) => {
                 let has_reached = fetch.proof.as_ref().is_none_or(|proof| replica.log.learn(proof));
                 replica.flush(data, outbox, now);
-                let is_own = from == config.me;
                 if let Some(answer) =
-                    source::answer(&fetch, replica, has_reached, is_own, data, config.page_bytes)?
+                    source::answer(&fetch, from, replica, has_reached, data, config.page_bytes)?
                 {
                     outbox.send(from, set, answer);
                 }
@@ -379,7 +379,9 @@ impl<S: Store, T> Sets<S, T> {
                 outbox.send(from, set, Body::Tombstones(page));
             }
             Body::AskLead => leaders::hand_over(from, replica, data.placement(), now),
-            Body::Recover(step) => self.recoveries.take_step(from, set, step, &mut self.copies, data, outbox),
+            Body::Recover(step) => {
+                self.recoveries.take_step(from, set, step, &mut self.copies, data, outbox)?
+            }
             Body::Recovered(step) => self.recoveries.add_answer(from, set, step),
             Body::Fetched(_) | Body::NoCopy(_) | Body::Released { .. } | Body::Tombstones(_) => {
                 unreachable!("answers go to any node")

@@ -6,7 +6,8 @@
 //!
 //! 1. They **report** where their former logs end. The best one of each former set counts, as in a takeover.
 //! 2. They **apply** the entries of their tails that are in those logs.
-//! 3. They **copy** each other's records, until all have the same.
+//! 3. They **copy** each other's records, until all have the same. If their digests differ then, damage has come between,
+//!    and the leader begins again.
 //!
 //! The leader then adopts the segments, with a clock and a time that are above all that the owners have. Each step can
 //! be repeated, so a new leader or a new layout begins with the first. The receipts are lost.
@@ -27,6 +28,8 @@ use super::{
 use crate::log::{CommitProof, History, State, Term};
 use crate::mutants::{Mutant, planted};
 use crate::record::clock::Stamp;
+use crate::replica::digest::Digest;
+use crate::replica::engine::{Engine, StorageError};
 use crate::ring::node::{Moment, NodeId};
 use crate::ring::token::{Epoch, Segment};
 use std::collections::{BTreeMap, BTreeSet};
@@ -53,6 +56,8 @@ struct Progress {
     answered: BTreeSet<NodeId>,
     resend_at: Moment,
     best: BTreeMap<SetId, LogEnd>,
+    /// The different digests of the copies.
+    digests: Vec<Digest>,
     clock: Stamp,
     time_ms: u64,
 }
@@ -114,7 +119,7 @@ impl Recoveries {
             return;
         }
         let progress = self.led.entry(id).or_insert_with(|| Progress::new(term));
-        if progress.term != term {
+        if progress.term != term || (progress.digests.len() > 1 && !planted(Mutant::RecoveredCopiesDiffer)) {
             *progress = Progress::new(term);
         }
         let is_given_up = |node: &NodeId| down.contains(node) && placement.is_leaving(*node);
@@ -144,7 +149,10 @@ impl Recoveries {
                 }
             }
             (Recover::Apply(_), Recovery::Applied) => {}
-            (Recover::Copy, Recovery::Copied { clock, time_ms }) => {
+            (Recover::Copy, Recovery::Copied { digest, clock, time_ms }) => {
+                if !progress.digests.contains(&digest) {
+                    progress.digests.push(digest);
+                }
                 progress.clock = progress.clock.max(clock);
                 progress.time_ms = progress.time_ms.max(time_ms);
             }
@@ -162,11 +170,11 @@ impl Recoveries {
         copies: &mut Copies,
         data: &mut Data<S>,
         outbox: &mut Outbox,
-    ) {
+    ) -> Result<(), StorageError> {
         let mut stays = Vec::from_iter(forced_stays(set, data.placement()));
         stays.retain(|(segment, _)| data.awaits_recovery(*segment));
         if stays.is_empty() || set.owner(leader).is_none() {
-            return;
+            return Ok(());
         }
         let answer = match step {
             Recover::Report => Recovery::Reported(self.ends(&stays)),
@@ -174,21 +182,27 @@ impl Recoveries {
                 for end in &ends {
                     self.apply(end, &stays, data);
                 }
+                copies.recover_again(set.id(), stays.iter().map(|(segment, _)| *segment));
                 Recovery::Applied
             }
             Recover::Copy => {
                 copies.recover(set.id());
                 let stamps: Option<Vec<_>> =
                     stays.iter().map(|(segment, _)| copies.recovered(*segment)).collect();
-                let Some(stamps) = stamps else { return };
+                let Some(stamps) = stamps else { return Ok(()) };
+                let mut digest = Digest::default();
                 for (segment, since) in stays {
+                    let slot =
+                        data.slot(Partition::Segment(segment)).expect("the node is in the segment's set");
+                    digest.0 = digest.0.wrapping_add(data.engine()?.digests(slot)?.total().0);
                     note_copied(segment, since, data);
                 }
                 let (clock, time_ms) = self.latest();
-                Recovery::Copied { clock: stamps.into_iter().fold(clock, Stamp::max), time_ms }
+                Recovery::Copied { digest, clock: stamps.into_iter().fold(clock, Stamp::max), time_ms }
             }
         };
         outbox.send_after_sync(leader, set, Body::Recovered(answer));
+        Ok(())
     }
 
     /// The ends of the former logs that have, or are about to adopt, one of these segments.
@@ -251,6 +265,7 @@ impl Progress {
             answered: BTreeSet::new(),
             resend_at: Moment::ZERO,
             best: BTreeMap::new(),
+            digests: Vec::new(),
             clock: 0,
             time_ms: 0,
         }

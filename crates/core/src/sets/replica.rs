@@ -18,7 +18,7 @@ use std::sync::Arc;
 
 #[derive(Debug)]
 pub(super) struct Replica {
-    me: NodeId,
+    pub(super) me: NodeId,
     pub(super) set: Arc<Set>,
     pub(super) log: Log<Head>,
     /// The head after the entries whose records the engine has.

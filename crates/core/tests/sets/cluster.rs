@@ -211,6 +211,7 @@ impl Cluster {
     fn damage(&mut self, id: NodeId, damage: Damage, writes: usize) {
         self.nodes[&id].disk.damage(damage, writes);
         self.checker.forget_log(Set::new(self.placement.layout().ring, [id]).id());
+        self.whole.clear();
         self.count(Event::Damage);
     }
 
@@ -282,16 +283,28 @@ impl Cluster {
         })
     }
 
-    /// Tells the checker what a node has when it commits the adopt of a recovery.
-    fn note_recovery(&mut self, id: NodeId, change: &Change) {
-        let Change::Log(_, Write::Commit(Entry { command: Some(command), .. })) = change else { return };
+    /// Tells the checker what the owners have when one of them commits the adopt of a recovery.
+    fn note_recovery(&mut self, change: &Change) {
+        let Change::Log(set, Write::Commit(Entry { command: Some(command), .. })) = change else { return };
         let Action::Adopt { release, segments } = &command.action else { return };
-        let node = &self.nodes[&id];
-        let layout = node.placement.layout();
         for adopted in segments.iter().filter(|_| release.index == 0) {
-            let Some(slot) = layout.slot(id, adopted.segment) else { continue };
-            let keys = self.keys.iter().filter(|key| layout.segment(key) == adopted.segment);
-            let records = keys.map(|key| (key.clone(), node.disk.engine().get(slot, key).unwrap())).collect();
+            let is_copied = |holding: &Holding| {
+                holding.since >= adopted.released_since && holding.coverage == Coverage::Complete
+            };
+            let copy = set.nodes().iter().find_map(|id| {
+                let node = &self.nodes[id];
+                let is_complete = node
+                    .disk
+                    .stored()
+                    .holdings
+                    .get(&Partition::Segment(adopted.segment))
+                    .is_some_and(is_copied);
+                let slot = node.placement.layout().slot(*id, adopted.segment)?;
+                (is_complete && !node.disk.is_damaged()).then_some((node.disk.engine(), slot))
+            });
+            let Some((engine, slot)) = copy else { continue };
+            let keys = self.keys.iter().filter(|key| self.placement.layout().segment(key) == adopted.segment);
+            let records = keys.map(|key| (key.clone(), engine.get(slot, key).unwrap())).collect();
             self.checker.recover(adopted, records, self.whole.contains(&adopted.segment));
         }
     }
@@ -454,7 +467,7 @@ impl Cluster {
     fn note_changes(&mut self, id: NodeId) {
         let changes = self.nodes[&id].disk.take_fresh();
         for change in &changes {
-            self.note_recovery(id, change);
+            self.note_recovery(change);
             let event = match change {
                 Change::Log(set, Write::Commit(entry)) if self.checker.commit(set.id(), entry) => {
                     match entry.command.as_ref().map(|command| &command.action) {

@@ -3,8 +3,8 @@
 use crate::client::{Command, Reply, Wish};
 use crate::cluster::Cluster;
 use crate::env::{Index, MS, Micros, SECOND, index_of};
-use crate::executor::Limits;
 use crate::faults::{CALMED, Plan, Theme};
+use crate::repeats::Repeats;
 use crate::schedule::Schedule;
 use std::collections::BTreeMap;
 use thrifty_core::request::quorum::Consistency;
@@ -30,7 +30,7 @@ fn rings(nodes: usize, replicas: u16) -> impl Iterator<Item = Cluster> {
         segments: 16,
         delay: MS,
         sync_delay: 2 * MS,
-        limits: Limits::GENEROUS,
+        repeats: Repeats { notes: 1_000, breaks: 0, by_clients: 0 },
         ..plan
     };
     let is_traced = crate::setting("THRIFTY_SIM_TRACE", 0) > 0;

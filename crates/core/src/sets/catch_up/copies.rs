@@ -121,6 +121,14 @@ impl Copies {
         self.is_outdated |= self.recovering.insert(set);
     }
 
+    /// Lets a set's recovery copy these segments again, when it asks for that.
+    pub(crate) fn recover_again(&mut self, set: SetId, segments: impl Iterator<Item = Segment>) {
+        self.recovering.remove(&set);
+        for segment in segments {
+            self.recovered.remove(&segment);
+        }
+    }
+
     /// The highest stamp in a segment, once its recovery has copied it.
     pub(crate) fn recovered(&self, segment: Segment) -> Option<Stamp> {
         self.recovered.get(&segment).copied()

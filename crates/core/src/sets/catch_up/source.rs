@@ -5,6 +5,7 @@ use crate::record::Record;
 use crate::record::clock::Stamp;
 use crate::replica::digest::fingerprint;
 use crate::replica::engine::{Engine, StorageError, codec};
+use crate::ring::node::NodeId;
 use crate::ring::token::{Slot, Token};
 use crate::sets::data::Data;
 use crate::sets::replica::Replica;
@@ -18,15 +19,17 @@ type Records = Vec<(Bytes, Record)>;
 /// up first. A node that asks itself needs no records, and only counts.
 pub(crate) fn answer<S: Store>(
     fetch: &Fetch,
+    asker: NodeId,
     replica: &Replica,
     has_reached: bool,
-    is_own: bool,
     data: &mut Data<S>,
     page_bytes: usize,
 ) -> Result<Option<Body>, StorageError> {
+    let is_own = asker == replica.me;
     let no_copy = || (!planted(Mutant::LostCopyIsSilent)).then_some(Body::NoCopy(fetch.id));
     // A recovery takes whatever is left.
     let is_recovered = fetch.proof.is_none()
+        && replica.set.owner(asker).is_some()
         && matches!(fetch.partition, Partition::Segment(segment) if data.awaits_recovery(segment));
     if data.is_lost(fetch.partition) && !is_recovered && !planted(Mutant::LostCopyAnswers) {
         return Ok(no_copy());

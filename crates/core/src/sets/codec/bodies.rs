@@ -74,7 +74,7 @@ enums! {
     Recovery {
         0 => Reported(ends),
         1 => Applied,
-        2 => Copied { clock, time_ms },
+        2 => Copied { digest, clock, time_ms },
     }
     LogBody {
         0 => Append(append),

@@ -54,7 +54,7 @@ impl Checks<'_> {
             Body::Log(message) => self.log(message),
             Body::Fetch(fetch) => self.fetch(fetch),
             Body::Fetched(fetched) => self.records(&fetched.records),
-            Body::Recovered(Recovery::Copied { clock, time_ms }) => {
+            Body::Recovered(Recovery::Copied { clock, time_ms, .. }) => {
                 self.stamp(*clock)?;
                 time(*time_ms)
             }

@@ -107,7 +107,7 @@ fn of_sets(set: &Set) -> Vec<Body> {
         Body::Recover(Recover::Copy),
         Body::Recovered(Recovery::Reported(vec![end()])),
         Body::Recovered(Recovery::Applied),
-        Body::Recovered(Recovery::Copied { clock: 12, time_ms: 13 }),
+        Body::Recovered(Recovery::Copied { digest: Digest(8), clock: 12, time_ms: 13 }),
     ]
 }
 

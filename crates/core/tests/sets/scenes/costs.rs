@@ -162,10 +162,15 @@ fn the_sets_of_a_node_share_one_budget() {
 fn a_node_deletes_the_segments_that_it_has_given_up_bit_by_bit() {
     let layout = reassigned(&ring_of(2, 1, 16), |_| vec![A]).read_new().settled();
     let mut cluster = Cluster::new(Config { page_bytes: 1_000, ..GENEROUS }, layout, 100, Rng::new(0));
-    cluster.fill(A, 0..100, "x");
-    cluster.move_to(&[B]);
+    for key in 0..100 {
+        cluster.write(A, key, put("x"));
+    }
+    cluster.begin_dual(&[B], &[A]);
+    cluster.finish_transition(LIMIT_MS);
     cluster.pass(1);
-    assert!(cluster.stored_keys(A).len() > 50, "one step deletes all segments");
+    let (keys, receipts): (Vec<_>, Vec<_>) =
+        cluster.stored_keys(A).into_iter().partition(|(_, key)| cluster.keys.contains(key));
+    assert!(keys.len() > 50 && receipts.len() > 50, "one step deletes all");
     cluster.until(LIMIT_MS, "a segment stays", |cluster| !cluster.sets(A).has_unused_slots());
-    assert!(cluster.stored_keys(A).iter().all(|(_, key)| !cluster.keys.contains(key)));
+    assert_eq!(cluster.stored_keys(A), []);
 }

@@ -8,6 +8,7 @@ scenes! {
     the_only_survivor_keeps_an_acknowledged_write_of_its_tail,
     the_entry_of_a_deposed_leader_stays_lost,
     a_record_of_one_survivor_gets_to_all_others,
+    a_recovery_begins_again_if_damage_takes_a_record_that_only_some_have_copied,
     a_read_new_without_a_majority_of_the_new_set_loses_nothing,
     a_new_write_replaces_one_whose_clock_was_ahead,
     a_recovery_ends_without_an_owner_that_the_ring_removes,
@@ -56,6 +57,29 @@ fn a_record_of_one_survivor_gets_to_all_others() {
     cluster.until(LIMIT_MS, "a recovery doesn't end", Cluster::has_recovered);
     cluster.stop(C);
     assert_eq!(cluster.read(D, 0).unwrap(), "x");
+}
+
+fn a_recovery_begins_again_if_damage_takes_a_record_that_only_some_have_copied() {
+    let mut cluster = ring(GENEROUS, &[A, B, C, D, E], 1);
+    cluster.network.dropped.extend([D, E].map(|node| to(node, Kind::Append)));
+    cluster.write(A, 0, put("x"));
+    cluster.force(&[A, B]);
+    cluster.inform_all();
+    // E hears from D that it lacks the record. Then D copies it from C, which loses it.
+    let between = |from, node, kind| Filter { from: Some(from), ..to(node, kind) };
+    cluster.network.dropped = vec![between(E, C, Kind::PageFetch)];
+    cluster.network.held = vec![between(D, C, Kind::PageFetch)];
+    cluster.pass(10 * RESEND_MS);
+    cluster.network.held.clear();
+    cluster.until(LIMIT_MS, "a record isn't copied", |cluster| cluster.has_record(D, 0));
+    cluster.without(C, |cluster| cluster.damage_journal(C, 100_000));
+    cluster.network.dropped.push(between(C, D, Kind::PageFetch));
+    cluster.pass(10 * RESEND_MS);
+    cluster.network.dropped = vec![between(C, D, Kind::PageFetch)];
+    cluster.pass(20 * RESEND_MS);
+    cluster.network.heal();
+    cluster.until(LIMIT_MS, "a recovery doesn't end", Cluster::has_recovered);
+    assert!([C, D, E].into_iter().all(|node| cluster.has_record(node, 0)));
 }
 
 fn a_read_new_without_a_majority_of_the_new_set_loses_nothing() {
