@@ -88,7 +88,7 @@ impl<H: Head> Candidate<H> {
             journal.follow(suffix)?;
             // Only a faulty owner's promise lacks entries.
             if journal.state().last() != last {
-                return Err(Outdated);
+                return Err(journal.refuse_faulty());
             }
         }
         Ok(())

@@ -7,8 +7,6 @@ use std::collections::VecDeque;
 
 /// The other log lacks an entry that this replica has committed, so its term has ended. This replica may not have promised
 /// the later one: a [proof](CommitProof) carries no term, and a crash can keep a commit but lose the promise before it.
-///
-/// The log of a faulty owner counts as outdated, too.
 #[derive(Debug)]
 pub(super) struct Outdated;
 
@@ -23,6 +21,8 @@ pub(super) struct Journal<H: Head> {
     max_buffer_bytes: usize,
     writes: Vec<Write<H>>,
     written: SyncPoint,
+    /// See [`Log::faulty_messages`](super::Log::faulty_messages).
+    pub(super) faulty_messages: u64,
 }
 
 impl<H: Head> Journal<H> {
@@ -35,6 +35,7 @@ impl<H: Head> Journal<H> {
             max_buffer_bytes,
             writes: Vec::new(),
             written: SyncPoint::default(),
+            faulty_messages: 0,
         }
     }
 
@@ -83,13 +84,13 @@ impl<H: Head> Journal<H> {
         if history.contradicts(self.state.commit()) && !planted(Mutant::OutdatedLogFollowed) {
             return Err(Outdated);
         }
-        // The history may begin behind the commit index, or behind the skip.
+        // The history may begin behind the commit index, so it doesn't show every fault.
         let committed = self.state.commit();
         let skipped = skip.as_ref().map(|skip| skip.position);
         let mut positions = skipped.into_iter().chain(entries.iter().map(|entry| entry.position));
         let goes_back = positions.any(|position| position.index > committed.index && position < committed);
         if goes_back || skipped.is_some_and(|position| history.contradicts(position)) {
-            return Err(Outdated);
+            return Err(self.refuse_faulty());
         }
         if !planted(Mutant::ContradictedEntriesKept) {
             self.truncate(self.agreed(&history));
@@ -119,6 +120,12 @@ impl<H: Head> Journal<H> {
         }
         self.commit(commit);
         Ok(())
+    }
+
+    /// Notes a message that no correct owner sends. It has no more effect than an outdated one.
+    pub(super) fn refuse_faulty(&mut self) -> Outdated {
+        self.faulty_messages += 1;
+        Outdated
     }
 
     /// Commits the tail as far as the proof confirms it. The sender may be deposed, so the rest of the tail stays.

@@ -319,6 +319,11 @@ impl<H: Head> Log<H> {
         self.journal.shrink_buffer(bytes);
     }
 
+    /// How many messages it has dropped because no correct owner sends them.
+    pub fn faulty_messages(&self) -> u64 {
+        self.journal.faulty_messages
+    }
+
     /// The size of the entries in the tail.
     pub fn tail_bytes(&self) -> usize {
         self.journal.tail_bytes()
@@ -334,6 +339,7 @@ impl<H: Head> Log<H> {
     pub fn step(&mut self, from: Owner, Message { term, body }: Message<H>, now: &Now<'_>) {
         let is_of_leader = matches!(body, Body::Append(_) | Body::Prepare(_));
         if from == self.config.me || (is_of_leader && from != term.leader) {
+            self.journal.refuse_faulty();
             return;
         }
         if term > self.term() {
@@ -493,8 +499,11 @@ impl<H: Head> Log<H> {
         let Log { config, journal, role, rounds, outbox, .. } = self;
         match (body, role) {
             // A follower's log is a prefix of the leader's.
-            (Body::Ack { last, .. } | Body::Gap { last, .. }, _)
-                if last > journal.state().last().index && !planted(Mutant::AckBeyondLogTrusted) => {}
+            (Body::Ack { last, .. } | Body::Gap { last, .. }, Role::Leader(_))
+                if last > journal.state().last().index && !planted(Mutant::AckBeyondLogTrusted) =>
+            {
+                journal.refuse_faulty();
+            }
 
             (Body::Append(append), Role::Follower(_)) => follower::append(append, journal, outbox),
             (Body::Ack { last, commit }, Role::Leader(leader)) => {

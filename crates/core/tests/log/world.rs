@@ -268,6 +268,7 @@ impl World {
     /// Carries out the outputs of a running replica, and checks them.
     pub(crate) fn flush(&mut self, node: Owner) {
         let Outputs { writes, sync, messages } = self.with(node, |log, now| log.flush(now));
+        assert_eq!(self.with(node, |log, _| log.faulty_messages()), 0, "a correct owner seems faulty");
         self.count_outputs(node, &writes, &messages);
         for write in &writes {
             if let Write::Commit(entry) = write

@@ -57,6 +57,8 @@ pub(crate) struct History {
     replaced: BTreeMap<Version, (usize, State)>,
     /// Whether an operator has forced a removal.
     pub(crate) is_forced: bool,
+    /// The versions that executors have shown since then. The model no longer tells which were in the middle of an entry.
+    pub(crate) shown_after_force: BTreeSet<Version>,
 }
 
 struct Key {
@@ -398,6 +400,9 @@ impl Env {
 
     /// An executor shows a whole record. If a later write of its entry has replaced it, no log has that record.
     pub(crate) fn note_shown(&mut self, record: &Record) {
+        if self.history.is_forced {
+            self.history.shown_after_force.insert(record.version);
+        }
         let Some(&(key, state)) = self.history.replaced.get(&record.shown_version()) else { return };
         let mut record = record.clone();
         // A scan of keys leaves the value out.

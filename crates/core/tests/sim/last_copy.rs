@@ -249,6 +249,9 @@ fn check(story: Story, mutant: Mutant) {
 #[test]
 #[ignore = "gate"]
 fn a_new_owner_gets_the_last_good_copy() {
+    if USES_LOG {
+        return check(Story::GiverSilent, Mutant::DamagedValueCopied);
+    }
     check(Story::GiverSilent, Mutant::LostValuesHandedOver);
     check(Story::WrittenBackEarly, Mutant::ListedLossKept);
     check(Story::WrittenBackLate, Mutant::WrittenBackLossKept);
@@ -257,6 +260,9 @@ fn a_new_owner_gets_the_last_good_copy() {
 #[test]
 #[ignore = "gate"]
 fn a_join_waits_for_an_owner_that_may_have_the_last_good_copy() {
+    if USES_LOG {
+        return check(Story::GiverDown, Mutant::DownGiverSkipped);
+    }
     check(Story::GiverDown, Mutant::GiverNotAwaited);
     check(Story::KeeperRotted, Mutant::LostSegmentSent);
 }
@@ -270,7 +276,10 @@ fn the_owners_that_stay_get_the_last_good_copy_from_a_leaving_node() {
 #[ignore = "gate"]
 fn with_fewer_replicas_the_owners_that_stay_get_what_only_the_others_have() {
     check(Story::FewerReplicas, Mutant::KeptCopiesUnchecked);
-    check(Story::NewerAtSurplus, Mutant::SurplusNotOffered);
+    // With logs, no owner has a record that is not committed.
+    if !USES_LOG {
+        check(Story::NewerAtSurplus, Mutant::SurplusNotOffered);
+    }
 }
 
 #[test]

@@ -227,6 +227,13 @@ impl Process {
             // What the key held in the old ring when the scan began says nothing about a new ring.
             let floor = (scan.least > Consistency::One && account == *began_in).then_some(*floor);
             let found = scan.met.get(&env.plan.keys[*key]).cloned().and_then(Record::unlocked);
+            let is_in_no_log = |found: &Record| env.checker.written(account, found.version).is_none();
+            if found
+                .as_ref()
+                .is_some_and(|it| is_in_no_log(it) && env.history.shown_after_force.contains(&it.version))
+            {
+                continue;
+            }
             // A key that was read again has no value if that has expired.
             let found = found.map(|found| match env.checker.written(account, found.version) {
                 Some(written) if found.value.is_none() && found.expires_at_ms.is_some() => {
