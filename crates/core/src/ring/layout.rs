@@ -519,7 +519,9 @@ impl Layout {
         let owners = || self.current_owners(segment);
         let good = owners().filter(|id| alive(*id)).count();
         let copies = Copies { owners: owners().count(), good, readable: good };
-        !self.needs_old_owners() || copies.can_be_copied()
+        // A ReadNew can't be given up.
+        let is_stuck = self.phase == Phase::ReadNew && !self.can_move(segment, &alive);
+        !self.needs_old_owners() || (copies.can_be_copied() && !is_stuck)
     }
 
     /// Whether the change that this Dual begins can finish while the nodes in `down` are down and those in `frozen`
@@ -535,7 +537,9 @@ impl Layout {
     fn can_end_for(&self, segment: Segment, down: &BTreeSet<NodeId>, frozen: &BTreeSet<NodeId>) -> bool {
         let next: Owners = self.next_owners(segment).collect();
         let serves = if self.keeps_data { has_quorum(next, down) } else { !next.is_empty() };
-        serves && !self.pullers(segment).iter().any(|id| frozen.contains(id))
+        serves
+            && self.can_move(segment, |id| !down.contains(&id))
+            && !self.pullers(segment).iter().any(|id| frozen.contains(id))
     }
 
     /// Whether every segment has a quorum while the nodes in `down` are down.

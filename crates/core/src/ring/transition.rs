@@ -761,6 +761,15 @@ impl ChangePlanner {
             };
             return Some(self.abort(id, why, now));
         }
+        // With logs, a ReadNew would wait for ever if these members never returned.
+        let down: BTreeSet<_> = layout.ids().filter(|id| liveness(*id) == Liveness::Down).collect();
+        if let Some(&id) = down.first()
+            && layout.has_logs()
+            && missing.is_empty()
+            && !layout.can_end(&down, &BTreeSet::new())
+        {
+            return Some(self.abort(id, "it is down", now));
+        }
         (missing.is_empty() || planted(Mutant::ReadNewBeforeSynced)).then_some(RingChange::ReadNew)
     }
 

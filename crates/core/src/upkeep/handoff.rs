@@ -119,6 +119,24 @@ async fn check(node: &impl Driver, dual: &Layout, progress: &Arc<Progress>) -> b
     true
 }
 
+/// In a ring with logs: scrubs if segments have fewer copies after this Dual, so that the sets can
+/// [check](crate::sets::Input::Check) them. It reads all segments, because they share files. Returns `false` if it fails.
+pub async fn scrub_kept_copies(node: &impl Driver, dual: &Layout, progress: &Arc<Progress>) -> bool {
+    let census = node.census(dual);
+    let is_needed = dual.checks(node.replica().id()).any(|segment| dual.loses_live_copy(segment, &census));
+    if !is_needed || planted(Mutant::KeptCopiesUnchecked) {
+        return true;
+    }
+    for segment in dual.segments.all() {
+        if node.scrub(segment, progress).await.is_err() {
+            node.report(Event::CheckFailed);
+            return false;
+        }
+        progress.step();
+    }
+    true
+}
+
 /// Offers the records that this node gives up to the owners that stay and lack them.
 async fn offer_all(node: &impl Driver, layout: &Layout, progress: &Progress) -> bool {
     let (liveness, distant) = (|id| node.liveness(id), distant(node));

@@ -6,7 +6,7 @@
 
 use super::{Cell, Layout, MAX_FORMER, Phase, Standing, Table};
 use crate::mutants::{Mutant, planted};
-use crate::request::quorum::majority;
+use crate::request::quorum::{Owners, majority};
 use crate::ring::ballot::Vote;
 use crate::ring::node::{NodeId, RingId};
 use crate::ring::token::{Epoch, Segment};
@@ -25,7 +25,8 @@ impl Layout {
     /// The first layout of the new ring: a Stable one without the members in `gone`. `None` if no member is left.
     ///
     /// A segment keeps those of its owners that remain and answer reads, or else those in the other table. If none
-    /// remains in either, its data is lost, and one survivor starts with an empty segment.
+    /// remains in either, its data is lost, and one survivor starts with an empty segment. In a ReadNew with logs, it
+    /// keeps those of both tables, because the new owners may lack records.
     ///
     /// The new ring [keeps data](Layout::keeps_data) until its members have said otherwise, because nodes that were
     /// just joining may be among them.
@@ -51,8 +52,14 @@ impl Layout {
                 let cells = table.row(segment).iter().copied();
                 cells.filter(|cell| survivors.contains(&cell.member)).collect::<Vec<Cell>>()
             });
-            let first = kept.into_iter().find(|cells| !cells.is_empty());
-            first.unwrap_or_else(|| vec![Cell { member: survivor, acquired: epoch }])
+            let mut row = Vec::<Cell>::new();
+            for mut cells in kept {
+                if row.is_empty() || self.needs_both_sets() {
+                    cells.retain(|cell| row.iter().all(|other| other.member != cell.member));
+                    row.append(&mut cells);
+                }
+            }
+            if row.is_empty() { vec![Cell { member: survivor, acquired: epoch }] } else { row }
         };
         layout.current = Table::new(self.segments.all().map(row).collect());
         layout.next = None;
@@ -89,7 +96,11 @@ impl Layout {
     /// - The removed members can't have moved the segment to other owners and accepted writes there, unnoticed by the
     ///   remaining ones.
     pub fn remains_whole(&self, segment: Segment, gone: &BTreeSet<NodeId>) -> bool {
-        let owners = self.read_owners(segment);
+        let old = self.needs_both_sets().then(|| Owners::from_iter(self.current_owners(segment)));
+        old.into_iter().chain([self.read_owners(segment)]).all(|owners| self.keep_all_writes(&owners, gone))
+    }
+
+    fn keep_all_writes(&self, owners: &[NodeId], gone: &BTreeSet<NodeId>) -> bool {
         let lost = owners.iter().filter(|id| gone.contains(id)).count();
         let enough = lost < owners.len() && lost + majority(owners.len() - lost) <= majority(owners.len());
         let may_have_moved =

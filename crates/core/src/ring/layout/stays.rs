@@ -3,7 +3,7 @@
 //! The tables alone don't show whether a segment has left a set and has come back. A node may miss layouts, so each
 //! layout says that itself. Only a store with logs has stays. It gets them at its founding, and each change keeps them.
 
-use super::{BadLayout, Layout, Phase};
+use super::{BadLayout, Layout, Phase, Standing};
 use crate::request::quorum::majority;
 use crate::ring::node::NodeId;
 use crate::ring::token::{Epoch, Segment};
@@ -106,6 +106,29 @@ impl Layout {
             is_moving && self.changes_set(*segment) && self.next_owners(*segment).any(|id| id == me)
         };
         self.segments.all().filter(arrives)
+    }
+
+    /// Whether the segments that change their sets may have records that only one of the two has.
+    pub(super) fn needs_both_sets(&self) -> bool {
+        self.has_logs() && self.phase == Phase::ReadNew
+    }
+
+    /// Whether a segment's old set can release it with these nodes, and the new one can adopt it. Half of the old set
+    /// is enough if the others leave the ring, because it then has a [tie-breaker](crate::sets::Placement::tie_breaker).
+    pub(super) fn can_move(&self, segment: Segment, is_alive: impl Fn(NodeId) -> bool) -> bool {
+        if !self.has_logs() || !self.changes_set(segment) {
+            return true;
+        }
+        let has_majority =
+            |owners: Vec<NodeId>| owners.iter().filter(|id| is_alive(**id)).count() >= majority(owners.len());
+        let stays = |id: &NodeId| self.member(*id).is_some_and(|member| member.standing != Standing::Leaving);
+        let staying = Vec::from_iter(self.current_owners(segment).filter(stays));
+        let alive = self.current_owners(segment).filter(|id| is_alive(*id)).count();
+        let breaks_tie = 2 * alive == self.current_owners(segment).count()
+            && !staying.is_empty()
+            && staying.iter().all(|id| is_alive(*id));
+        (breaks_tie || has_majority(self.current_owners(segment).collect()))
+            && has_majority(self.next_owners(segment).collect())
     }
 
     /// Whether the old sets may delete their copies: each segment that changes its set is complete on the disks of a
