@@ -233,6 +233,9 @@ impl Store {
     /// streams have ended.
     pub(crate) async fn drain(&self) {
         self.redis.sentinel.stop().await;
+        if USES_LOG {
+            self.owner.hand_over().await;
+        }
         self.stage.send_replace(Stage::Stopping);
         self.requests.stop_waiting();
         self.stage.closed().await;
@@ -255,8 +258,11 @@ impl SegmentHost for Store {
 
     fn gather(&self, _: Location, layout: Arc<Layout>, progress: Arc<Progress>) -> Boxed<bool> {
         if USES_LOG {
-            let owner = self.owner.clone();
-            return Box::pin(async move { owner.gather(&layout, &progress).await });
+            let Store { owner, upkeep, .. } = self.clone();
+            return Box::pin(async move {
+                handoff::scrub_kept_copies(&*upkeep, &layout, &progress).await
+                    && owner.gather(&layout, &progress).await
+            });
         }
         let upkeep = self.upkeep.clone();
         Box::pin(async move { handoff::gather(&*upkeep, &layout, &progress).await })

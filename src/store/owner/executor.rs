@@ -84,8 +84,7 @@ impl Owner {
             store.write(founding(self.ring.me, &placement))?;
             self.engine.sync()?;
         }
-        let lost = Some(self.engine.lost().slots).filter(|slots| !slots.is_empty());
-        let damage = lost.map(|slots| if has_logs { Damage::Slots(slots) } else { Damage::Journal });
+        let damage = Damage::of(self.engine.lost().slots, store.stored());
         let promises = load_promises(&*self.vault)?;
         let recovered =
             Recovered { placement, stored: store.stored().clone(), promises: promises.clone(), damage };
@@ -116,17 +115,50 @@ impl Owner {
         }
     }
 
+    /// Hands over the sets that this node leads, because it stops.
+    pub(in crate::store) async fn hand_over(&self) {
+        if self.committer().is_err() {
+            return;
+        }
+        self.executor.send(Event::Inputs(vec![Input::Stop]));
+        while self.executor.inspect(NodeExecutor::is_handing_over).await == Some(true) {
+            tokio::time::sleep(LOOK_EVERY).await;
+        }
+    }
+
+    /// Deletes the files of a damaged engine if this node is full, and other owners have all that it has lost.
+    pub(super) async fn make_space_to_heal(self: &Arc<Self>) {
+        if self.engine.lost().slots.is_empty()
+            || self.executor.inspect(NodeExecutor::may_delete_damaged_files).await != Some(true)
+        {
+            return;
+        }
+        match self.blocking(|owner| Ok(owner.engine.delete_damaged_files())).await {
+            Ok(Ok(true)) => {
+                news!("deleted the damaged files to free space: the other owners have all their keys")
+            }
+            Ok(Err(error)) => tracing::warn!(%error, "could not delete the damaged files"),
+            Ok(Ok(false)) | Err(_) => {}
+        }
+    }
+
     /// Waits until this node has done its part in the present transition. If it leaves, it has to get rid of its
     /// deferred writes. Returns `false` if it can't.
     pub(in crate::store) async fn gather(&self, layout: &Layout, progress: &Progress) -> bool {
         let is_leaving =
             layout.member(self.ring.me).is_some_and(|member| member.standing == Standing::Leaving);
-        let look = |executor: &NodeExecutor| (executor.gathered(), executor.has_deferred_writes());
-        while let Some(((done, total), has_deferred_writes)) = self.executor.inspect(look).await {
+        // The scrub before has counted its own steps.
+        let scrubbed = progress.steps.load(Ordering::Relaxed);
+        self.executor.send(Event::Inputs(vec![Input::Check(layout.epoch)]));
+        let look = |executor: &NodeExecutor| {
+            (executor.gathered(), executor.has_checked(), executor.has_deferred_writes())
+        };
+        while let Some(((done, total), has_checked, has_deferred_writes)) = self.executor.inspect(look).await
+        {
             progress.done.store(done as u64, Ordering::Relaxed);
             progress.total.store(total as u64, Ordering::Relaxed);
-            progress.steps.store(self.executor.fetched.load(Ordering::Relaxed), Ordering::Relaxed);
-            if done == total && !(is_leaving && has_deferred_writes) {
+            progress.steps.store(scrubbed + self.executor.fetched.load(Ordering::Relaxed), Ordering::Relaxed);
+            if done == total && has_checked && !(is_leaving && has_deferred_writes) {
                 return true;
             }
             // The proposer then gives it no segments. A ReadNew can't be given up.

@@ -77,6 +77,9 @@ impl Owner {
     async fn reclaim(self: &Arc<Self>) {
         for round in (1..=RECLAIM_EVERY).cycle() {
             self.ring.location().pause(DELETE_FILES).await;
+            if USES_LOG && self.is_full() {
+                self.make_space_to_heal().await;
+            }
             let Some(free) = self.is_full().then(|| self.space.free_bytes()).flatten() else { continue };
             // Leaves a quarter of the free space for writes that come meanwhile.
             let free = free / 4 * 3;

@@ -126,9 +126,6 @@ fn sync(Job { id, promises }: Job, owner: &Owner) -> Result<SyncId, StorageError
     let committer = owner.committer().expect("the executor is opened after the committer");
     committer.sync(|| promises.map_or(Ok(()), |promises| save_promises(&*owner.vault, &promises)))?;
     // The sets have now stored which copies are lost.
-    let lost = Vec::from_iter(owner.engine.lost().slots);
-    if !lost.is_empty() {
-        committer.replica().healed(&lost)?;
-    }
+    committer.replica().note_healed()?;
     Ok(id)
 }
