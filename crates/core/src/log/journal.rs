@@ -21,6 +21,8 @@ pub(super) struct Journal<H: Head> {
     max_buffer_bytes: usize,
     writes: Vec<Write<H>>,
     written: SyncPoint,
+    /// See [`Log::faulty_messages`](super::Log::faulty_messages).
+    pub(super) faulty_messages: u64,
 }
 
 impl<H: Head> Journal<H> {
@@ -33,6 +35,7 @@ impl<H: Head> Journal<H> {
             max_buffer_bytes,
             writes: Vec::new(),
             written: SyncPoint::default(),
+            faulty_messages: 0,
         }
     }
 
@@ -42,6 +45,10 @@ impl<H: Head> Journal<H> {
 
     pub(super) fn tail_bytes(&self) -> usize {
         self.tail_bytes
+    }
+
+    pub(super) fn buffer_bytes(&self) -> usize {
+        self.buffer_bytes
     }
 
     /// The sync that makes the present state durable.
@@ -77,6 +84,14 @@ impl<H: Head> Journal<H> {
         if history.contradicts(self.state.commit()) && !planted(Mutant::OutdatedLogFollowed) {
             return Err(Outdated);
         }
+        // The history may begin behind the commit index, so it doesn't show every fault.
+        let committed = self.state.commit();
+        let skipped = skip.as_ref().map(|skip| skip.position);
+        let mut positions = skipped.into_iter().chain(entries.iter().map(|entry| entry.position));
+        let goes_back = positions.any(|position| position.index > committed.index && position < committed);
+        if goes_back || skipped.is_some_and(|position| history.contradicts(position)) {
+            return Err(self.refuse_faulty());
+        }
         if !planted(Mutant::ContradictedEntriesKept) {
             self.truncate(self.agreed(&history));
         }
@@ -107,6 +122,12 @@ impl<H: Head> Journal<H> {
         Ok(())
     }
 
+    /// Notes a message that no correct owner sends. It has no more effect than an outdated one.
+    pub(super) fn refuse_faulty(&mut self) -> Outdated {
+        self.faulty_messages += 1;
+        Outdated
+    }
+
     /// Commits the tail as far as the proof confirms it. The sender may be deposed, so the rest of the tail stays.
     pub(super) fn learn(&mut self, proof: &CommitProof) {
         if planted(Mutant::ProofIgnored) {
@@ -134,7 +155,11 @@ impl<H: Head> Journal<H> {
             self.buffer.push_back(entry.clone());
             self.write(Write::Commit(entry));
         }
-        while self.buffer_bytes > self.max_buffer_bytes {
+        self.shrink_buffer(self.max_buffer_bytes);
+    }
+
+    pub(super) fn shrink_buffer(&mut self, bytes: usize) {
+        while self.buffer_bytes > bytes {
             self.drop_oldest();
         }
     }

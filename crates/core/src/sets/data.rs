@@ -1,7 +1,7 @@
 //! A node's copies of its partitions: which records of the logs go into them, and when they count as complete.
 
 use super::serving::receipts;
-use super::store::{is_deferred_slot, receipts_slot};
+use super::store::{is_deferred_slot, is_segment_slot, receipts_slot};
 use super::{
     Action, Change, Command, Coverage, Damage, Head, Holding, Partition, Placement, Reach, Set, SetId, Store,
 };
@@ -9,12 +9,19 @@ use crate::mutants::{Mutant, planted};
 use crate::quick::QuickSet;
 use crate::record::Record;
 use crate::replica::engine::batch::METADATA_SLOT;
-use crate::replica::engine::{Engine, Entry, Sender, StorageError};
+use crate::replica::engine::{Dead, Engine, Entry, Sender, SlotStats, StorageError};
 use crate::ring::node::NodeId;
 use crate::ring::token::{Segment, Slot, Token};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 use std::sync::Arc;
+
+/// What the deletion of a record counts beside its size. A mebibyte then takes a few milliseconds.
+const RECORD_BYTES: usize = 256;
+
+/// The outline of a record with receipts is about this many times smaller than that.
+const RECEIPTS_SHARE: usize = 8;
 
 pub(super) struct Data<S> {
     me: NodeId,
@@ -29,6 +36,8 @@ pub(super) struct Data<S> {
     changed: BTreeSet<Partition>,
     /// What the store has yet to get. One write takes the changes of many sets.
     unwritten: Vec<Change>,
+    /// The slots that it has yet to delete, with their sizes.
+    unused: Vec<(Slot, usize)>,
 }
 
 /// The keys of an incomplete partition that are exact, because they were fetched since its last skip.
@@ -56,6 +65,7 @@ impl<S: Store> Data<S> {
             fetched: BTreeMap::new(),
             changed: BTreeSet::new(),
             unwritten: Vec::new(),
+            unused: Vec::new(),
         }
     }
 
@@ -111,7 +121,22 @@ impl<S: Store> Data<S> {
     /// The segment's home, if this node's copy follows the log of that.
     pub(super) fn serving_set(&self, segment: Segment) -> Option<&Arc<Set>> {
         let home = self.placement.home(segment);
-        (self.holding(Partition::Segment(segment)).since == home.since).then_some(&home.set)
+        let is_followed = self.holding(Partition::Segment(segment)).since == home.since;
+        (is_followed && home.set.owner(self.me).is_some()).then_some(&home.set)
+    }
+
+    /// The partitions whose holdings say that they are lost. The node may have given their slots up since.
+    pub(super) fn ever_lost(&self) -> impl Iterator<Item = Partition> {
+        let lost = self.holdings.iter().filter(|(_, holding)| matches!(holding.coverage, Coverage::Lost(_)));
+        lost.map(|(partition, _)| *partition)
+    }
+
+    /// Whether this node has yet to see its set [recover](super::recovery) a segment.
+    pub(super) fn awaits_recovery(&self, segment: Segment) -> bool {
+        let current = self.placement.current(segment);
+        self.placement.is_forced(segment)
+            && current.set.owner(self.me).is_some()
+            && self.holding(Partition::Segment(segment)).since < current.since
     }
 
     /// Whether the copy has every record that this set has committed here.
@@ -164,11 +189,15 @@ impl<S: Store> Data<S> {
         std::mem::take(&mut self.changed)
     }
 
-    /// Stores the records that a fetch has got.
+    /// Stores the records that a fetch has got. Only a faulty owner sends one that doesn't belong into the partition.
     pub(super) fn store_fetched(&mut self, partition: Partition, records: Vec<(Bytes, Record)>) {
         let Some(slot) = self.slot(partition).filter(|_| !records.is_empty()) else { return };
         let entries = records.into_iter().map(|(key, record)| entry(slot, Token::of(&key), key, record));
-        self.change(Change::Merge(entries.collect()));
+        let belongs = |entry: &Entry| match partition {
+            Partition::Receipts(_) => receipts::is_record(&entry.key, &entry.record),
+            Partition::Segment(segment) => self.placement.layout().segments.segment(entry.token) == segment,
+        };
+        self.change(Change::Merge(entries.filter(belongs).collect()));
     }
 
     pub(super) fn note_fetched_key(&mut self, partition: Partition, key: Bytes) {
@@ -226,7 +255,9 @@ impl<S: Store> Data<S> {
                     let holding = self.holding(Partition::Segment(*segment));
                     let has_ignored_entries =
                         self.is_over(*segment, head) && !planted(Mutant::LateReleaseCounts);
-                    if holding.since == head.tenures[segment].since && !has_ignored_entries {
+                    let is_of_stay =
+                        head.tenures.get(segment).is_some_and(|tenure| tenure.since == holding.since);
+                    if is_of_stay && !has_ignored_entries {
                         self.hold(Partition::Segment(*segment), Holding { is_released: true, ..holding });
                     }
                 }
@@ -282,20 +313,67 @@ impl<S: Store> Data<S> {
         self.change(Change::Close(set));
     }
 
-    /// The slots of the engine whose segments this node doesn't have, and the receipts of other sets than these.
-    pub(super) fn unused_slots(
+    /// Lists the slots of the segments that this node has given up, and the receipts of other sets than these.
+    pub(super) fn find_unused(&mut self, sets: impl Iterator<Item = SetId>) -> Result<(), StorageError> {
+        let others = Vec::from_iter(sets.map(receipts_slot).chain([METADATA_SLOT]));
+        let mut slots = self.engine()?.estimates();
+        slots.retain(|(slot, _)| self.slots[slot.segment.index()] != Some(*slot) && !others.contains(slot));
+        slots.retain(|(slot, _)| !is_deferred_slot(*slot));
+        let size = |stats: &SlotStats| (stats.bytes + stats.records * RECORD_BYTES as u64) as usize;
+        self.unused = slots.iter().map(|(slot, stats)| (*slot, size(stats))).collect();
+        Ok(())
+    }
+
+    /// Deletes the receipts of other sets than these at once. After a start, such a set may begin again.
+    pub(super) fn drop_receipts_without(
         &mut self,
         sets: impl Iterator<Item = SetId>,
-    ) -> Result<Vec<Slot>, StorageError> {
-        let others = Vec::from_iter(sets.map(receipts_slot).chain([METADATA_SLOT]));
-        let mut slots = Vec::from_iter(self.engine()?.estimates().into_iter().map(|(slot, _)| slot));
-        slots.retain(|slot| self.slots[slot.segment.index()] != Some(*slot) && !others.contains(slot));
-        slots.retain(|slot| !is_deferred_slot(*slot));
-        Ok(slots)
+    ) -> Result<(), StorageError> {
+        self.find_unused(sets)?;
+        for (slot, _) in std::mem::take(&mut self.unused) {
+            if !is_segment_slot(slot) {
+                self.engine()?.drop_slot(slot)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes about so many bytes of the unused slots. All requests of the node wait meanwhile.
+    pub(super) fn drop_unused(&mut self, max_bytes: usize) -> Result<(), StorageError> {
+        let mut dropped = 0;
+        while (dropped < max_bytes || planted(Mutant::UnusedSlotsDroppedAtOnce))
+            && let Some((slot, bytes)) = self.unused.pop()
+        {
+            let engine = self.engine()?;
+            if is_segment_slot(slot) {
+                engine.drop_slot(slot)?;
+                dropped += bytes;
+                continue;
+            }
+            // One slot has a record for each entry of a minute.
+            let page = engine.outline(slot, Bound::Unbounded, max_bytes / RECEIPTS_SHARE)?;
+            let dead = |(key, record): (Bytes, Record)| Dead {
+                slot,
+                token: Token::of(&key),
+                key,
+                version: record.version,
+            };
+            let dead = Vec::from_iter(page.into_iter().map(dead));
+            engine.forget(&dead)?;
+            dropped += dead.len() * RECORD_BYTES;
+            if !dead.is_empty() {
+                self.unused.push((slot, bytes));
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn has_unused(&self) -> bool {
+        !self.unused.is_empty()
     }
 
     /// Changes a holding. What was fetched for the earlier one no longer counts.
-    fn hold(&mut self, partition: Partition, holding: Holding) {
+    pub(super) fn hold(&mut self, partition: Partition, holding: Holding) {
         let is_same_stay = self.holding(partition) == holding;
         self.store_holding(partition, holding);
         if !(is_same_stay && planted(Mutant::CopySurvivesSkip)) {
@@ -312,10 +390,10 @@ impl<S: Store> Data<S> {
 
     /// Whether a Stable layout has ended the stay that this head has for a segment.
     fn is_over(&self, segment: Segment, head: &Head) -> bool {
-        head.tenures[&segment].since < self.placement.current(segment).since
+        head.tenures.get(&segment).is_none_or(|tenure| tenure.since < self.placement.current(segment).since)
     }
 
-    fn slot_to_apply(&self, partition: Partition, is_replayed: bool) -> Option<Slot> {
+    pub(super) fn slot_to_apply(&self, partition: Partition, is_replayed: bool) -> Option<Slot> {
         // Its tombstone may be forgotten, because this node has once reported that it has that.
         if is_replayed && self.is_lost(partition) && !planted(Mutant::LostCopyReplays) {
             return None;

@@ -3,7 +3,9 @@
 use super::data::Data;
 use super::floors::Aging;
 use super::outbox::{Outbox, SyncId};
-use super::{Action, Body, Change, Command, Config, FreeSpace, Head, Key, Now, Partition, Set, Store};
+use super::{
+    Action, Body, Change, Command, Config, FreeSpace, Head, Key, Now, Partition, Placement, Set, Store,
+};
 use crate::log::{self, Entry, Head as _, Health, Log, Position, State, SyncPoint, Term, Write};
 use crate::mutants::{Mutant, planted};
 use crate::quick::QuickMap;
@@ -17,7 +19,7 @@ use std::sync::Arc;
 
 #[derive(Debug)]
 pub(super) struct Replica {
-    me: NodeId,
+    pub(super) me: NodeId,
     pub(super) set: Arc<Set>,
     pub(super) log: Log<Head>,
     /// The head after the entries whose records the engine has.
@@ -35,7 +37,7 @@ pub(super) struct Replica {
 }
 
 impl Replica {
-    pub(super) fn open(set: Arc<Set>, state: State<Head>, config: &Config) -> Self {
+    pub(super) fn open(set: Arc<Set>, state: State<Head>, config: &Config, placement: &Placement) -> Self {
         let me = config.me;
         let config = log::Config {
             owners: set.nodes().len(),
@@ -45,6 +47,7 @@ impl Replica {
             max_tail_bytes: config.max_tail_bytes,
             max_in_flight_bytes: config.max_in_flight_bytes,
             max_buffer_bytes: config.max_buffer_bytes,
+            tie_breaker: placement.tie_breaker(&set),
         };
         let mut replica = Replica {
             me,

@@ -14,6 +14,9 @@
 //!
 //! The first five rules make each key linearizable. A read at `ONE` must only return something that was written.
 //!
+//! After a forced removal, two rings may serve a key, and only the first rule is checked. Scans still have to find the
+//! earlier writes that it promises to keep. The simulator of the sets checks all rules for a single ring.
+//!
 //! It covers the keys of the plan, and tells the [checker](crate::checker) of their records, for scans, watches and
 //! backups. [Transactions](crate::transactions), trees and queues have keys and checks of their own.
 
@@ -52,6 +55,10 @@ pub(crate) struct History {
     deferred: BTreeMap<(usize, Version), u64>,
     /// The states that a later write of the same entry has replaced, with their keys.
     replaced: BTreeMap<Version, (usize, State)>,
+    /// Whether an operator has forced a removal.
+    pub(crate) is_forced: bool,
+    /// The versions that executors have shown since then. The model no longer tells which were in the middle of an entry.
+    pub(crate) shown_after_force: BTreeSet<Version>,
 }
 
 struct Key {
@@ -314,6 +321,9 @@ impl History {
             Err(why) => *why == Failure::PerhapsNotFound || command.consistency == Consistency::One,
         };
         request.has_ended = true;
+        if self.is_forced {
+            return Ok(());
+        }
         let is_right = match result {
             Ok(reply) if reply.content_type == LOST_CONTENT_TYPE => false,
             Ok(_) if is_alone && !request.may_go_alone() => false,
@@ -394,6 +404,9 @@ impl Env {
 
     /// An executor shows a whole record. If a later write of its entry has replaced it, no log has that record.
     pub(crate) fn note_shown(&mut self, record: &Record) {
+        if self.history.is_forced {
+            self.history.shown_after_force.insert(record.version);
+        }
         let Some(&(key, state)) = self.history.replaced.get(&record.shown_version()) else { return };
         let mut record = record.clone();
         // A scan of keys leaves the value out.
@@ -444,6 +457,15 @@ impl Env {
         };
         self.count(Kind::Entry);
         self.checker.latest_shown_ms = self.checker.latest_shown_ms.max(command.time_ms);
+        if self.history.is_forced {
+            let Action::Forget(floors) = &command.action else { return Ok(()) };
+            for (segment, floor) in floors {
+                for key in self.keys_in(*segment) {
+                    self.checker.all_forgotten(key, |record| floor.covers(record));
+                }
+            }
+            return Ok(());
+        }
         self.pass_time(set, command.time_ms);
         match &command.action {
             Action::Write(writes) => self.commit_writes(set, writes, command.time_ms)?,

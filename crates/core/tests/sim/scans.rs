@@ -228,9 +228,15 @@ impl Process {
             // What the key held in the old ring when the scan began says nothing about a new ring.
             let floor = (scan.least > Consistency::One && account == *began_in).then_some(*floor);
             let found = scan.met.get(&env.plan.keys[*key]).cloned().and_then(Record::unlocked);
+            let is_in_no_log = |found: &Record| env.checker.written(account, found.version).is_none();
+            if found
+                .as_ref()
+                .is_some_and(|it| is_in_no_log(it) && env.history.shown_after_force.contains(&it.version))
+            {
+                continue;
+            }
             // Like a read, a scan at ONE may show a record that is not committed.
-            let is_uncommitted = |found: &&Record| env.checker.written(account, found.version).is_none();
-            if let Some(found) = found.as_ref().filter(is_uncommitted)
+            if let Some(found) = found.as_ref().filter(|it| is_in_no_log(it))
                 && USES_LOG
                 && scan.least == Consistency::One
             {
