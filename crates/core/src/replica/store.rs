@@ -20,6 +20,10 @@
 //! The caller [installs](Replica::install) each layout in the replica before it gives the sets that placement. So a
 //! replica that answers at an epoch has acknowledged no entry of a later one.
 
+mod buffer;
+
+pub use buffer::Buffer;
+
 use super::Replica;
 use super::change_log::ChangeLog;
 use super::digest::Parts;
