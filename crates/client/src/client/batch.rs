@@ -124,7 +124,8 @@ impl Client {
     /// Groups items by the node that coordinates them.
     fn by_node(&self, sent: &[Sent], items: &[usize]) -> BTreeMap<Address, Vec<usize>> {
         let mut by_node: BTreeMap<Address, Vec<usize>> = BTreeMap::new();
-        let nodes = self.ring.coordinators(items.iter().map(|at| &sent[*at].key[..]));
+        let op = if items.iter().all(|at| sent[*at].op == Op::Read) { Op::Read } else { Op::Write };
+        let nodes = self.ring.firsts(items.iter().map(|at| &sent[*at].key[..]), op);
         for (at, node) in items.iter().zip(nodes) {
             by_node.entry(node.address.clone()).or_default().push(*at);
         }

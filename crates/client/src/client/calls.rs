@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 use std::time::Duration;
-use thrifty_core::record::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
+use thrifty_core::record::{MAX_KEY_BYTES, MAX_VALUE_BYTES, Version};
 use thrifty_core::repeat::after_upload;
 use thrifty_core::ring::node::Address;
 use thrifty_wire::pipe::{FRAME_BYTES, SMALL};
@@ -200,8 +200,8 @@ pub(super) trait Routed: Message + Clone {
         false
     }
 
-    /// The stamp of the version in the answer for a single key.
-    fn stamp(_answer: &Self::Answer) -> Option<u64> {
+    /// The version in the answer for a single key.
+    fn version(_answer: &Self::Answer) -> Option<Version> {
         None
     }
 
@@ -255,8 +255,8 @@ macro_rules! pipelined {
                 is_renewal(self)
             })?
 
-            fn stamp(answer: &$answer) -> Option<u64> {
-                answer.version.as_ref().map(|version| version.hlc)
+            fn version(answer: &$answer) -> Option<Version> {
+                answer.version.map(|version| Version { hlc: version.hlc, node: version.node })
             }
 
             fn size(&self) -> usize {
@@ -370,7 +370,7 @@ impl Client {
         let deadline = Instant::now() + timeout;
         let mut first = match self.config.any_node {
             true => self.ring.any(self.turn.fetch_add(1, Ordering::Relaxed)),
-            false => self.ring.coordinator(key),
+            false => self.ring.first(key, op),
         };
         let bypasses = !self.ring.may_ask(&first);
         if bypasses {
@@ -575,8 +575,9 @@ impl Client {
         match answer {
             Ok(answer) => {
                 node.answered(now_ms);
-                if let Some(stamp) = Q::stamp(&answer).filter(|_| op == Op::Write) {
-                    self.ring.windows.wrote(stamp, now_ms);
+                if let Some(version) = Q::version(&answer).filter(|_| op == Op::Write) {
+                    self.ring.windows.wrote(version.hlc, now_ms);
+                    self.ring.wrote(call.key, version);
                 }
                 Ok(answer)
             }

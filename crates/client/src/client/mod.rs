@@ -1,6 +1,7 @@
 //! The Rust client: it finds a node, learns the layout, and sends each request to an owner of its key.
 //!
-//! A client holds one layout and a connection to each node. It sends a request to the first coordinator of the key.
+//! A client holds one layout and a connection to each node. It sends a request to the first coordinator of the key,
+//! or a write to the key's leader if the ring has logs.
 //! Every reply carries the epoch of the ring. If that is newer than the client's, the client returns the reply and
 //! fetches the new layout in the background. A request that can't succeed without a newer layout waits for that fetch,
 //! but not beyond its own timeout. If no coordinator can be reached, any other node will do, since every node forwards
@@ -40,6 +41,7 @@ mod contended;
 mod find;
 mod follow;
 mod group;
+mod leaders;
 mod lock;
 mod refresher;
 mod repeat;

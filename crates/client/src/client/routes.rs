@@ -1,8 +1,9 @@
 //! A client's view of its ring: the layout, and the connections to each node.
 
-use super::calls::{made_here, timed_out_here};
+use super::calls::{Op, made_here, timed_out_here};
 use super::connection::Connection;
 use super::contended::Contended;
+use super::leaders::Leaders;
 use super::repeat::Windows;
 use super::repeat::rules::silence_ms;
 use super::shun::Shun;
@@ -15,10 +16,11 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use thrifty_core::record::MAX_VALUE_BYTES;
+use thrifty_core::record::{MAX_VALUE_BYTES, Version};
 use thrifty_core::ring::layout::{Layout, Phase};
 use thrifty_core::ring::node::{Address, NodeId, RingId};
 use thrifty_core::round_trips::RoundTrips;
+use thrifty_core::sets::Placement;
 use thrifty_wire::channel::Channel;
 use thrifty_wire::location::GetLayoutRequest;
 use thrifty_wire::race::first_good;
@@ -215,6 +217,8 @@ fn at_new_addresses(layout: &Layout, moved: &[(NodeId, Address)]) -> Option<Layo
 struct Routes {
     layout: Arc<Layout>,
     nodes: Vec<OnceLock<Arc<Node>>>,
+    /// The replica sets of a layout with logs, from the first write on.
+    placement: OnceLock<Placement>,
     /// The addresses of members that the ring reports as down or suspect. Usually empty.
     unresponsive: Vec<Address>,
 }
@@ -226,7 +230,19 @@ impl Routes {
         let believed = unresponsive.len() * 2 <= layout.members.len();
         let missed = unresponsive.iter().filter(|_| believed).filter_map(|id| layout.member(*id));
         let unresponsive = missed.map(|member| member.address.clone()).collect();
-        Arc::new(Routes { layout, nodes, unresponsive })
+        Arc::new(Routes { layout, nodes, placement: OnceLock::new(), unresponsive })
+    }
+
+    fn placement(&self) -> Option<&Placement> {
+        self.layout.has_logs().then(|| self.placement.get_or_init(|| Placement::new(self.layout.clone())))
+    }
+
+    /// The index of the member that should get a request for a key. Each owner serves reads, so these stay spread.
+    fn first(&self, key: &[u8], op: Op, leaders: &Leaders) -> usize {
+        let placement = if op == Op::Write { self.placement() } else { None };
+        let Some(placement) = placement else { return self.coordinator(key) };
+        let leader = leaders.of(&placement.home(self.layout.segment(key)).set);
+        self.layout.members.iter().position(|member| member.id == leader).unwrap_or(0)
     }
 
     /// The index of the member that should coordinate requests for a key.
@@ -247,6 +263,7 @@ pub(super) struct Ring {
     connections: usize,
     tls: Option<Tls>,
     routes: ArcSwap<Routes>,
+    leaders: ArcSwap<Leaders>,
     nodes: Mutex<HashMap<Address, Arc<Node>>>,
     started: Instant,
     /// Whether the client refuses to move to a [`replacement`].
@@ -267,6 +284,7 @@ impl Ring {
             connections: config.connections,
             tls: config.tls.clone(),
             routes: ArcSwap::new(Routes::new(Arc::new(layout), unresponsive)),
+            leaders: ArcSwap::default(),
             nodes: Mutex::default(),
             started: Instant::now(),
             stays: AtomicBool::new(false),
@@ -324,17 +342,34 @@ impl Ring {
         Arc::new(channel::lazy(&node.address, self.tls.as_ref()).for_ring(node.ring))
     }
 
-    /// The node to which a request for a key goes first.
+    /// The first coordinator of a key.
     pub(super) fn coordinator(&self, key: &[u8]) -> Arc<Node> {
         let routes = self.routes.load();
         self.member(&routes, routes.coordinator(key))
     }
 
+    /// The node to which a request for a key goes first.
+    pub(super) fn first(&self, key: &[u8], op: Op) -> Arc<Node> {
+        let routes = self.routes.load();
+        self.member(&routes, routes.first(key, op, &self.leaders.load()))
+    }
+
     /// The same for several keys. All of them use the same layout, so that requests for one key go to the same node
     /// even if a newer layout arrives meanwhile.
-    pub(super) fn coordinators<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) -> Vec<Arc<Node>> {
+    pub(super) fn firsts<'k>(&self, keys: impl Iterator<Item = &'k [u8]>, op: Op) -> Vec<Arc<Node>> {
+        let (routes, leaders) = (self.routes.load(), self.leaders.load());
+        keys.map(|key| self.member(&routes, routes.first(key, op, &leaders))).collect()
+    }
+
+    /// Learns the leader of a key from the version of a write.
+    pub(super) fn wrote(&self, key: &[u8], version: Version) {
         let routes = self.routes.load();
-        keys.map(|key| self.member(&routes, routes.coordinator(key))).collect()
+        let Some(placement) = routes.placement() else { return };
+        let set = &placement.home(routes.layout.segment(key)).set;
+        // If two threads learn something at once, a later write repeats what is lost.
+        if let Some(leaders) = self.leaders.load().after_write(set, version, placement) {
+            self.leaders.store(leaders.into());
+        }
     }
 
     /// The next member, when requests go to all members in turn.
@@ -618,6 +653,8 @@ mod tests {
     use std::net::TcpListener;
     use std::pin::pin;
     use std::task::Poll;
+    use thrifty_core::log::Term;
+    use thrifty_core::sets::Set;
     use thrifty_core::testing::{member, ring_of};
     use thrifty_wire::MAX_STREAMS;
     use thrifty_wire::store::BatchRequest;
@@ -708,7 +745,22 @@ mod tests {
             }
             &b"key"[..]
         });
-        let ports: Vec<_> = ring.coordinators(keys).iter().map(|node| node.address.port()).collect();
+        let ports: Vec<_> = ring.firsts(keys, Op::Write).iter().map(|node| node.address.port()).collect();
         assert_eq!((ports, ring.coordinator(b"key").address.port()), (vec![1, 1], 2));
+    }
+
+    #[tokio::test]
+    async fn with_logs_writes_go_to_the_latest_leader_and_reads_stay_spread() {
+        let layout = ring_of(3, 3, 16).beginning_logs();
+        let set = Set::new(layout.ring, layout.ids());
+        let ring = Ring::new(Vec::new(), &ClientConfig::default(), layout, &[]);
+        let asked =
+            |op| BTreeSet::from_iter((0..100).map(|key| u128::from(ring.first(&[key], op).address.port())));
+        assert_eq!((asked(Op::Write), asked(Op::Read).len()), ([set.nodes()[0].0].into(), 3));
+        let of_term = |number, leader| Version { hlc: 1, node: set.author(Term { number, leader }) };
+        for version in [of_term(2, 1), of_term(1, 2), of_term(3, 3), Version { hlc: 1, node: 7 }] {
+            ring.wrote(b"key", version);
+            assert_eq!(asked(Op::Write), [set.nodes()[1].0].into());
+        }
     }
 }
