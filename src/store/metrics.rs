@@ -3,6 +3,8 @@
 //! Each metric is defined in [`text`], and computed there when Prometheus asks for it. In between it costs nothing,
 //! except for the counters that it reads. Names and units follow the conventions of Prometheus.
 
+mod sets;
+
 use crate::core::accounts::Purpose;
 use crate::core::request::latency::{BUCKETS, upper_bound};
 use crate::core::ring::census::{Census, Redundancy, Reroutes};
@@ -79,7 +81,7 @@ impl Metrics {
     ) {
         let values = values.into_iter().map(|(labels, timings)| {
             let mut metric = labeled(labels);
-            metric.set_histogram(histogram(timings));
+            metric.set_histogram(histogram(timings.counts(), timings.sum()));
             metric
         });
         self.add(MetricType::HISTOGRAM, name, help, values.collect());
@@ -97,11 +99,11 @@ fn labeled<const N: usize>(labels: Labels<'_, N>) -> Metric {
 }
 
 /// Has one bucket for each doubling from 64 µs to 67 s. The counters have four times as many.
-fn histogram(timings: &Timings) -> Histogram {
+fn histogram(counts: impl Iterator<Item = u64>, sum: Duration) -> Histogram {
     const SHORTEST: Duration = Duration::from_micros(64);
     const LONGEST: Duration = Duration::from_micros(1 << 26);
     let (mut count, mut buckets) = (0, Vec::new());
-    for (bucket, more) in (0..BUCKETS).zip(timings.counts()) {
+    for (bucket, more) in (0..BUCKETS).zip(counts) {
         count += more;
         let bound = upper_bound(bucket);
         if bound.as_micros().is_power_of_two() && (SHORTEST..=LONGEST).contains(&bound) {
@@ -113,7 +115,7 @@ fn histogram(timings: &Timings) -> Histogram {
     }
     let mut histogram = Histogram::default();
     histogram.set_sample_count(count);
-    histogram.set_sample_sum(timings.sum().as_secs_f64());
+    histogram.set_sample_sum(sum.as_secs_f64());
     histogram.set_bucket(buckets);
     histogram
 }
@@ -141,6 +143,9 @@ pub(crate) fn text(
         all.of_disk(store);
         all.of_damage(store);
         all.of_sweeps(store);
+    }
+    if let Some(signals) = store.and_then(SegmentHost::signals) {
+        all.of_sets(&signals);
     }
     all.of_data(store.and_then(SegmentHost::holdings));
     TextEncoder::new().encode_to_string(&all.0)

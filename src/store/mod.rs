@@ -66,6 +66,7 @@ use crate::core::ring::layout::Layout;
 use crate::core::ring::leave::Sent;
 use crate::core::ring::token::Epoch;
 use crate::core::ring::transition::RingChange;
+use crate::core::sets::Signals;
 use crate::core::tree::sweep::Backlog;
 use crate::core::upkeep::handoff;
 use crate::location::state::NodeState;
@@ -352,6 +353,10 @@ impl SegmentHost for Store {
     fn check_collections(&self) -> Boxed<Result<Vec<bytes::Bytes>, tonic::Status>> {
         let upkeep = self.upkeep.clone();
         Box::pin(async move { Ok(upkeep::lost_pages::check(&upkeep).await?) })
+    }
+
+    fn signals(&self) -> Option<Arc<Signals>> {
+        self.owner.executor.signals.load_full()
     }
 
     fn sweeps(&self) -> Option<Backlog> {

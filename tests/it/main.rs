@@ -52,6 +52,8 @@ mod room;
 mod scan;
 mod service;
 mod services;
+#[cfg(feature = "log")]
+mod sets;
 mod settings;
 mod storectl;
 mod stories_change;

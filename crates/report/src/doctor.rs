@@ -3,6 +3,7 @@
 mod copies;
 mod encryption;
 mod links;
+mod sets;
 mod traffic;
 mod zones;
 
@@ -129,6 +130,7 @@ pub fn examine(status: &StatusResponse, layout: &Layout, now_ms: u64) -> Vec<Fin
     }
     let may_fail = counted(status.may_lose, "node");
     all.one(weak, &format!("{may_fail} may fail without any effect on requests"));
+    all.found.extend(sets::leaders(status).map(|text| Finding { ok: true, text }));
     if let Some(problems) = zone_problems(status, layout) {
         all.one(problems, SURVIVES_ZONE);
     }
@@ -318,6 +320,7 @@ pub fn hints(status: &StatusResponse, layout: &Layout) -> Vec<String> {
     };
     encryption::ignored_users(status)
         .into_iter()
+        .chain(status.nodes.iter().filter_map(sets::catch_up))
         .chain(links::slow(status, layout))
         .chain(status.nodes.iter().filter_map(refused))
         .chain(encryption::uncertified_hosts(status))

@@ -13,14 +13,14 @@ use thrifty_core::ring::node::{Address, NodeId};
 use thrifty_core::ring::protocol::{COLLECTIONS, TRANSACTIONS};
 use thrifty_core::ring::token::Token;
 use thrifty_wire::convert;
-use thrifty_wire::location::{NodeState, NodeStatus, StatusResponse};
+use thrifty_wire::location::{NodeState, NodeStatus, ReplicaSets, StatusResponse};
 use thrifty_wire::text::bytes::base64;
 use thrifty_wire::text::counted;
 
 /// The state of a ring and of each of its nodes.
 pub fn status(status: &StatusResponse, layout: &Layout) -> Value {
     let node = |n: &NodeStatus| {
-        json!({
+        let mut object = json!({
             "id": id(n).to_string(), "address": n.address, "state": state(n), "segments": n.segments,
             "keys": n.keys, "bytes": n.bytes, "last_heard_ms": n.last_heard_ms, "name": n.name, "zone": n.zone,
             "weight": n.weight, "durable": n.durable, "pulled": n.pulled, "to_pull": n.to_pull,
@@ -36,7 +36,13 @@ pub fn status(status: &StatusResponse, layout: &Layout) -> Value {
                 "keys": sent.keys, "all_keys": sent.all_keys, "bytes": sent.bytes, "all_bytes": sent.all_bytes,
                 "left_ms": sent.time_left().map(|left| left.as_millis() as u64),
             })),
-        })
+        });
+        if let Some(ReplicaSets { led_sets, led_segments, incomplete_segments }) = replica_sets(n) {
+            object["replica_sets"] = json!({
+                "led_sets": led_sets, "led_segments": led_segments, "incomplete_segments": incomplete_segments,
+            });
+        }
+        object
     };
     let Redundancy { without_quorum, without_room, lacking, unknown, .. } = redundancy(status, layout);
     json!({
@@ -202,6 +208,16 @@ fn replicas(number: u32) -> Value {
 /// Whether a node has lost segments.
 pub fn is_healing(node: &NodeStatus) -> bool {
     node.disk().is_some_and(|disk| disk.lost_segments > 0)
+}
+
+/// What a node does in its replica sets; `None` if it has not answered, or if these have no logs.
+pub fn replica_sets(node: &NodeStatus) -> Option<ReplicaSets> {
+    node.health.as_ref()?.replica_sets
+}
+
+/// The number of segments in which a node is catching up; `None` if it is not.
+pub fn catching_up(node: &NodeStatus) -> Option<u32> {
+    replica_sets(node).map(|sets| sets.incomplete_segments).filter(|segments| *segments > 0)
 }
 
 /// Whether the disk of a node hangs.

@@ -8,7 +8,8 @@ use crate::core::ring::layout::Layout;
 use crate::core::ring::node::NodeId;
 use crate::core::ring::token::{Segment, Token};
 use crate::gateway::activity::Activity;
-use crate::gateway::json::{id, state};
+use crate::gateway::json::{catching_up, id, replica_sets, state};
+use crate::text::counted;
 use crate::wire::location::{NodeState, NodeStatus};
 use maud::{Markup, html};
 use std::f64::consts::TAU;
@@ -194,13 +195,16 @@ pub(super) fn nodes(sample: &Sample, me: NodeId) -> Markup {
     let ring = sample.history.back().map(|point| &point.activity);
     let watches = total(|node| Some(node.watches));
     let has_zones = all.iter().any(|node| !node.zone.is_empty());
+    let has_logs = all.iter().any(|node| replica_sets(node).is_some());
     html! {
         table {
             caption { "Nodes" }
             thead { tr {
                 th scope="col" { "node" }
                 @if has_zones { th scope="col" class="text" { "zone" } }
-                th scope="col" class="text" { "state" } th scope="col" { "keys" }
+                th scope="col" class="text" { "state" }
+                @if has_logs { th scope="col" { "leads" } }
+                th scope="col" { "keys" }
                 th scope="col" { "size" } th scope="col" { "free" } th scope="col" { "requests/s" } th scope="col" { "p99" }
                 th scope="col" { "clock" }
                 @if watches > 0 { th scope="col" { "watches" } }
@@ -219,8 +223,14 @@ pub(super) fn nodes(sample: &Sample, me: NodeId) -> Markup {
                     td data-label="state" class={ "text " (shown_state(node)) } {
                         (shown_state(node))
                         @if node.full { ", full" }
+                        @if let Some(left) = catching_up(node) {
+                            ", catching up " small { (counted(left, "segment")) " left" }
+                        }
                         @if node.to_pull > node.pulled { " " (moving(node, activity)) }
                     }
+                    @if has_logs { td data-label="leads" {
+                        (replica_sets(node).map_or("?".into(), |sets| counted(sets.led_segments, "segment")))
+                    } }
                     td data-label="keys" { (node.keys.map_or("?".into(), thousands)) }
                     td data-label="size" { (node.bytes.map_or("?".into(), bytes)) }
                     td data-label="free" { (node.health.as_ref().and_then(|h| h.free_bytes).map_or("?".into(), bytes)) }
@@ -233,7 +243,7 @@ pub(super) fn nodes(sample: &Sample, me: NodeId) -> Markup {
                 }
             } }
             @if all.len() > 1 { tfoot { tr {
-                th scope="row" { "all copies together" } @if has_zones { td {} } td {}
+                th scope="row" { "all copies together" } @if has_zones { td {} } td {} @if has_logs { td {} }
                 td data-label="keys" { (thousands(total(|node| node.keys))) }
                 td data-label="size" { (bytes(total(|node| node.bytes))) } td {}
                 td data-label="requests/s" { (ring.map_or("–".into(), |done| rate(done.requests_per_s))) }

@@ -161,6 +161,11 @@ pub(crate) fn headline(status: &StatusResponse, layout: &Layout) -> String {
             if healing == 1 { "1 node is".into() } else { format!("{healing} nodes are") }
         );
     }
+    let catching_up = status.nodes.iter().filter_map(told::catching_up).count();
+    if catching_up > 0 {
+        let is = if catching_up == 1 { "is" } else { "are" };
+        line += &format!("; {} {is} catching up", counted(catching_up, "node"));
+    }
     if phase(status) != Phase::Stable {
         let (phase, epoch, moving, least) =
             (phase(status).name(), status.epoch, status.moving, status.moving_least);
@@ -174,6 +179,10 @@ pub(crate) fn headline(status: &StatusResponse, layout: &Layout) -> String {
 fn table(status: &StatusResponse) -> Table {
     let moving = phase(status) != Phase::Stable || status.nodes.iter().any(|n| n.to_pull > 0);
     let mut header = vec!["node", "address", "state", "segments", "keys", "bytes", "last heard"];
+    let has_logs = status.nodes.iter().any(|node| told::replica_sets(node).is_some());
+    header.extend(has_logs.then_some("leads"));
+    let catches_up = status.nodes.iter().any(|node| told::catching_up(node).is_some());
+    header.extend(catches_up.then_some("catching up"));
     header.extend(moving.then_some("gathered"));
     let off = status.nodes.iter().any(|node| clock(node) != IN_TIME);
     header.extend(off.then_some("clock"));
@@ -198,6 +207,8 @@ fn table(status: &StatusResponse) -> Table {
             right(node.bytes.map_or("?".into(), bytes)),
             right(node.last_heard_ms.map_or("never".into(), ago)),
         ];
+        row.extend(has_logs.then(|| right(leads(node))));
+        row.extend(catches_up.then(|| right(catching_up(node))));
         row.extend(moving.then(|| right(format!("{}/{}", node.pulled, node.to_pull))));
         row.extend(off.then(|| right(clock(node))));
         row.extend(cached.then(|| right(cache(node).unwrap_or("-".into()))));
@@ -228,6 +239,19 @@ pub(crate) fn right(text: String) -> Cell {
 /// A number of bytes in a fitting unit.
 pub(crate) fn bytes(count: u64) -> String {
     indicatif::BinaryBytes(count).to_string()
+}
+
+/// The segments whose sets a node leads.
+fn leads(node: &NodeStatus) -> String {
+    match told::replica_sets(node).map(|sets| sets.led_segments) {
+        None => "?".into(),
+        Some(0) => "-".into(),
+        Some(segments) => counted(segments, "segment"),
+    }
+}
+
+fn catching_up(node: &NodeStatus) -> String {
+    told::catching_up(node).map_or("-".into(), |segments| format!("{} left", counted(segments, "segment")))
 }
 
 /// The hit rate of a node's cache; `None` if there were no reads for it.

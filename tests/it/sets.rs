@@ -1,0 +1,97 @@
+//! What operators see of replica sets with logs: who leads, and who is catching up.
+
+use crate::rig::http::{ask, metrics};
+use crate::rig::{Node, Rig, Signal, addresses, until};
+
+/// A leader's buffer has fewer values of a megabyte, so a follower that misses them has to skip.
+const MORE_THAN_BUFFERED: usize = 20;
+
+fn metric(node: &Node<'_>, name: &str) -> f64 {
+    metrics(node)[&format!("thrifty_{name}")]
+}
+
+/// Waits until one of three or two nodes leads their only set, and returns its place.
+fn leader(nodes: &[Node<'_>]) -> usize {
+    until("one node leads", || {
+        let led = Vec::from_iter(nodes.iter().map(|node| metric(node, "segments_led")));
+        let leader = led.iter().position(|segments| *segments == 64.0);
+        leader.filter(|_| led.iter().sum::<f64>() == 64.0).ok_or(led)
+    })
+}
+
+/// What `status`, `doctor` and the page say at a node.
+fn reports(rig: &Rig, node: &Node<'_>) -> [String; 3] {
+    let storectl =
+        |command| String::from_utf8(rig.tool("storectl", &["--peer", &node.address(), command]).stdout);
+    let page = ask(&node.address(), "GET /", &[], b"").unwrap();
+    [storectl("status").unwrap(), storectl("doctor").unwrap(), page.text().to_owned()]
+}
+
+#[test]
+fn reports_name_the_leader_and_follow_a_takeover() {
+    let rig = Rig::new();
+    let mut nodes = rig.ring_of(3);
+    let client = rig.client(&addresses(&nodes));
+    rig.wait(client.put("a", "apple")).unwrap();
+    let mut first = nodes.remove(leader(&nodes));
+    let [status, doctor, page] = reports(&rig, &nodes[0]);
+    let row = status.lines().find(|row| row.contains(&first.address())).unwrap();
+    assert!(status.contains("leads") && row.contains("64 segments"), "{status}");
+    assert!(doctor.contains(&format!("{} leads 64 of 64 segments", first.address())), "{doctor}");
+    assert!(page.contains("<td data-label=\"leads\">64 segments</td>"), "{page}");
+    assert_eq!(metric(&first, "sets_led"), 1.0);
+
+    let counts =
+        |node: &Node<'_>| ["takeovers_total", "commit_duration_seconds_count"].map(|name| metric(node, name));
+    let before = Vec::from_iter(nodes.iter().map(counts));
+    first.kill();
+    rig.wait(client.put("a", "almond")).unwrap();
+    let second = leader(&nodes);
+    until("the takeover and the commit are counted", || {
+        let now = counts(&nodes[second]);
+        if now[0] > before[second][0] && now[1] > before[second][1] { Ok(()) } else { Err(now) }
+    });
+
+    // Alone, it can append, but not commit.
+    let put = |value: &[u8]| ask(&nodes[second].address(), "PUT /v1/kv/a", &[], value).unwrap().status;
+    assert_eq!(put(b"apricot"), 204);
+    until("all is committed", || (metric(&nodes[second], "uncommitted_bytes") == 0.0).then_some(()));
+    nodes[1 - second].signal(Signal::STOP);
+    assert_ne!(put(&[b'v'; 1000]), 204);
+    until("the tail shows", || (metric(&nodes[second], "uncommitted_bytes") > 1000.0).then_some(()));
+}
+
+#[test]
+#[ignore = "gate"]
+fn full_node_that_has_missed_writes_counts_in_quorums_and_catches_up_when_it_has_room() {
+    let rig = Rig::new();
+    let mut nodes = rig.ring_of(3);
+    let (client, address) = (rig.client(&addresses(&nodes[..2])), nodes[2].address());
+    let reserve = format!("--disk-reserve={}MiB", (metric(&nodes[2], "free_bytes") * 1.5) as u64 >> 20);
+    nodes[2].kill();
+    rig.sees_down(&nodes[0].address(), &address);
+    for key in 0..MORE_THAN_BUFFERED {
+        rig.wait(client.put(key.to_string(), vec![b'v'; 1_000_000])).unwrap();
+    }
+
+    // A full node copies nothing. It gets entries only if the set needs it for a majority.
+    nodes[1].kill();
+    nodes[2] = rig.node("3", &address, &[&reserve]);
+    let found = until("the two nodes serve a read", || rig.wait(client.get("7")));
+    assert_eq!(found.unwrap().value.len(), 1_000_000);
+    nodes[2].says("has missed writes, and is catching up");
+    assert_eq!(metric(&nodes[2], "skips_total"), 1.0);
+    assert!(metric(&nodes[2], "segments_incomplete") > 0.0);
+    let [status, doctor, _] = reports(&rig, &nodes[0]);
+    assert!(status.contains("1 node is catching up") && status.contains("segments left"), "{status}");
+    assert!(doctor.contains(&format!("{address} is catching up")), "{doctor}");
+    until("the page shows it", || reports(&rig, &nodes[0])[2].contains("full, catching up").then_some(()));
+
+    nodes[2].kill();
+    nodes[2] = rig.node("3", &address, &[]);
+    nodes[1] = rig.node("2", &nodes[1].address(), &[]);
+    rig.settled(&nodes);
+    until("it has caught up", || (metric(&nodes[2], "segments_incomplete") == 0.0).then_some(()));
+    rig.identical(&address);
+    assert!(!reports(&rig, &nodes[0])[0].contains("catching up"));
+}
