@@ -52,8 +52,16 @@ impl Links {
                 }
                 _ = tick.tick() => {
                     let Some(layout) = location.layout() else { continue };
-                    let waits = self.waits();
+                    let mut waits = self.waits();
+                    let backlogs = self.outbound.take_backlogs();
                     let mut prober = self.prober.lock();
+                    for (to, backlog) in backlogs {
+                        let wait = waits.entry(to).or_default();
+                        *wait = backlog.wait.max(*wait);
+                        if backlog.has_overflowed {
+                            prober.overflowed(to);
+                        }
+                    }
                     if installed.replace((layout.ring, layout.epoch)) != Some((layout.ring, layout.epoch)) {
                         prober.install(&layout, self.ring.me);
                     }

@@ -7,13 +7,19 @@
 //! that they delay no append. A queue keeps its order. The transport takes all that is queued as one **batch**, and
 //! encodes it outside the thread of the sets. A batch is one frame, unless it is too large for that.
 //!
+//! A leader limits the bytes in flight itself, so a link that is too narrow seldom fills its queue. The
+//! [prober](crate::core::ring::probes) therefore also takes a queue for full if its messages wait for too long.
+//!
 //! While frames arrive, the receiver acknowledges them twice a second. Without that, the sender reconnects. After a
 //! partition, TCP would otherwise wait for about as long as that has lasted. An idle stream carries nothing.
 
 use super::{Links, client, greeting};
+use crate::core::coordinator::TraceId;
 use crate::core::ring::node::NodeId;
+use crate::core::ring::probes::LONGEST;
 use crate::core::sets::{Body, Message, codec};
 use crate::store::error::StoreError;
+use crate::wire::convert::id_bytes;
 use crate::wire::pipe::{FRAME_BYTES, FRAME_ITEMS, SMALL};
 use crate::wire::progress::Received;
 use crate::wire::reset::Connections;
@@ -44,6 +50,9 @@ const MAX_PART_BYTES: usize = MAX_MESSAGE_BYTES - 1024;
 
 /// A queue with this many bytes takes no more messages. That limits the memory that a hanging node can cost this one.
 const QUEUE_BYTES: usize = 32 << 20;
+
+/// The most traces in one batch.
+pub(in crate::store) const MAX_TRACES: usize = 64;
 
 /// The time between two acknowledgements of a stream that is not idle.
 pub(in crate::store) const ACKNOWLEDGE_EVERY: Duration = Duration::from_millis(500);
@@ -80,9 +89,10 @@ struct Queue {
 
 #[derive(Default)]
 struct State {
-    /// Each with its estimated size.
-    messages: VecDeque<(Message, usize)>,
+    messages: VecDeque<Queued>,
     bytes: usize,
+    /// Whether it has dropped a message since the prober's last look.
+    has_dropped: bool,
     /// Wakes the stream, or the task that opens one.
     waker: Option<Waker>,
     /// The number of streams that have ended. The transport may still poll one of them.
@@ -91,16 +101,38 @@ struct State {
     sent_frames: u64,
 }
 
+struct Queued {
+    message: Message,
+    /// Its estimated size.
+    bytes: usize,
+    since: Instant,
+    /// The traced writes that it appends, or that the messages right behind it do.
+    traces: Vec<TraceId>,
+}
+
+/// The messages that a queue of the log has now, as the prober needs to know them.
+#[derive(PartialEq, Eq, Debug)]
+pub(super) struct Backlog {
+    /// How long the first one has waited.
+    pub(super) wait: Duration,
+    pub(super) has_overflowed: bool,
+}
+
 impl Links {
-    /// Sends messages to another node, in order. Any thread may call it, and it never waits.
-    pub(in crate::store) fn replicate(self: &Arc<Self>, to: NodeId, mut messages: Vec<Message>) {
+    /// Sends messages to another node, in order. That logs the `traces`. Any thread may call it, and it never waits.
+    pub(in crate::store) fn replicate(
+        self: &Arc<Self>,
+        to: NodeId,
+        mut messages: Vec<Message>,
+        traces: Vec<TraceId>,
+    ) {
         if self.is_down(to) {
             return;
         }
         let pages = Vec::from_iter(messages.extract_if(.., |message| is_page(message)));
-        for (class, messages) in [(Class::Log, messages), (Class::Pages, pages)] {
+        for (class, messages, traces) in [(Class::Log, messages, traces), (Class::Pages, pages, Vec::new())] {
             if !messages.is_empty() {
-                self.outbound.queue(to, class).push(messages);
+                self.outbound.queue(to, class).push(messages, traces);
             }
         }
     }
@@ -174,6 +206,13 @@ fn is_page(message: &Message) -> bool {
 }
 
 impl Outbound {
+    /// The backlog for each peer. Pages don't count, because a copy uses all the bandwidth that it gets.
+    pub(super) fn take_backlogs(&self) -> Vec<(NodeId, Backlog)> {
+        let queues = self.queues.lock();
+        let of_logs = queues.iter().filter(|((_, class), _)| *class == Class::Log);
+        of_logs.map(|((to, _), queue)| (*to, queue.take_backlog())).collect()
+    }
+
     fn queue(&self, to: NodeId, class: Class) -> Arc<Queue> {
         let add = || {
             self.added.notify_one();
@@ -185,21 +224,29 @@ impl Outbound {
 
 impl Queue {
     /// Adds messages, and drops those for which it has no space.
-    fn push(&self, messages: Vec<Message>) {
+    fn push(&self, messages: Vec<Message>, mut traces: Vec<TraceId>) {
         let mut messages = messages.into_iter();
+        let since = Instant::now();
         let mut state = self.state.lock();
         while state.bytes < QUEUE_BYTES
             && let Some(message) = messages.next()
         {
             let bytes = codec::estimate(&message);
             state.bytes += bytes;
-            state.messages.push_back((message, bytes));
+            state.messages.push_back(Queued { message, bytes, since, traces: std::mem::take(&mut traces) });
         }
+        state.has_dropped |= messages.len() > 0;
         let waker = state.waker.take();
         drop(state);
         if let Some(waker) = waker {
             waker.wake();
         }
+    }
+
+    fn take_backlog(&self) -> Backlog {
+        let mut state = self.state.lock();
+        let wait = state.messages.front().map_or(Duration::ZERO, |first| first.since.elapsed());
+        Backlog { wait, has_overflowed: std::mem::take(&mut state.has_dropped) || wait >= LONGEST }
     }
 
     /// Drops what has waited for a stream that has ended. The sets will send newer messages.
@@ -239,15 +286,16 @@ impl State {
         Poll::Ready(())
     }
 
-    /// Moves the messages of the next batch to `batch`. Returns their estimated size.
-    fn take_batch(&mut self, batch: &mut Vec<Message>) -> usize {
+    /// Moves the messages of the next batch to `batch`, and their traces to `traces`. Returns their estimated size.
+    fn take_batch(&mut self, batch: &mut Vec<Message>, traces: &mut Vec<TraceId>) -> usize {
         let mut taken = 0;
         while taken < FRAME_BYTES
             && batch.len() < FRAME_ITEMS
-            && let Some((message, bytes)) = self.messages.pop_front()
+            && let Some(queued) = self.messages.pop_front()
         {
-            batch.push(message);
-            taken += bytes;
+            batch.push(queued.message);
+            traces.extend(queued.traces);
+            taken += queued.bytes;
         }
         self.bytes -= taken;
         if self.messages.is_empty() {
@@ -288,9 +336,10 @@ impl Stream for Frames {
             return Poll::Ready(None);
         }
         let mut estimate = 0;
+        let mut traces = Vec::new();
         if unsent.is_empty() {
             ready!(state.poll_filled(context));
-            estimate = state.take_batch(batch);
+            estimate = state.take_batch(batch, &mut traces);
         }
         state.sent_frames += 1;
         drop(state);
@@ -303,7 +352,13 @@ impl Stream for Frames {
         } else {
             std::mem::take(unsent)
         };
-        Poll::Ready(Some(ReplicateRequest { hello: None, part, following_bytes: unsent.len() as u32 }))
+        let traces = traces.into_iter().take(MAX_TRACES).map(|trace| id_bytes(trace.get())).collect();
+        Poll::Ready(Some(ReplicateRequest {
+            hello: None,
+            part,
+            following_bytes: unsent.len() as u32,
+            traces,
+        }))
     }
 }
 
@@ -357,21 +412,34 @@ mod tests {
         let mut frames = Frames::new(queue.clone());
         assert_eq!(ready_frames(&mut frames), []);
         for _ in 0..10 {
-            queue.push(vec![append(10), append(20)]);
+            queue.push(vec![append(10), append(20)], Vec::new());
         }
         assert_eq!(ready_frames(&mut frames).len(), 1);
         assert_eq!(queue.state.lock().bytes, 0);
     }
 
-    #[test]
-    fn a_full_queue_drops_messages_until_it_is_sent() {
+    #[tokio::test(start_paused = true)]
+    async fn a_full_queue_drops_messages_until_it_is_sent() {
         let queue = Arc::new(Queue::default());
         let mut frames = Frames::new(queue.clone());
         let message = append(1 << 20);
-        queue.push(vec![message.clone(); 40]);
+        queue.push(vec![message.clone(); 40], Vec::new());
+        assert_eq!([(); 2].map(|()| queue.take_backlog().has_overflowed), [true, false]);
         assert_eq!(ready_frames(&mut frames).len(), QUEUE_BYTES >> 20);
-        queue.push(vec![message]);
+        queue.push(vec![message], Vec::new());
         assert_eq!(ready_frames(&mut frames).len(), 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_queue_whose_messages_wait_for_too_long_counts_as_full() {
+        let queue = Arc::new(Queue::default());
+        queue.push(vec![append(1)], Vec::new());
+        for (wait, has_overflowed) in [(LONGEST / 2, false), (LONGEST, true)] {
+            sleep(LONGEST / 2).await;
+            assert_eq!(queue.take_backlog(), Backlog { wait, has_overflowed });
+        }
+        ready_frames(&mut Frames::new(queue.clone()));
+        assert_eq!(queue.take_backlog(), Backlog { wait: Duration::ZERO, has_overflowed: false });
     }
 
     #[test]
@@ -388,7 +456,7 @@ mod tests {
         let queue = Arc::new(Queue::default());
         let mut ended = Frames::new(queue.clone());
         queue.end_stream();
-        queue.push(vec![append(1)]);
+        queue.push(vec![append(1)], Vec::new());
         assert_eq!(ended.next().now_or_never(), Some(None));
         assert_eq!(ready_frames(&mut Frames::new(queue)).len(), 1);
     }
@@ -399,7 +467,7 @@ mod tests {
         let mut frames = Frames::new(queue.clone());
         let mut waiting = std::pin::pin!(queue.unless_stalled::<()>(1, std::future::pending()));
         assert!(tokio::time::timeout(10 * ACKNOWLEDGE_TIMEOUT, &mut waiting).await.is_err());
-        queue.push(vec![append(1)]);
+        queue.push(vec![append(1)], Vec::new());
         ready_frames(&mut frames);
         let sent = Instant::now();
         assert!(waiting.await.is_err());

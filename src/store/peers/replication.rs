@@ -9,18 +9,20 @@
 use super::Peers;
 use super::answering::HELLO;
 use super::inbound_links::{InboundLink, InboundLinks};
+use crate::core::coordinator::TraceId;
 use crate::core::ring::layout::Layout;
 use crate::core::ring::node::NodeId;
 use crate::core::sets::Message;
 use crate::core::sets::codec::{self, Context, DecodeError};
 use crate::location::tasks;
 use crate::store::error::StoreError;
-use crate::store::links::replication::{ACKNOWLEDGE_EVERY, MAX_BATCH_BYTES};
+use crate::store::links::replication::{ACKNOWLEDGE_EVERY, MAX_BATCH_BYTES, MAX_TRACES};
 use crate::store::messages::{Streamed, streamed};
 use crate::wire::budget::{Budget, Held};
 use crate::wire::convert::{self, Malformed};
 use crate::wire::pipe::FRAME_ITEMS;
 use crate::wire::store::{ReplicateRequest, ReplicateResponse};
+use crate::wire::trace::Trace;
 use crate::wire::upload::Upload;
 use bytes::{Buf, Bytes};
 use std::convert::Infallible;
@@ -159,6 +161,7 @@ impl Receiver<'_> {
                     "only a member may send a batch of several frames".into(),
                 ));
             }
+            log_traces(from, &first);
             let (batch, held) = self.read_batch(first).await?;
             let layout = self.peers.ring.layout()?;
             if layout.ring != ring_id {
@@ -244,6 +247,13 @@ impl Receiver<'_> {
         self.activity.frames.fetch_add(frame.is_some().into(), Ordering::Relaxed);
         self.activity.has_arrived.notify_one();
         Ok(frame)
+    }
+}
+
+fn log_traces(from: NodeId, frame: &ReplicateRequest) {
+    let ids = frame.traces.iter().take(MAX_TRACES).filter_map(|id| id[..].try_into().ok());
+    for trace in ids.map(u128::from_be_bytes).filter_map(TraceId::new) {
+        Trace::from(trace).say(format_args!("node {from:.8} asks this one to store a record"));
     }
 }
 

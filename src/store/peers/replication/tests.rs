@@ -65,7 +65,7 @@ impl Pair {
     }
 
     fn send(&self, messages: Vec<Message>) {
-        self.sender.replicate(RECEIVER, messages);
+        self.sender.replicate(RECEIVER, messages, Vec::new());
     }
 
     async fn next_batch(&mut self) -> (NodeId, Vec<Message>, Held) {
@@ -163,7 +163,7 @@ fn batch_of(messages: &[Message]) -> Bytes {
 }
 
 fn frame(part: impl Into<Bytes>, following_bytes: u32) -> ReplicateRequest {
-    ReplicateRequest { hello: None, part: part.into(), following_bytes }
+    ReplicateRequest { part: part.into(), following_bytes, ..ReplicateRequest::default() }
 }
 
 #[tokio::test]
@@ -176,7 +176,7 @@ async fn messages_of_any_size_arrive_in_order_from_a_thread_without_a_runtime() 
     let chunks = Vec::from_iter(messages.chunks(100).map(<[_]>::to_vec));
     std::thread::spawn(move || {
         for chunk in chunks {
-            links.replicate(RECEIVER, chunk);
+            links.replicate(RECEIVER, chunk, Vec::new());
         }
     });
     pair.expect(SENDER, &messages).await;
@@ -224,7 +224,7 @@ async fn a_stream_that_the_receiver_has_ended_is_replaced() {
         let mut resends = tokio::time::interval(Duration::from_millis(20));
         loop {
             resends.tick().await;
-            links.replicate(RECEIVER, vec![message.clone()]);
+            links.replicate(RECEIVER, vec![message.clone()], Vec::new());
         }
     });
     for _ in 0..3 {
