@@ -326,19 +326,30 @@ impl Committer {
         None
     }
 
-    /// Runs `save`, makes the engine durable, and checks the free space. Blocks.
-    pub(in crate::store) fn sync(
+    /// Runs `write` under the watchdog, and checks the free space. Blocks.
+    pub(in crate::store) fn write(
         &self,
-        save: impl FnOnce() -> Result<(), StorageError>,
-    ) -> Result<(), StorageError> {
+        write: impl FnOnce() -> Result<(), Arc<StorageError>>,
+    ) -> Result<(), Arc<StorageError>> {
         self.watchdog.begins();
-        save()?;
-        let begun = Instant::now();
-        self.replica.sync()?;
-        self.watchdog.synced(begun.elapsed());
+        write()?;
         self.watchdog.ends();
         self.space.look(&self.replica);
         Ok(())
+    }
+
+    /// The same, but it also makes the engine durable.
+    pub(in crate::store) fn sync(
+        &self,
+        write: impl FnOnce() -> Result<(), Arc<StorageError>>,
+    ) -> Result<(), Arc<StorageError>> {
+        self.write(|| {
+            write()?;
+            let begun = Instant::now();
+            self.replica.sync()?;
+            self.watchdog.synced(begun.elapsed());
+            Ok(())
+        })
     }
 
     /// Detects a disk that hangs.

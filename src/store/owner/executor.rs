@@ -4,16 +4,17 @@ use super::Owner;
 use crate::core::executor::{Executor, Input};
 use crate::core::log::Term;
 use crate::core::replica::Replica;
-use crate::core::replica::store::ReplicaStore;
+use crate::core::replica::store::{Buffer, ReplicaStore};
 use crate::core::ring::layout::{Layout, Phase, Standing};
 use crate::core::ring::node::NodeId;
-use crate::core::sets::{Config, Damage, Message, Placement, Recovered, Set, Store, founding};
+use crate::core::sets::{Config, Damage, Message, Placement, Recovered, Set, Signals, Store, founding};
 use crate::core::upkeep::Progress;
 use crate::location::state::load_promises;
 use crate::storage::StorageError;
 use crate::storage::engine::Engine;
 use crate::store::commit::committer::AnyEngine;
 use crate::wire::budget::Held;
+use arc_swap::ArcSwapOption;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -24,28 +25,40 @@ use tokio::sync::{mpsc, oneshot, watch};
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 
 /// The executor of a running node.
-pub(in crate::store) type NodeExecutor = Executor<ReplicaStore<AnyEngine>>;
+pub(in crate::store) type NodeExecutor = Executor<Arc<Buffer<AnyEngine>>>;
 
-/// What the executor's thread receives.
+/// The executor, as it was opened at the first layout.
+pub(in crate::store) struct Opened {
+    pub(in crate::store) executor: NodeExecutor,
+    /// Its store.
+    pub(in crate::store) buffer: Arc<Buffer<AnyEngine>>,
+    /// The promises that it has found.
+    pub(in crate::store) promises: Vec<(Arc<Set>, Term)>,
+}
+
+/// What the executor's task receives.
 pub(in crate::store) enum Event {
-    /// The executor, as it was opened at the first layout, and the promises that it has found.
-    Opened(Box<NodeExecutor>, Vec<(Arc<Set>, Term)>),
+    Opened(Box<Opened>),
     Inputs(Vec<Input>),
     /// Messages of another node, with their memory.
     Messages(NodeId, Vec<Message>, Held),
     /// Looks at the executor after the next step.
-    Inspect(Box<dyn FnOnce(&NodeExecutor) + Send>),
+    Inspect(Inspection),
 }
+
+pub(in crate::store) type Inspection = Box<dyn FnOnce(&NodeExecutor) + Send>;
 
 /// Takes events for the executor. The memory budgets of requests and links limit what waits here.
 pub(in crate::store) struct Mailbox {
     sender: mpsc::UnboundedSender<Event>,
-    /// The thread takes it when it starts.
+    /// The task takes it when it starts.
     pub(in crate::store) receiver: Mutex<Option<mpsc::UnboundedReceiver<Event>>>,
     /// Whether a step hangs. The node answers no pings meanwhile, so that the others take its sets over.
     pub(in crate::store) hangs: watch::Sender<bool>,
     /// The number of answers to fetches so far.
     pub(in crate::store) fetched: AtomicU64,
+    /// The state of the sets a moment ago. So no report waits for a step.
+    pub(in crate::store) signals: ArcSwapOption<Signals>,
 }
 
 impl Mailbox {
@@ -56,6 +69,7 @@ impl Mailbox {
             receiver: Mutex::new(Some(receiver)),
             hangs: watch::Sender::default(),
             fetched: AtomicU64::new(0),
+            signals: ArcSwapOption::empty(),
         }
     }
 
@@ -89,9 +103,11 @@ impl Owner {
         let promises = load_promises(&*self.vault)?;
         let recovered =
             Recovered { placement, stored: store.stored().clone(), promises: promises.clone(), damage };
-        let executor =
-            Executor::open(self.sets_config(), store, recovered, self.ring.me.low() ^ self.generation)?;
-        self.executor.send(Event::Opened(Box::new(executor), promises));
+        let buffer = Buffer::new(store);
+        let secret = self.ring.me.low() ^ self.generation;
+        let executor = Executor::open(self.sets_config(), buffer.clone(), recovered, secret)?;
+        self.executor.signals.store(Some(executor.sets().signals().into()));
+        self.executor.send(Event::Opened(Box::new(Opened { executor, buffer, promises })));
         Ok(())
     }
 

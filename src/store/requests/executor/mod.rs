@@ -1,65 +1,81 @@
 //! Runs the core's [`Executor`](crate::core::executor::Executor).
 //!
-//! Its steps read and write the engine. On a disk, they therefore have a thread of their own, and `syncs` has another
-//! one. So the entries for the next sync collect while the last one runs, and pings never wait for either. In memory,
-//! the steps run in a task. `timers` sends the ticks and the collections, and `health` knows how the other nodes are.
+//! Its steps run in a task, so that a request needs no further thread until it has to be durable. They write into a
+//! [`Buffer`], which the thread of `syncs` flushes. So the entries for the next sync collect while the last one runs.
+//! The steps that may be long, or may wait for that thread, move to a blocking thread: `pace` says which.
+//!
+//! `timers` sends the ticks and the collections, and `health` knows how the other nodes are. `signals` shows operators
+//! the state of the sets, and `traces` lets followers log traced writes.
 
 mod health;
+mod pace;
+mod signals;
 mod syncs;
 mod timers;
+mod traces;
 
 use super::Requests;
 use crate::core::coordinator::{self, MemoryLimits};
 use crate::core::executor::{Input, Now, Outputs};
+use crate::core::replica::store::Buffer;
 use crate::core::ring::node::NodeId;
 use crate::core::sets::{self, Body, Message};
 use crate::storage::StorageError;
 use crate::storage::memory_limit::shares;
-use crate::store::commit::committer::panic_message;
-use crate::store::owner::executor::{Event, NodeExecutor};
+use crate::store::blocking;
+use crate::store::commit::committer::AnyEngine;
+use crate::store::owner::executor::{Event, Inspection, NodeExecutor, Opened};
 use crate::store::ring::FETCH_TIMEOUT;
 use crate::wire::budget::Held;
 use crate::wire::trace::Trace;
 use futures_util::FutureExt;
 use health::Members;
+use pace::{Pace, is_full};
+use signals::Publisher;
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Weak};
 use syncs::Syncer;
 use timers::Activity;
-use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
+use traces::Traces;
 
 /// The most events that are taken at once.
 const MAX_EVENTS: usize = 256;
 
-/// The executor, and the state of its thread.
+/// The executor, and the state of its task.
 struct Running {
-    executor: Box<NodeExecutor>,
+    executor: NodeExecutor,
+    buffer: Arc<Buffer<AnyEngine>>,
     syncer: Syncer,
     members: Members,
     activity: Arc<Activity>,
+    pace: Pace,
+    traces: Traces,
     /// The inputs for the next step.
     inputs: Vec<Input>,
+    /// The memory of the messages among them.
+    received: Vec<Held>,
+    inspections: Vec<Inspection>,
     /// The nodes that have got a message, and have sent none since.
     awaited: BTreeSet<NodeId>,
     /// The memory of the keys that are locked.
     held: Held,
     /// The last fetch of a layout.
     fetching: Option<JoinHandle<()>>,
+    publisher: Publisher,
 }
 
 impl Requests {
     /// Runs the executor, from the node's first layout on.
     pub(in crate::store) async fn run_executor(self: Arc<Self>) {
         let Some(mut events) = self.owner.executor.receiver.lock().take() else { return };
-        let (executor, promises) = loop {
+        let Opened { executor, buffer, promises } = loop {
             match events.recv().await {
-                Some(Event::Opened(executor, promises)) => break (executor, promises),
+                Some(Event::Opened(opened)) => break *opened,
                 Some(_) => {}
                 None => return,
             }
@@ -67,21 +83,23 @@ impl Requests {
         let _or_stopped = self.ring.location().watch().wait_for(Option::is_some).await.is_ok();
         let activity = Arc::new(Activity::default());
         let steps = async {
-            let running = Running {
+            let running = Box::new(Running {
                 executor,
-                syncer: Syncer::start(&self.owner, promises)?,
+                syncer: Syncer::start(&self.owner, buffer.clone(), promises)?,
+                buffer,
                 members: Members::default(),
                 activity: activity.clone(),
+                pace: Pace::default(),
+                traces: Traces::default(),
                 inputs: Vec::new(),
+                received: Vec::new(),
+                inspections: Vec::new(),
                 awaited: BTreeSet::new(),
                 held: self.budget.nothing(),
                 fetching: None,
-            };
-            if self.owner.engine.needs_sync() {
-                running.start_thread(Arc::downgrade(&self), events)
-            } else {
-                running.run_here(&self, events).await
-            }
+                publisher: Publisher::default(),
+            });
+            running.run(&self, events).await
         };
         let steps = steps.map(|result| result.map_err(|error| self.owner.fail(error.to_string())));
         let _failure_is_reported =
@@ -90,76 +108,75 @@ impl Requests {
 }
 
 impl Running {
-    async fn run_here(
-        mut self,
+    async fn run(
+        mut self: Box<Self>,
         requests: &Arc<Requests>,
         mut events: mpsc::UnboundedReceiver<Event>,
-    ) -> Result<(), StorageError> {
+    ) -> Result<(), Arc<StorageError>> {
         let mut batch = Vec::new();
         while events.recv_many(&mut batch, MAX_EVENTS).await > 0 {
-            self.work(batch.drain(..), requests)?;
+            for event in batch.drain(..) {
+                self.take(event, requests);
+            }
+            if requests.owner.engine.needs_sync()
+                && self.pace.may_block(&self.inputs, &self.executor, &self.buffer)
+            {
+                let requests = requests.clone();
+                self = blocking::run(move || self.work_blocking(&requests).map(|()| self)).await?;
+            } else {
+                self.work(requests)?;
+            }
         }
         Ok(())
     }
 
-    /// The thread ends when the node is dropped.
-    fn start_thread(
-        mut self,
-        node: Weak<Requests>,
-        mut events: mpsc::UnboundedReceiver<Event>,
-    ) -> Result<(), StorageError> {
-        let runtime = Handle::current();
-        let run = move || {
-            let (_in_runtime, mut batch) = (runtime.enter(), Vec::new());
-            while events.blocking_recv_many(&mut batch, MAX_EVENTS) > 0
-                && let Some(requests) = node.upgrade()
-            {
-                let why = match catch_unwind(AssertUnwindSafe(|| self.work(batch.drain(..), &requests))) {
-                    Ok(Ok(())) => continue,
-                    Ok(Err(error)) => error.to_string(),
-                    Err(panic) => format!("the executor's thread panicked: {}", panic_message(&*panic)),
-                };
-                return requests.owner.fail(why);
+    fn take(&mut self, event: Event, requests: &Requests) {
+        match event {
+            Event::Opened(_) => unreachable!("an executor is opened once"),
+            Event::Inputs(mut inputs) => self.inputs.append(&mut inputs),
+            Event::Messages(from, messages, held) => {
+                self.receive(from, messages, requests);
+                self.received.push(held);
             }
-        };
-        let thread = std::thread::Builder::new().name("executor".into()).spawn(run);
-        thread
-            .map(drop)
-            .map_err(|source| StorageError::Io { what: "starting the executor's thread".into(), source })
+            Event::Inspect(look) => self.inspections.push(look),
+        }
     }
 
-    /// Gives the executor these events and carries out what it says, until nothing more follows at once.
-    fn work(
-        &mut self,
-        events: impl Iterator<Item = Event>,
-        requests: &Arc<Requests>,
-    ) -> Result<(), StorageError> {
-        let (mut memory, mut inspections) = (Vec::new(), Vec::new());
-        for event in events {
-            match event {
-                Event::Opened(..) => unreachable!("an executor is opened once"),
-                Event::Inputs(mut inputs) => self.inputs.append(&mut inputs),
-                Event::Messages(from, messages, held) => {
-                    self.receive(from, messages, requests);
-                    memory.push(held);
-                }
-                Event::Inspect(look) => inspections.push(look),
-            }
+    /// Like [`Running::work`], but it first waits for the disk if that has fallen behind.
+    fn work_blocking(&mut self, requests: &Arc<Requests>) -> Result<(), Arc<StorageError>> {
+        if is_full(&self.buffer) {
+            self.activity.begin_step(false, requests.ring.now());
+            self.buffer.flush()?;
         }
+        self.work(requests)
+    }
+
+    /// Gives the executor its inputs and carries out what it says, until nothing more follows at once.
+    fn work(&mut self, requests: &Arc<Requests>) -> Result<(), Arc<StorageError>> {
         let has_ticked = self.inputs.iter().any(|input| matches!(input, Input::Tick));
-        let has_work = !memory.is_empty() || self.inputs.len() > usize::from(has_ticked);
-        self.activity.begin_step(has_ticked, requests.ring.now());
+        let mut has_worked = !self.received.is_empty() || self.inputs.len() > usize::from(has_ticked);
+        let began = requests.ring.now();
+        self.activity.begin_step(has_ticked, began);
         if has_ticked {
             self.tick(requests);
         }
-        let mut has_sent = false;
         while !self.inputs.is_empty() {
             let outputs = self.step(requests)?;
-            has_sent |= !outputs.messages.is_empty();
+            self.buffer.check_flushes()?;
+            has_worked |= !outputs.messages.is_empty();
             self.carry_out(outputs, requests)?;
         }
-        self.activity.end_step(has_work || has_sent || !self.executor.is_idle(), requests.ring.now());
-        inspections.into_iter().for_each(|look| look(&self.executor));
+        self.received.clear();
+        if has_ticked {
+            self.syncer.flush_unless_busy();
+        }
+        let now = requests.ring.now();
+        self.pace.took(now.saturating_sub(began));
+        self.activity.end_step(has_worked || !self.executor.is_idle(), now);
+        self.publisher.end_step(has_worked, &self.executor, &requests.owner.executor, now);
+        for look in self.inspections.drain(..) {
+            look(&self.executor);
+        }
         Ok(())
     }
 
@@ -215,6 +232,7 @@ impl Running {
 
     fn carry_out(&mut self, outputs: Outputs, requests: &Arc<Requests>) -> Result<(), StorageError> {
         let Outputs { results, asks, judgings, messages, promises, sync, newer_layout_at, traced } = outputs;
+        self.traces.note(&traced, requests.ring.now());
         for (trace, _) in traced {
             Trace::from(trace).say("this node's executor has got it");
         }
@@ -224,7 +242,8 @@ impl Running {
         }
         for (to, frame) in frames {
             self.awaited.insert(to);
-            requests.links.replicate(to, frame);
+            let traces = self.traces.of(&frame);
+            requests.links.replicate(to, frame, traces);
         }
         self.inputs.extend(self.syncer.sync(sync, promises, requests)?.map(Input::Synced));
         if !results.is_empty() {

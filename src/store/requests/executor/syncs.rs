@@ -1,16 +1,19 @@
-//! Makes the executor's changes and promises durable. All steps that end while the disk syncs share the next sync.
+//! Writes the executor's changes and promises, and makes them durable. All steps that end while the disk syncs share the
+//! next write and the next sync.
 
 use crate::core::executor::Input;
 use crate::core::log::{Health, Term};
+use crate::core::replica::store::Buffer;
 use crate::core::ring::node::Moment;
 use crate::core::sets::{FreeSpace, Set, SetId, SyncId};
 use crate::location::state::save_promises;
 use crate::storage::StorageError;
-use crate::store::commit::committer::Committer;
+use crate::store::commit::committer::{AnyEngine, Committer, panic_message};
 use crate::store::owner::Owner;
 use crate::store::owner::executor::Event;
 use crate::store::requests::Requests;
 use std::collections::{BTreeMap, VecDeque};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
@@ -19,14 +22,18 @@ const STALL: Duration = Duration::from_millis(250);
 
 type Promises = Vec<(Arc<Set>, Term)>;
 
-/// A sync that the executor has asked for, and all its promises if these have changed.
+/// A flush of the buffer.
+#[derive(Default)]
 struct Job {
-    id: SyncId,
+    /// The sync that follows it, if the executor has asked for one.
+    id: Option<SyncId>,
+    /// All promises, if these have changed. They come only with a sync.
     promises: Option<Promises>,
 }
 
 pub(super) struct Syncer {
     committer: Committer,
+    buffer: Arc<Buffer<AnyEngine>>,
     /// `None` if the engine needs no sync.
     jobs: Option<mpsc::Sender<Job>>,
     /// The last promise for each set.
@@ -38,20 +45,27 @@ pub(super) struct Syncer {
 
 impl Syncer {
     /// Starts its thread, if the engine needs one. That ends when this is dropped.
-    pub(super) fn start(owner: &Arc<Owner>, promises: Promises) -> Result<Self, StorageError> {
+    pub(super) fn start(
+        owner: &Arc<Owner>,
+        buffer: Arc<Buffer<AnyEngine>>,
+        promises: Promises,
+    ) -> Result<Self, StorageError> {
         let committer = owner.committer().expect("the executor is opened after the committer").clone();
         let (jobs, inbox) = mpsc::channel();
         let needs_sync = owner.engine.needs_sync();
         if needs_sync {
-            let owner = Arc::downgrade(owner);
+            let (owner, buffer) = (Arc::downgrade(owner), buffer.clone());
             let run = move || {
                 while let Ok(first) = inbox.recv()
                     && let Some(owner) = owner.upgrade()
                 {
-                    match sync(inbox.try_iter().fold(first, Job::followed_by), &owner) {
-                        Ok(id) => owner.executor.send(Event::Inputs(vec![Input::Synced(id)])),
-                        Err(error) => return owner.fail(error.to_string()),
-                    }
+                    let job = inbox.try_iter().fold(first, Job::followed_by);
+                    let why = match catch_unwind(AssertUnwindSafe(|| job.run(&buffer, &owner))) {
+                        Ok(Ok(())) => continue,
+                        Ok(Err(error)) => error.to_string(),
+                        Err(panic) => format!("the thread for syncs panicked: {}", panic_message(&*panic)),
+                    };
+                    return owner.fail(why);
                 }
             };
             let thread = std::thread::Builder::new().name("syncs".into()).spawn(run);
@@ -62,6 +76,7 @@ impl Syncer {
         }
         Ok(Syncer {
             committer,
+            buffer,
             jobs: needs_sync.then_some(jobs),
             promises: promises.into_iter().map(|promise| (promise.0.id(), promise)).collect(),
             has_unsaved_promises: false,
@@ -90,8 +105,17 @@ impl Syncer {
             return Ok(Some(id));
         };
         self.running.push_back((id, requests.ring.now()));
-        let _disk_has_failed = jobs.send(Job { id, promises });
+        let _disk_has_failed = jobs.send(Job { id: Some(id), promises });
         Ok(None)
+    }
+
+    /// Flushes the changes that need no sync, such as commits. Under load, they wait for the next sync instead.
+    pub(super) fn flush_unless_busy(&self) {
+        if let Some(jobs) = &self.jobs
+            && (self.running.is_empty() && !self.buffer.is_empty())
+        {
+            let _disk_has_failed = jobs.send(Job::default());
+        }
     }
 
     /// Notes the syncs that have ended among the inputs of the next step.
@@ -118,17 +142,22 @@ impl Syncer {
 
 impl Job {
     fn followed_by(self, next: Job) -> Job {
-        Job { id: next.id, promises: next.promises.or(self.promises) }
+        Job { id: next.id.or(self.id), promises: next.promises.or(self.promises) }
     }
-}
 
-fn sync(Job { id, promises }: Job, owner: &Owner) -> Result<SyncId, StorageError> {
-    let committer = owner.committer().expect("the executor is opened after the committer");
-    committer.sync(|| promises.map_or(Ok(()), |promises| save_promises(&*owner.vault, &promises)))?;
-    // The sets have now stored which copies are lost.
-    let lost = Vec::from_iter(owner.engine.lost().slots);
-    if !lost.is_empty() {
-        committer.replica().healed(&lost)?;
+    fn run(self, buffer: &Buffer<AnyEngine>, owner: &Owner) -> Result<(), Arc<StorageError>> {
+        let committer = owner.committer().expect("the executor is opened after the committer");
+        let Some(id) = self.id else { return committer.write(|| buffer.flush()) };
+        committer.sync(|| {
+            buffer.flush()?;
+            Ok(self.promises.map_or(Ok(()), |promises| save_promises(&*owner.vault, &promises))?)
+        })?;
+        // The sets have now stored which copies are lost.
+        let lost = Vec::from_iter(owner.engine.lost().slots);
+        if !lost.is_empty() {
+            committer.replica().healed(&lost)?;
+        }
+        owner.executor.send(Event::Inputs(vec![Input::Synced(id)]));
+        Ok(())
     }
-    Ok(id)
 }

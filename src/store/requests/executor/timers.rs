@@ -31,7 +31,7 @@ const MAX_LAG: Duration = Duration::from_secs(60);
 /// How often a node looks whether a collection is due.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// What the executor's thread tells its timers.
+/// What the executor's task tells its timers.
 #[derive(Default)]
 pub(super) struct Activity {
     state: Mutex<State>,
