@@ -47,6 +47,7 @@ fn deleted_and_expired_records_are_collected_and_others_kept() {
     let nodes = ring_of_three(&rig);
     let client = alone(&rig, &nodes);
     write(&rig, &client, "kept", 20);
+    rig.identical(&nodes[0].address());
     let before = digests(&rig, &client, &nodes[0]).unwrap();
     write(&rig, &client, "deleted", 100);
     rig.wait(async {
@@ -63,7 +64,6 @@ fn deleted_and_expired_records_are_collected_and_others_kept() {
     for node in &nodes {
         until("only the kept records are left", || (digests(&rig, &client, node)? == before).then_some(()));
     }
-    assert!(rig.layout(&nodes[0].address()).unwrap().collected > 0);
     rig.identical(&nodes[0].address());
     // After a restart the deleted records are still gone, and new versions are above theirs.
     let nodes: Vec<_> = nodes.into_iter().map(Node::start_again).collect();

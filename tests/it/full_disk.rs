@@ -1,6 +1,7 @@
 //! Nodes whose disk is really full: each test mounts a small file system.
 
-use crate::rig::{Rig, not_tested, until};
+use crate::rig::http::metrics;
+use crate::rig::{Node, Rig, not_tested, until};
 use rand::distr::{Alphanumeric, SampleString};
 use std::fs::{self, File};
 use std::io::Write;
@@ -8,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use thrifty::ClientError;
 use thrifty::client::Item;
+use thrifty::core::USES_LOG;
 use thrifty::storage::StorageError;
 use thrifty::storage::disk::DiskEngine;
 use thrifty::storage::engine::Engine;
@@ -102,6 +104,15 @@ impl Drop for SmallDisk {
     }
 }
 
+/// Waits until the keys and values of a node have this size. The keys of its tombstones count, too.
+#[track_caller]
+fn until_collected(node: &Node<'_>, live_bytes: usize) {
+    until("the tombstones are collected", || {
+        let bytes = metrics(node)["thrifty_data_bytes"];
+        if bytes == live_bytes as f64 { Ok(()) } else { Err(bytes) }
+    });
+}
+
 #[test]
 #[ignore = "gate"]
 fn node_on_a_full_disk_refuses_values_and_accepts_deletes() {
@@ -176,9 +187,8 @@ fn node_on_a_disk_without_a_free_block_collects_and_deletes_until_it_has_room() 
     rig.settled(std::slice::from_ref(&node));
     disk.fill();
     node.says("deletes are refused, too");
-    let collected = rig.layout(&address).unwrap().collected;
     (0..100).for_each(|key| _ = rig.wait(client.delete(key.to_string())).unwrap());
-    until("a collection has begun", || rig.layout(&address).filter(|layout| layout.collected > collected));
+    until_collected(&node, "setting".len() + "v".len());
     until("values are accepted again", || rig.wait(client.put("new", "v")).ok());
     assert_eq!(rig.tool("storeget", &["--peer", &address, "setting"]).silent(), "v");
     assert!(!node.stderr().contains("too full for this node to run"), "{}", node.stderr());
@@ -300,13 +310,19 @@ fn reads_succeed_when_full_owners_lack_a_newer_value() {
         disk.fill_up_to(LITTLE);
         node.says("new values are refused until there is room");
     }
+    let get = |key: &String| rig.tool("storeget", &["--peer", &peer, "--strict", key]).silent();
+    if USES_LOG {
+        // The leader refuses a value as soon as it knows, so that no owner has it.
+        until("the leader knows it", || (put("other", "new").code == Some(3)).then_some(()));
+        keys.iter().for_each(|key| put(key, "new").fails(3, &["disks are full", "nothing was done"]));
+        return assert!(keys.iter().map(get).all(|value| value == "old"));
+    }
     keys.iter().for_each(|key| put(key, "new").fails(5, &["disks are full"]));
     // The full nodes copy nothing, and the third node finds only older records on them.
     let repaired = rig.tool("storectl", &["--peer", &peer, "repair", "--json"]);
     let told: serde_json::Value = serde_json::from_slice(&repaired.stdout).unwrap();
     assert!(told["differing"].as_u64() > Some(0) && told["keys"] == 0, "{told}");
     // Whether a read asks the third node depends on the key.
-    let get = |key: &String| rig.tool("storeget", &["--peer", &peer, "--strict", key]).silent();
     let found: Vec<String> = keys.iter().map(get).collect();
     assert!(found.iter().any(|value| value == "new"), "{found:?}");
     assert!(found.iter().all(|value| value == "new" || value == "old"), "{found:?}");
@@ -330,18 +346,18 @@ fn node_whose_join_was_aborted_keeps_what_it_has_but_no_deleted_key() {
     until("the join is aborted", || rig.layout(&peer).filter(|layout| layout.members.len() == 1));
     // The first segments have arrived for certain. Every second key is deleted.
     (0..200).step_by(2).for_each(|key| _ = rig.wait(client.delete(key.to_string())).unwrap());
-    let deleted = rig.layout(&peer).unwrap().epoch;
-    until("two collections have begun since", || {
-        rig.wait(client.delete("another")).unwrap();
-        rig.layout(&peer).filter(|layout| layout.collected > deleted + 1)
-    });
+    until_collected(&first, (1..200).step_by(2).map(|key| key.to_string().len() + 200_000).sum());
 
     disk.make_room();
     let mut joiner = joiner.start_again();
     joiner.says("joined ring");
-    let log = joiner.stderr();
-    let received: u32 = log.rsplit("received ").next().unwrap().split(' ').next().unwrap().parse().unwrap();
-    assert!(received < 90, "{log}");
+    // With logs, it copies all segments again.
+    if !USES_LOG {
+        let log = joiner.stderr();
+        let received: u32 =
+            log.rsplit("received ").next().unwrap().split(' ').next().unwrap().parse().unwrap();
+        assert!(received < 90, "{log}");
+    }
     let own = rig.tool("storectl", &["--peer", &joiner.address(), "ls", "--local"]).ok();
     assert_eq!(own.lines().count(), 100);
     rig.identical(&peer);

@@ -4,6 +4,7 @@ use crate::rig::{Node, Rig, addresses};
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use thrifty::client::ClientConfig;
+use thrifty::core::USES_LOG;
 use thrifty::core::request::quorum::Consistency;
 
 /// Stores keys with this prefix, and deletes every tenth again.
@@ -37,7 +38,10 @@ fn restarted_node_catches_up_by_itself() {
     write(&rig, &nodes, "meanwhile", 300);
     rig.tool("storectl", &["--peer", &peer, "verify", "--wait", "0.1"]).fails(3, &["could not be compared"]);
     let mut back = away.start_again();
-    back.says("caught up on 270 keys");
+    // With logs, it gets the entries that it has missed like any others.
+    if !USES_LOG {
+        back.says("caught up on 270 keys");
+    }
     nodes.push(back);
     rig.settled(&nodes);
     rig.identical(&peer);

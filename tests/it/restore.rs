@@ -2,7 +2,7 @@
 
 mod changed;
 
-use crate::rig::http::ask;
+use crate::rig::http::{ask, metrics};
 use crate::rig::redis::{Connection, connect};
 use crate::rig::{Node, Ran, Rig, addresses, setting, until};
 use bytes::Bytes;
@@ -46,7 +46,6 @@ fn write_save_and_restore(seed: u64) {
     let rig = Rig::new();
     let old = rig.ring_in_memory(&["--collect-every", "1", "--remove-after", "8s"]);
     let mut writer = Writer::new(&rig, &old, seed);
-    let collected = || rig.layout(&old[0].address()).map(|layout| layout.collected);
     for round in 1..=BACKUPS {
         (0..WRITES).for_each(|_| writer.write());
         if round < BACKUPS {
@@ -56,9 +55,13 @@ fn write_save_and_restore(seed: u64) {
         }
     }
     writer.store_edges();
-    let before = collected();
-    rig.wait(writer.client.delete("garbage")).unwrap();
-    until("tombstones are collected", || (collected() > before).then_some(()));
+    // Each look adds a tombstone, whose key counts in the bytes.
+    let (mut bytes, mut numbers) = (0.0, 0..);
+    until("tombstones are collected", || {
+        rig.wait(writer.client.delete(format!("garbage {}", numbers.next()?))).unwrap();
+        let before = std::mem::replace(&mut bytes, metrics(&old[0])["thrifty_data_bytes"]);
+        (bytes < before).then_some(())
+    });
     storectl(&rig, &old[0], &["backup", "b"]).ok();
     storectl(&rig, &old[0], &["export", "--output", "all.jsonl"]).ok();
     let (expected, segments) =

@@ -202,6 +202,10 @@ pub(crate) async fn watched(ring: Rc<Ring>) -> turmoil::Result {
     let (watcher, writer) = (connect(&ring).await, connect(&ring).await);
     let mut watch = watcher.watch("key");
     while !matches!(watch.next().await?, Event::Synced) {}
+    // A node refuses a window from before its key has moved. The put would never hear of that.
+    while ring.unrest().is_some() {
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
     writer.delete("key").await?;
     ring.count(SYNCED);
     while !ring.over.get() {

@@ -5,11 +5,16 @@
 
 use crate::ring::{self, CLIENT, LATENCY, Program, Ring, Setup, address, name};
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::rc::Rc;
 use std::time::Duration;
 use thrifty::client::{Client, ClientConfig};
+use thrifty::core::USES_LOG;
+use thrifty::core::ring::node::NodeId;
+use thrifty::core::ring::token::{Segment, Token};
 use thrifty::core::ring::transition::Patience;
+use thrifty::core::sets::{Placement, Set};
 use thrifty::location::{Announcement, Departure, Location, LocationConfig};
 use thrifty::node::Command;
 use tokio::sync::oneshot;
@@ -68,7 +73,7 @@ pub(crate) async fn until_true(what: &str, is_true: impl Fn() -> bool) {
 pub(crate) fn setup(peers: &[usize]) -> Setup {
     let (bootstrap, peers) = (peers.is_empty(), peers.iter().copied().map(address).collect());
     let config = LocationConfig { bootstrap, peers, patience: Patience::default(), ..ring::config() };
-    Setup { config, program: Program::Store, announcement: Announcement::default() }
+    Setup { config, program: Program::Store, announcement: Announcement::default(), id: None }
 }
 
 /// The setup of a host that accepts connections, and never answers.
@@ -94,7 +99,7 @@ impl Rig {
         host
     }
 
-    /// Starts a settled ring on the hosts from 0 on.
+    /// Starts a settled ring on the hosts from 0 on. With logs, host 0 leads the set that it has with the last two.
     pub(crate) async fn ring_of(&self, count: usize) -> Vec<usize> {
         self.ring_with(count, |_| ()).await
     }
@@ -105,10 +110,23 @@ impl Rig {
         while hosts.len() < count {
             let mut setup = setup(&hosts[..hosts.len().min(1)]);
             change(&mut setup);
+            if USES_LOG && count > 1 && hosts.len() == count - 1 {
+                setup.id = Some(self.id_of_follower(&hosts).await);
+            }
             hosts.push(self.start(setup).await);
         }
         self.settled(&hosts).await;
         hosts
+    }
+
+    /// An id for a further node, so that host 0 leads the set that it has with this node and the last of `hosts`.
+    async fn id_of_follower(&self, hosts: &[usize]) -> NodeId {
+        let layout = |host: &usize| self.ring.location(*host)?.layout();
+        until_true("the nodes have a layout", || hosts.iter().all(|host| layout(host).is_some())).await;
+        let ring = layout(&0).unwrap().ring;
+        let [leader, last] = [0, hosts[hosts.len() - 1]].map(|host| self.node(host).me());
+        let mut ids = (0u32..).map(|number| NodeId(Token::of(&number.to_be_bytes()).0));
+        ids.find(|id| Set::new(ring, BTreeSet::from([leader, last, *id])).nodes()[0] == leader).unwrap()
     }
 
     /// Kills a node. Its disk stays, and its host refuses connections.
@@ -203,10 +221,20 @@ impl Rig {
         Client::connect(seeds.iter().copied().map(address).collect(), config).await.unwrap()
     }
 
-    /// Some keys whose first coordinator is the node of this host.
+    /// Some keys whose first coordinator is the node of this host. If it leads some of their sets at first, they are
+    /// from these. So it gets their reads and their writes.
     pub(crate) fn keys_of(&self, host: usize) -> impl Iterator<Item = String> + use<> {
         let (me, layout) = (self.node(host).me(), self.node(host).layout().unwrap());
+        let mut segments =
+            Vec::from_iter(layout.segments.all().filter(|at| layout.coordinators(*at)[0] == me));
+        if layout.has_logs() {
+            let placement = Placement::new(layout.clone());
+            let is_led = |segment: &Segment| placement.home(*segment).set.nodes()[0] == me;
+            if segments.iter().any(is_led) {
+                segments.retain(is_led);
+            }
+        }
         let keys = (0..).map(|number| format!("key {number}"));
-        keys.filter(move |key| layout.coordinators(layout.segment(key.as_bytes()))[0] == me)
+        keys.filter(move |key| segments.contains(&layout.segment(key.as_bytes())))
     }
 }

@@ -102,6 +102,8 @@ pub(crate) struct Setup {
     pub(crate) config: LocationConfig,
     pub(crate) program: Program,
     pub(crate) announcement: Announcement,
+    /// The id of a new node; `None` for a random one.
+    pub(crate) id: Option<NodeId>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -409,14 +411,15 @@ impl Ring {
             (Arc::new(vault), Arc::new(Hooked { engine: host.engine.clone(), hook }))
         };
         let [high, low, seed] = [(); 3].map(|()| self.rng.borrow_mut().next());
-        let state = NodeState::open_as(vault, NodeId(u128::from(high) << 64 | u128::from(low)))?;
-        let Setup { config, program, announcement } =
+        let Setup { config, program, announcement, id } =
             self.hosts[host].borrow().setup.clone().unwrap_or_else(|| {
                 let peers = (0..self.len()).filter(|other| *other != host).map(address).collect();
                 let bootstrap = host == 0 && self.layouts.borrow().is_empty();
                 let config = LocationConfig { peers, bootstrap, ..config() };
-                Setup { config, program: Program::Store, announcement: Announcement::default() }
+                Setup { config, program: Program::Store, announcement: Announcement::default(), id: None }
             });
+        let state =
+            NodeState::open_as(vault, id.unwrap_or(NodeId(u128::from(high) << 64 | u128::from(low))))?;
         let store = StoreSettings { engine, free_space: None, cache: CacheConfig::default() };
         let role = match program {
             Program::Store | Program::InMemory => Role::Store(store),

@@ -66,7 +66,7 @@ fn removal_may_take_as_long_as_its_client_waits() {
         let config = ClientConfig { timeout: Duration::from_secs(60), ..ClientConfig::default() };
         let client = Arc::new(rig.client_with(&rig.ring_of(3).await, config).await);
         worker(&client, 256).await.leave().await;
-        rig.slow_links(&[0, 1, 2], Duration::from_millis(60)).await;
+        rig.slow_links(&[0, 1, 2], Duration::from_millis(80)).await;
         let began = Instant::now();
         assert!(client.remove_group("g", false).await.unwrap());
         assert!(began.elapsed() > ClientConfig::default().timeout, "{:?}", began.elapsed());

@@ -3,6 +3,7 @@
 use crate::rig::{Rig, setup, story, until_true};
 use crate::ring::name;
 use futures_util::future::join_all;
+use std::cell::Cell;
 use std::time::Duration;
 use thrifty::client::{Client, ClientConfig};
 use thrifty::location::Departure;
@@ -62,10 +63,15 @@ fn node_that_was_cut_off_catches_up_as_soon_as_it_reaches_the_others() {
 fn no_request_fails_while_the_ring_collects() {
     story(async |rig| {
         let client = rig.client(&collecting_ring(rig, 3).await).await;
-        let layout = || rig.node(0).layout().unwrap();
-        let first = layout().epoch;
+        // Only a collection makes the records fewer.
+        let (records, collections) = (Cell::new(0), Cell::new(0));
+        let has_collected_enough = || {
+            let has_shrunk = records.replace(rig.records(0)) > records.get();
+            collections.update(|count| count + usize::from(has_shrunk));
+            collections.get() >= 3
+        };
         let work = async |worker: usize| {
-            for round in (1..).take_while(|_| layout().collected < first + 3) {
+            for round in (1..).take_while(|_| !has_collected_enough()) {
                 let key = format!("{worker} {round}");
                 client.put(key.clone(), "value").await.unwrap();
                 assert_eq!(client.increment(format!("count {worker}"), 1, None).await.unwrap(), round);
