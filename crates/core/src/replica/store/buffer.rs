@@ -1,6 +1,6 @@
 //! A write-behind buffer in front of a [`ReplicaStore`], so that a step of the sets needn't wait for the disk.
 //!
-//! A write only queues its changes. Another thread [flushes](Buffer::flush) them before each sync, in one batch.
+//! A write only queues its changes. Another thread [flushes](Buffer::flush) them before each sync.
 //!
 //! - **The sets see all their changes.** Gets and scans merge the queued records with those of the engine. All other
 //!   calls flush first, so they may wait for the disk.
@@ -9,6 +9,7 @@
 //! - **A crash loses the queue**, like any other change that was not synced.
 
 use super::{ReplicaEngine, ReplicaStore};
+use crate::log::{Head as _, Write};
 use crate::quick::QuickMap;
 use crate::record::Record;
 use crate::record::clock::Stamp;
@@ -20,7 +21,7 @@ use crate::replica::engine::{
 use crate::replica::healing::Lost;
 use crate::request::question::{ScanPage, Stretch};
 use crate::ring::token::{Segment, Slot};
-use crate::sets::{Change, Store};
+use crate::sets::{Change, Head, Store};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::mem::take;
@@ -29,6 +30,9 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 /// What a record counts in the size of the queue, beside its key and its value.
 const RECORD_BYTES: usize = 256;
+
+/// Writes share a batch of the engine up to this size. Larger ones would save little, and damage takes a whole batch.
+const SHARED_BATCH_BYTES: usize = 4 << 10;
 
 /// See the module's documentation. An `Arc` of it is a [`Store`].
 pub struct Buffer<E> {
@@ -44,7 +48,9 @@ type Records = QuickMap<(Slot, Bytes), Record>;
 
 #[derive(Default)]
 struct Queue {
-    changes: Vec<Change>,
+    batches: Vec<Vec<Change>>,
+    /// The size of the keys and values in the last one.
+    last_batch_bytes: usize,
     /// The newest record of each key in these.
     records: Records,
     bytes: usize,
@@ -69,14 +75,13 @@ impl<E: BatchEngine> Buffer<E> {
         let mut store = self.store.lock().unwrap_or_else(PoisonError::into_inner);
         self.check_flushes()?;
         let mut queue = self.queue();
-        let changes = take(&mut queue.changes);
-        if changes.is_empty() {
-            return Ok(());
-        }
+        let batches = take(&mut queue.batches);
         queue.flushing = take(&mut queue.records);
         queue.bytes = 0;
         drop(queue);
-        store.write(changes).map_err(|error| self.failure.get_or_init(|| error.into()).clone())?;
+        for batch in batches {
+            store.write(batch).map_err(|error| self.failure.get_or_init(|| error.into()).clone())?;
+        }
         let _freed_without_the_lock = take(&mut self.queue().flushing);
         Ok(())
     }
@@ -88,7 +93,7 @@ impl<E: BatchEngine> Buffer<E> {
 
     /// Whether no change waits for a flush to begin.
     pub fn is_empty(&self) -> bool {
-        self.queue().changes.is_empty()
+        self.queue().batches.is_empty()
     }
 
     /// The size of the records that wait for that. The logs limit their own entries.
@@ -148,6 +153,40 @@ impl<E: BatchEngine> Buffer<E> {
     }
 }
 
+impl Queue {
+    fn push(&mut self, mut changes: Vec<Change>) {
+        let mut bytes = 0;
+        for change in &changes {
+            match change {
+                Change::Log(_, Write::Append(entry)) => {
+                    bytes += entry.command.as_ref().map_or(0, Head::bytes)
+                }
+                Change::Apply(entries) | Change::Merge(entries) => {
+                    bytes += entries.iter().map(|entry| self.add_record(entry)).sum::<usize>();
+                }
+                Change::Log(..) | Change::Hold(..) | Change::Close(_) => {}
+            }
+        }
+        self.last_batch_bytes += bytes;
+        match self.batches.last_mut() {
+            Some(last) if self.last_batch_bytes <= SHARED_BATCH_BYTES => last.append(&mut changes),
+            _ => {
+                self.batches.push(changes);
+                self.last_batch_bytes = bytes;
+            }
+        }
+    }
+
+    /// Returns the size of its key and its value.
+    fn add_record(&mut self, Entry { slot, key, record, .. }: &Entry) -> usize {
+        let queued = self.records.entry((*slot, key.clone()));
+        queued.and_modify(|earlier| merge_into(earlier, record)).or_insert_with(|| record.clone());
+        let bytes = key.len() + record.value_bytes();
+        self.bytes += RECORD_BYTES + bytes;
+        bytes
+    }
+}
+
 fn merge_into(stored: &mut Record, record: &Record) {
     *stored = stored.clone().merge(record.clone());
 }
@@ -159,21 +198,12 @@ impl<E: BatchEngine> Store for Arc<Buffer<E>> {
         self
     }
 
-    fn write(&mut self, mut changes: Vec<Change>) -> Result<(), StorageError> {
+    fn write(&mut self, changes: Vec<Change>) -> Result<(), StorageError> {
         // Such an engine never waits.
         if !self.engine.needs_sync() {
             return self.store.lock().unwrap_or_else(PoisonError::into_inner).write(changes);
         }
-        let mut queue = self.queue();
-        for change in &changes {
-            let (Change::Apply(entries) | Change::Merge(entries)) = change else { continue };
-            for Entry { slot, key, record, .. } in entries {
-                queue.bytes += RECORD_BYTES + key.len() + record.value_bytes();
-                let queued = queue.records.entry((*slot, key.clone()));
-                queued.and_modify(|earlier| merge_into(earlier, record)).or_insert_with(|| record.clone());
-            }
-        }
-        queue.changes.append(&mut changes);
+        self.queue().push(changes);
         Ok(())
     }
 }

@@ -69,6 +69,15 @@ fn a_queued_record_can_be_forgotten() {
     assert_eq!(buffer.get(slot(1), b"a").unwrap(), None);
 }
 
+#[test]
+fn only_small_writes_share_a_batch() {
+    let buffer = buffer(SimulatedEngine::new());
+    for (hlc, bytes) in (1..).zip([1, 1, SHARED_BATCH_BYTES, 1, 1, 1]) {
+        write(&buffer, entry(1, "a", hlc, Some(&"x".repeat(bytes))));
+    }
+    assert_eq!(Vec::from_iter(buffer.queue().batches.iter().map(Vec::len)), [2, 1, 3]);
+}
+
 #[derive(Default)]
 struct FailingWrites;
 
