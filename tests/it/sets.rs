@@ -1,7 +1,9 @@
-//! What operators see of replica sets with logs: who leads, and who is catching up.
+//! Replica sets with logs on real disks, and what operators see of them: who leads, and who is catching up.
 
 use crate::rig::http::{ask, metrics};
+use crate::rig::redis::connect;
 use crate::rig::{Node, Rig, Signal, addresses, until};
+use std::fs;
 
 /// A leader's buffer has fewer values of a megabyte, so a follower that misses them has to skip.
 const MORE_THAN_BUFFERED: usize = 20;
@@ -94,4 +96,29 @@ fn full_node_that_has_missed_writes_counts_in_quorums_and_catches_up_when_it_has
     until("it has caught up", || (metric(&nodes[2], "segments_incomplete") == 0.0).then_some(()));
     rig.identical(&address);
     assert!(!reports(&rig, &nodes[0])[0].contains("catching up"));
+}
+
+#[test]
+#[ignore = "gate"]
+fn leader_whose_writes_hang_hands_over_and_keeps_serving_its_clients() {
+    let rig = Rig::new();
+    let Some(library) = rig.library("writes that hang", &["tests/it/sets/hung_writes.c"]) else { return };
+    rig.give_servers([("LD_PRELOAD", library)]);
+    let mut nodes = rig.ring_of(3);
+    let mut redis = Vec::from_iter(nodes.iter().map(connect));
+    assert_eq!(redis[0].say("SET count 0"), "OK");
+    let first = leader(&nodes);
+    let hangs = rig.folder().join(format!("hangs-{}", nodes[first].pid()));
+    fs::write(&hangs, "").unwrap();
+    let mut count = 0;
+    until("the node has noticed it", || {
+        count += 1;
+        assert_eq!(redis[first].say("INCR count"), count.to_string());
+        assert_eq!(redis[first].say("GET count"), count.to_string());
+        (metric(&nodes[first], "disk_hangs") == 1.0).then_some(())
+    });
+    assert_ne!(leader(&nodes), first);
+    fs::remove_file(hangs).unwrap();
+    nodes[first].says("the disk responds again");
+    rig.identical(&nodes[first].address());
 }
