@@ -52,7 +52,6 @@ mod room;
 mod scan;
 mod service;
 mod services;
-#[cfg(feature = "log")]
 mod sets;
 mod settings;
 mod storectl;

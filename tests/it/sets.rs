@@ -30,6 +30,7 @@ fn reports(rig: &Rig, node: &Node<'_>) -> [String; 3] {
 }
 
 #[test]
+#[cfg_attr(not(feature = "log"), ignore = "no test, but with the feature `log`")]
 fn reports_name_the_leader_and_follow_a_takeover() {
     let rig = Rig::new();
     let mut nodes = rig.ring_of(3);
@@ -64,7 +65,7 @@ fn reports_name_the_leader_and_follow_a_takeover() {
 }
 
 #[test]
-#[ignore = "gate"]
+#[cfg_attr(not(feature = "log"), ignore = "no test, but with the feature `log`")]
 fn full_node_that_has_missed_writes_counts_in_quorums_and_catches_up_when_it_has_room() {
     let rig = Rig::new();
     let mut nodes = rig.ring_of(3);
@@ -99,7 +100,7 @@ fn full_node_that_has_missed_writes_counts_in_quorums_and_catches_up_when_it_has
 }
 
 #[test]
-#[ignore = "gate"]
+#[cfg_attr(not(feature = "log"), ignore = "no test, but with the feature `log`")]
 fn leader_whose_writes_hang_hands_over_and_keeps_serving_its_clients() {
     let rig = Rig::new();
     let Some(library) = rig.library("writes that hang", &["tests/it/sets/hung_writes.c"]) else { return };
