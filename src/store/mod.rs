@@ -425,6 +425,9 @@ pub(crate) mod tests {
         store.attach(location.clone());
         tokio::spawn(agent);
         tokio::spawn(store.requests.clone().run());
+        if USES_LOG {
+            tokio::spawn(store.requests.clone().run_executor());
+        }
         location.watch().wait_for(Option::is_some).await.unwrap();
         store
     }

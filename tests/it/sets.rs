@@ -55,7 +55,8 @@ fn reports_name_the_leader_and_follow_a_takeover() {
         if now[0] > before[second][0] && now[1] > before[second][1] { Ok(()) } else { Err(now) }
     });
 
-    // Alone, it can append, but not commit.
+    // Alone, it can append, but not commit. Until the first leader is down, another owner would relay its writes.
+    rig.sees_down(&nodes[second].address(), &first.address());
     let put = |value: &[u8]| ask(&nodes[second].address(), "PUT /v1/kv/a", &[], value).unwrap().status;
     assert_eq!(put(b"apricot"), 204);
     until("all is committed", || (metric(&nodes[second], "uncommitted_bytes") == 0.0).then_some(()));
