@@ -91,7 +91,7 @@ fn two_owners_read_a_key_that_a_dead_coordinator_has_locked_at_one_of_them() {
         let (key, mut redis) = (&rig.keys_of(0).next().unwrap(), connect(0).await);
         insist(&mut redis, &["SET", key, "1"]).await;
         rig.identical(&nodes).await;
-        // The second node gets the lock, or with logs the entry, but its answer is lost. The third one gets nothing.
+        // The second node gets the lock or the entry, but its answer is lost. The third one gets nothing.
         turmoil::partition_oneway(name(1), name(0));
         turmoil::partition_oneway(name(0), name(2));
         std::assert_matches!(ask(&mut redis, &["INCR", key]).await, Reply::Error(_));

@@ -1,5 +1,5 @@
-//! Writes the executor's changes and promises, and makes them durable. All steps that end while the disk syncs share the
-//! next write and the next sync.
+//! Writes the executor's changes and promises, and makes them durable. All steps that end while the disk syncs share
+//! the next write and the next sync.
 
 use crate::core::executor::Input;
 use crate::core::log::{Health, Term};
