@@ -66,6 +66,7 @@ use crate::core::ring::layout::Layout;
 use crate::core::ring::leave::Sent;
 use crate::core::ring::token::Epoch;
 use crate::core::ring::transition::RingChange;
+use crate::core::sets::Signals;
 use crate::core::tree::sweep::Backlog;
 use crate::core::upkeep::handoff;
 use crate::location::state::NodeState;
@@ -360,6 +361,10 @@ impl SegmentHost for Store {
         Box::pin(async move { Ok(upkeep::lost_pages::check(&upkeep).await?) })
     }
 
+    fn signals(&self) -> Option<Arc<Signals>> {
+        self.owner.executor.signals.load_full()
+    }
+
     fn sweeps(&self) -> Option<Backlog> {
         Some(self.upkeep.sweeps.backlog())
     }
@@ -426,6 +431,9 @@ pub(crate) mod tests {
         store.attach(location.clone());
         tokio::spawn(agent);
         tokio::spawn(store.requests.clone().run());
+        if USES_LOG {
+            tokio::spawn(store.requests.clone().run_executor());
+        }
         location.watch().wait_for(Option::is_some).await.unwrap();
         store
     }

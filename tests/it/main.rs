@@ -52,6 +52,7 @@ mod room;
 mod scan;
 mod service;
 mod services;
+mod sets;
 mod settings;
 mod storectl;
 mod stories_change;
