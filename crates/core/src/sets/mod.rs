@@ -55,6 +55,7 @@
 //! | `recovery` | how the logs begin again after a forced removal |
 //! | `leaders`, `budget` | which owner should lead, and handovers; the memory that all logs share |
 //! | `node` | the order of all these in a step |
+//! | `signals` | what an operator sees of them |
 //!
 //! `crates/core/tests/sets` has the simulator. It finds a planted bug for each rule.
 
@@ -73,6 +74,7 @@ mod placement;
 mod recovery;
 mod replica;
 mod serving;
+mod signals;
 mod space;
 mod store;
 
@@ -88,6 +90,7 @@ pub use serving::receipts;
 pub use serving::request::{
     Attempt, Basis, Key, MAX_KEYS, MAX_READ_BYTES, Operation, Outcome, Replacement, Request, Verdict,
 };
+pub use signals::{Counts, Signals};
 pub use space::FreeSpace;
 pub use store::is_segment_slot;
 pub use store::{Change, Coverage, DurableStore, Holding, Partition, Store, Stored, founding};
