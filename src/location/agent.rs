@@ -11,6 +11,7 @@ mod install;
 mod reachability;
 mod replace;
 pub(super) mod second_ring;
+mod upgrade;
 mod waiting;
 
 use super::Sources;
@@ -34,6 +35,7 @@ use crate::core::ring::reachability::Reachability;
 use crate::core::ring::replacement::Step;
 use crate::core::ring::second_ring::{Founder, OtherRing};
 use crate::core::ring::token::Epoch;
+use crate::core::ring::upgrade::Marks;
 use crate::core::ring::users::Users;
 use crate::text::counted;
 use bytes::Bytes;
@@ -99,6 +101,8 @@ pub(super) enum Event {
     /// An operator asks for another number of replicas, for the members of this epoch, and waits up to this long until
     /// the ring has agreed.
     Replicas(Replicas, Epoch, Duration),
+    /// An operator wants the upgrade to go on without these members.
+    UpgradeWithout(BTreeSet<NodeId>),
     /// This node has sent a request to join, for itself or for another one.
     Join(NodeId, Join),
     /// This voter has tried to call a node that wants to join.
@@ -283,6 +287,8 @@ struct Agent {
     waiting: Option<Waiting>,
     /// What the log has said about the data of former nodes since this one is full.
     advised: Vec<String>,
+    /// What the log has last said about the upgrade that this node waits for.
+    upgrade_advice: Option<String>,
     /// The last liveness of each member in the log.
     reported: HashMap<NodeId, Liveness>,
     /// The last step of the replacement, for the log.
@@ -319,6 +325,10 @@ impl Agent {
         if location.shared.durable {
             membership.keep_on_disk();
         }
+        if layout.awaits_upgrade() {
+            let clock = state.clock_mark.max(host.newest_stamp());
+            membership.await_upgrade(Marks { clock, time_ms: state.expired_ms });
+        }
         let mut agent = Agent {
             gossip: Gossip::new(identity, location.sources().random()),
             membership,
@@ -336,6 +346,7 @@ impl Agent {
             leaving: None,
             waiting: None,
             advised: Vec::new(),
+            upgrade_advice: None,
             reported: HashMap::new(),
             replacement: None,
             rival: None,
@@ -471,6 +482,12 @@ impl Agent {
                     return Err(resume::older_copy(self.state.id));
                 }
             }
+            Event::Leave if self.membership.layout().awaits_upgrade() => {
+                news!(
+                    "this node can't leave before the upgrade: it stops, stays a member, and keeps its data"
+                );
+                return Ok(Some(Departure::Stopped));
+            }
             Event::Leave => {
                 if self.leaving.is_none() {
                     self.begin_to_leave();
@@ -482,6 +499,7 @@ impl Agent {
             Event::Replicas(replicas, checked, timeout) => {
                 self.membership.ask_replicas(replicas, checked, self.now() + timeout);
             }
+            Event::UpgradeWithout(members) => self.membership.ask_upgrade_without(members),
             Event::Join(from, join) => {
                 self.heard(from);
                 let outputs =
@@ -565,6 +583,7 @@ impl Agent {
             self.explain_waiting();
             self.log_handoff();
             self.advise_on_former_data();
+            self.advise_on_upgrade();
         }
         Ok(departure)
     }

@@ -13,7 +13,7 @@ use super::state::NodeState;
 use super::{DEFAULT_REPLICAS, Location, LocationError, Stage, discovery};
 use crate::core::ring::layout::{Layout, Member, Phase, Standing};
 use crate::core::ring::node::{Address, NodeId, RingId, ShortId};
-use crate::core::ring::protocol::Protocols;
+use crate::core::ring::protocol::{LOGS, Protocols};
 use crate::core::ring::replacement::Entry;
 use crate::core::ring::token::SegmentCount;
 use crate::wire::convert::{self, id_bytes};
@@ -37,6 +37,10 @@ const MOST_REASONS: usize = 64;
 
 /// The most members that a new node probes at once.
 const ASKED_AT_ONCE: usize = 64;
+
+/// Why a new node doesn't ask to join the store of an earlier version.
+const NEEDS_UPGRADE: &str = "its data is of an earlier version. Stop all its nodes without a leave, and start them with \
+                             this version. Or start this node with theirs";
 
 /// Finds a ring and joins it, or makes a new one. Returns the layout and whether the ring is new; `None` if the node
 /// was asked to stop before that.
@@ -184,6 +188,13 @@ async fn join(
                 accident::check(location, &layout, &address).await?;
             }
             location.check_releases_before_join(&layout).await?;
+            // A member with an earlier program would take this node in.
+            if layout.awaits_upgrade() && !layout.speaks(LOGS) {
+                log.waits(location, &layout, Entry::Wait, NEEDS_UPGRADE);
+                silent = 0;
+                tokio::time::sleep(JOIN_AGAIN).await;
+                continue;
+            }
         }
         for member in layout.members.iter().filter(|member| member.id != me) {
             if !addresses.contains(&member.address) && member.address != *location.address() {

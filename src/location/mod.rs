@@ -71,6 +71,7 @@ pub(crate) mod service;
 mod sources;
 pub mod state;
 pub(crate) mod tasks;
+mod upgrade;
 
 pub use crate::core::ring::announcement::{Announcement, BadAnnouncement};
 pub use crate::core::ring::layout::{Layout, Replicas};
@@ -82,6 +83,7 @@ pub use ownership::{Owner, OwnershipChanges};
 pub(crate) use room::FormerData;
 
 use crate::core::record::clock::ACCEPT_AHEAD;
+use crate::core::record::clock::Stamp;
 use crate::core::replica::collection::Found;
 use crate::core::ring::announcement::Announcements;
 use crate::core::ring::census::{Reroutes, Vitals};
@@ -339,7 +341,8 @@ pub trait SegmentHost: Send + Sync + 'static {
     /// The future is dropped when another layout is installed.
     ///
     /// A store with logs is also called in a ReadNew, for its [arrivals](Layout::arrivals). A ReadNew can't be aborted
-    /// and the call is not repeated, so the future ends only when it has succeeded.
+    /// and the call is not repeated, so the future ends only when it has succeeded. The same holds for the
+    /// [merge](Layout::merge) of an upgrade, unless that has to be repeated.
     fn gather(&self, location: Location, layout: Arc<Layout>, progress: Arc<Progress>) -> Boxed<bool>;
 
     /// How much data this node holds, for its status.
@@ -394,6 +397,12 @@ pub trait SegmentHost: Send + Sync + 'static {
     /// How many batches it has written, if it keeps any data.
     fn batches(&self) -> Batches {
         Batches::default()
+    }
+
+    /// The newest stamp of the records that it had at its start.
+    #[doc(hidden)]
+    fn newest_stamp(&self) -> Stamp {
+        0
     }
 
     /// How many watches of keys it serves.

@@ -63,6 +63,9 @@ impl Location {
         if self.is_going() {
             return Err(NotReady::Leaving);
         }
+        if self.layout().is_some_and(|layout| layout.awaits_upgrade()) {
+            return Err(NotReady::Upgrades);
+        }
         let members = self.shared.members.load();
         // `Members::liveness` would count new members as up before gossip has reached them.
         let in_contact = |id| members.seen.get(&id).is_some_and(|seen| seen.liveness != Liveness::Down);
@@ -72,7 +75,11 @@ impl Location {
 
     /// What this member has to finish before another one may stop.
     pub(crate) fn unfinished(&self) -> Option<NotReady> {
-        let standing = self.layout()?.member(self.me())?.standing;
+        let layout = self.layout()?;
+        if layout.awaits_upgrade() {
+            return Some(NotReady::Upgrades);
+        }
+        let standing = layout.member(self.me())?.standing;
         let replaces = self.shared.replaces.load(Ordering::Relaxed);
         let lag = self.shared.misses_layout.load(Ordering::Relaxed).then_some(NotReady::MissesLayout);
         lag.or_else(|| {

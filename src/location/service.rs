@@ -7,6 +7,7 @@ mod clients;
 mod health;
 mod peers;
 mod replicas;
+mod upgrade;
 mod users;
 
 use super::Location;

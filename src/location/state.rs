@@ -17,7 +17,7 @@ use crate::core::ring::ballot::Vote;
 use crate::core::ring::layout::{Kind, Layout};
 use crate::core::ring::names::Name;
 use crate::core::ring::node::{Address, Generation, NodeId};
-use crate::core::ring::protocol::Protocols;
+use crate::core::ring::protocol::{LOGS, Protocols};
 use crate::core::ring::replacement::Predecessor;
 use crate::core::sets::{Set, codec};
 use crate::storage::StorageError;
@@ -111,11 +111,10 @@ fn load_layout(vault: &dyn Vault, name: &str) -> Result<Option<Arc<Layout>>, Loc
     Ok(Some(Arc::new(convert::layout_from_bytes(&bytes)?)))
 }
 
-/// Fails if this program doesn't speak the version of the protocol that this ring uses. A store must also have logs if
-/// this program uses them, and only then.
+/// Fails if this program doesn't speak the version of the protocol that this ring uses. Only a program that uses logs
+/// reads them.
 pub(super) fn check_version(layout: &Layout) -> Result<(), LocationError> {
-    let needs_logs = USES_LOG && layout.kind == Kind::Store;
-    match layout.understands(Protocols::OWN) && layout.has_logs() == needs_logs {
+    match layout.understands(Protocols::OWN) && (USES_LOG || !layout.has_logs()) {
         true => Ok(()),
         false => Err(LocationError::OtherVersion(layout.name.clone())),
     }
@@ -316,9 +315,12 @@ pub(crate) fn save_was_removed(vault: &dyn Vault, was_removed: bool) -> Result<(
     if was_removed { vault.save(WAS_REMOVED, b"yes") } else { vault.remove(WAS_REMOVED) }
 }
 
-/// Saves the installed layout.
+/// Saves the installed layout. From the first vote of an upgrade on, the data directory has format 3.
 #[doc(hidden)]
 pub fn save_layout(vault: &dyn Vault, layout: &Layout) -> Result<(), StorageError> {
+    if layout.kind == Kind::Store && layout.speaks(LOGS) {
+        vault.allow_logs()?;
+    }
     founder::update(vault, layout)?;
     vault.save(LAYOUT, &convert::layout_bytes(layout))?;
     backup::update(vault, layout)

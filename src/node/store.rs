@@ -4,6 +4,7 @@ use super::NodeError;
 use super::role::Extension;
 use crate::cache::CacheConfig;
 use crate::core::replica::healing::Lost;
+use crate::core::ring::protocol::LOGS;
 use crate::gateway::{cross_site::Hosts, grpc, native};
 use crate::location::state::{Memory, NodeState, peek};
 use crate::location::{Boxed, Location, LocationError, SegmentHost};
@@ -11,6 +12,7 @@ use crate::storage::StorageError;
 use crate::storage::data_dir::DataDir;
 use crate::storage::disk::DiskEngine;
 use crate::storage::engine::Engine;
+use crate::storage::engine::batch::METADATA_SLOT;
 use crate::storage::engine::memory::MemoryEngine;
 use crate::storage::memory_limit::shares;
 use crate::store::Store;
@@ -88,12 +90,16 @@ fn default_cache() -> CacheConfig {
 fn give_up(directory: &DataDir, what: String) -> Result<DiskEngine, LocationError> {
     let NodeState { id, layout, .. } = NodeState::read(Arc::new(directory.vault()))?;
     let Some(layout) = layout else { return Err(StorageError::Corrupt { what }.into()) };
-    let all = Lost::all(&layout, id);
+    let mut all = Lost::all(&layout, id);
+    if let Some(all) = all.as_mut().filter(|_| layout.speaks(LOGS)) {
+        all.slots.insert(METADATA_SLOT);
+    }
     let Some(engine) = DiskEngine::give_up(&directory.engine_path(), all.as_ref())? else {
         return Err(StorageError::NoOtherCopy { what }.into());
     };
     tracing::error!(target: "thrifty::news", "{what}: replace this node's disk soon");
-    match (engine.lost().slots.len(), layout.slots(id).len()) {
+    let lost = engine.lost().slots.into_iter().filter(|slot| *slot != METADATA_SLOT);
+    match (lost.count(), layout.slots(id).len()) {
         (0, _) => news!("this node has written its damaged files again, and has lost no record"),
         (some, all) => {
             news!("this node sets {some} of its {all} segments aside, and copies them from the other owners")

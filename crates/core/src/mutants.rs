@@ -60,6 +60,35 @@ mutants! {
         /// A hold whose lease is over restores the old content, although its attempt may have committed.
         SilentAttemptAborts,
     }
+    /// The bugs that the simulator of the upgrade has to find.
+    UPGRADE {
+        /// A node that waits for the upgrade proposes other changes of the ring.
+        WaitingNodeChangesRing,
+        /// The upgrade goes on without a member that no operator has named.
+        UpgradeSkipsMembers,
+        /// It goes on although the participants lack a majority of some segment.
+        MergeOfMinority,
+        /// It ends a Dual with the next table.
+        UpgradeCompletesDual,
+        /// A report about an earlier merge counts for the present one.
+        LogsBeginAfterEarlierMerge,
+        /// A participant doesn't read from one of the others.
+        MergeSkipsSource,
+        /// A participant sends records that aren't durable.
+        MergeServedUnsynced,
+        /// A participant that has lost records goes on with the same merge.
+        MergeOutlivesDamage,
+        /// A participant that has done its part pulls again after a restart.
+        MergeRepeatedAfterRestart,
+        /// A participant reports before its part is durable.
+        MergeReportedUnsynced,
+        /// The first logs begin with the lowest clock and time.
+        FirstLogsLackMarks,
+        /// A member that has not taken part keeps its records.
+        UnmergedRecordsKept,
+        /// It keeps the logs of a merge that was given up.
+        AbandonedLogsKept,
+    }
     /// The bugs that the simulator has to find.
     SIMULATED {
         /// A read takes an owner whose value exceeds the allowance for one without a record.

@@ -43,10 +43,12 @@ pub const MARKER: &str = "THRIFTY";
 
 /// The marker's text before the number of the format.
 const MARKER_TEXT: &str = "thrifty data ";
-/// The format that this program writes. Format 3 has the logs of replica sets, and in format 1 the engine's files differ.
-const FORMAT: u32 = if USES_LOG { 3 } else { 2 };
-/// The oldest format in which it reads the data of a member.
-const OLDEST_FORMAT: u32 = if USES_LOG { 3 } else { 1 };
+/// The newest format that this program knows.
+const FORMAT: u32 = if USES_LOG { FORMAT_WITH_LOGS } else { FORMAT_WITHOUT_LOGS };
+/// The format of a new folder. In format 1, the engine's files differ.
+const FORMAT_WITHOUT_LOGS: u32 = 2;
+/// The format from the moment at which the node's ring has replica sets, or can't go back to a program without them.
+const FORMAT_WITH_LOGS: u32 = 3;
 
 const LOCK: &str = "lock";
 const VAULT: &str = "vault";
@@ -106,19 +108,6 @@ pub enum DataDirError {
         found: u32,
     },
 
-    /// It belongs to a member of a ring, and this program can't read its format.
-    #[error(
-        "{} has data format {found}, and this program can't convert that to {FORMAT}; use the thrifty that wrote it, \
-         or choose another directory",
-        path.display()
-    )]
-    TooOld {
-        /// The folder.
-        path: PathBuf,
-        /// Its format.
-        found: u32,
-    },
-
     /// Its marker has a text that no version of thrifty writes.
     #[error(
         "{} has a damaged marker; if its data is ours, let its file {MARKER} say \"{MARKER_TEXT}{FORMAT}\", \
@@ -150,11 +139,7 @@ impl DataDir {
         // Checked before locking, because locking creates a file, which must not happen in a user's own folder.
         let marked = || match marker(&path) {
             Err(DataDirError::Damaged { .. }) if has_vault(&path) => Ok(false),
-            Ok(Some(found)) if found < OLDEST_FORMAT && has_member(&path) => {
-                Err(DataDirError::TooOld { path: path.clone(), found })
-            }
-            // Without a member, nothing in such a folder is used again. It gets a new marker.
-            found => found.map(|format| format.is_some_and(|format| format >= OLDEST_FORMAT)),
+            found => found.map(|format| format.is_some()),
         };
         let is_ours = marked()? || path.join(MARKER).exists() || has_vault(&path);
         if !is_ours && !holds_nothing(&path).map_err(unreadable)? {
@@ -173,10 +158,10 @@ impl DataDir {
             );
         }
         // Checked again under the lock: another process may have marked the folder and ended meanwhile.
-        let vault = if marked()? { Ok(()) } else { mark(&path) };
+        let vault = if marked()? { Ok(()) } else { mark(&path, FORMAT_WITHOUT_LOGS) };
         let vault = vault.and_then(|()| sync_names(&path)).and_then(|()| aside::resume(&path));
         let vault = vault.and_then(|()| DirVault::open(path.join(VAULT)).map_err(cause));
-        let vault = vault.map_err(unreadable)?;
+        let vault = vault.map_err(unreadable)?.in_data_dir(path.clone());
         Ok(DataDir { path, vault, _lock: lock })
     }
 
@@ -201,14 +186,10 @@ impl DataDir {
         self.path.join(ENGINE)
     }
 
-    /// Marks a folder of an older format as one of this format. Programs that don't know this format then refuse it. So
-    /// this must come before the first write that they can't read.
+    /// Marks a folder of format 1 as one of format 2. Programs that don't know this format then refuse it. So this must
+    /// come before the engine is opened. The vault [raises](vault::Vault::allow_logs) the format further.
     pub fn use_this_format(&self) -> Result<(), StorageError> {
-        let failed = |error| StorageError::io(format!("marking {} failed", self.path.display()), error);
-        match marker(&self.path) {
-            Ok(Some(FORMAT)) => Ok(()),
-            _ => mark(&self.path).and_then(|()| sync_names(&self.path)).map_err(failed),
-        }
+        raise_format(&self.path, FORMAT_WITHOUT_LOGS)
     }
 
     /// The data folders directly under `root`. Those whose names are numbers come first, in their order. Folders that
@@ -267,13 +248,6 @@ fn has_vault(path: &Path) -> bool {
     fs::read(path.join(VAULT).join("identity.blob")).is_ok_and(|file| vault::unwrap(&file).is_ok())
 }
 
-/// Whether the folder's vault has a layout, even a damaged one. A removed node counts, because it may have the only
-/// copy of some records.
-fn has_member(path: &Path) -> bool {
-    let is_missing = |file: &str| matches!(fs::exists(path.join(VAULT).join(file)), Ok(false));
-    !["layout.blob", "backup.blob", "removed.blob"].into_iter().all(is_missing)
-}
-
 /// Whether the folder may become a data folder. It may have what an interrupted start leaves behind, or what a new file
 /// system has, but nothing else.
 fn holds_nothing(path: &Path) -> io::Result<bool> {
@@ -302,12 +276,26 @@ fn make_private(_: &Path, _: bool) -> io::Result<()> {
     Ok(())
 }
 
+/// Marks the folder of a running node as one with [logs](vault::Vault::allow_logs).
+pub(crate) fn allow_logs(path: &Path) -> Result<(), StorageError> {
+    raise_format(path, FORMAT_WITH_LOGS)
+}
+
+/// Gives the folder this format, unless it has a newer one.
+fn raise_format(path: &Path, format: u32) -> Result<(), StorageError> {
+    let failed = |error| StorageError::io(format!("marking {} failed", path.display()), error);
+    match marker(path) {
+        Ok(Some(found)) if found >= format => Ok(()),
+        _ => mark(path, format).and_then(|()| sync_names(path)).map_err(failed),
+    }
+}
+
 /// Marks the folder as ours. Writes a temporary file and renames it, because an incomplete marker would look like
 /// damage.
-fn mark(path: &Path) -> io::Result<()> {
+fn mark(path: &Path, format: u32) -> io::Result<()> {
     let unfinished = path.join(UNFINISHED_MARKER);
     let mut file = File::create(&unfinished)?;
-    writeln!(file, "{MARKER_TEXT}{FORMAT}")?;
+    writeln!(file, "{MARKER_TEXT}{format}")?;
     file.sync_all()?;
     fs::rename(&unfinished, path.join(MARKER))
 }
@@ -371,7 +359,7 @@ mod tests {
         dir.vault().save("id", b"42").unwrap();
         assert_eq!((dir.path(), dir.engine_path()), (&*path, path.join("engine")));
         drop(dir);
-        assert_eq!(fs::read_to_string(path.join(MARKER)).unwrap(), format!("thrifty data {FORMAT}\n"));
+        assert_eq!(fs::read_to_string(path.join(MARKER)).unwrap(), "thrifty data 2\n");
         let dir = DataDir::open(&path).unwrap();
         assert_eq!(dir.vault().load("id").unwrap().unwrap(), b"42");
     }
@@ -440,21 +428,24 @@ mod tests {
         }
         opened(b"thrifty data 1").unwrap();
         DataDir::open(root.path()).unwrap().use_this_format().unwrap();
-        assert_eq!(fs::read_to_string(root.path().join(MARKER)).unwrap(), format!("thrifty data {FORMAT}\n"));
+        assert_eq!(fs::read_to_string(root.path().join(MARKER)).unwrap(), "thrifty data 2\n");
     }
 
     #[test]
-    fn a_program_with_logs_refuses_the_older_folder_of_a_member_and_does_not_change_it() {
-        for marker in ["thrifty data 1\n", "thrifty data 2\n"] {
-            let root = tempfile::tempdir().unwrap();
-            DataDir::open(root.path()).unwrap().vault().save("layout", b"of a member").unwrap();
-            fs::write(root.path().join(MARKER), marker).unwrap();
-            fs::remove_file(root.path().join(LOCK)).unwrap();
-            let opened = DataDir::open(root.path());
-            assert_eq!(matches!(opened, Err(DataDirError::TooOld { .. })), USES_LOG, "{opened:?}");
-            assert_eq!(root.path().join(LOCK).exists(), !USES_LOG);
-            assert_eq!(fs::read_to_string(root.path().join(MARKER)).unwrap(), marker);
+    fn a_folder_gets_format_3_only_when_its_vault_allows_logs() {
+        let root = tempfile::tempdir().unwrap();
+        let marker = || fs::read_to_string(root.path().join(MARKER)).unwrap();
+        let dir = DataDir::open(root.path()).unwrap();
+        dir.use_this_format().unwrap();
+        assert_eq!(marker(), "thrifty data 2\n");
+        dir.vault().allow_logs().unwrap();
+        assert_eq!(marker(), "thrifty data 3\n");
+        drop(dir);
+        match DataDir::open(root.path()) {
+            Ok(dir) if USES_LOG => dir.use_this_format().unwrap(),
+            opened => assert!(!USES_LOG && matches!(opened, Err(DataDirError::TooNew { .. })), "{opened:?}"),
         }
+        assert_eq!(marker(), "thrifty data 3\n");
     }
 
     #[test]

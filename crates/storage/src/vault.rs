@@ -19,7 +19,7 @@
 //! Left out on purpose: changing several blobs in one step. Facts that must change together belong into one blob.
 
 use crate::spare::Spare;
-use crate::{StorageError, medium};
+use crate::{StorageError, data_dir, medium};
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
@@ -43,6 +43,12 @@ pub trait Vault: Send + Sync + 'static {
     fn mend(&self) -> Result<u64, StorageError> {
         Ok(0)
     }
+
+    /// Marks the [data folder](crate::data_dir) around it, if there is one, so that programs without replica sets refuse
+    /// that. This is durable on return.
+    fn allow_logs(&self) -> Result<(), StorageError> {
+        Ok(())
+    }
 }
 
 const MAGIC: &[u8; 8] = b"THRIFTYB";
@@ -63,6 +69,8 @@ const FILE_BYTES: usize = 8 << 10;
 #[derive(Clone, Debug)]
 pub struct DirVault {
     folder: PathBuf,
+    /// The data folder around it, if this process has locked that.
+    data_dir: Option<PathBuf>,
     /// Allows one save at a time, from clones too, because two saves of the same name would use the same temporary
     /// file.
     saving: Arc<Mutex<()>>,
@@ -84,10 +92,15 @@ impl DirVault {
         // Also done for an existing folder: the process that created it may have been killed before this.
         sync_folder(folder.parent().unwrap_or(Path::new(".")))?;
         let (saving, copies, lacks_space) = Default::default();
-        let vault = DirVault { spare: Arc::new(Spare::of(&folder)), folder, saving, copies, lacks_space };
+        let spare = Arc::new(Spare::of(&folder));
+        let vault = DirVault { spare, folder, data_dir: None, saving, copies, lacks_space };
         // The same for the last rename. A blob that was loaded must not be gone after a power cut.
         vault.sync()?;
         Ok(vault)
+    }
+
+    pub(crate) fn in_data_dir(self, path: PathBuf) -> Self {
+        DirVault { data_dir: Some(path), ..self }
     }
 
     fn file(&self, name: &str) -> PathBuf {
@@ -186,6 +199,10 @@ fn exchange(one: &Path, other: &Path) -> std::io::Result<()> {
 }
 
 impl Vault for DirVault {
+    fn allow_logs(&self) -> Result<(), StorageError> {
+        self.data_dir.as_deref().map_or(Ok(()), data_dir::allow_logs)
+    }
+
     fn load(&self, name: &str) -> Result<Option<Vec<u8>>, StorageError> {
         let blob = self.read(name, |file| fs::read(file))?;
         // The copy of a save that has run meanwhile is newer.

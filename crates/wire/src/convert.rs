@@ -13,8 +13,8 @@ pub use census::{census, limit, limit_to, sent, sent_to, vitals, vitals_to};
 pub use group::Joining;
 pub use ring::{
     accepted, accepted_to, announcement, announcement_to, announcements, ballot, ballot_to, kind, kind_to,
-    layout, layout_bytes, layout_from_bytes, layout_to, member, member_to, phase, phase_to, probed, replicas,
-    replicas_to, report, report_to, tls_mode, tls_mode_to, vote_bytes, vote_from_bytes,
+    layout, layout_bytes, layout_from_bytes, layout_to, member, member_ids, member_to, phase, phase_to,
+    probed, replicas, replicas_to, report, report_to, tls_mode, tls_mode_to, vote_bytes, vote_from_bytes,
 };
 pub use scan::{
     Cursor, order, order_to, page, page_to, page_token, page_token_to, prefix, stretch, stretch_to,

@@ -45,10 +45,9 @@ fn known(cause: &(dyn std::error::Error + 'static)) -> Option<Exit> {
     }
     if let Some(error) = cause.downcast_ref::<DataDirError>() {
         return Some(match error {
-            DataDirError::Foreign { .. }
-            | DataDirError::TooNew { .. }
-            | DataDirError::TooOld { .. }
-            | DataDirError::Damaged { .. } => Exit::Conflict,
+            DataDirError::Foreign { .. } | DataDirError::TooNew { .. } | DataDirError::Damaged { .. } => {
+                Exit::Conflict
+            }
             _ => Exit::Unavailable,
         });
     }

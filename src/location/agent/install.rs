@@ -63,6 +63,7 @@ impl Agent {
         let now = self.now();
         self.membership.installed(layout.clone(), now);
         self.log_changes(&old, &layout, &down);
+        self.log_upgrade(&old, &layout);
         Ok(true)
     }
 

@@ -140,6 +140,7 @@ impl LocationService for Service {
 
     async fn leave(&self, request: Request<pb::LeaveRequest>) -> Result<Response<pb::LeaveResponse>, Status> {
         self.is_meant(&request.into_inner().id)?;
+        self.must_be_upgraded()?;
         self.location.leave().await;
         Ok(Response::new(pb::LeaveResponse {}))
     }
@@ -166,6 +167,7 @@ impl LocationService for Service {
         if request.force {
             return self.force(&layout, id).await.map(Response::new);
         }
+        self.must_be_upgraded()?;
         if !layout.has_majority(alive) || !layout.can_be_gathered(alive) {
             let loss = if layout.keeps_data { ", and what only they hold is lost" } else { "" };
             return Err(Status::failed_precondition(format!(
@@ -215,6 +217,7 @@ impl LocationService for Service {
     ) -> Result<Response<pb::SetReplicasResponse>, Status> {
         let replicas =
             request.into_inner().replicas.ok_or(convert::Malformed::Missing("the number of replicas"))?;
+        self.must_be_upgraded()?;
         Ok(Response::new(pb::SetReplicasResponse {
             epoch: self.change_replicas(convert::replicas(replicas)?).await?,
         }))
@@ -222,9 +225,14 @@ impl LocationService for Service {
 
     async fn finish_upgrade(
         &self,
-        _: Request<pb::FinishUpgradeRequest>,
+        request: Request<pb::FinishUpgradeRequest>,
     ) -> Result<Response<pb::FinishUpgradeResponse>, Status> {
-        let changed = self.layout()?.lacks_transactions();
+        let layout = self.layout()?;
+        if layout.awaits_upgrade() {
+            self.finish_upgrade_to_logs(&layout, convert::member_ids(&request.get_ref().without)?).await?;
+            return Ok(Response::new(pb::FinishUpgradeResponse { changed: true }));
+        }
+        let changed = layout.lacks_transactions();
         let advice = "see `storectl status`, then try again";
         let layout =
             self.wait_for_layout(AGREE_TIMEOUT, |layout| !layout.lacks_transactions(), advice).await?;
@@ -272,6 +280,8 @@ impl Service {
         let mut layout = convert::layout_to(layout);
         layout.users = None;
         layout.stays = None;
+        layout.merge = None;
+        layout.upgraded = 0;
         layout.members = layout.members.into_iter().map(|member| self.whereabouts(member)).collect();
         layout
     }
@@ -355,7 +365,8 @@ impl Service {
             entry.clock_ms = Some(self.location.sources().wall_ms());
             entry.skew_ms = Some(0);
             entry.clock_ignored = shared.clocks.is_wall_ignored();
-            if let (Phase::Dual, Some(progress)) = (layout.phase, self.location.progress()) {
+            let copies = layout.phase == Phase::Dual || layout.merge().is_some();
+            if let Some(progress) = self.location.progress().filter(|_| copies) {
                 entry.pulled = progress.done.load(Ordering::Relaxed) as u32;
                 entry.to_pull = progress.total.load(Ordering::Relaxed) as u32;
             }

@@ -56,6 +56,7 @@ pub(super) fn health(
         memory_limit_bytes: memory_limit::limit(),
         going: location.is_going(),
         former_data: location.advice_on_former_data(layout),
+        upgrade_advice: location.upgrade_advice().unwrap_or_default(),
         delayed_joins: location.delayed_joins(layout),
         unsupported: Vec::from_iter(host.into_iter().flat_map(SegmentHost::unsupported_commands).map(|it| {
             let client = it.client.map(|client| client.to_string()).unwrap_or_default();

@@ -2,7 +2,8 @@
 //!
 //! The core's [`upkeep`](crate::core::upkeep) hands off, heals, repairs, mends and collects. `driver` gives it the
 //! clock, the disk and the network, and `events` logs what it reports. `garbage` serves the nodes that collect.
-//! The [`Sweeps`] of large collections run here, too.
+//! The [`Sweeps`] of large collections run here, too. `upgrade` comes before all this, if the data is of an earlier
+//! version.
 //!
 //! The rest watches this node's own disk: [`scrub`] looks for damage, `lost_pages` names the collections that it has
 //! hit, `healing` notices when healing is stuck, and `backlog` watches the garbage that waits for a member that is down.
@@ -15,6 +16,7 @@ mod healing;
 pub(super) mod lost_pages;
 pub(crate) mod repair;
 pub(crate) mod scrub;
+mod upgrade;
 
 use super::links::Links;
 use super::owner::Owner;

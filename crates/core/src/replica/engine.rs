@@ -52,6 +52,8 @@ pub enum Sender {
     Coordinator,
     /// Another owner, from which the record was copied. The newer record and the newer lock win, each by itself.
     Owner,
+    /// An [upgrade](crate::ring::upgrade). It replaces the stored record of the same version, and so removes its lock.
+    Upgrade,
 }
 
 /// One write: `record` under `key` in `slot`. A coordinator's [lock](Record::lock) changes no record.
@@ -546,6 +548,9 @@ pub fn decide<'a>(
 /// Like [`decide`], by the versions alone. Returns `None` if that needs the whole record.
 #[inline]
 pub fn decide_by_head(stored: codec::Head, entry: &Entry) -> Option<(Merged, Option<NewRecord<'_>>)> {
+    if entry.sender == Sender::Upgrade && entry.record.version == stored.version {
+        return Some((Merged::Newer, Some(NewRecord::Borrowed(&entry.record))));
+    }
     if entry.sender == Sender::Coordinator {
         let version = entry.prepares().unwrap_or(entry.record.version);
         let heeds = match entry.prepares() {

@@ -35,7 +35,8 @@
 //! which segments to skip. `trees` tells sweeps where to look for garbage.
 //!
 //! With [replica sets](crate::sets), all changes come through the [`store`] instead, and the replica only serves scans,
-//! counts, watches, sweeps and backups. `tails` has the records that the sets have yet to commit.
+//! counts, watches, sweeps and backups. `tails` has the records that the sets have yet to commit. `upgrade` prepares
+//! the records of an earlier program for them.
 //!
 //! This code is synchronous, and both a server and the simulator drive it. Queues, threads and group commit are in
 //! `store::commit`. A replica knows nothing about other nodes.
@@ -58,6 +59,7 @@ pub mod snapshots;
 pub mod store;
 mod tails;
 mod trees;
+mod upgrade;
 
 use crate::mutants::{Mutant, planted};
 use crate::prefetch::boxed;

@@ -34,6 +34,7 @@ use crate::ring::census::{Census, Copies};
 use crate::ring::node::{Address, NodeId, RingId};
 use crate::ring::protocol::Protocols;
 use crate::ring::token::{Epoch, Segment, SegmentCount, Slot, Token};
+use crate::ring::upgrade::Upgrade;
 use crate::ring::users::Users;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -234,6 +235,8 @@ pub struct Layout {
     pub users: Arc<Users>,
     /// Since when each segment has its replica set. Only a ring that [has logs](Layout::has_logs) says that.
     pub stays: Option<Stays>,
+    /// How far the upgrade to logs is. A ring that was founded with logs has none.
+    pub upgrade: Option<Upgrade>,
 }
 
 /// Why a layout that was received or read is invalid.
@@ -279,6 +282,7 @@ impl Layout {
             keeps_data: true,
             users: Arc::default(),
             stays: None,
+            upgrade: None,
         };
         if crate::USES_LOG && kind == Kind::Store { first.beginning_logs() } else { first }
     }

@@ -25,6 +25,7 @@ use crate::ring::protocol::{Protocols, TRANSACTIONS};
 use crate::ring::readiness::Lag;
 use crate::ring::token::Epoch;
 use crate::ring::transition::{ChangePlanner, KEEPS_NO_DATA, MAX_REMOVALS, Patience, Report, RingChange};
+use crate::ring::upgrade::{Marks, UpgradeReport};
 use crate::ring::users::Users;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -253,6 +254,24 @@ impl Membership {
         self.keeps_on_disk = true;
     }
 
+    /// This node has the data of an earlier program, with these marks. Until the ring has logs, it proposes only the
+    /// [upgrade](crate::ring::upgrade) and other users.
+    pub fn await_upgrade(&mut self, marks: Marks) {
+        self.report.upgrade = Some(UpgradeReport { marks, without: BTreeSet::new() });
+    }
+
+    /// An operator wants the upgrade to go on without these members. This node reports the wish for each of them while
+    /// that is down.
+    pub fn ask_upgrade_without(&mut self, members: BTreeSet<NodeId>) {
+        if let Some(upgrade) = &mut self.report.upgrade {
+            upgrade.without.extend(members);
+        }
+    }
+
+    fn awaits_upgrade(&self) -> bool {
+        self.report.upgrade.is_some()
+    }
+
     /// From now on this node asks to leave.
     pub fn leave(&mut self) {
         self.wants_to_leave = true;
@@ -348,6 +367,7 @@ impl Membership {
         self.planner.installed(&self.layout, &layout, now);
         self.report.installed = layout.epoch;
         self.report.found = Found::Nothing;
+        self.report.upgrade.take_if(|_| layout.has_logs());
         self.users.take_if(|(users, _)| users.revision <= layout.users.revision);
         self.asked = None;
         self.lag = Lag::default();
@@ -419,7 +439,8 @@ impl Membership {
                     | RingChange::Users(_)
                     | RingChange::Speak(_)
                     | RingChange::KeepsData(_)
-                    | RingChange::Replicas(_) => self.planner.next(&self.layout, now, view),
+                    | RingChange::Merge(_)
+                    | RingChange::Replicas(_) => self.planned_change(now, view),
                     change => Some(change),
                 };
                 match change {
@@ -428,7 +449,7 @@ impl Membership {
                 }
             }
             None => {
-                if let Some(change) = needed.or_else(|| self.planner.next(&self.layout, now, view)) {
+                if let Some(change) = needed.or_else(|| self.planned_change(now, view)) {
                     if let RingChange::Abort { blame, why } = change {
                         out.push(Output::GaveUp(blame, why));
                     }
@@ -439,9 +460,18 @@ impl Membership {
         out
     }
 
+    /// The change that this node proposes as the claimant.
+    fn planned_change(&mut self, now: Moment, view: View) -> Option<RingChange> {
+        if self.awaits_upgrade() && !planted(Mutant::WaitingNodeChangesRing) {
+            let users = self.planner.other_users(&self.layout, now);
+            return users.or_else(|| self.planner.next_of_upgrade(&self.layout, now, view));
+        }
+        self.planner.next(&self.layout, now, view)
+    }
+
     /// The change that this node proposes even if it is not the claimant.
     fn own_change(&self, now: Moment) -> Option<RingChange> {
-        if !self.is_member() {
+        if !self.is_member() || self.awaits_upgrade() {
             return None;
         }
         if let Some((epoch, change)) = &self.needed
@@ -464,7 +494,11 @@ impl Membership {
 
     fn send_report(&mut self, now: Moment, view: View, out: &mut Vec<Output>) {
         let layout = &self.layout;
-        self.report.removals.retain(|id| layout.is_member(*id) && view(*id) == Liveness::Down);
+        let is_down = |id: &NodeId| layout.is_member(*id) && view(*id) == Liveness::Down;
+        self.report.removals.retain(is_down);
+        if let Some(upgrade) = &mut self.report.upgrade {
+            upgrade.without.retain(is_down);
+        }
         let claimant = self.claimant(view);
         // Changes are reported at once. Otherwise the claimant could miss progress and abort the transition. A new
         // claimant waits for the report.
@@ -480,7 +514,7 @@ impl Membership {
             _ => self.planner.hear_report(self.me, self.report.clone(), now),
         }
         let listed = self.layout.member(self.me).map(Member::seat);
-        let wish = self.wanted_seat.clone();
+        let wish = self.wanted_seat.clone().filter(|_| !self.awaits_upgrade());
         let wish = wish.map(|wish| Member { protocols: self.layout.lists(wish.protocols), ..wish });
         if let Some(wish) = wish.filter(|wish| listed != Some(wish.seat())) {
             match claimant {

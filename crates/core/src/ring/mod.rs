@@ -6,7 +6,7 @@
 //! whether a member serves again after a restart. [`second_ring`] says what a node does when it meets another ring.
 //! [`joins`] has the conditions for adding a node.
 //! A new node can be the [`replacement`] of a member, which it may find by the [`names`] of the nodes.
-//! [`protocol`] and [`users`] are in the layout, too.
+//! [`protocol`] and [`users`] are in the layout, too. An [`upgrade`] converts the data of earlier programs.
 //! A [`census`] counts the good copies of each segment. [`readiness`], [`leave`] and [`obstacle`] say what the state of
 //! the ring means for health checks, for a node that leaves, and for people. [`room`] keeps the ring from repeating a
 //! change that has filled a node. [`tls_mode`] has the steps by which a running ring turns TLS on or off.
@@ -41,4 +41,5 @@ pub mod segment_set;
 pub mod tls_mode;
 pub mod token;
 pub mod transition;
+pub mod upgrade;
 pub mod users;

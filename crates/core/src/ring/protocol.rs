@@ -38,7 +38,8 @@ pub struct Protocols {
 
 impl Protocols {
     /// What this program speaks. It reads the stored layouts of all versions.
-    pub const OWN: Protocols = Protocols { oldest: 0, newest: COLLECTIONS };
+    pub const OWN: Protocols =
+        Protocols { oldest: 0, newest: if crate::USES_LOG { LOGS } else { COLLECTIONS } };
 }
 
 /// From this version on, nodes lock keys for conditional writes.
@@ -52,6 +53,9 @@ pub const TRANSACTIONS: u32 = 3;
 
 /// From this version on, values may be the roots of [trees](crate::tree).
 pub const COLLECTIONS: u32 = 4;
+
+/// From this version on, a store has [replica sets](crate::sets), or [gets them](crate::ring::upgrade) before it serves.
+pub const LOGS: u32 = 5;
 
 impl Layout {
     /// Whether all members speak this version.

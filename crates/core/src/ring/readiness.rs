@@ -60,6 +60,12 @@ pub enum NotReady {
          check the MTU of the links"
     )]
     MissesLayout,
+    /// Its ring [awaits an upgrade](Layout::awaits_upgrade).
+    #[error(
+        "this node has the data of an earlier version, and serves no keys until all nodes run this one: see its log, \
+         or `storectl status`"
+    )]
+    Upgrades,
 }
 
 /// For how long members have mentioned a newer layout than the installed one. With a wrong MTU, it never arrives.

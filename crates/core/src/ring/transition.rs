@@ -49,8 +49,10 @@
 //! 3. Otherwise the wish waits. It does not delay wishes that can be fulfilled.
 //!
 //! The table is balanced again once no member is frozen. `copies` has the rules for changes that cost copies.
+//! `upgrade` replaces all these rules until the data of an earlier program is converted.
 
 mod copies;
+mod upgrade;
 
 use crate::mutants::{Mutant, planted};
 use crate::replica::collection::Found;
@@ -60,6 +62,7 @@ use crate::ring::layout::{Kind, Layout, Member, Phase, Replicas, Standing};
 use crate::ring::node::{Liveness, Moment, NodeId};
 use crate::ring::protocol;
 use crate::ring::token::Epoch;
+use crate::ring::upgrade::{Merge, UpgradeReport};
 use crate::ring::users::Users;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -159,7 +162,8 @@ pub struct Report {
     /// The epoch of the layout that it has installed durably.
     pub installed: Epoch,
     /// The epoch of the Dual for which it has gathered all its segments, or offered them if it is leaving; 0 = none.
-    /// It may also be that of a ReadNew whose [arrivals](Layout::arrivals) it has complete on disk.
+    /// It may also be that of a ReadNew whose [arrivals](Layout::arrivals) it has complete on disk, or of a
+    /// [merge](Layout::merge).
     pub synced: Epoch,
     /// The epoch of the Dual for which this failed; 0 = none.
     pub failed: Epoch,
@@ -175,6 +179,8 @@ pub struct Report {
     pub full: bool,
     /// The newest version of the [`protocol`] that its program speaks. Those up to 0.7.0 don't say it, which reads as 0.
     pub newest_protocol: u32,
+    /// Set while the node waits for an [upgrade](crate::ring::upgrade).
+    pub upgrade: Option<UpgradeReport>,
 }
 
 impl Report {
@@ -301,6 +307,10 @@ pub enum RingChange {
     Replicas(Replicas),
     /// Whether the ring [keeps data](Layout::keeps_data) from now on. Everything else stays as it is.
     KeepsData(bool),
+    /// The second vote of an [upgrade](crate::ring::upgrade).
+    Merge(Arc<Merge>),
+    /// The third one.
+    BeginLogs,
     /// Back to the current table.
     Abort {
         /// The node that caused it.
@@ -326,6 +336,8 @@ impl RingChange {
             (RingChange::Resume(joiner, acquired), Phase::Dual) => {
                 Some(layout.with_slots(*joiner, *acquired))
             }
+            (RingChange::Merge(merge), _) => Some(layout.merging(merge.clone())),
+            (RingChange::BeginLogs, Phase::Stable) => Some(layout.upgraded()),
             (RingChange::ReadNew, Phase::Dual) => Some(layout.read_new()),
             (RingChange::Collect, Phase::Stable) => down.is_empty().then(|| layout.collecting()),
             (RingChange::Settle, Phase::ReadNew) => Some(layout.settled()),
@@ -465,7 +477,7 @@ impl ChangePlanner {
     }
 
     /// The users that the next layout should have, if they have to change.
-    fn other_users(&self, layout: &Layout, now: Moment) -> Option<RingChange> {
+    pub(super) fn other_users(&self, layout: &Layout, now: Moment) -> Option<RingChange> {
         let wish = self.users.as_ref().filter(|heard| now.saturating_sub(heard.at) < FORGET)?;
         (wish.what.revision == layout.users.revision + 1).then(|| RingChange::Users(wish.what.clone()))
     }

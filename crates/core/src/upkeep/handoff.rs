@@ -23,7 +23,7 @@ impl Layout {
     pub fn awaits_gathering(&self, me: NodeId) -> bool {
         let gives = || self.is_leaving(me) || self.offers_any(me);
         match self.phase {
-            Phase::Stable => false,
+            Phase::Stable => self.is_participant(me),
             Phase::Dual => gives() || self.checks(me).next().is_some() || self.all_pullers().contains(&me),
             Phase::ReadNew => self.arrivals(me).next().is_some(),
         }

@@ -7,6 +7,7 @@
 //! | [`repair`] | compares its segments with the other owners, and copies what it lacks |
 //! | [`mend`] | replaces damaged values with good copies |
 //! | [`collection`] | removes tombstones and expired records |
+//! | [`upgrade`] | merges the copies that an earlier program has left |
 //!
 //! Each of these is a long sequence of steps with loops and retries, so it is written as an `async fn`, and the compiler
 //! makes the state machine. It uses no runtime. Time, the disk and the other nodes are behind [`Driver`], which a
@@ -22,6 +23,7 @@ pub mod mend;
 mod obstacles;
 mod pull;
 pub mod repair;
+pub mod upgrade;
 
 use crate::coordinator::Operation;
 use crate::replica::collection::{DeadKeys, Found};

@@ -257,7 +257,10 @@ impl<'a, D: Driver> Transfer<'a, D> {
                 .filter(|(_, it)| it.is_lost() && !planted(Mutant::LostValuesHandedOver));
             let (slot, lost) =
                 (self.slot(segment)?, Vec::from_iter(lost.map(|(key, it)| (key.clone(), it.version))));
-            mend::copy_lost(self.node, self.layout, slot, &lost).await?;
+            // In a merge, no owner gives its copy up, and the sets fetch a good one later.
+            if self.layout.merge().is_none() {
+                mend::copy_lost(self.node, self.layout, slot, &lost).await?;
+            }
             checked.push((slot, content));
         }
         self.node.absorb(self.layout.epoch, checked).await

@@ -112,7 +112,7 @@ pub fn census(nodes: &[pb::NodeStatus]) -> Census {
         let is_outdated = node.health.as_ref().is_some_and(|health| is_outdated_release(&health.version));
         if node.state() == pb::NodeState::Down || is_outdated {
             census.down.insert(id);
-        } else if is_unknown {
+        } else if is_unknown || node.upgrade_advice().is_some() {
             census.silent.insert(id);
         }
         census.vitals.insert(id, vitals(node.vitals.as_ref(), node.full));

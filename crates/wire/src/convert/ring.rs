@@ -2,21 +2,24 @@
 
 use super::{Malformed, id_bytes, node_id, ring_id, sixteen, users, users_to};
 use crate::location as pb;
+use bytes::Bytes;
 use prost::Message;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use thrifty_core::replica::collection::Found;
 use thrifty_core::ring::announcement::{Announcement, RedisAddresses};
 use thrifty_core::ring::ballot::{Ballot, Vote};
 use thrifty_core::ring::discovery::{Probed, Stage};
 use thrifty_core::ring::layout::{
-    Cell, Kind, Layout, MAX_NAME_BYTES, MAX_WEIGHT, Member, Phase, Replicas, Standing, Stay, Stays, Table,
+    Cell, Kind, Layout, MAX_MEMBERS, MAX_NAME_BYTES, MAX_WEIGHT, Member, Phase, Replicas, Standing, Stay,
+    Stays, Table,
 };
 use thrifty_core::ring::node::{Address, NodeId};
 use thrifty_core::ring::protocol::Protocols;
 use thrifty_core::ring::tls_mode::TlsMode;
-use thrifty_core::ring::token::SegmentCount;
+use thrifty_core::ring::token::{Epoch, SegmentCount};
 use thrifty_core::ring::transition::{KEEPS_NO_DATA, MAX_REMOVALS, Report};
+use thrifty_core::ring::upgrade::{Marks, Merge, Upgrade, UpgradeReport};
 use thrifty_core::ring::users::Users;
 
 /// A ring's kind.
@@ -239,6 +242,45 @@ fn stays_to(stays: &Stays) -> pb::Stays {
     pb::Stays { distinct, current, next: stays.next_since.map(|since| pb::Stay { since, home_since }) }
 }
 
+/// The ids of some members.
+pub fn member_ids(ids: &[Bytes]) -> Result<BTreeSet<NodeId>, Malformed> {
+    if ids.len() > MAX_MEMBERS {
+        return Err(Malformed::Range("the number of members"));
+    }
+    ids.iter().map(|id| node_id(id)).collect()
+}
+
+/// The protobuf form.
+fn member_ids_to(ids: &BTreeSet<NodeId>) -> Vec<Bytes> {
+    ids.iter().map(|id| id_bytes(id.0)).collect()
+}
+
+fn marks(marks: Option<pb::Marks>) -> Result<Marks, Malformed> {
+    let pb::Marks { clock, time_ms } = marks.ok_or(Malformed::Missing("the marks"))?;
+    if clock > Marks::MAX_CLOCK {
+        return Err(Malformed::Range("the clock's mark"));
+    }
+    Ok(Marks { clock, time_ms })
+}
+
+fn marks_to(Marks { clock, time_ms }: Marks) -> Option<pb::Marks> {
+    Some(pb::Marks { clock, time_ms })
+}
+
+fn upgrade(merge: Option<pb::Merge>, upgraded: Epoch) -> Result<Option<Upgrade>, Malformed> {
+    let Some(merge) = merge else { return Ok((upgraded > 0).then_some(Upgrade::Ended(upgraded))) };
+    let merge = Merge { participants: member_ids(&merge.participants)?, marks: marks(merge.marks)? };
+    Ok(Some(Upgrade::Merging(merge.into())))
+}
+
+fn upgrade_report(report: pb::UpgradeReport) -> Result<UpgradeReport, Malformed> {
+    Ok(UpgradeReport { marks: marks(report.marks)?, without: member_ids(&report.without)? })
+}
+
+fn upgrade_report_to(report: UpgradeReport) -> pb::UpgradeReport {
+    pb::UpgradeReport { marks: marks_to(report.marks), without: member_ids_to(&report.without) }
+}
+
 /// A layout. This checks everything on which the rest of the program relies.
 pub fn layout(layout: pb::Layout) -> Result<Layout, Malformed> {
     let count = layout.members.len();
@@ -278,6 +320,7 @@ pub fn layout(layout: pb::Layout) -> Result<Layout, Malformed> {
         keeps_data: !layout.keeps_no_data,
         users: Arc::new(users(layout.users.unwrap_or_default())?),
         stays: layout.stays.map(stays).transpose()?,
+        upgrade: upgrade(layout.merge, layout.upgraded)?,
     };
     layout.validate()?;
     Ok(layout)
@@ -312,6 +355,11 @@ pub fn layout_to(layout: &Layout) -> pb::Layout {
         users: (*layout.users != Users::default()).then(|| users_to(&layout.users)),
         keeps_no_data: !layout.keeps_data,
         stays: layout.stays.as_ref().map(stays_to),
+        merge: layout.merge().map(|merge| pb::Merge {
+            participants: member_ids_to(&merge.participants),
+            marks: marks_to(merge.marks),
+        }),
+        upgraded: if let Some(Upgrade::Ended(epoch)) = layout.upgrade { epoch } else { 0 },
     }
 }
 
@@ -378,6 +426,11 @@ impl pb::NodeStatus {
     pub fn disk(&self) -> Option<&pb::Disk> {
         self.health.as_ref()?.disk.as_ref()
     }
+
+    /// Why the node serves no keys, if it has said that it waits for an upgrade.
+    pub fn upgrade_advice(&self) -> Option<&str> {
+        Some(self.health.as_ref()?.upgrade_advice.as_str()).filter(|advice| !advice.is_empty())
+    }
 }
 
 /// A report to the claimant.
@@ -393,7 +446,9 @@ pub fn report(report: pb::Report) -> Result<Report, Malformed> {
         full,
         keeps_no_data,
         newest_protocol,
+        upgrade,
     } = report;
+    let upgrade = upgrade.map(upgrade_report).transpose()?;
     let progress = if keeps_no_data { KEEPS_NO_DATA } else { progress.min(KEEPS_NO_DATA - 1) };
     if removals.len() > MAX_REMOVALS {
         return Err(Malformed::Range("the number of removals"));
@@ -405,14 +460,35 @@ pub fn report(report: pb::Report) -> Result<Report, Malformed> {
         Ok(pb::Found::Full) => Found::Full,
         Err(_) => return Err(Malformed::Range("what was found")),
     };
-    Ok(Report { installed, synced, failed, progress, leaving, removals, found, full, newest_protocol })
+    Ok(Report {
+        installed,
+        synced,
+        failed,
+        progress,
+        leaving,
+        removals,
+        found,
+        full,
+        newest_protocol,
+        upgrade,
+    })
 }
 
 /// The protobuf form.
 pub fn report_to(report: Report) -> pb::Report {
     let keeps_no_data = !report.keeps_data();
-    let Report { installed, synced, failed, progress, leaving, removals, found, full, newest_protocol } =
-        report;
+    let Report {
+        installed,
+        synced,
+        failed,
+        progress,
+        leaving,
+        removals,
+        found,
+        full,
+        newest_protocol,
+        upgrade,
+    } = report;
     let progress = if keeps_no_data { 0 } else { progress };
     let removals = removals.into_iter().map(|id| id_bytes(id.0)).collect();
     let found = match found {
@@ -431,6 +507,7 @@ pub fn report_to(report: Report) -> pb::Report {
         full,
         keeps_no_data,
         newest_protocol,
+        upgrade: upgrade.map(upgrade_report_to),
     }
 }
 

@@ -124,6 +124,32 @@ pub struct Layout {
     /// Since when each segment has its owners. Only a store whose replica sets have logs says that, and only to nodes.
     #[prost(message, optional, tag = "15")]
     pub stays: ::core::option::Option<Stays>,
+    /// Set while the members of a store merge their copies, before they begin logs. Only nodes get it.
+    #[prost(message, optional, tag = "16")]
+    pub merge: ::core::option::Option<Merge>,
+    /// The epoch at which a store of an earlier version has begun its logs; 0 = never. Only nodes get it.
+    #[prost(uint64, tag = "17")]
+    pub upgraded: u64,
+}
+/// The step of an upgrade in which the owners of each segment make their copies equal.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Merge {
+    /// The ids of the members whose records count, 16 bytes each.
+    #[prost(bytes = "bytes", repeated, tag = "1")]
+    pub participants: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// The highest marks of these. Each log begins with them.
+    #[prost(message, optional, tag = "2")]
+    pub marks: ::core::option::Option<Marks>,
+}
+/// How far the clocks of an earlier version have got.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Marks {
+    /// No record has had a higher stamp.
+    #[prost(uint64, tag = "1")]
+    pub clock: u64,
+    /// The saved time by which values have expired, in milliseconds since 1970.
+    #[prost(uint64, tag = "2")]
+    pub time_ms: u64,
 }
 /// Since when the segments have their replica sets. All segments that have the same owners form one set.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -231,8 +257,12 @@ pub struct CheckCollectionsResponse {
     pub more: u64,
 }
 /// See LocationService.FinishUpgrade.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct FinishUpgradeRequest {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FinishUpgradeRequest {
+    /// The ids of members that are down, 16 bytes each. The upgrade goes on without them, and what only they hold is lost.
+    #[prost(bytes = "bytes", repeated, tag = "1")]
+    pub without: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+}
 /// See LocationService.FinishUpgrade.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FinishUpgradeResponse {
@@ -583,6 +613,9 @@ pub struct Health {
     /// Its sweeps; absent if the node stores nothing.
     #[prost(message, optional, tag = "21")]
     pub sweeps: ::core::option::Option<Sweeps>,
+    /// Why it serves no keys until the data of an earlier version is upgraded, and what to do; empty if it does.
+    #[prost(string, tag = "23")]
+    pub upgrade_advice: ::prost::alloc::string::String,
 }
 /// How far a node is with deleting the pages that large collections don't use any more.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -919,6 +952,19 @@ pub struct Report {
     /// The newest version of the protocol between nodes that its program speaks; 0 up to thrifty 0.7.0.
     #[prost(uint32, tag = "10")]
     pub newest_protocol: u32,
+    /// Set while it has the data of an earlier version, and waits for the upgrade.
+    #[prost(message, optional, tag = "11")]
+    pub upgrade: ::core::option::Option<UpgradeReport>,
+}
+/// See Report.upgrade.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UpgradeReport {
+    /// The node's marks, as of its start.
+    #[prost(message, optional, tag = "1")]
+    pub marks: ::core::option::Option<Marks>,
+    /// The ids of members that are down, and without which an operator wants the upgrade to go on, 16 bytes each.
+    #[prost(bytes = "bytes", repeated, tag = "2")]
+    pub without: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
 /// See LocationPeerService.Gossip. Each part may be absent.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1772,7 +1818,8 @@ pub mod location_service_client {
             self.inner.unary(req, path, codec).await
         }
         /// Waits until the ring has transactions. A ring that version 0.2.0 or older has founded gets them by itself, as soon
-        /// as a majority of its members is up. It can be repeated.
+        /// as a majority of its members is up. A node with replica sets also waits until the data of an earlier version is
+        /// converted. FAILED_PRECONDITION, with the reason in its message, if that needs an operator. It can be repeated.
         pub async fn finish_upgrade(
             &mut self,
             request: impl tonic::IntoRequest<super::FinishUpgradeRequest>,
@@ -1925,7 +1972,8 @@ pub mod location_service_server {
             tonic::Status,
         >;
         /// Waits until the ring has transactions. A ring that version 0.2.0 or older has founded gets them by itself, as soon
-        /// as a majority of its members is up. It can be repeated.
+        /// as a majority of its members is up. A node with replica sets also waits until the data of an earlier version is
+        /// converted. FAILED_PRECONDITION, with the reason in its message, if that needs an operator. It can be repeated.
         async fn finish_upgrade(
             &self,
             request: tonic::Request<super::FinishUpgradeRequest>,

@@ -47,6 +47,7 @@ impl Layout {
             former: self.former.clone(),
             users: self.users.clone(),
             stays: self.stays.as_ref().map(|stays| stays.in_dual(epoch)),
+            upgrade: self.upgrade.clone(),
             ..*self
         })
     }
@@ -141,6 +142,7 @@ impl Layout {
             former: self.former.clone(),
             users: self.users.clone(),
             stays,
+            upgrade: self.upgrade.clone(),
             ..*self
         }
     }

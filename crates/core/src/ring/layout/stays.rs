@@ -1,7 +1,8 @@
 //! Since when each segment has its [replica set](crate::sets).
 //!
 //! The tables alone don't show whether a segment has left a set and has come back. A node may miss layouts, so each
-//! layout says that itself. Only a store with logs has stays. It gets them at its founding, and each change keeps them.
+//! layout says that itself. Only a store with logs has stays. It gets them at its founding or by an
+//! [upgrade](crate::ring::upgrade), and each change keeps them.
 
 use super::{BadLayout, Layout, Phase};
 use crate::request::quorum::majority;

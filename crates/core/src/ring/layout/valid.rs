@@ -33,6 +33,9 @@ impl Layout {
         if let Some(stays) = &self.stays {
             stays.validate(self)?;
         }
+        if let Some(upgrade) = &self.upgrade {
+            upgrade.validate(self)?;
+        }
         self.validate_table(&self.current, Standing::Joining)?;
         self.next.as_ref().map_or(Ok(()), |next| self.validate_table(next, Standing::Leaving))
     }
