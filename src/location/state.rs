@@ -41,6 +41,7 @@ const ADDRESSES: &str = "addresses";
 const NAMES: &str = "names";
 const REPLACES: &str = "replaces";
 const WAS_REMOVED: &str = "was-removed";
+const OLD_DATA: &str = "old-data";
 
 /// What [`REPLACES`] has in place of an id. Versions that don't know such a word ignore it.
 const NAMESAKE: &str = "namesake";
@@ -175,6 +176,9 @@ impl NodeState {
             if USES_LOG {
                 state.vault.remove(PROMISES)?;
             }
+        }
+        if state.layout.as_deref().is_some_and(Layout::awaits_upgrade) {
+            state.vault.save(OLD_DATA, b"yes")?;
         }
         state.save_identity()?;
         Ok(state)
@@ -313,6 +317,19 @@ pub(crate) fn save_predecessor(vault: &dyn Vault, member: Option<Predecessor>) -
 /// Saves whether this node is new because the ring has removed the last one in this directory.
 pub(crate) fn save_was_removed(vault: &dyn Vault, was_removed: bool) -> Result<(), StorageError> {
     if was_removed { vault.save(WAS_REMOVED, b"yes") } else { vault.remove(WAS_REMOVED) }
+}
+
+/// Whether the node has started with the data of an earlier program, and has not opened its logs since. Its engine
+/// can't show that, because a salvage keeps the records and drops the logs.
+#[doc(hidden)]
+pub fn has_old_data(vault: &dyn Vault) -> Result<bool, StorageError> {
+    Ok(vault.load(OLD_DATA)?.is_some())
+}
+
+/// Saves that the node has no [old data](has_old_data) any more.
+#[doc(hidden)]
+pub fn save_upgraded(vault: &dyn Vault) -> Result<(), StorageError> {
+    vault.remove(OLD_DATA)
 }
 
 /// Saves the installed layout. From the first vote of an upgrade on, the data directory has format 3.

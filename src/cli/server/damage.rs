@@ -118,7 +118,7 @@ fn name_collections(directory: &DataDir, lost: &mut BTreeSet<Bytes>) -> anyhow::
     Ok(())
 }
 
-fn losses(Salvaged { lost_keys, lost_batches, gaps, lost_records, .. }: &Salvaged) -> String {
+fn losses(Salvaged { lost_keys, lost_batches, gaps, lost_records, has_lost_logs, .. }: &Salvaged) -> String {
     let mut lost = Vec::new();
     if !lost_keys.is_empty() {
         let named: Vec<_> = lost_keys.iter().take(MOST_NAMED).map(|key| escape(key)).collect();
@@ -136,6 +136,9 @@ fn losses(Salvaged { lost_keys, lost_batches, gaps, lost_records, .. }: &Salvage
         ));
     } else if *gaps > 0 {
         lost.push("parts of tables, whose keys are unknown".into());
+    }
+    if *has_lost_logs {
+        lost.push("the logs of its replica sets, with the last writes that they had not applied".into());
     }
     match lost.is_empty() {
         true => "no loss was found, but that of a whole table may not show".into(),

@@ -87,25 +87,28 @@ impl<E: BatchEngine + Clone> Replica<E> {
     }
 
     /// Deletes the records from before the upgrade, if the ring has ended that without this node. Some may be newer than
-    /// those that clients have read since. The caller has installed a layout with logs, and opens the sets next.
-    pub fn discard_unmerged(&self) -> Result<u64, StorageError> {
-        let Layout { upgrade: Some(Upgrade::Ended(ended)), .. } = *self.layout() else { return Ok(0) };
+    /// those that clients have read since. Returns whether there were any.
+    ///
+    /// The caller has installed a layout with logs. It must have never opened the sets, because a salvage leaves records
+    /// without logs, too.
+    pub fn discard_unmerged(&self) -> Result<bool, StorageError> {
+        let Layout { upgrade: Some(Upgrade::Ended(ended)), .. } = *self.layout() else { return Ok(false) };
         let mut store = self.open_store()?;
         if has_holding_since(store.stored(), ended) {
-            return Ok(0);
+            return Ok(false);
         }
         if !store.stored().logs.is_empty() && !planted(Mutant::AbandonedLogsKept) {
             store.write(removal_of(store.stored()))?;
         }
-        let mut keys = 0;
-        for (slot, stats) in self.engine.estimates() {
+        let mut has_dropped = false;
+        for (slot, _) in self.engine.estimates() {
             if slot.acquired < ended && !planted(Mutant::UnmergedRecordsKept) {
                 self.engine.drop_slot(slot)?;
-                keys += stats.keys;
+                has_dropped = true;
             }
         }
         self.engine.sync()?;
-        Ok(keys)
+        Ok(has_dropped)
     }
 
     fn open_store(&self) -> Result<DurableStore<E>, StorageError> {

@@ -113,7 +113,7 @@ impl Wait {
         if !full.is_empty() {
             return Wait::Full(full);
         }
-        if layout.speaks(LOGS) { Wait::Merging } else { Wait::Programs }
+        if layout.speaks(LOGS) || members.len() == 1 { Wait::Merging } else { Wait::Programs }
     }
 }
 

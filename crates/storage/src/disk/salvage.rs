@@ -44,6 +44,8 @@ pub struct Salvaged {
     pub gaps: u64,
     /// So many records are missing from the tables, by the engine's own count.
     pub lost_records: u64,
+    /// Whether the engine had logs of replica sets. They are left out, with the writes that were only there.
+    pub has_lost_logs: bool,
     /// Where the damaged files are now.
     pub aside: PathBuf,
 }
@@ -177,6 +179,7 @@ impl Copying<'_> {
     /// Copies an encoded record of the engine in `folder`, unless its value can't be read.
     fn put(&mut self, folder: &Path, stored_key: &[u8], record: &[u8]) -> Result<(), StorageError> {
         let (slot, key) = split_stored_key(stored_key)?;
+        self.said.has_lost_logs |= slot == METADATA_SLOT;
         if !self.wants(slot) {
             return Ok(());
         }

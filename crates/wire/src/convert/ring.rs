@@ -535,14 +535,17 @@ pub fn tls_mode_to(mode: TlsMode) -> i32 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::collections::BTreeSet;
     use thrifty_core::ring::node::{NodeId, RingId};
     use thrifty_core::ring::users::{Level, Right, User};
     use thrifty_core::testing::{member as some_member, ring_of};
 
     fn every_phase() -> Vec<Layout> {
         let ring = Layout { stays: None, ..ring_of(5, 3, 64) };
-        [phases_after(ring.clone().beginning_logs()), phases_after(ring)].concat()
+        let merge =
+            Merge { participants: ring.ids().skip(1).collect(), marks: Marks { clock: 7, time_ms: 8 } };
+        let merging = ring.merging(merge.into());
+        let upgraded = phases_after(merging.upgraded());
+        [phases_after(ring.clone().beginning_logs()), phases_after(ring), upgraded, vec![merging]].concat()
     }
 
     fn phases_after(ring: Layout) -> Vec<Layout> {
@@ -572,6 +575,16 @@ mod tests {
         };
         assert_eq!(vote_from_bytes(&vote_bytes(9, &vote)), Ok((9, vote)));
         assert_eq!(vote_from_bytes(&vote_bytes(1, &Vote::default())), Ok((1, Vote::default())));
+    }
+
+    #[test]
+    fn a_report_about_an_upgrade_is_unchanged_unless_its_clock_leaves_no_stamps() {
+        let with_clock = |clock| {
+            let upgrade = UpgradeReport { marks: Marks { clock, time_ms: 8 }, without: [NodeId(3)].into() };
+            Report { upgrade: Some(upgrade), ..Report::default() }
+        };
+        assert_eq!(report(report_to(with_clock(7))), Ok(with_clock(7)));
+        assert!(report(report_to(with_clock(u64::MAX))).is_err());
     }
 
     #[test]

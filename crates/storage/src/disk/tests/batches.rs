@@ -153,7 +153,7 @@ fn a_salvage_copies_shared_values_and_no_metadata() {
     set_metadata(&engine, "tail", Some(noise(1, 5 << 20)));
     drop(engine);
     let salvaged = DiskEngine::salvage(folder.path()).unwrap();
-    assert_eq!((salvaged.keys, salvaged.lost_keys.len()), (4, 0));
+    assert_eq!((salvaged.keys, salvaged.lost_keys.len(), salvaged.has_lost_logs), (4, 0, true));
     check_values(&open(folder.path()).unwrap(), &entries);
 }
 
