@@ -20,6 +20,8 @@ mod healing;
 mod mount;
 mod records;
 mod sets;
+#[cfg(feature = "log")]
+mod upgrade;
 
 use disk::Limit;
 use mount::Mount;
@@ -206,6 +208,12 @@ fn accepted_writes_survive_a_power_cut() {
 #[test]
 fn writes_that_a_set_has_acknowledged_survive_kills_and_power_cuts() {
     holds(sets::only_owner, 40);
+}
+
+#[test]
+#[cfg(feature = "log")]
+fn upgrade_goes_on_wherever_the_power_is_cut() {
+    holds(upgrade::upgrade, 24);
 }
 
 /// Skips each sync in turn, and counts the seeds until a check fails.
