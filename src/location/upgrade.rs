@@ -23,8 +23,8 @@ impl Location {
     pub(super) fn advise(&self, layout: &Layout, wait: &Wait) -> String {
         let advice = match wait {
             Wait::Programs => {
-                "That needs all nodes at once: stop the others without a leave, and start them with this \
-                               version"
+                "That needs all nodes at once: if others run an earlier version, stop them without a \
+                 leave, and start them with this one"
                     .to_owned()
             }
             Wait::Down(down) => {

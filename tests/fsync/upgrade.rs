@@ -67,6 +67,8 @@ pub(crate) fn upgrade(mount: &Mount, seed: u64) -> Result<Run, Failure> {
     if must("reading", records(&replica))? != expected || has_logs == is_left_out {
         return Err("the upgrade has another result".into());
     }
+    let directory = must("starting again", DataDir::open(&path))?;
+    must("reading the node's state", NodeState::open(Arc::new(directory.vault())))?;
     Ok(Run::Whole)
 }
 

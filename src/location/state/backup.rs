@@ -41,8 +41,9 @@ pub(super) fn update(vault: &dyn Vault, layout: &Layout) -> Result<(), StorageEr
     let (epoch, collected) = (layout.epoch, layout.collected);
     match load(vault) {
         Some((_, saved)) if (Layout { epoch, collected, ..saved.clone() }) == *layout => return Ok(()),
-        Some(_) => {}
-        None => complete(vault, layout, |name| vault.load(name).map(|item| item.is_none()))?,
+        Some((_, saved)) if saved.has_logs() == layout.has_logs() => {}
+        // After an upgrade, the node needs promises, too.
+        _ => complete(vault, layout, |name| vault.load(name).map(|item| item.is_none()))?,
     }
     vault.save(BACKUP, &[&id.0.to_be_bytes()[..], &convert::layout_bytes(layout)].concat())
 }
