@@ -43,8 +43,7 @@ impl Location {
                 self.names_of(down)
             ),
             Wait::Damaged => {
-                "That is impossible, because too many owners of a segment have lost it: see `storectl \
-                              doctor`"
+                "That is impossible, because too many owners of a segment have lost it: see `storectl doctor`"
                     .to_owned()
             }
             Wait::Full(full) => format!(

@@ -1,15 +1,18 @@
 //! Data directories and backups of earlier versions, and upgrades from them.
 
+mod upgrade;
+
 use crate::rig::http::ask;
 use crate::rig::redis::connect;
 use crate::rig::{Node, Rig, until};
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::process::Command;
-use thrifty::core::ring::protocol::{COLLECTIONS, Protocols, TRANSACTIONS, USERS};
+use thrifty::core::ring::protocol::{COLLECTIONS, Protocols, TRANSACTIONS};
 
 /// The versions of the protocol that 0.1.0 and 0.2.0 speak.
-const UP_TO_0_2_0: Protocols = Protocols { oldest: 0, newest: USERS };
+#[cfg(not(feature = "log"))]
+const UP_TO_0_2_0: Protocols = Protocols { oldest: 0, newest: thrifty::core::ring::protocol::USERS };
 
 /// Those that 0.3.0 to 0.7.0 speak.
 const UP_TO_0_7_0: Protocols = Protocols { oldest: 0, newest: TRANSACTIONS };
@@ -21,6 +24,15 @@ fn unpack(rig: &Rig, archive: &str) {
     assert!(unpacked.success());
 }
 
+/// Waits until these nodes are ready. An upgrade has ended by then.
+fn wait_until_ready(addresses: &[String]) {
+    for address in addresses {
+        until(format!("{address} is ready"), || {
+            ask(address, "GET /readyz", &[], b"").ok().filter(|answer| answer.status == 200)
+        });
+    }
+}
+
 /// The directory of a killed node with data format 2. It has large values, of which some were replaced or deleted, and
 /// only the older ones are in tables.
 #[test]
@@ -29,7 +41,7 @@ fn node_uses_data_of_format_2() {
     unpack(&rig, "format-2.tgz");
     let place = ["--listen", &rig.any_port(), "--ring", "format2", "--data-dir", "format-2"];
     let node = rig.spawn("storeserver", &place);
-    rig.settled(std::slice::from_ref(&node));
+    wait_until_ready(&[node.address()]);
     let get = |key: &str| ask(&node.address(), &format!("GET /v1/kv/{key}"), &[], b"").unwrap();
     for number in 0..150 {
         let found = get(&format!("large-{number}"));
@@ -60,7 +72,7 @@ fn node_uses_the_data_of_an_earlier_version() {
             "storeserver",
             &["--listen", &rig.any_port(), "--ring", "earlier", "--data-dir", "earlier"],
         );
-        rig.settled(std::slice::from_ref(&node));
+        wait_until_ready(&[node.address()]);
         node
     };
     let mut node = start();
@@ -257,17 +269,20 @@ fn has_recorded_structures(node: &Node<'_>) {
 }
 
 #[test]
+#[cfg(not(feature = "log"))]
 #[ignore = "gate"]
 fn ring_of_version_0_2_0_gets_transactions_while_a_member_is_down() {
     gets_transactions_while_a_member_is_down("../released/0.2.0/ring.tgz");
 }
 
 #[test]
+#[cfg(not(feature = "log"))]
 #[ignore = "gate"]
 fn ring_of_an_earlier_version_gets_transactions_while_a_member_is_down() {
     gets_transactions_while_a_member_is_down("earlier-ring.tgz");
 }
 
+#[cfg(not(feature = "log"))]
 fn gets_transactions_while_a_member_is_down(archive: &str) {
     let rig = Rig::new();
     unpack(&rig, archive);
@@ -296,6 +311,7 @@ fn gets_transactions_while_a_member_is_down(archive: &str) {
 }
 
 /// Waits until these nodes have a layout with transactions, which shuts out 0.2.0.
+#[cfg(not(feature = "log"))]
 fn wait_for_transactions(rig: &Rig, addresses: &[String]) {
     for address in addresses {
         let layout = until(format!("{address} has transactions"), || {
@@ -316,6 +332,7 @@ fn wait_for_collections(rig: &Rig, addresses: &[String]) {
 }
 
 #[test]
+#[cfg(not(feature = "log"))]
 #[ignore = "gate"]
 fn ring_of_version_0_7_0_gets_large_collections_when_its_last_member_is_back() {
     let rig = Rig::new();
@@ -351,6 +368,7 @@ fn recorded_ring<'a>(rig: &'a Rig, archive: &str) -> ([String; 3], Vec<Node<'a>>
     let ports = [7001, 7002, 7003].map(|port| rig.at(port));
     let nodes: Vec<Node<'_>> = (0..3).map(|at| member(rig, &ports, at)).collect();
     wait_for_collections(rig, &ports);
+    wait_until_ready(&ports);
     rig.settled(&nodes);
     (ports, nodes)
 }

@@ -224,7 +224,7 @@ def start(folder: Path, arguments: str, work: str) -> tuple[subprocess.Popen[str
     peer = ""
     for line in server.stderr:
         peer = peer or "".join(re.findall(r" listens on ([\d.:]+)", line))
-        if re.search("(started|joined) ring", line):
+        if re.search("(started|joined|member of) ring", line):
             return server, peer
     sys.exit(f"`storeserver {arguments}` has ended")
 
@@ -258,6 +258,11 @@ def packed_ring(folder: Path, work: str, archive: Path, more: str) -> Iterator[s
         for server in servers:
             server.kill()
             server.wait()
+    pack(work, archive)
+
+
+def pack(work: str, archive: Path) -> None:
+    """Packs the data of a ring that has ended."""
     # The journals are hundreds of megabytes of zeros. As holes, they take no room in the archive or in the tests.
     with tempfile.TemporaryDirectory() as sparse:
         subprocess.run(["cp", "--recursive", "--sparse=always", "earlier-ring", sparse], cwd=work, check=True)
@@ -322,4 +327,5 @@ def main() -> None:
     ring(folder, here / "trees.tgz", "--tiny-pages")
 
 
-main()
+if __name__ == "__main__":
+    main()

@@ -172,3 +172,80 @@ fn is_refused(node: &mut Node<'_>, advice: &str) {
     node.says(advice);
     assert_eq!(node.end(), Some(4));
 }
+
+/// A rolling upgrade to logs stalls at its first node, which the others don't remove. That node can go back. A stop of
+/// all nodes then upgrades the ring.
+#[test]
+#[cfg(feature = "log")]
+#[ignore = "it needs the build of an earlier version: `just upgrade`"]
+fn rolling_upgrade_stalls_without_harm_and_a_stop_of_all_nodes_upgrades_the_ring() {
+    use std::time::{Duration, Instant};
+    use thrifty::wire::location::NodeStatus;
+    const REMOVE_AFTER: Duration = Duration::from_secs(10);
+    let earlier = std::env::var("THRIFTY_EARLIER").expect("THRIFTY_EARLIER names an earlier `storeserver`");
+    let rig = Rig::new();
+    let ports = [7001, 7002, 7003, 7004, 7005].map(|port| rig.at(port));
+    let (peers, remove_after) = (ports.join(","), format!("--remove-after={}s", REMOVE_AFTER.as_secs()));
+    let start = |program: &str, at: usize, more: &[&str]| {
+        let data = at.to_string();
+        let place = ["--listen", &ports[at], "--ring", rig.ring(), "--data-dir", &data, "--on-term", "stop"];
+        rig.spawn(program, &[&place[..], &[&remove_after], more].concat())
+    };
+    let stop = |node: &mut Node<'_>| {
+        node.signal(Signal::TERM);
+        node.ends_well();
+    };
+    let status_of = |at: usize, request: &str| ask(&ports[at], request, &[], b"").map_or(0, |it| it.status);
+    let wait_until_ready =
+        |at: usize| until("a node is ready", || (status_of(at, "GET /readyz") == 200).then_some(()));
+    let mut nodes = vec![start(&earlier, 0, &["--bootstrap", "--segments", "64"])];
+    nodes[0].says("started ring");
+    nodes.extend((1..5).map(|at| start(&earlier, at, &["--peer", &peers])));
+    let members = rig.settled(&nodes).nodes;
+    let ids = |nodes: &[NodeStatus]| Vec::from_iter(nodes.iter().map(|node| node.id.clone()));
+
+    // Each round increments all counters at one of these nodes, and must not fail.
+    let mut rounds = 0;
+    let mut count_at = |all: &[usize]| {
+        let mut redis = connect_to(&ports[all[rounds % all.len()]]);
+        rounds += 1;
+        for key in 0..20 {
+            assert_eq!(redis.say(&format!("INCR counter-{key}")), rounds.to_string());
+        }
+    };
+    count_at(&[0]);
+
+    // The member with the lowest id proposes the changes of the ring, and the one with the highest doesn't.
+    for member in [&members[0], &members[4]] {
+        let first = ports.iter().position(|port| *port == member.address).unwrap();
+        let others = Vec::from_iter((0..5).filter(|at| *at != first));
+        stop(&mut nodes[first]);
+        nodes[first] = start("storeserver", first, &[]);
+        nodes[first].says("stop them without a leave");
+        let stalled = Instant::now();
+        while stalled.elapsed() < 2 * REMOVE_AFTER {
+            count_at(&others);
+        }
+        assert_eq!([status_of(first, "GET /livez"), status_of(first, "GET /readyz")], [200, 503]);
+        assert_eq!(ids(&rig.settled(&nodes).nodes), ids(&members));
+
+        // This signal usually makes a node leave.
+        nodes[first].interrupt();
+        nodes[first].says("stays a member, and keeps its data");
+        nodes[first].ends_well();
+        nodes[first] = start(&earlier, first, &[]);
+        wait_until_ready(first);
+        assert_eq!(ids(&rig.settled(&nodes).nodes), ids(&members));
+        count_at(&[first]);
+    }
+
+    nodes.iter().for_each(|node| node.signal(Signal::TERM));
+    nodes.iter_mut().for_each(Node::ends_well);
+    nodes = Vec::from_iter((0..5).map(|at| start("storeserver", at, &[])));
+    for at in 0..5 {
+        wait_until_ready(at);
+    }
+    count_at(&[0, 1, 2, 3, 4]);
+    stop(&mut nodes[0]);
+    assert_eq!(start(&earlier, 0, &[]).end(), Some(4), "the way back is closed");
+}

@@ -57,8 +57,8 @@ impl FinishUpgrade {
         if !layout.lacks_transactions() {
             return cli::print(format!("ring {ring} has transactions already"));
         }
-        let request = FinishUpgradeRequest::default;
-        let finished = ask_any(&client, async |mut node| node.finish_upgrade(timed(request())).await);
+        let request = || timed(FinishUpgradeRequest::default());
+        let finished = ask_any(&client, async |mut node| node.finish_upgrade(request()).await);
         finished.await.map_err(ClientError::from)?;
         cli::print(format!("ring {ring} has transactions now"))
     }
