@@ -17,7 +17,7 @@ use crate::core::ring::ballot::Vote;
 use crate::core::ring::layout::{Kind, Layout};
 use crate::core::ring::names::Name;
 use crate::core::ring::node::{Address, Generation, NodeId};
-use crate::core::ring::protocol::Protocols;
+use crate::core::ring::protocol::{LOGS, Protocols};
 use crate::core::ring::replacement::Predecessor;
 use crate::core::sets::{Set, codec};
 use crate::storage::StorageError;
@@ -41,6 +41,7 @@ const ADDRESSES: &str = "addresses";
 const NAMES: &str = "names";
 const REPLACES: &str = "replaces";
 const WAS_REMOVED: &str = "was-removed";
+const OLD_DATA: &str = "old-data";
 
 /// What [`REPLACES`] has in place of an id. Versions that don't know such a word ignore it.
 const NAMESAKE: &str = "namesake";
@@ -111,11 +112,10 @@ fn load_layout(vault: &dyn Vault, name: &str) -> Result<Option<Arc<Layout>>, Loc
     Ok(Some(Arc::new(convert::layout_from_bytes(&bytes)?)))
 }
 
-/// Fails if this program doesn't speak the version of the protocol that this ring uses. A store must also have logs if
-/// this program uses them, and only then.
+/// Fails if this program doesn't speak the version of the protocol that this ring uses. Only a program that uses logs
+/// reads them.
 pub(super) fn check_version(layout: &Layout) -> Result<(), LocationError> {
-    let needs_logs = USES_LOG && layout.kind == Kind::Store;
-    match layout.understands(Protocols::OWN) && layout.has_logs() == needs_logs {
+    match layout.understands(Protocols::OWN) && (USES_LOG || !layout.has_logs()) {
         true => Ok(()),
         false => Err(LocationError::OtherVersion(layout.name.clone())),
     }
@@ -176,6 +176,9 @@ impl NodeState {
             if USES_LOG {
                 state.vault.remove(PROMISES)?;
             }
+        }
+        if state.layout.as_deref().is_some_and(Layout::awaits_upgrade) {
+            state.vault.save(OLD_DATA, b"yes")?;
         }
         state.save_identity()?;
         Ok(state)
@@ -316,9 +319,25 @@ pub(crate) fn save_was_removed(vault: &dyn Vault, was_removed: bool) -> Result<(
     if was_removed { vault.save(WAS_REMOVED, b"yes") } else { vault.remove(WAS_REMOVED) }
 }
 
-/// Saves the installed layout.
+/// Whether the node has started with the data of an earlier program, and has not opened its logs since. Its engine
+/// can't show that, because a salvage keeps the records and drops the logs.
+#[doc(hidden)]
+pub fn has_old_data(vault: &dyn Vault) -> Result<bool, StorageError> {
+    Ok(vault.load(OLD_DATA)?.is_some())
+}
+
+/// Saves that the node has no [old data](has_old_data) any more.
+#[doc(hidden)]
+pub fn save_upgraded(vault: &dyn Vault) -> Result<(), StorageError> {
+    vault.remove(OLD_DATA)
+}
+
+/// Saves the installed layout. From the first vote of an upgrade on, the data directory has format 3.
 #[doc(hidden)]
 pub fn save_layout(vault: &dyn Vault, layout: &Layout) -> Result<(), StorageError> {
+    if layout.kind == Kind::Store && layout.speaks(LOGS) {
+        vault.allow_logs()?;
+    }
     founder::update(vault, layout)?;
     vault.save(LAYOUT, &convert::layout_bytes(layout))?;
     backup::update(vault, layout)
