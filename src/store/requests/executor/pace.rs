@@ -43,7 +43,7 @@ impl Pace {
         let sets = executor.sets();
         let may_flush = |input: &Input| match input {
             Input::Call(..) | Input::Judged(..) | Input::Synced(_) => false,
-            Input::Tick => sets.is_purging(),
+            Input::Tick => sets.is_purging() || sets.has_unused_slots(),
             Input::Message(_, message) => !is_usual(message),
             _ => true,
         };
