@@ -60,6 +60,7 @@ pub(crate) mod weak_map;
 
 use crate::cache::CacheConfig;
 use crate::core::USES_LOG;
+use crate::core::record::clock::Stamp;
 use crate::core::replica::collection::Found;
 use crate::core::ring::census::Vitals;
 use crate::core::ring::layout::Layout;
@@ -216,6 +217,9 @@ impl Store {
 
     /// Runs the background work of all parts, for as long as the node runs.
     pub async fn housekeeping(self) {
+        if self.owner.starts_with_old_data {
+            self.upkeep.wait_for_upgrade().await;
+        }
         // The coordinator has a task of its own, which ends with this one. If it panics, so does this one.
         let mut coordinating = JoinSet::new();
         coordinating.spawn(self.requests.clone().run());
@@ -254,6 +258,9 @@ impl SegmentHost for Store {
     }
 
     fn gather(&self, _: Location, layout: Arc<Layout>, progress: Arc<Progress>) -> Boxed<bool> {
+        if layout.awaits_upgrade() {
+            return Box::pin(self.upkeep.clone().gather_for_upgrade(layout, progress));
+        }
         if USES_LOG {
             let owner = self.owner.clone();
             return Box::pin(async move { owner.gather(&layout, &progress).await });
@@ -327,6 +334,10 @@ impl SegmentHost for Store {
 
     fn batches(&self) -> Batches {
         self.owner.engine.batches()
+    }
+
+    fn newest_stamp(&self) -> Stamp {
+        self.owner.engine.newest_at_open()
     }
 
     fn watches(&self) -> u64 {

@@ -49,8 +49,25 @@ impl Ring {
         self.interruptions.get_or_init(|| Interruptions::of_node(self.location().clone()))
     }
 
+    /// The installed layout. Fails unless this node serves keys at it.
     pub(crate) fn layout(&self) -> Result<Arc<Layout>, StoreError> {
-        self.location().layout().ok_or_else(no_member)
+        let layout = self.location().layout().ok_or_else(no_member)?;
+        if layout.awaits_upgrade() {
+            // Without advice, the upgrade has ended just now.
+            return self
+                .location()
+                .upgrade_advice()
+                .map_or_else(|| self.layout(), |why| Err(StoreError::unavailable(why)));
+        }
+        Ok(layout)
+    }
+
+    /// The same for nodes that copy segments. They also do that in the merge of an upgrade.
+    pub(super) fn layout_for_copies(&self) -> Result<Arc<Layout>, StoreError> {
+        self.location()
+            .layout()
+            .filter(|layout| layout.is_participant(self.me))
+            .map_or_else(|| self.layout(), Ok)
     }
 
     /// Waits until this node has installed the layout of an epoch or a newer one. Fetches it from the node that named

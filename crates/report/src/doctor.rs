@@ -215,8 +215,11 @@ pub fn outdated(node: &NodeStatus) -> Option<String> {
     })
 }
 
-/// The members for which a store waits before it gets large collections, if there are any.
+/// What a store waits for before it serves again or gets large collections, if anything.
 pub fn unfinished_upgrade(status: &StatusResponse, layout: &Layout) -> Option<String> {
+    if let Some((node, advice)) = status.nodes.iter().find_map(|node| Some((node, node.upgrade_advice()?))) {
+        return Some(format!("{} says: {}", name(node), one_line(advice)));
+    }
     if !layout.lacks_collections() {
         return None;
     }

@@ -388,9 +388,10 @@ impl Session {
     }
 
     pub(super) fn check_ring(&mut self) -> Result<(), Error> {
-        self.has_ring = self.has_ring || self.client.store.ring.location().layout().is_some();
         if !self.has_ring {
-            return Err(Error::fixed(Code::Loading, "this node is not yet part of a ring; nothing was done"));
+            let layout = self.client.store.ring.layout();
+            layout.map_err(|why| Error::new(Code::Loading, format!("{why}; nothing was done")))?;
+            self.has_ring = true;
         }
         Ok(())
     }

@@ -9,7 +9,7 @@ use crate::core::ring::layout::{Layout, Phase, Standing};
 use crate::core::ring::node::NodeId;
 use crate::core::sets::{Config, Damage, Message, Placement, Recovered, Set, Store, founding};
 use crate::core::upkeep::Progress;
-use crate::location::state::load_promises;
+use crate::location::state::{has_old_data, load_promises, save_upgraded};
 use crate::storage::StorageError;
 use crate::storage::engine::Engine;
 use crate::store::commit::committer::AnyEngine;
@@ -75,9 +75,17 @@ impl Mailbox {
 }
 
 impl Owner {
-    /// Opens the executor at the node's first layout. Blocks.
+    /// Opens the executor at the node's first layout with logs. Blocks.
     pub(super) fn open_executor(&self, replica: &Arc<Replica<AnyEngine>>) -> Result<(), StorageError> {
         let placement = Arc::new(Placement::new(replica.layout()));
+        if has_old_data(&*self.vault)? {
+            if replica.discard_unmerged()? {
+                news!(
+                    "the ring was upgraded without this node: it has deleted its keys, and copies those of the others"
+                );
+            }
+            save_upgraded(&*self.vault)?;
+        }
         let mut store = ReplicaStore::open(replica.clone())?;
         let has_logs = !store.stored().logs.is_empty();
         if placement.epoch() == 1 && !has_logs {

@@ -52,6 +52,8 @@ pub(crate) struct Owner {
     clock_mark: u64,
     /// Whether the node has no layout yet. The engine may then still hold records from a ring that the node has left.
     fresh: bool,
+    /// Whether the node has started with a layout that awaits an upgrade.
+    pub(super) starts_with_old_data: bool,
     /// It starts with the first layout.
     committer: OnceLock<Committer>,
     pub(super) space: Arc<SpaceGuard>,
@@ -87,6 +89,7 @@ impl Owner {
             generation: state.generation,
             clock_mark: state.clock_mark,
             fresh: state.layout.is_none(),
+            starts_with_old_data: state.layout.as_deref().is_some_and(Layout::awaits_upgrade),
             committer: OnceLock::new(),
             space: Arc::new(SpaceGuard::new(free_space)),
             ahead: Arc::new(Semaphore::new(questions::MAX_AHEAD)),
@@ -127,7 +130,7 @@ impl Owner {
                 self.space.look(&replica);
                 let first =
                     Committer::start(replica, self.vault.clone(), self.space.clone(), self.failed.clone())?;
-                if USES_LOG {
+                if layout.has_logs() {
                     // The replica must not answer before it knows the tails.
                     self.open_executor(first.replica())?;
                 }
@@ -135,9 +138,14 @@ impl Owner {
             }
         };
         self.sending.follow(&layout, self.ring.me, &self.engine);
-        let is_newer = layout.epoch > committer.replica().layout().epoch;
+        let before = committer.replica().layout();
+        let is_newer = layout.epoch > before.epoch;
         committer.replica().install(layout.clone());
-        if USES_LOG {
+        if layout.awaits_upgrade() {
+            committer.replica().prepare_for_merge()?;
+        } else if before.awaits_upgrade() {
+            self.open_executor(committer.replica())?;
+        } else if USES_LOG {
             let placement = is_newer.then(|| Input::Install(Arc::new(Placement::new(layout))));
             self.executor.send(executor::Event::Inputs(Vec::from_iter(placement)));
         } else if !committer.replica().unneeded(&layout).is_empty() {

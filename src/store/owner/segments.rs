@@ -118,7 +118,10 @@ pub(in crate::store) fn serve(
     owner: Arc<Owner>,
     request: PullSegmentRequest,
 ) -> Result<ReceiverStream<Result<PullSegmentResponse, StoreError>>, StoreError> {
-    listed(request.segments.iter().map(|asked| asked.segment), owner.ring.layout()?.segments.get())?;
+    listed(
+        request.segments.iter().map(|asked| asked.segment),
+        owner.ring.layout_for_copies()?.segments.get(),
+    )?;
     let mut wanted =
         request.segments.into_iter().map(wanted).collect::<Result<Vec<_>, convert::Malformed>>()?;
     // The answer ends at a segment that this node has lost, so the others come first.

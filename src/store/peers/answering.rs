@@ -6,6 +6,7 @@ use crate::core::coordinator::{Declined, Operation, Reply};
 use crate::core::record::clock::Stamp;
 use crate::core::replica::batch::{Batch, Kind};
 use crate::core::request::question::Answer;
+use crate::core::ring::layout::Layout;
 use crate::core::ring::node::NodeId;
 use crate::store::calls::{Call, Recipient, deadline_of};
 use crate::store::error::StoreError;
@@ -114,10 +115,20 @@ impl Peers {
 
     /// Checks that a request is meant for this node in this ring, and returns its sender.
     pub(super) fn greeted(&self, from: &[u8], to: &[u8], ring_id: &[u8]) -> Result<NodeId, StoreError> {
+        self.greeted_at(&*self.ring.layout()?, from, to, ring_id)
+    }
+
+    /// The same at this layout.
+    pub(super) fn greeted_at(
+        &self,
+        layout: &Layout,
+        from: &[u8],
+        to: &[u8],
+        ring_id: &[u8],
+    ) -> Result<NodeId, StoreError> {
         if convert::node_id(to)? != self.ring.me {
             return Err(StoreError::Impossible("this address now belongs to another node".into()));
         }
-        let layout = self.ring.layout()?;
         if convert::ring_id(ring_id)? != layout.ring {
             return Err(StoreError::Impossible(format!("this node is in another ring, {:.8}", layout.ring)));
         }

@@ -67,7 +67,8 @@ impl StorePeerService for Peers {
         request: Request<pb::PullSegmentRequest>,
     ) -> Result<Response<Self::PullSegmentStream>, Status> {
         let request = request.into_inner();
-        let from = self.greeted(&request.from, &request.to, &request.ring_id)?;
+        let from =
+            self.greeted_at(&*self.ring.layout_for_copies()?, &request.from, &request.to, &request.ring_id)?;
         self.ring.reach(from, request.epoch).await?;
         Ok(streamed(segments::serve(self.owner.clone(), request)?))
     }
@@ -151,7 +152,8 @@ impl StorePeerService for Peers {
         request: Request<pb::CompareDigestsRequest>,
     ) -> Result<Response<pb::CompareDigestsResponse>, Status> {
         let (held, request) = (held(&request), request.into_inner());
-        let from = self.greeted(&request.from, &request.to, &request.ring_id)?;
+        let from =
+            self.greeted_at(&*self.ring.layout_for_copies()?, &request.from, &request.to, &request.ring_id)?;
         self.ring.reach(from, request.epoch).await?;
         let compared = move |owner: &Owner| segments::compare(owner, request, held.as_deref());
         Ok(Response::new(self.owner.blocking(compared).await?))
