@@ -10,7 +10,6 @@ import contextlib
 import http.client
 import itertools
 import random
-import socket
 import subprocess
 import sys
 import tempfile
@@ -29,7 +28,7 @@ numbers = itertools.count()
 
 def transfer(peer: str) -> None:
     """Makes moves until the node dies."""
-    with contextlib.suppress(socket.error):
+    with contextlib.suppress(OSError):
         while True:
             number, (source, target) = next(numbers), random.sample(range(40), 2)
             keys = [f"account:{source}", f"account:{target}", f"journal:{source % 8}"]

@@ -195,7 +195,7 @@ mod tests {
     }
 
     fn old_ring(members: u128) -> Layout {
-        Layout { stays: None, ..ring_of(members, 3, 16) }
+        Layout { stays: None, ..ring_of(members, 3, 64) }
     }
 
     fn merging(ring: &Layout, participants: &[u128]) -> Layout {
