@@ -429,6 +429,12 @@ pub trait SegmentHost: Send + Sync + 'static {
         Box::pin(std::future::ready(Ok(Vec::new())))
     }
 
+    /// The state of its replica sets, if these have logs.
+    #[doc(hidden)]
+    fn signals(&self) -> Option<Arc<crate::core::sets::Signals>> {
+        None
+    }
+
     /// What the sweeps of large collections still have to do, if it has any.
     #[doc(hidden)]
     fn sweeps(&self) -> Option<crate::core::tree::sweep::Backlog> {

@@ -62,6 +62,11 @@ pub(super) fn health(
             pb::UnsupportedCommand { name: it.name, count: it.count, client }
         })),
         damaged_collections: host.map(SegmentHost::damaged_collections).unwrap_or_default(),
+        replica_sets: host.and_then(SegmentHost::signals).map(|signals| pb::ReplicaSets {
+            led_sets: signals.led_sets as u32,
+            led_segments: signals.led_segments as u32,
+            incomplete_segments: signals.incomplete_segments as u32,
+        }),
         sweeps: host
             .and_then(SegmentHost::sweeps)
             .map(|backlog| pb::Sweeps { backlog: backlog.trees, failing: backlog.failing }),

@@ -244,6 +244,11 @@ impl<S: Store> Executor<S> {
         own.filter(|segment| !self.sets.is_complete_on_disk(*segment)).count()
     }
 
+    /// Its sets, for a look at their state.
+    pub fn sets(&self) -> &Sets<S, impl Sized + use<S>> {
+        &self.sets
+    }
+
     /// The epoch of its placement.
     pub fn epoch(&self) -> Epoch {
         self.sets.placement().epoch()

@@ -195,6 +195,10 @@ impl Purger {
         }
     }
 
+    pub(super) fn is_idle(&self) -> bool {
+        self.receipts.order.is_empty() && self.segments.order.is_empty()
+    }
+
     pub(super) fn tick<S: Store>(
         &mut self,
         replicas: &BTreeMap<SetId, Replica>,

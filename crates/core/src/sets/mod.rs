@@ -47,6 +47,7 @@
 //! | `serving` | requests, repeats and deferred writes |
 //! | `moves`, `floors`, `space` | how segments change their sets; when tombstones are forgotten; full disks |
 //! | `node` | the order of all these in a step |
+//! | `signals` | what an operator sees of them |
 //!
 //! `crates/core/tests/sets` has the simulator. It finds a planted bug for each rule.
 
@@ -62,6 +63,7 @@ mod outbox;
 mod placement;
 mod replica;
 mod serving;
+mod signals;
 mod space;
 mod store;
 
@@ -75,6 +77,7 @@ pub use serving::receipts;
 pub use serving::request::{
     Attempt, Basis, Key, MAX_KEYS, MAX_READ_BYTES, Operation, Outcome, Replacement, Request, Verdict,
 };
+pub use signals::{Counts, Signals};
 pub use space::FreeSpace;
 pub use store::is_segment_slot;
 pub use store::{Change, Coverage, DurableStore, Holding, Partition, Store, Stored, founding};

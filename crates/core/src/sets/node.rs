@@ -180,6 +180,21 @@ impl<S: Store, T> Sets<S, T> {
         !self.backlog.is_empty()
     }
 
+    /// What an operator sees of the sets. It looks at every segment.
+    pub fn signals(&self) -> super::Signals {
+        super::Signals::of(self.config.me, &self.replicas, &self.data, &self.outbox.meter)
+    }
+
+    /// Whether any step may compare or copy a partition, or offer deferred writes.
+    pub fn is_catching_up(&self) -> bool {
+        !self.copies.is_idle() || self.data.has_changed() || self.has_deferred_writes()
+    }
+
+    /// Whether the next tick may remove forgotten records from the engine.
+    pub fn is_purging(&self) -> bool {
+        !self.purger.is_idle() || self.replicas.values().any(|replica| !replica.unpurged.is_empty())
+    }
+
     fn handle(&mut self, input: Input<T>, now: &Now<'_>) -> Result<(), StorageError> {
         match input {
             Input::Request(caller, request) => self.accept(caller, request, now)?,
@@ -380,6 +395,7 @@ impl<S: Store, T> Sets<S, T> {
         for (id, _) in self.replicas.extract_if(.., |_, replica| !placement.is_possible(&replica.set)) {
             self.data.close(id);
             self.gcs.remove(&id);
+            self.outbox.meter.forget(id);
             if let Some(queue) = self.queues.remove(&id) {
                 queue.close(&mut self.results);
             }

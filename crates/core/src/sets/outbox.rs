@@ -1,5 +1,6 @@
 //! What a step has to send, and what waits for a sync.
 
+use super::signals::Meter;
 use super::{Body, Message, Set};
 use crate::log::Term;
 use crate::ring::node::NodeId;
@@ -19,6 +20,7 @@ pub(super) struct Outbox {
     /// The messages from this node to itself. The same step handles them.
     pub(super) local: VecDeque<Message>,
     pub(super) promises: Vec<(Arc<Set>, Term)>,
+    pub(super) meter: Meter,
     unsynced: VecDeque<(SyncId, NodeId, Message)>,
     /// The last sync that was requested by an earlier step, and whether this step needs the next one.
     requested: SyncId,
@@ -34,6 +36,7 @@ impl Outbox {
             messages: Vec::new(),
             local: VecDeque::new(),
             promises: Vec::new(),
+            meter: Meter::default(),
             unsynced: VecDeque::new(),
             requested: SyncId::default(),
             needs_sync: false,

@@ -134,6 +134,7 @@ impl Replica {
                 outbox.promises.push((self.set.clone(), term));
                 continue;
             }
+            outbox.meter.note(self.me, self, &write, now.moment);
             data.change(Change::Log(self.set.clone(), write.clone()));
             match write {
                 Write::Append(entry) if !has_lost_entries => self.extend_tail(&entry),

@@ -15,7 +15,7 @@ use thrifty_core::coordinator::Operation;
 use thrifty_core::request::question::Answer;
 use thrifty_core::ring::membership::Message;
 use thrifty_core::ring::node::NodeId;
-use thrifty_core::ring::probes::{LinkReport, PROBE_BYTES, PROBE_TIMEOUT, Probe, Prober};
+use thrifty_core::ring::probes::{LONGEST, LinkReport, PROBE_BYTES, PROBE_TIMEOUT, Probe, Prober};
 use thrifty_core::ring::token::Epoch;
 
 /// The size of a message without a value.
@@ -70,7 +70,7 @@ pub(crate) struct Links {
     busy_until: BTreeMap<(Index, Index, bool), Micros>,
     /// The size that each value counts as.
     value_bytes: u64,
-    /// The links that have dropped a question because their queue was full, until the sender's prober knows.
+    /// The links that have dropped a question or have delayed the sets too long, until the sender's prober knows.
     overflows: BTreeSet<(Index, Index)>,
 }
 
@@ -106,6 +106,9 @@ impl Links {
         let is_large = bytes > LARGE_BYTES;
         let buffered = if is_large { 0 } else { BUFFER.min(self.busy(from, to, true).saturating_sub(now)) };
         let waits = self.busy(from, to, is_large).saturating_sub(now);
+        if matches!(packet, Packet::Sets(_)) && waits >= LONGEST.as_micros() as Micros {
+            self.overflows.insert((from, to));
+        }
         if waits > LONGEST_QUEUE {
             self.overflows.extend(matches!(packet, Packet::Ask { .. }).then_some((from, to)));
             return None;

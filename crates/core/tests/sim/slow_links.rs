@@ -158,7 +158,6 @@ fn a_copy_is_good_only_while_data_reaches_it() {
 }
 
 #[test]
-#[cfg_attr(feature = "log", ignore = "the links of logs report no full queue yet")]
 fn a_copy_is_not_good_while_its_link_is_too_narrow_for_large_values() {
     let narrow = Link { mbit: Some(10), ..Link::default() };
     assert_eq!(may_lose_with(narrow, 300_000), [0, 1]);

@@ -110,6 +110,11 @@ impl Copies {
             || self.unsynced.get(&partition).is_none_or(|sync| outbox.is_synced(*sync))
     }
 
+    /// Whether it has nothing to copy, and expects nothing.
+    pub(crate) fn is_idle(&self) -> bool {
+        !self.is_outdated && self.waiting.is_empty() && self.running.is_empty() && self.unadopted.is_empty()
+    }
+
     pub(crate) fn unadopted(&self) -> &BTreeSet<SetId> {
         &self.unadopted
     }

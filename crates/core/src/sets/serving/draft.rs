@@ -19,7 +19,7 @@ use crate::sets::replica::Replica;
 use crate::sets::store::receipts_slot;
 use crate::sets::{
     Action, Attempt, Basis, Command, FreeSpace, Key, MAX_READ_BYTES, Now, Operation, Outcome, Partition,
-    Replacement, Request, Store, Verdict, Writes, Written,
+    Replacement, Request, Set, Store, Verdict, Writes, Written,
 };
 use bytes::Bytes;
 
@@ -385,7 +385,7 @@ impl<'a, S: Store> Draft<'a, S> {
     /// committed.
     fn author(&self) -> u64 {
         let term = if planted(Mutant::VersionsRepeat) { Term::default() } else { self.replica.term() };
-        (self.replica.set.id().0 as u64 ^ (term.number << 16 | term.leader as u64)) & !OFFERED
+        self.replica.set.author(term)
     }
 
     fn stamp(&mut self, floor: Stamp) -> Stamp {
@@ -528,6 +528,20 @@ impl<'a, S: Store> Draft<'a, S> {
 
     fn see_tail(&mut self) {
         self.seen = self.seen.max(self.replica.log.tail().next_back().map(|entry| entry.position));
+    }
+}
+
+impl Set {
+    /// The [node](Version::node) in the versions of a term.
+    pub fn author(&self, term: Term) -> u64 {
+        (self.id().0 as u64 ^ (term.number << 16 | term.leader as u64)) & !OFFERED
+    }
+
+    /// The term that a version names. The node of any other version is as good as random, so it almost never names one.
+    pub fn term_of(&self, version: Version) -> Option<Term> {
+        let bits = (version.node ^ self.id().0 as u64) & !OFFERED;
+        let term = Term { number: bits >> 16, leader: usize::from(bits as u16) };
+        (term.number <= u32::MAX.into() && term.leader < self.nodes().len()).then_some(term)
     }
 }
 
