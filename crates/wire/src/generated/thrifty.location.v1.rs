@@ -613,9 +613,25 @@ pub struct Health {
     /// Its sweeps; absent if the node stores nothing.
     #[prost(message, optional, tag = "21")]
     pub sweeps: ::core::option::Option<Sweeps>,
+    /// Its replica sets; absent unless these have logs.
+    #[prost(message, optional, tag = "22")]
+    pub replica_sets: ::core::option::Option<ReplicaSets>,
     /// Why it serves no keys until the data of an earlier version is upgraded, and what to do; empty if it does.
     #[prost(string, tag = "23")]
     pub upgrade_advice: ::prost::alloc::string::String,
+}
+/// What a node does in its replica sets. A set consists of the segments that have the same owners.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReplicaSets {
+    /// The sets that it leads. A set has no leader before its first request.
+    #[prost(uint32, tag = "1")]
+    pub led_sets: u32,
+    /// Their segments.
+    #[prost(uint32, tag = "2")]
+    pub led_segments: u32,
+    /// The segments in which it is catching up: it has missed writes, and copies these. It counts in their quorums.
+    #[prost(uint32, tag = "3")]
+    pub incomplete_segments: u32,
 }
 /// How far a node is with deleting the pages that large collections don't use any more.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -1346,6 +1346,9 @@ pub struct ReplicateRequest {
     /// See `LinkResponse.time_bound_ms`.
     #[prost(uint64, tag = "4")]
     pub time_bound_ms: u64,
+    /// The ids of the traced writes whose entries are in this batch: 16 bytes each. The receiver logs up to 64.
+    #[prost(bytes = "bytes", repeated, tag = "5")]
+    pub traces: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
 /// Shows that a stream works. The called node sends one twice a second, unless the stream is idle.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
