@@ -151,6 +151,7 @@ impl<H: Head> Log<H> {
     pub(super) fn woken(&mut self, from: Owner, reaches_majority: bool, now: &Now<'_>) {
         // The owners that reach this one would refuse every pre-vote.
         if reaches_majority
+            && from != self.config.me
             && !self.reaches_majority(now)
             && !planted(Mutant::IsolatedLeaderStays)
             && self.election.handover.fire(now.moment, self.config.resend_interval)

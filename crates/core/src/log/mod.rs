@@ -338,7 +338,7 @@ impl<H: Head> Log<H> {
     /// doesn't fit this log is from a faulty owner, and is dropped.
     pub fn step(&mut self, from: Owner, Message { term, body }: Message<H>, now: &Now<'_>) {
         let is_of_leader = matches!(body, Body::Append(_) | Body::Prepare(_));
-        if from == self.config.me || (is_of_leader && from != term.leader) {
+        if is_of_leader && from != term.leader {
             self.journal.refuse_faulty();
             return;
         }

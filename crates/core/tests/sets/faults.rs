@@ -455,6 +455,9 @@ fn recover(cluster: &mut Cluster, config: &Config) {
         }
         cluster.become_idle();
     }
+    cluster.until(10 * FIRST_CALLS_MS, "unused records stay", |cluster| {
+        cluster.members().iter().all(|node| !cluster.nodes[node].sets.as_ref().unwrap().has_unused_slots())
+    });
     for node in cluster.members() {
         check_tidy(cluster, node);
     }

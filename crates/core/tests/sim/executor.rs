@@ -31,7 +31,7 @@ use thrifty_core::sets::{
     self, Action, Body, Change, Config, Coverage, Damage, DurableStore, FreeSpace, Message, Placement,
     Recovered, Set, Store, Stored, SyncId, founding,
 };
-use thrifty_core::upkeep::handoff;
+use thrifty_core::upkeep::{Driver as _, handoff};
 
 /// How often a busy executor gets a tick.
 const TICK: Micros = 10 * MS;
@@ -507,6 +507,8 @@ impl Process {
 }
 
 async fn scrub_and_check(shell: Arc<Shell>, dual: Arc<Layout>) {
+    // A thread for it takes a moment to begin.
+    shell.sleep_until(shell.now() + RESEND_INTERVAL).await;
     if handoff::scrub_kept_copies(&*shell, &dual, &Arc::default()).await {
         shell.queue(move |process, env| {
             process.driver().hand_back(Input::Check(dual.epoch));
