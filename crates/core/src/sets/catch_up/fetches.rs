@@ -447,7 +447,11 @@ impl Asked {
 
     /// Whether the answers include one owner of each quorum that may have committed an entry.
     fn has_overlap(&self) -> bool {
-        let lacks_tie_breaker = self.tie_breaker.is_some_and(|node| !self.answers.contains_key(&node));
+        // An owner with a damaged value doesn't say that it is complete. If the tie-breaker has lost its copy, no
+        // better answer can come.
+        let is_lost = |node: &NodeId| self.has_damage && self.without_copy.contains(node);
+        let lacks_tie_breaker =
+            self.tie_breaker.is_some_and(|node| !self.answers.contains_key(&node) && !is_lost(&node));
         if lacks_tie_breaker && !planted(Mutant::FetchIgnoresTie) {
             return self.answers.len() > self.set.overlap();
         }
