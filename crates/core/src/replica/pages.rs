@@ -20,7 +20,7 @@ const SAMPLE: usize = 128;
 pub(super) fn uncommitted(record: Record, stretch: &Stretch) -> Record {
     let lock = Version { hlc: record.version.hlc + 1, node: 0 };
     let record = if stretch.keys_only { record.without_value() } else { record };
-    record.with_lock(Some(lock).filter(|_| !planted(Mutant::UncommittedUnlocked)))
+    record.with_lock((!planted(Mutant::UncommittedUnlocked)).then_some(lock))
 }
 
 /// Ends a page at the size of its stretch. It keeps its first record in any case.

@@ -65,6 +65,7 @@ fn garble(cluster: &mut Cluster) {
             let now = Now {
                 moment: Duration::from_millis(ms),
                 time: cluster.time(*id),
+                knows_time: true,
                 health: &|node| health.get(&node).copied().filter(|_| node != *id).unwrap_or(Health::Healthy),
                 free_space: &|_| FreeSpace::Plenty,
             };
