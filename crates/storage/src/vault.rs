@@ -19,7 +19,7 @@
 //! Left out on purpose: changing several blobs in one step. Facts that must change together belong into one blob.
 
 use crate::spare::Spare;
-use crate::{StorageError, data_dir, medium};
+use crate::{StorageError, medium};
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
@@ -44,7 +44,7 @@ pub trait Vault: Send + Sync + 'static {
         Ok(0)
     }
 
-    /// Marks the [data folder](crate::data_dir) around it, if there is one, so that programs without replica sets refuse
+    /// Marks the data folder around it, if there is one, so that programs without replica sets refuse
     /// that. This is durable on return.
     fn allow_logs(&self) -> Result<(), StorageError> {
         Ok(())
@@ -70,6 +70,7 @@ const FILE_BYTES: usize = 8 << 10;
 pub struct DirVault {
     folder: PathBuf,
     /// The data folder around it, if this process has locked that.
+    #[cfg(feature = "location")]
     data_dir: Option<PathBuf>,
     /// Allows one save at a time, from clones too, because two saves of the same name would use the same temporary
     /// file.
@@ -93,12 +94,21 @@ impl DirVault {
         sync_folder(folder.parent().unwrap_or(Path::new(".")))?;
         let (saving, copies, lacks_space) = Default::default();
         let spare = Arc::new(Spare::of(&folder));
-        let vault = DirVault { spare, folder, data_dir: None, saving, copies, lacks_space };
+        let vault = DirVault {
+            spare,
+            folder,
+            #[cfg(feature = "location")]
+            data_dir: None,
+            saving,
+            copies,
+            lacks_space,
+        };
         // The same for the last rename. A blob that was loaded must not be gone after a power cut.
         vault.sync()?;
         Ok(vault)
     }
 
+    #[cfg(feature = "location")]
     pub(crate) fn in_data_dir(self, path: PathBuf) -> Self {
         DirVault { data_dir: Some(path), ..self }
     }
@@ -199,8 +209,9 @@ fn exchange(one: &Path, other: &Path) -> std::io::Result<()> {
 }
 
 impl Vault for DirVault {
+    #[cfg(feature = "location")]
     fn allow_logs(&self) -> Result<(), StorageError> {
-        self.data_dir.as_deref().map_or(Ok(()), data_dir::allow_logs)
+        self.data_dir.as_deref().map_or(Ok(()), crate::data_dir::allow_logs)
     }
 
     fn load(&self, name: &str) -> Result<Option<Vec<u8>>, StorageError> {
