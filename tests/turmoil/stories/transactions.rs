@@ -189,6 +189,10 @@ async fn a_former_holder_cannot_write(client: &Arc<Client>) {
     // A renewal changes the version.
     client.touch("leader", Some(ttl)).await.unwrap();
     former.put("orders", "Ann's").await.unwrap();
+    // A client checks all its locks at once, each second. So the next check comes long after this one.
+    let other = client.lock("other", ttl).await.unwrap();
+    client.delete("other").await.unwrap();
+    other.lost().await;
     client.delete("leader").await.unwrap();
     let successor = client.lock("leader", ttl).await.unwrap();
     assert_eq!(client.lock_holder("leader").await.unwrap().unwrap().text, "");

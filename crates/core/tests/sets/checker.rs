@@ -217,9 +217,15 @@ impl Checker {
                 && copy.expires_at_ms.is_some_and(|at_ms| at_ms <= time_ms)
                 && self.states[state..].iter().any(has_version)
         });
+        // The truth after a forced removal comes from one survivor, which may have freed the value, too.
+        let is_freed_in_truth = copy.zip(truth).is_some_and(|(copy, truth)| {
+            copy.version == truth.version
+                && truth.value.is_none()
+                && truth.expires_at_ms.is_some_and(|at_ms| at_ms <= time_ms)
+        });
         let is_damaged = copy.zip(truth).is_some_and(|(copy, truth)| *copy == truth.clone().lost());
         assert!(
-            copy == truth || is_damaged || is_freed || (is_gone(copy) && is_gone(truth)),
+            copy == truth || is_damaged || is_freed || is_freed_in_truth || (is_gone(copy) && is_gone(truth)),
             "a complete copy is wrong: {key:?} is {copy:?}, and not {truth:?}"
         );
     }
