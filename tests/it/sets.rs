@@ -1,4 +1,4 @@
-//! Replica sets with logs on real disks, and what operators see of them: who leads, and who is catching up.
+//! Replica sets with logs on real disks, and what operators see of them: the leaders, and the nodes that catch up.
 
 use crate::rig::http::{ask, metrics};
 use crate::rig::redis::connect;

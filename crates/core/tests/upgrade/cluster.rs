@@ -42,7 +42,7 @@ struct Cluster {
     /// A second damage could take both copies of an acknowledged write.
     may_damage: bool,
     has_operator: bool,
-    /// One in so many pages is followed by a fault of its source.
+    /// The average number of pages that a source sends before it has a fault.
     pages_per_fault: u64,
     checker: Checker,
 }

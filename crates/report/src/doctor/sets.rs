@@ -1,4 +1,4 @@
-//! Says who leads the replica sets, and who is catching up.
+//! Names the leaders of the replica sets, and the nodes that are catching up.
 
 use super::name;
 use crate::json::{catching_up, replica_sets};

@@ -9,7 +9,7 @@ use crate::store::links::replication::MAX_TRACES;
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// A follower that gets an entry later than this logs nothing about it. Each entry is searched for so long.
+/// How long a trace is kept. A follower that gets its entry later logs nothing about it.
 const KEEP_FOR: Duration = Duration::from_secs(2);
 
 /// The traced calls that the executor has got lately.
