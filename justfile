@@ -80,7 +80,7 @@ sizing *flags:
     PYTHONPATH=benches python3 -B -m sizing --programs "${PROGRAMS:-${CARGO_TARGET_DIR:-target}/release}" {{flags}}
     THRIFTY_LARGE_RING=1000 cargo test --quiet --package thrifty --lib large_ring -- --nocapture
 
-# Replace the nodes of a ring under load, from the last release or from other commits: `just upgrade 1b92af14`.
+# Upgrade a ring from the last release or from other commits: `just upgrade 1b92af14`.
 upgrade +commits=released:
     THRIFTY_EARLIER_COMMITS="{{commits}}" bash .ci/long upgrade
 
@@ -123,10 +123,9 @@ mutants seeds="3000":
     THRIFTY_SIM_MUTANT_SEEDS={{seeds}} \
         cargo test --release --package thrifty-core --test sim -- --nocapture --include-ignored mutant
 
-# Check every schedule of small transitions. `just model 2` checks more and takes minutes.
-model depth="1":
-    THRIFTY_MODEL_DEPTH={{depth}} \
-        cargo test --release --package thrifty-core --test model -- --nocapture --test-threads=1
+# Check every schedule of a few wrong clocks.
+model:
+    cargo test --release --package thrifty-core --test model -- --nocapture --test-threads=1
 
 # Fuzz a decoder of external input: `just fuzz layout 10000000`. New inputs are kept in fuzz/target.
 fuzz target runs="1000000":

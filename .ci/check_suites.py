@@ -17,8 +17,7 @@ from typing import Any
 SCRIPTS = {"gate": Path(".ci/run"), "long": Path(".ci/long")}
 
 TEST = re.compile(r"^\s*#\[(?:\w+::)?test\b", re.MULTILINE)
-# A test that is only ignored with the feature `log` runs in its suite without that.
-IGNORE = re.compile(r'^\s*#\[(?:cfg_attr\((?!feature = "log").*)?ignore\b(?: = "([^"]*)")?', re.MULTILINE)
+IGNORE = re.compile(r'^\s*#\[(?:cfg_attr\(.*)?ignore\b(?: = "([^"]*)")?', re.MULTILINE)
 RECIPE = re.compile(r"`just ([\w-]+)")
 NO_TEST = "no test, but "
 

@@ -9,8 +9,7 @@
 use crate::cache::CacheConfig;
 use crate::core::coordinator::Operation;
 use crate::core::record::clock::Stamp;
-use crate::core::replica::batch::Batch;
-use crate::core::request::question::{Answer, Question};
+use crate::core::request::question::Answer;
 use crate::core::ring::layout::{BadLayout, Layout, Phase, Replicas};
 use crate::core::ring::node::{Address, NodeId, RingId};
 use crate::core::ring::token::SegmentCount;
@@ -233,7 +232,7 @@ pub fn store_messages(bytes: &[u8]) {
         3 => decoded(bytes, link_request),
         4 => decoded(bytes, |link: sp::LinkResponse| {
             link.answers.into_iter().filter_map(|answer| answer.answer).for_each(link_answer);
-            flat::items(link.flat).flatten().for_each(|(_, item)| flat_answer(&item));
+            flat::items(link.flat).flatten().for_each(|(_, item)| flat_result(&item));
             Ok(())
         }),
         5 => decoded(bytes, |page: sp::PullSegmentResponse| {
@@ -248,11 +247,13 @@ pub fn store_messages(bytes: &[u8]) {
                 |s: &sp::SegmentDigest| Ok(_ = (convert::segment(s.segment)?, convert::digest(&s.digest)?));
             pull.segments.iter().try_for_each(digests)
         }),
-        8 => decoded(bytes, |confirm: sp::ConfirmGarbageRequest| {
-            ids([&confirm.ring_id, &confirm.from, &confirm.to])?;
-            let garbage = convert::garbage(confirm.garbage.ok_or(Malformed::Missing("what to confirm"))?)?;
-            survives(&garbage, |(segment, dead)| convert::garbage_to(segment, &dead), convert::garbage);
-            Ok(())
+        8 => decoded(bytes, |read: sp::ReadPagesRequest| {
+            ids([&read.ring_id, &read.from, &read.to])?;
+            read.questions.into_iter().try_for_each(|question| {
+                let asked = convert::stretch(question)?;
+                survives(&asked, |(epoch, stretch)| convert::stretch_to(epoch, stretch), convert::stretch);
+                Ok(())
+            })
         }),
         9 => decoded(bytes, |compared: sp::CompareDigestsResponse| {
             compared.differing.into_iter().try_for_each(|segment| convert::segment(segment).map(drop))?;
@@ -350,22 +351,20 @@ fn link_request(link: sp::LinkRequest) -> Result<(), Malformed> {
         assert!(again.is_none_or(|item| item.request().is_ok_and(|again| again.request == forward.request)));
     }
     link.questions.into_iter().filter_map(|question| question.ask).try_for_each(|ask| match ask {
-        question::Ask::Batch(sp::BatchQuestion { epoch, items, large_value }) => {
-            let batch = Batch::received(epoch, items, large_value).ok_or(Malformed::Range("a batch"))?;
-            batch.items().filter_map(|item| item.question()).for_each(survives_a_batch);
+        question::Ask::ReadPage(page) => {
+            let asked = messages::page_question(page)?;
+            let question::Ask::ReadPage(again) = messages::question_to(asked.clone()) else {
+                panic!("a question for a page is sent as another kind");
+            };
+            assert_eq!(messages::page_question(again), Ok(asked));
             Ok(())
         }
         question::Ask::Poll(poll) => {
             watches::poll(poll).map(|poll| survives(&poll, watches::poll_to, watches::poll))
         }
         question::Ask::Forward(forward) => forward.request.map_or(Ok(()), request),
-        question::Ask::Redis(_) => Ok(()),
+        question::Ask::Ping(_) | question::Ask::Redis(_) => Ok(()),
     })
-}
-
-fn survives_a_batch(question: Question) {
-    let batch = Batch::from(&question);
-    assert!(batch.items().all(|item| item.ask().is_none_or(|ask| ask == question.ask)));
 }
 
 /// The item that `write` appends, if it appends one.
@@ -375,11 +374,7 @@ fn flat_item(write: impl FnOnce(&mut Vec<u8>)) -> Option<flat::Item> {
     flat::items(out.into()).flatten().map(|(_, item)| item).next()
 }
 
-fn flat_answer(item: &flat::Item) {
-    if let Some(answer) = item.answer(LATEST) {
-        let again = flat::answer_to(0, &answer).and_then(flat_item);
-        assert!(again.is_none_or(|item| item.answer(LATEST) == Some(answer.clone())));
-    }
+fn flat_result(item: &flat::Item) {
     if let Some(Ok(reply)) = item.result() {
         let again = flat::result_to(0, &mut Ok(reply.clone())).and_then(flat_item);
         assert!(again.is_none_or(|item| item.result() == Some(Ok(reply))));

@@ -10,14 +10,11 @@ const LAYERS: [(&str, &[&str]); 3] = [
     ("src", &["location", "store", "gateway", "node", "cli", "tools"]),
 ];
 
-fn sources(folder: &Path, found: &mut Vec<PathBuf>) {
-    for entry in fs::read_dir(folder).unwrap() {
-        let path = entry.unwrap().path();
-        if path.is_dir() {
-            sources(&path, found);
-        } else if path.extension().is_some_and(|extension| extension == "rs") {
-            found.push(path);
-        }
+fn sources(path: &Path, found: &mut Vec<PathBuf>) {
+    if path.extension().is_some_and(|extension| extension == "rs") {
+        found.push(path.to_owned());
+    } else if path.is_dir() {
+        fs::read_dir(path).unwrap().for_each(|entry| sources(&entry.unwrap().path(), found));
     }
 }
 
@@ -62,6 +59,7 @@ fn no_part_of_the_store_uses_a_later_one() {
         essay.lines().filter_map(|line| line.strip_prefix("//! | ")?.split('`').nth(1)).collect();
     let mut files = Vec::new();
     sources(&store, &mut files);
+    files.retain(|file| !file.ends_with("testing.rs"));
     // These two put all parts together, and report on all of them.
     for file in files.iter().filter(|file| !["mod.rs", "metrics.rs"].map(|it| store.join(it)).contains(file))
     {
@@ -91,7 +89,7 @@ fn no_part_of_the_store_uses_a_later_one() {
 fn no_role_of_the_coordinator_calls_back() {
     let coordinator = Path::new(env!("CARGO_MANIFEST_DIR")).join("crates/core/src/coordinator");
     for (role, unknown) in
-        [("executor", ["router", "orchestrator"]), ("orchestrator", ["router", "executor"])]
+        [("scanner.rs", ["router", "orchestrator"]), ("orchestrator", ["router", "scanner"])]
     {
         let mut files = Vec::new();
         sources(&coordinator.join(role), &mut files);

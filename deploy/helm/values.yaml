@@ -3,7 +3,8 @@ nodes: 3
 
 image:
   repository: localhost/thrifty
-  # Empty stands for the chart's version.
+  # Empty stands for the chart's version. To upgrade from 0.8.0 or older, stop all pods first:
+  # see docs/operate/upgrades.md.
   tag: ""
   # Names of secrets for a private registry.
   pullSecrets: []

@@ -1,15 +1,14 @@
 use super::*;
 use crate::core::record::{Record, Version};
-use crate::core::replica::collection::Found;
 use crate::core::replica::digest::{Digest, PARTS, Parts};
 use crate::core::request::change::Condition;
-use crate::core::request::question::Ask;
+use crate::core::request::question::{Direction, Question, ScanPage, Stretch};
 use crate::core::ring::ballot::{Ballot, Vote};
 use crate::core::ring::protocol::Protocols;
 use crate::core::ring::token::{Segment, Slot, Token};
 use crate::core::ring::transition::Report;
 use crate::core::ring::users::{Level, Right, User, Users};
-use crate::core::testing::{member, ring_of};
+use crate::core::testing::{member, of_earlier_release, ring_of};
 use crate::wire::convert::id_bytes;
 use crate::wire::store::forwarded_request::Request;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
@@ -60,7 +59,7 @@ fn the_seeds_are_what_this_program_writes() {
 /// `oldest.layout` was written by a program that spoke only version 0 of the protocol.
 #[test]
 fn layouts_of_the_oldest_programs_can_be_read() {
-    let mut ring = ring_of(3, 3, 8);
+    let mut ring = of_earlier_release(ring_of(3, 3, 8));
     for member in &mut ring.members {
         member.protocols = Protocols { oldest: 0, newest: 0 };
     }
@@ -69,7 +68,7 @@ fn layouts_of_the_oldest_programs_can_be_read() {
     assert_eq!(convert::layout_bytes(&ring), old);
 }
 
-/// Flat buffers with this request, and with an answer and a result.
+/// Flat buffers with this request, and with a result.
 fn flat_buffers(put: sp::PutRequest) -> (Bytes, Bytes) {
     use crate::core::coordinator::{Reply, Request, RequestKind};
     let (mut requests, mut answers) = (Vec::new(), Vec::new());
@@ -84,7 +83,6 @@ fn flat_buffers(put: sp::PutRequest) -> (Bytes, Bytes) {
         deadline_us: 1,
     };
     assert!(flat::put_request(1, &forward, &mut requests));
-    flat::answer_to(2, &Answer::Granted(record().version, Some(record().into()))).unwrap()(&mut answers);
     flat::result_to(3, &mut Ok(reply.into())).unwrap()(&mut answers);
     (requests.into(), answers.into())
 }
@@ -106,7 +104,7 @@ fn seeds() -> Vec<Seed> {
         ("forced", forced),
         ("one", ring_of(1, 3, 1)),
         ("users", with_users),
-        ("logs", ring.clone().beginning_logs().dual(&[member(9)], &BTreeSet::new()).unwrap().read_new()),
+        ("earlier", of_earlier_release(ring.clone())),
     ];
     let of_layouts = layouts.iter().map(|(name, l)| ("layout", (*name).into(), convert::layout_bytes(l)));
     let texts = ["127.0.0.1:9900", "[::1]:1", "host.example:65535", "000000000000000000000000000000FF"];
@@ -146,13 +144,7 @@ fn peer_seeds(ring: &Layout) -> Vec<Seed> {
     let (from, ring_id) = (id_bytes(3), id_bytes(ring.ring.0));
     let ballot = || Some(convert::ballot_to(Ballot::new(4, NodeId(3))));
     let layout = || Some(convert::layout_to(ring));
-    let report = Report {
-        installed: 5,
-        synced: 4,
-        removals: [NodeId(8)].into(),
-        found: Found::Full,
-        ..Report::default()
-    };
+    let report = Report { installed: 5, synced: 4, removals: [NodeId(8)].into(), ..Report::default() };
     let joiner = convert::member_to(&member(9));
     let right = pb::Right { level: 2, prefix: "a".into() };
     let user = pb::User { name: "u".into(), rights: vec![right], token_hashes: vec![vec![7; 32].into()] };
@@ -241,7 +233,7 @@ fn record() -> Record {
     }
 }
 
-/// A record that was renewed once, and locked for another conditional write.
+/// A record that was renewed once, and is locked.
 fn locked() -> Record {
     let later = |ms: u64| Version { hlc: (77 + ms) << 16, node: 4 };
     Record { version: later(1), renews: Some(record().version), promised: Some(later(2)), ..record() }
@@ -262,10 +254,15 @@ fn store_seeds() -> Vec<Seed> {
         condition: None,
         ..Default::default()
     };
-    let batch = |ask| {
-        let (epoch, items, large_value) = Batch::from(&Question::new(5, key(), ask)).into_parts();
-        question::Ask::Batch(sp::BatchQuestion { epoch, items, large_value })
+    let stretch = Stretch {
+        segment: Segment(7),
+        prefix: key(),
+        after: "ab".into(),
+        direction: Direction::Backward,
+        keys_only: true,
+        max_bytes: 1000,
     };
+    let for_page = Question::Page { epoch: 5, stretch: stretch.clone(), allowance: Some(2000) };
     let ask = |number, ask| sp::Question { number, ask: Some(ask) };
     let forwarded = |request| {
         question::Ask::Forward(Box::new(sp::ForwardedRequest {
@@ -286,36 +283,28 @@ fn store_seeds() -> Vec<Seed> {
     };
     let condition = convert::condition_to(Condition::Version(record().version));
     let questions = sp::LinkRequest {
-        hello: Some(sp::LinkHello {
-            from: id_bytes(1),
-            to: id_bytes(2),
-            ring_id: id_bytes(3),
-            takes_flat: false,
-            admits: false,
-        }),
+        hello: Some(sp::LinkHello { from: id_bytes(1), to: id_bytes(2), ring_id: id_bytes(3) }),
         flat: Bytes::new(),
         questions: vec![
-            ask(1, batch(Ask::WriteBack(record().into()))),
-            ask(2, batch(Ask::Version)),
+            ask(1, messages::question_to(for_page)),
+            ask(2, messages::question_to(Question::Ping)),
             ask(3, forwarded(Request::Put(put.clone()))),
         ],
     };
     let failure =
         sp::Failure { code: 14, message: "no".into(), outcome_unknown: true, ..sp::Failure::default() };
     let answers = [
-        WireAnswer::Accepted(convert::version_to(record().version)),
+        messages::answer_to(Answer::Pong),
+        messages::answer_to(Answer::OverAllowance(3000)),
         WireAnswer::Record(convert::record_to(record())),
-        WireAnswer::Record(sp::Record::default()),
         WireAnswer::StaleEpoch(6),
         WireAnswer::Failure(failure),
     ];
     let answers = answers.into_iter().map(|answer| sp::Answer { number: 1, answer: Some(answer) });
-    let held = locked();
     let changes = sp::LinkRequest {
         hello: None,
         flat: Bytes::new(),
         questions: vec![
-            ask(1, batch(Ask::Prepare(record().version))),
             ask(2, forwarded(Request::Put(sp::PutRequest { condition: Some(condition), ..put.clone() }))),
             ask(
                 3,
@@ -328,10 +317,8 @@ fn store_seeds() -> Vec<Seed> {
             ask(4, forwarded(Request::Touch(sp::TouchRequest { key: key(), ..Default::default() }))),
         ],
     };
-    let granted =
-        sp::Granted { version: version(), record: Some(convert::record_to(held)), ..Default::default() };
-    let locks = [WireAnswer::Granted(granted), WireAnswer::Promised(convert::version_to(record().version))];
-    let locks = locks.into_iter().map(|answer| sp::Answer { number: 1, answer: Some(answer) });
+    let scanned = Answer::Page(ScanPage { records: vec![(key(), locked())], last: true });
+    let scanned = sp::Answer { number: 1, answer: Some(messages::answer_to(scanned)) };
     let page = sp::PullSegmentResponse {
         segment: 7,
         records: vec![sp::KeyedRecord { key: key(), record: of_wire() }],
@@ -354,12 +341,11 @@ fn store_seeds() -> Vec<Seed> {
         expires_at_ms: Some(99),
         ..Default::default()
     };
-    let confirm = sp::ConfirmGarbageRequest {
-        epoch: 5,
+    let read_pages = sp::ReadPagesRequest {
         ring_id: id_bytes(3),
         from: id_bytes(1),
         to: id_bytes(2),
-        garbage: Some(convert::garbage_to(Segment(7), &[(key(), record().version)])),
+        questions: vec![convert::stretch_to(5, stretch)],
     };
     let compared = sp::CompareDigestsResponse {
         differing: vec![7],
@@ -409,13 +395,13 @@ fn store_seeds() -> Vec<Seed> {
         ("questions", told(3, &questions)),
         ("answers", told(4, &sp::LinkResponse { answers: answers.collect(), ..Default::default() })),
         ("changes", told(3, &changes)),
-        ("locks", told(4, &sp::LinkResponse { answers: locks.collect(), ..Default::default() })),
+        ("scanned", told(4, &sp::LinkResponse { answers: vec![scanned], ..Default::default() })),
         ("flat-requests", told(3, &sp::LinkRequest { flat: flat_requests, ..Default::default() })),
         ("flat-answers", told(4, &sp::LinkResponse { flat: flat_answers, ..Default::default() })),
         ("page", told(5, &page)),
         ("pull", told(6, &pull)),
         ("got", told(7, &got)),
-        ("confirm", told(8, &confirm)),
+        ("read_pages", told(8, &read_pages)),
         ("compared", told(9, &compared)),
         ("page_token", [&[10], &page_token[..]].concat()),
         ("scan", told(11, &scan)),

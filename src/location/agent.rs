@@ -541,8 +541,6 @@ impl Agent {
             self.membership.pulled(*epoch, progress.steps.load(Ordering::Relaxed));
         }
         let layout = self.membership.layout().clone();
-        self.membership.found(self.host.found(layout.epoch));
-        self.membership.needs_layout(self.host.needs_layout());
         self.membership.full(self.host.is_full());
         // Gossip forgets removed members only here, not when the layout is installed. So they still receive the layout
         // that removes them.

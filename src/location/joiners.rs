@@ -79,7 +79,7 @@ impl Location {
 }
 
 /// The refusal of a new node whose release is too old.
-pub(super) fn advise_upgrade(joiner: &Member) -> String {
+fn advise_upgrade(joiner: &Member) -> String {
     format!(
         "this ring needs thrifty {OLDEST_RELEASE} or newer: upgrade the node at {}; nothing was changed",
         joiner.address

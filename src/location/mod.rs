@@ -84,14 +84,13 @@ pub(crate) use room::FormerData;
 
 use crate::core::record::clock::ACCEPT_AHEAD;
 use crate::core::record::clock::Stamp;
-use crate::core::replica::collection::Found;
 use crate::core::ring::announcement::Announcements;
 use crate::core::ring::census::{Reroutes, Vitals};
 use crate::core::ring::layout::Kind;
 use crate::core::ring::leave::{self, Sent};
 use crate::core::ring::names::{Name, Names};
 use crate::core::ring::probes::LinkReport;
-use crate::core::ring::transition::{Patience, RingChange};
+use crate::core::ring::transition::Patience;
 use crate::storage::{Batches, StorageError};
 use crate::wire::convert::Malformed;
 use crate::wire::tls::Tls;
@@ -340,7 +339,7 @@ pub trait SegmentHost: Send + Sync + 'static {
     /// makes them durable. A leaving node offers the other owners what they lack. Returns whether it succeeded.
     /// The future is dropped when another layout is installed.
     ///
-    /// A store with logs is also called in a ReadNew, for its [arrivals](Layout::arrivals). A ReadNew can't be aborted
+    /// A store is also called in a ReadNew, for its [arrivals](Layout::arrivals). A ReadNew can't be aborted
     /// and the call is not repeated, so the future ends only when it has succeeded. The same holds for the
     /// [merge](Layout::merge) of an upgrade, unless that has to be repeated.
     fn gather(&self, location: Location, layout: Arc<Layout>, progress: Arc<Progress>) -> Boxed<bool>;
@@ -355,11 +354,6 @@ pub trait SegmentHost: Send + Sync + 'static {
         None
     }
 
-    /// What this node found at this epoch of deleted or expired records that can be collected.
-    fn found(&self, _epoch: Epoch) -> Found {
-        Found::Nothing
-    }
-
     /// Whether it has no space left for more segments.
     fn is_full(&self) -> bool {
         false
@@ -370,11 +364,6 @@ pub trait SegmentHost: Send + Sync + 'static {
     /// If all members say `false`, the ring moves segments even if all their owners are dead.
     fn keeps_data(&self) -> bool {
         true
-    }
-
-    /// A change that the node has to propose itself, until it has a layout after this epoch.
-    fn needs_layout(&self) -> Option<(Epoch, RingChange)> {
-        None
     }
 
     /// The state of its disk, if it has one.

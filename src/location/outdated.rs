@@ -1,6 +1,6 @@
 //! Refuses to share a ring with nodes of 0.6.0 and older.
 //!
-//! Stores have no links to such nodes, so their copies count in no quorum. The version of the protocol can't tell them
+//! They can't call a node that asks to join, so they would block each join. The version of the protocol can't tell them
 //! from newer ones, but they don't know the call `CallJoiner`. Members also refuse such a node that asks to join, see
 //! `joiners`.
 
@@ -27,8 +27,7 @@ impl Location {
             return Ok(());
         }
         Err(LocationError::Refused(format!(
-            "this node can't join, because {}. Upgrade all members to {OLDEST_RELEASE} first, or stop all and start \
-             them with this version; nothing was changed",
+            "this node can't join, because {}. Stop all members, and start them with this version; nothing was changed",
             describe(layout, &outdated)
         )))
     }
@@ -46,8 +45,7 @@ impl Location {
         let problem = describe(layout, &outdated);
         if are_too_many_outdated(layout, outdated.len()) {
             return Err(LocationError::Refused(format!(
-                "this node can't start, because {problem}. Upgrade all nodes to {OLDEST_RELEASE} first, or stop all \
-                 and start them with this version"
+                "this node can't start, because {problem}. Stop all nodes, and start them with this version"
             )));
         }
         tracing::warn!(

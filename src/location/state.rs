@@ -10,7 +10,6 @@ pub(crate) mod backup;
 pub(crate) mod founder;
 
 use super::LocationError;
-use crate::core::USES_LOG;
 use crate::core::log::Term;
 use crate::core::record::clock::Stamp;
 use crate::core::ring::ballot::Vote;
@@ -112,10 +111,9 @@ fn load_layout(vault: &dyn Vault, name: &str) -> Result<Option<Arc<Layout>>, Loc
     Ok(Some(Arc::new(convert::layout_from_bytes(&bytes)?)))
 }
 
-/// Fails if this program doesn't speak the version of the protocol that this ring uses. Only a program that uses logs
-/// reads them.
+/// Fails if this program doesn't speak the version of the protocol that this ring uses.
 pub(super) fn check_version(layout: &Layout) -> Result<(), LocationError> {
-    match layout.understands(Protocols::OWN) && (USES_LOG || !layout.has_logs()) {
+    match layout.understands(Protocols::OWN) {
         true => Ok(()),
         false => Err(LocationError::OtherVersion(layout.name.clone())),
     }
@@ -173,9 +171,7 @@ impl NodeState {
         if state.layout.is_none() {
             state.id = new_id;
             // The sets of a former node in this directory are not those of the new one.
-            if USES_LOG {
-                state.vault.remove(PROMISES)?;
-            }
+            state.vault.remove(PROMISES)?;
         }
         if state.layout.as_deref().is_some_and(Layout::awaits_upgrade) {
             state.vault.save(OLD_DATA, b"yes")?;

@@ -166,7 +166,7 @@ impl Budgets {
     /// Takes what a request holds while it is in progress, and counts its message.
     fn take<B>(&self, request: &Request<B>, arriving: &mut Arriving) -> Result<Holds, Status> {
         let path = request.uri().path();
-        let is_link = path == LINK_PATH || (crate::core::USES_LOG && path == REPLICATE_PATH);
+        let is_link = path == LINK_PATH || path == REPLICATE_PATH;
         if self.links.most() > 0 && is_link && is_grpc(request) {
             return Ok(Holds {
                 own: Arc::new(self.links.hold(1)?),

@@ -9,7 +9,6 @@ use super::ring::Ring;
 use crate::core::backup::{self, Driver, LastBackup, Permit, Refused, Selection, Snapshots};
 use crate::core::replica::snapshots::{Priority, SnapshotAnswer, SnapshotAsk, SnapshotId};
 use crate::core::ring::node::{Moment, NodeId, RingId};
-use crate::core::ring::protocol::COLLECTIONS;
 use crate::core::ring::users::Level;
 use crate::core::tree::TreeId;
 use crate::location::access::Access;
@@ -103,7 +102,7 @@ impl Backups {
         permitted(request.keys, access)?;
         let (time_ms, layout) = (self.owner.time_for_all().await?, self.ring.layout()?);
         // Such a tool would save the roots of trees without their members, and report success.
-        if layout.speaks(COLLECTIONS) && !request.knows_trees {
+        if !request.knows_trees {
             return Err(StoreError::Unsupported(OLD_TOOL.into()));
         }
         let random = self.ring.location().sources().random();

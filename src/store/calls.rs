@@ -248,9 +248,7 @@ impl Waiter for Caller {
 /// What the coordinator's task receives.
 pub(super) enum Event {
     Input(Input<Caller>),
-    /// Asks which of these keys are being written.
-    Written(Vec<Bytes>, oneshot::Sender<Vec<Bytes>>),
-    /// This coordinator can't run the program of a forwarded request, which has this deadline.
+    /// This leader can't run the program of a forwarded request, which has this deadline.
     RunHere(NodeId, RequestId, Arc<Request>, Instant),
 }
 
@@ -271,7 +269,7 @@ impl Inbox {
 
 /// Runs the [programs](crate::core::request::judge::Mutation::Program) of requests.
 pub(crate) trait Interpreter: Send + Sync {
-    /// Judges the mutations of a key. The first poll runs on the coordinator's task, so it must not take long.
+    /// Judges the mutations of a key. The first poll runs on the executor's task, so it must not take long.
     fn judge(&self, judging: Judging) -> BoxFuture<'static, Judged>;
 
     /// Runs the programs of a batch of transactions. The same holds for its first poll.
@@ -367,9 +365,8 @@ pub(crate) fn waiting(put: Request, wait: Wait) -> Result<Request, StoreError> {
     let why = match &put.operation {
         Operation::Change(Change { condition: Some(Condition::Absent), edit: Edit::Put { ttl, .. } }) => {
             match ttl {
-                // All waiters of a key need the same coordinator, which the nodes choose.
                 Some(ttl) if ttl.ends_at_ms().is_none() => {
-                    return Ok(Request { wait: Some(Box::new(wait)), coordinate_here: false, ..put });
+                    return Ok(Request { wait: Some(Box::new(wait)), ..put });
                 }
                 Some(_) => {
                     "a put that waits can't have expires_at_ms, because its time to live starts at its turn"

@@ -89,7 +89,7 @@ const CONSISTENCIES: [Consistency; 3] = [Consistency::One, Consistency::Quorum, 
 /// The names of the endings, in the order of [`Ending`].
 const ENDINGS: [&str; 3] = ["answered", "refused", "unknown"];
 
-/// Requests whose results this node has decided, as their coordinator or by an optimistic read.
+/// Requests whose results this node has decided, as their leader or as an owner that reads for itself.
 pub(crate) struct Counters([[[Timings; ENDINGS.len()]; CONSISTENCIES.len()]; KINDS.len()]);
 
 impl Counters {

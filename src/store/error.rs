@@ -127,13 +127,13 @@ pub enum StoreError {
 
 fn why_declined(why: Declined) -> &'static str {
     match why {
-        Declined::Stalled => "this node waits for its disk or for the ring's layout; nothing was done",
-        Declined::AboveCeiling(_) | Declined::Window => {
-            "the key's coordinator can't heed the window of this write: send it without one; nothing was done"
+        Declined::Stalled => "this node stops, or no longer leads the key's replica set; nothing was done",
+        Declined::Window => {
+            "the key's leader can't heed the window of this write: send it without one; nothing was done"
         }
         Declined::Redirect(_) => "this node doesn't lead the key's replica set; nothing was done",
         Declined::Moved(_) => "the key has moved to another replica set; nothing was done",
-        Declined::Unfinished => "the key's coordinator could not finish the write",
+        Declined::Unfinished => "the key's leader could not finish the write",
     }
 }
 

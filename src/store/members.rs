@@ -12,7 +12,6 @@ use crate::core::coordinator::{Operation, Reply, Request};
 use crate::core::record::structure::{Kind, Member, Structure, stream};
 use crate::core::request::change::Condition;
 use crate::core::request::quorum::Consistency;
-use crate::core::ring::protocol::COLLECTIONS;
 use crate::core::ring::users::Level;
 use crate::core::transaction::{Item, Transaction, Usage};
 use crate::core::tree::{Absent, Collection, Pages};
@@ -180,17 +179,11 @@ impl Members {
         Ok(stream::is_whole(&Vec::from_iter(ends.iter().map(Member::entry))))
     }
 
-    /// Fails unless the client may write the target, and all nodes have trees.
+    /// Fails unless the client may write the target.
     fn hidden_key(&self, target: &Bytes, upload: &[u8], access: &Access) -> Result<Bytes, StoreError> {
         convert::key(target)?;
         check_unreserved(target)?;
         access.check(Level::Write, target)?;
-        if !self.ring.layout()?.speaks(COLLECTIONS) {
-            return Err(StoreError::Unsupported(
-                "some nodes are too old for collections above 1 MiB: upgrade all of them; nothing was done"
-                    .into(),
-            ));
-        }
         Ok(staging::key(target, convert::upload(upload)?))
     }
 

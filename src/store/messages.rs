@@ -40,7 +40,6 @@ fn with_options(request: Request, options: Option<Options>) -> Result<Request, S
     Ok(Request {
         consistency: convert::consistency(options.consistency)?,
         fallback_to_one: options.fallback_to_one,
-        coordinate_here: options.coordinate_here,
         trace: Trace::from_halves(options.trace_high, options.trace_low).map(Trace::id),
         ..request
     })
@@ -102,15 +101,15 @@ impl IntoRequest for Forwarded {
     }
 }
 
-/// A request as it is sent to another node, which will coordinate it.
+/// A request as it is sent to another node.
 pub(crate) fn request_to(request: &Request) -> Forwarded {
     let (trace_high, trace_low) = Trace::halves(request.trace.map(Trace::from));
     let options = Some(Options {
         consistency: convert::consistency_to(request.consistency),
         fallback_to_one: request.fallback_to_one,
-        coordinate_here: request.coordinate_here,
         trace_high,
         trace_low,
+        ..Options::default()
     });
     let key = request.key.clone();
     let Operation::Change(Change { condition, edit }) = &request.operation else {
@@ -164,7 +163,7 @@ impl From<StoreError> for Failure {
             StoreError::NoMemory => Reason::NoMemory,
             StoreError::IsStructure => Reason::IsStructure,
             StoreError::SumOutOfRange => Reason::SumOutOfRange,
-            StoreError::Declined(Declined::AboveCeiling(_) | Declined::Window) => Reason::WindowRefused,
+            StoreError::Declined(Declined::Window) => Reason::WindowRefused,
             StoreError::NotYet { never_expires: true, .. } => Reason::NeverExpires,
             _ => Reason::Unspecified,
         };

@@ -254,7 +254,7 @@ impl Metrics {
         );
         self.gauge(
             "layout_epoch",
-            "The number of the installed layout. It grows when the ring changes, and when deleted keys are collected.",
+            "The number of the installed layout. It grows when the ring changes.",
             layout.epoch as f64,
         );
         self.gauge(
@@ -379,9 +379,9 @@ impl Metrics {
         );
     }
 
-    /// Clients' requests, and repair.
+    /// Clients' requests.
     fn of_requests(&mut self, store: &Store) {
-        let Store { requests, upkeep, .. } = store;
+        let requests = &store.requests;
         self.durations(
             "request_duration_seconds",
             "How long requests took that this node coordinated, without reads from the cache. A refused one failed and \
@@ -410,25 +410,9 @@ impl Metrics {
             "The most memory that these and the watches may take together.",
             requests.budget.most() as f64,
         );
-        let repaired = *upkeep.repaired.lock();
-        self.gauge(
-            "repair_comparisons",
-            "Comparisons with other owners in the present round of repair, or in the last one.",
-            repaired.to_compare as f64,
-        );
-        self.gauge(
-            "repair_comparisons_done",
-            "Those of thrifty_repair_comparisons that are done.",
-            repaired.compared as f64,
-        );
-        self.counter(
-            "repaired_keys_total",
-            "Keys that this node lacked, and that repair has copied from other owners.",
-            Some(upkeep.keys_repaired.load(Ordering::Relaxed)),
-        );
     }
 
-    /// Writing, free space and backups.
+    /// Writing, free space, backups and copies.
     fn of_disk(&mut self, store: &Store) {
         let committer = store.owner.committer().ok();
         self.durations(
@@ -452,6 +436,11 @@ impl Metrics {
             "backup_timestamp_seconds",
             "When the last complete backup began that the node has heard of.",
             store.backed_up_at_ms().map(|ms| ms as f64 / 1e3),
+        );
+        self.counter(
+            "repaired_keys_total",
+            "Keys that this node lacked, and has copied from other owners.",
+            store.owner.replica().ok().map(|replica| replica.copied_keys()),
         );
     }
 

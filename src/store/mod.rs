@@ -1,9 +1,9 @@
 //! The store: keys and values on the ring. The location service says which nodes own a key; this module reads and
 //! writes it there.
 //!
-//! This is the async layer around the core. The core's `Coordinator` decides what happens to each request, and its
-//! `Replica` decides what a node accepts. The code here carries their questions and answers over the network, and
-//! holds each answer back until the data it names is durable.
+//! This is the async layer around the core. The core's `Coordinator` decides what happens to each request, its
+//! `Executor` reads and writes the keys through the replica sets, and its `Replica` serves scans. The code here carries
+//! their messages over the network, and writes to the disk.
 //!
 //! A *request* comes from a client. A *question* goes from one node to another, or to the node's own replica.
 //!
@@ -29,7 +29,7 @@
 //! | `watches` | sends changes of keys to clients |
 //! | `groups` | divides work among clients |
 //! | `redis` | runs pub/sub and Sentinel, and shares scripts |
-//! | `upkeep` | hands off, repairs, scrubs, heals and collects garbage, in the background |
+//! | `upkeep` | scrubs, mends, begins collections and upgrades the data, in the background |
 //! | `backups` | takes and serves the snapshots of backups |
 //! | `members` | lets tools read and write large hashes and sets |
 //! | `peers` | serves other nodes |
@@ -59,17 +59,13 @@ pub(crate) mod watches;
 pub(crate) mod weak_map;
 
 use crate::cache::CacheConfig;
-use crate::core::USES_LOG;
 use crate::core::record::clock::Stamp;
-use crate::core::replica::collection::Found;
 use crate::core::ring::census::Vitals;
 use crate::core::ring::layout::Layout;
 use crate::core::ring::leave::Sent;
-use crate::core::ring::token::Epoch;
-use crate::core::ring::transition::RingChange;
 use crate::core::sets::Signals;
 use crate::core::tree::sweep::Backlog;
-use crate::core::upkeep::handoff;
+use crate::core::upkeep::mend;
 use crate::location::state::NodeState;
 use crate::location::{
     Boxed, DiskState, Holdings, Location, Progress, RequestCounts, SegmentHost, UnsupportedCommand,
@@ -125,7 +121,7 @@ impl std::fmt::Debug for Store {
 }
 
 impl Store {
-    /// A store that serves from `engine` as soon as it has a layout. It checks `free_space` before each batch of
+    /// A store that serves from `engine` as soon as it has a layout. It checks `free_space` after each batch of
     /// writes; without `free_space`, it never refuses writes for lack of space.
     pub(crate) fn new(
         state: &NodeState,
@@ -165,13 +161,7 @@ impl Store {
         ));
         let groups = Arc::new(Groups::new(ring.clone(), requests.clone(), watches.clone(), stage.clone()));
         let redis = Arc::new(Redis::new(ring.clone(), owner.clone(), links.clone(), requests.budget.clone()));
-        let upkeep = Arc::new(Upkeep::new(
-            ring.clone(),
-            owner.clone(),
-            links.clone(),
-            requests.clone(),
-            trees.clone(),
-        ));
+        let upkeep = Arc::new(Upkeep::new(ring.clone(), owner.clone(), requests.clone(), trees.clone()));
         let backups = Arc::new(Backups::new(ring.clone(), owner.clone(), links.clone()));
         let members = Arc::new(Members::new(ring.clone(), requests.clone(), trees.clone()));
         let receiver = owner.clone();
@@ -183,7 +173,6 @@ impl Store {
             requests.clone(),
             watches.clone(),
             redis.clone(),
-            upkeep.clone(),
             Arc::new(deliver),
         );
         Store {
@@ -224,9 +213,7 @@ impl Store {
         // The coordinator has a task of its own, which ends with this one. If it panics, so does this one.
         let mut coordinating = JoinSet::new();
         coordinating.spawn(self.requests.clone().run());
-        if USES_LOG {
-            coordinating.spawn(self.requests.clone().run_executor());
-        }
+        coordinating.spawn(self.requests.clone().run_executor());
         // So has the part for Redis, because each message wakes it.
         let redis = self.redis.clone();
         coordinating.spawn(async move { redis.run().await });
@@ -238,9 +225,7 @@ impl Store {
     /// streams have ended.
     pub(crate) async fn drain(&self) {
         self.redis.sentinel.stop().await;
-        if USES_LOG {
-            self.owner.hand_over().await;
-        }
+        self.owner.hand_over().await;
         self.stage.send_replace(Stage::Stopping);
         self.requests.stop_waiting();
         self.stage.closed().await;
@@ -265,15 +250,11 @@ impl SegmentHost for Store {
         if layout.awaits_upgrade() {
             return Box::pin(self.upkeep.clone().gather_for_upgrade(layout, progress));
         }
-        if USES_LOG {
-            let Store { owner, upkeep, .. } = self.clone();
-            return Box::pin(async move {
-                handoff::scrub_kept_copies(&*upkeep, &layout, &progress).await
-                    && owner.gather(&layout, &progress).await
-            });
-        }
-        let upkeep = self.upkeep.clone();
-        Box::pin(async move { handoff::gather(&*upkeep, &layout, &progress).await })
+        let Store { owner, upkeep, .. } = self.clone();
+        Box::pin(async move {
+            mend::scrub_kept_copies(&*upkeep, &layout, &progress).await
+                && owner.gather(&layout, &progress).await
+        })
     }
 
     fn holdings(&self) -> Option<Holdings> {
@@ -294,17 +275,8 @@ impl SegmentHost for Store {
         Some(self.requests.counters.snapshot())
     }
 
-    fn found(&self, epoch: Epoch) -> Found {
-        let (at, found) = *self.upkeep.found.borrow();
-        if at == epoch { found } else { Found::Nothing }
-    }
-
     fn is_full(&self) -> bool {
         self.owner.is_full()
-    }
-
-    fn needs_layout(&self) -> Option<(Epoch, RingChange)> {
-        self.owner.replica().ok().filter(|_| !USES_LOG)?.needs_layout()
     }
 
     fn disk(&self) -> Option<DiskState> {
@@ -319,13 +291,13 @@ impl SegmentHost for Store {
     }
 
     fn vitals(&self) -> Vitals {
-        let Upkeep { healed, is_stuck, needs_collection, .. } = &*self.upkeep;
+        let Upkeep { healing_steps, is_stuck, needs_collection, .. } = &*self.upkeep;
         Vitals {
             lost: Arc::new(self.owner.replica().map(|replica| replica.lost_segments()).unwrap_or_default()),
             is_stuck: is_stuck.load(Ordering::Relaxed),
             disk_hangs: self.owner.disk_hangs(),
             needs_collection: needs_collection.load(Ordering::Relaxed),
-            steps: healed.steps.load(Ordering::Relaxed) + self.sent().map_or(0, |sent| sent.bytes),
+            steps: healing_steps.load(Ordering::Relaxed) + self.sent().map_or(0, |sent| sent.bytes),
             // At exactly the reserve, a node is not full yet.
             room: self.owner.space.last_seen().map(|(free, reserve)| match self.owner.is_full() {
                 true => 0,
@@ -389,7 +361,6 @@ pub(crate) mod tests {
     use crate::core::request::judge::{Judged, Judging};
     use crate::core::ring::layout::Kind;
     use crate::core::ring::node::NodeId;
-    use crate::core::ring::protocol::COLLECTIONS;
     use crate::core::ring::token::{Segment, Slot, Token};
     use crate::core::transaction::Ran;
     use crate::location::{LocationConfig, agent};
@@ -426,8 +397,7 @@ pub(crate) mod tests {
     pub(super) async fn member_with(layout: Layout, engine: AnyEngine, space: Option<FreeSpace>) -> Store {
         let mut state = NodeState::open(Arc::new(MemoryVault::new())).unwrap();
         state.id = NodeId(1);
-        // Without transactions, the node would vote for them, and so leave this epoch.
-        state.layout = Some(Arc::new(Layout { epoch: layout.epoch, ..layout.speaking(COLLECTIONS) }));
+        state.layout = Some(Arc::new(layout));
         let store = new_store(&state, engine, space);
         let config = LocationConfig { kind: Kind::Store, ..LocationConfig::default() };
         let address = "127.0.0.1:1".parse().unwrap();
@@ -442,9 +412,7 @@ pub(crate) mod tests {
         store.attach(location.clone());
         tokio::spawn(agent);
         tokio::spawn(store.requests.clone().run());
-        if USES_LOG {
-            tokio::spawn(store.requests.clone().run_executor());
-        }
+        tokio::spawn(store.requests.clone().run_executor());
         location.watch().wait_for(Option::is_some).await.unwrap();
         store
     }

@@ -1,5 +1,5 @@
-//! Tests with power cuts: the vault, the node's state, the disk engine and the committer, on a disk that loses unsynced
-//! writes.
+//! Tests with power cuts: the vault, the node's state, the disk engine, the sets and a whole node, on a disk that loses
+//! unsynced writes.
 //!
 //! A killed process loses nothing that it wrote, because the kernel still has it. So a node that never syncs would pass
 //! every test with real processes. Here the disk is a small FUSE file system (`mount`) over a model (`disk`) that loses
@@ -18,9 +18,9 @@ mod facts;
 mod full;
 mod healing;
 mod mount;
+mod node;
 mod records;
 mod sets;
-#[cfg(feature = "log")]
 mod upgrade;
 
 use disk::Limit;
@@ -201,8 +201,8 @@ fn damaged_block_costs_only_its_segments_wherever_the_power_is_cut() {
 }
 
 #[test]
-fn accepted_writes_survive_a_power_cut() {
-    holds(records::committer, 60);
+fn writes_that_a_node_has_acknowledged_survive_kills_and_power_cuts() {
+    holds(node::only_node, 20);
 }
 
 #[test]
@@ -211,7 +211,6 @@ fn writes_that_a_set_has_acknowledged_survive_kills_and_power_cuts() {
 }
 
 #[test]
-#[cfg(feature = "log")]
 fn upgrade_goes_on_wherever_the_power_is_cut() {
     holds(upgrade::upgrade, 24);
 }
@@ -226,7 +225,7 @@ fn every_build_that_skips_a_sync_is_caught() {
     let catches: [(Mutant, Check); Mutant::SYNCS.len()] = Mutant::SYNCS.map(|mutant| {
         let check: Check = match mutant {
             Mutant::VaultFileNotSynced | Mutant::VaultFolderNotSynced => facts::vault,
-            Mutant::AnsweredUnsynced => records::committer,
+            Mutant::AnsweredUnsynced => node::only_node,
             Mutant::EngineSealedUnsynced => records::early_flush,
             Mutant::EngineDeletedUnsynced => records::garbage,
             _ => records::engine,

@@ -1,28 +1,20 @@
-//! The disk engine, and the committer on top of it.
+//! The disk engine.
 
 use crate::disk::Luck;
 use crate::mount::Mount;
-use crate::{Failure, ME, Run, layout, must};
+use crate::{Failure, Run, must};
 use bytes::Bytes;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use std::collections::BTreeMap;
 use std::ops::Bound;
-use std::sync::{Arc, LazyLock, mpsc};
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
-use thrifty::core::record::clock::Clock;
 use thrifty::core::record::{Record, Version};
-use thrifty::core::replica::Replica;
-use thrifty::core::request::question::{Answer, Ask, Question};
 use thrifty::core::ring::token::{Segment, Slot, Token};
-use thrifty::location::state::{NodeState, save_layout};
 use thrifty::storage::StorageError;
-use thrifty::storage::data_dir::DataDir;
 use thrifty::storage::disk::DiskEngine;
 use thrifty::storage::engine::{Engine, Entry, Sender, SlotStats};
-use thrifty::store::commit::committer::{AnyEngine, Committer};
-use thrifty::store::commit::free_space::SpaceGuard;
-use tokio::sync::watch;
 
 const SLOTS: u16 = 3;
 const KEYS: u8 = 8;
@@ -78,7 +70,7 @@ pub(crate) fn some_entries(rng: &mut StdRng, clock: &mut u64, large: bool) -> Ve
             token: Token::of(&key),
             key,
             record,
-            sender: Sender::Coordinator,
+            sender: Sender::Owner,
         }
     };
     (0..many).map(entry).collect()
@@ -223,7 +215,7 @@ pub(crate) fn filler(hlc: u64) -> Vec<Entry> {
     let entry = |key: u8| {
         let (key, record) =
             (Bytes::from(vec![key; 2]), Record::value(Version { hlc, node: 1 }, NOISE.slice(..900)));
-        Entry { slot: slot(0), token: Token::of(&key), key, record, sender: Sender::Coordinator }
+        Entry { slot: slot(0), token: Token::of(&key), key, record, sender: Sender::Owner }
     };
     (0..32).map(entry).collect()
 }
@@ -275,7 +267,7 @@ pub(crate) fn garbage(mount: &Mount, seed: u64) -> Result<Run, Failure> {
         let entry = |key| {
             let (key, version) = (Bytes::from(vec![key]), Version { hlc: clock, node: 1 });
             let record = Record { value: value.clone(), ..Record::tombstone(version) };
-            Entry { slot: slot(0), token: Token::of(&key), key, record, sender: Sender::Coordinator }
+            Entry { slot: slot(0), token: Token::of(&key), key, record, sender: Sender::Owner }
         };
         must("writing", (0..KEYS).try_for_each(|key| engine.merge(&[entry(key)]).map(drop)))
     };
@@ -309,88 +301,5 @@ pub(crate) fn creation(mount: &Mount, seed: u64) -> Result<Run, Failure> {
     let engine = must("opening again", DiskEngine::open(&folder))?;
     let entries = some_entries(&mut rng, &mut 0, false);
     must("writing", engine.merge(&entries).and_then(|_| engine.sync()))?;
-    Ok(Run::Whole)
-}
-
-/// Writes that a node answered with `Accepted` survive a power cut, and the node's clock starts above them.
-pub(crate) fn committer(mount: &Mount, seed: u64) -> Result<Run, Failure> {
-    let runtime = must(
-        "a runtime",
-        tokio::runtime::Builder::new_multi_thread().enable_time().worker_threads(1).build(),
-    )?;
-    let mut rng = StdRng::seed_from_u64(seed);
-    mount.clear();
-    let path = mount.path().join("node");
-    let layout = Arc::new(layout());
-    let (accepted, answers) = mpsc::channel();
-    {
-        let dir = must("a folder", DataDir::open(&path))?;
-        let vault = Arc::new(dir.vault());
-        must("a node", NodeState::open(vault.clone()))?;
-        must("a layout", save_layout(&*vault, &layout))?;
-        let engine: AnyEngine = Arc::new(must("an engine", DiskEngine::open(dir.engine_path()))?);
-        let replica = Replica::new(ME, engine, layout.clone(), Clock::resume(0));
-        let (failed, mut told) = watch::channel(None);
-        let guard = runtime.enter();
-        let committer = Committer::start(
-            Arc::new(must("a replica", replica)?),
-            vault,
-            Arc::new(SpaceGuard::new(None)),
-            failed,
-        );
-        let committer = must("a committer", committer)?;
-        drop(guard);
-        mount.stop_after(rng.random_range(1..80));
-        runtime.block_on(async {
-            let mut clock = 0;
-            let load = async {
-                loop {
-                    clock += rng.random_range(1..1_u64 << 30);
-                    let key = Bytes::from(vec![rng.random_range(0..KEYS)]);
-                    let record = Record::value(Version { hlc: clock, node: 1 }, vec![0; 100]);
-                    let ask = Ask::Write(record.into());
-                    let (accepted, known) = (accepted.clone(), key.clone());
-                    let (heard, mut hear) = tokio::sync::mpsc::channel(1);
-                    let done = Box::new(move |_, answers: Vec<Answer>| {
-                        if let [Answer::Accepted(version)] = answers[..] {
-                            let _nobody = accepted.send((known.clone(), version));
-                        }
-                        let _gone = heard.try_send(());
-                    });
-                    let asked = committer.ask((&Question::new(1, key, ask)).into(), |_| done);
-                    debug_assert!(asked.is_none());
-                    // In some cases several writes are pending at the same time.
-                    if rng.random() && hear.recv().await.is_none() {
-                        break;
-                    }
-                }
-            };
-            tokio::select! {
-                () = load => {}
-                _ = told.wait_for(Option::is_some) => {}
-            }
-        });
-    }
-    drop((accepted, runtime));
-    let luck = Luck::any(&mut rng);
-    mount.cut(luck, &mut rng);
-    let dir = must("the folder", DataDir::open(&path))?;
-    let state = must("opening the node's state", NodeState::open(Arc::new(dir.vault())))?;
-    let engine = match DiskEngine::open(dir.engine_path()) {
-        Ok(engine) => engine,
-        // See `engine`.
-        Err(StorageError::Corrupt { .. }) if luck == Luck::Scattered => return Ok(Run::Corrupt),
-        Err(error) => return Err(format!("opening again: {error}")),
-    };
-    for (key, version) in answers {
-        let slot = layout.slot(ME, layout.segment(&key)).ok_or("a slot")?;
-        let found = must("reading", engine.head(slot, &key))?.map(|head| head.version);
-        if found < Some(version) {
-            return Err(format!("{version:?} of {key:?} was accepted, {found:?} is there"));
-        }
-        if state.clock_mark < version.hlc {
-            return Err(format!("{version:?} was accepted, the clock starts at {}", state.clock_mark));
-        }
-    }
     Ok(Run::Whole)
 }

@@ -37,7 +37,7 @@ impl<'a> Owner<'a> {
         generation: u64,
         vault: &'a mut Vec<(Arc<Set>, Term)>,
     ) -> Result<Self, StorageError> {
-        let placement = Arc::new(Placement::new(layout().beginning_logs().into()));
+        let placement = Arc::new(Placement::new(layout().into()));
         let engine = Arc::new(DiskEngine::open(folder)?);
         let mut store = DurableStore::open(engine.clone())?;
         if generation == 0 {

@@ -22,7 +22,7 @@ use thrifty::core::ring::protocol::LOGS;
 use thrifty::core::ring::token::{Segment, SegmentCount, Token};
 use thrifty::core::ring::upgrade::{Marks, Merge};
 use thrifty::core::sets::{DurableStore, is_segment_slot};
-use thrifty::core::testing::member;
+use thrifty::core::testing::{member, of_earlier_release};
 use thrifty::location::state::{NodeState, installed, save_layout};
 use thrifty::node::StoreSettings;
 use thrifty::storage::data_dir::{DataDir, MARKER};
@@ -162,7 +162,7 @@ fn old_node(path: &Path) -> Result<(NodeId, Layout), Box<dyn Error>> {
     let (me, segments) = (Member { id, ..member(1) }, SegmentCount::new(2).unwrap());
     let alone = Layout::first(RingId(1), "test".into(), Kind::Store, Replicas::Count(3), segments, me);
     let three = alone.dual(&[member(2), member(3)], &BTreeSet::new()).unwrap().read_new().settled();
-    let layout = Layout { stays: None, ..three };
+    let layout = of_earlier_release(three);
     save_layout(&directory.vault(), &layout)?;
     let engine = DiskEngine::open(directory.engine_path())?;
     for (key, record) in own() {

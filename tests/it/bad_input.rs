@@ -301,7 +301,7 @@ fn forged_gossip_does_not_hide_a_dead_member() {
 const ROUNDS: usize = 25;
 
 /// All methods whose requests have fields, except those that stop the node.
-const METHODS: [&str; 21] = [
+const METHODS: [&str; 22] = [
     "/thrifty.location.v1.LocationService/GetLayout",
     "/thrifty.location.v1.LocationService/Locate",
     "/thrifty.location.v1.LocationService/Status",
@@ -321,15 +321,13 @@ const METHODS: [&str; 21] = [
     "/thrifty.store.v1.StorePeerService/PullSegment",
     "/thrifty.store.v1.StorePeerService/FindEmptySegments",
     "/thrifty.store.v1.StorePeerService/CompareDigests",
-    "/thrifty.store.v1.StorePeerService/ConfirmGarbage",
-    "/thrifty.store.v1.StorePeerService/ForgetGarbage",
+    "/thrifty.store.v1.StorePeerService/ReadPages",
+    "/thrifty.store.v1.StorePeerService/CountKeys",
+    "/thrifty.store.v1.StorePeerService/Replicate",
 ];
 
 /// Valid messages of all kinds, to be damaged by [`spoilt`].
 fn samples(layout: &thrifty::core::ring::layout::Layout, rng: &mut StdRng) -> Vec<Bytes> {
-    use thrifty::core::record::{Record, Version};
-    use thrifty::core::replica::batch::Batch;
-    use thrifty::core::request::question::{Ask, Question};
     use thrifty::wire::store as sp;
     fn bytes(message: &impl prost::Message) -> Bytes {
         message.encode_to_vec().into()
@@ -339,14 +337,11 @@ fn samples(layout: &thrifty::core::ring::layout::Layout, rng: &mut StdRng) -> Ve
     let wire = convert::layout_to(layout);
     let ballot = Some(lp::Ballot { round: 3, node: from.clone() });
     let member = lp::Member { id: from.clone(), ..convert::member_to(&layout.members[0]) };
-    let batch = |number, ask| {
-        let (epoch, items, large_value) = Batch::from(&Question::new(1, "k", ask)).into_parts();
-        let ask = sp::question::Ask::Batch(sp::BatchQuestion { epoch, items, large_value });
-        sp::Question { number, ask: Some(ask) }
-    };
+    let page = sp::PageQuestion { epoch: layout.epoch, segment: 3, prefix: "k".into(), ..Default::default() };
+    let read_page = sp::ReadPage { question: Some(page.clone()), allowance: Some(5) };
     let questions = vec![
-        batch(1, Ask::Read),
-        batch(2, Ask::Write(Record::value(Version::ABSENT, "v").into())),
+        sp::Question { number: 1, ask: Some(sp::question::Ask::Ping(from.clone())) },
+        sp::Question { number: 2, ask: Some(sp::question::Ask::ReadPage(read_page)) },
         sp::Question {
             number: 3,
             ask: Some(sp::question::Ask::Forward(Box::new(sp::ForwardedRequest {
@@ -356,13 +351,7 @@ fn samples(layout: &thrifty::core::ring::layout::Layout, rng: &mut StdRng) -> Ve
             }))),
         },
     ];
-    let hello = Some(sp::LinkHello {
-        from: from.clone(),
-        to: to.clone(),
-        ring_id: ring_id.clone(),
-        takes_flat: true,
-        admits: true,
-    });
+    let hello = Some(sp::LinkHello { from: from.clone(), to: to.clone(), ring_id: ring_id.clone() });
     let segments = vec![sp::SegmentDigest { segment: 70_000, digest: from.clone(), parts: 5, has: vec![9] }];
     vec![
         bytes(&lp::InstallRequest {
@@ -389,7 +378,6 @@ fn samples(layout: &thrifty::core::ring::layout::Layout, rng: &mut StdRng) -> Ve
                 progress: 0,
                 leaving: true,
                 removals: vec![from.clone()],
-                found: 2,
                 ..Default::default()
             }),
             join: Some(member),
@@ -404,15 +392,11 @@ fn samples(layout: &thrifty::core::ring::layout::Layout, rng: &mut StdRng) -> Ve
             segments: segments.clone(),
             ..Default::default()
         }),
-        bytes(&sp::ForgetGarbageRequest {
-            epoch: layout.epoch,
+        bytes(&sp::ReadPagesRequest {
             ring_id: ring_id.clone(),
             from: from.clone(),
             to,
-            garbage: Some(sp::Garbage {
-                segment: 3,
-                dead: vec![sp::KeyedVersion { key: "k".into(), version: Some(sp::Version::default()) }],
-            }),
+            questions: vec![page],
         }),
         bytes(&sp::CompareDigestsRequest { epoch: 1, ring_id, from, segments, ..Default::default() }),
         bytes(&PutRequest {

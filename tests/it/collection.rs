@@ -22,8 +22,10 @@ fn ring_of_three(rig: &Rig) -> Vec<Node<'_>> {
 
 /// The digests of everything that a node holds, tombstones included.
 fn digests(rig: &Rig, client: &Client, node: &Node<'_>) -> Option<Vec<Vec<u8>>> {
-    let mut at = client.store_at(&node.address().parse().unwrap());
-    let answer = rig.wait(at.digests(DigestsRequest::default())).ok()?.into_inner();
+    let address = node.address().parse().unwrap();
+    // The first connection to a node needs the runtime.
+    let answer = rig.wait(async { client.store_at(&address).digests(DigestsRequest::default()).await });
+    let answer = answer.ok()?.into_inner();
     Some(answer.segments.into_iter().map(|segment| segment.digest.to_vec()).collect())
 }
 

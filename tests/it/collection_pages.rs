@@ -51,7 +51,7 @@ fn pages_count_as_bytes_but_not_as_keys() {
         let mut redis = connect(&node);
         assert_eq!(redis.say("DBSIZE"), "2");
         assert!(redis.say("INFO keyspace").contains("db0:keys=2,"));
-        // With logs, the engine gets a record a moment after its commit.
+        // The engine gets a record a moment after its commit.
         let status = until("the status has both keys", || {
             let status = rig.status(&node.address()).unwrap();
             if status.nodes[0].keys == Some(2) { Ok(status) } else { Err(status) }

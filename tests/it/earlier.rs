@@ -8,14 +8,14 @@ use crate::rig::{Node, Rig, until};
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::process::Command;
-use thrifty::core::ring::protocol::{COLLECTIONS, Protocols, TRANSACTIONS};
-
-/// The versions of the protocol that 0.1.0 and 0.2.0 speak.
-#[cfg(not(feature = "log"))]
-const UP_TO_0_2_0: Protocols = Protocols { oldest: 0, newest: thrifty::core::ring::protocol::USERS };
-
-/// Those that 0.3.0 to 0.7.0 speak.
-const UP_TO_0_7_0: Protocols = Protocols { oldest: 0, newest: TRANSACTIONS };
+use thrifty::core::replica::engine::batch::METADATA_SLOT;
+use thrifty::core::ring::users::{Level, Right};
+use thrifty::core::sets::is_segment_slot;
+use thrifty::core::testing::EARLIER_PROTOCOLS;
+use thrifty::location::state::{installed, whose};
+use thrifty::storage::data_dir::DataDir;
+use thrifty::storage::disk::DiskEngine;
+use thrifty::storage::engine::Engine;
 
 /// Unpacks recorded directories into the rig's folder.
 fn unpack(rig: &Rig, archive: &str) {
@@ -61,6 +61,46 @@ fn node_uses_data_of_format_2() {
     assert_eq!((get("a").text(), get("count").text()), ("apple", "2"));
 }
 
+/// The directories of three killed nodes with data format 3, which `tests/released/tail.py` has recorded.
+#[test]
+fn ring_uses_data_of_format_3() {
+    let rig = Rig::new();
+    unpack(&rig, "format-3.tgz");
+    let leader = DataDir::open(rig.data("earlier-ring/1")).unwrap();
+    let users = installed(&leader.vault()).unwrap().unwrap().users.clone();
+    assert_eq!(users.all["jobs"].rights, [Right { level: Level::Write, prefix: "jobs/".into() }].into());
+    drop(leader);
+    let follower =
+        DiskEngine::reopen(DataDir::open(rig.data("earlier-ring/3")).unwrap().engine_path()).unwrap();
+    let has_receipts =
+        follower.slots().iter().any(|(slot, _)| !is_segment_slot(*slot) && *slot != METADATA_SLOT);
+    assert!(has_receipts, "the recording has no receipt");
+    drop(follower);
+
+    // Without the third node, the next leader needs the log of the first.
+    let ports = [7001, 7002, 7003].map(|port| rig.at(port));
+    let mut nodes = Vec::from_iter((0..2).map(|at| member(&rig, &ports, at)));
+    wait_until_ready(&ports[..2]);
+    let mut redis = connect(&nodes[1]);
+    assert_eq!(redis.say("GET tail"), "uncommitted");
+    until("the deferred write is committed", || (redis.say("GET deferred") == "alone").then_some(()));
+    assert_eq!(redis.say("EXPIRETIME expiring"), "4900000000");
+    assert_eq!(redis.say("DEL tail deferred"), "2");
+
+    nodes.push(member(&rig, &ports, 2));
+    rig.settled(&nodes);
+    rig.identical(&ports[0]);
+    let exported = rig.tool("storectl", &["--peer", &ports[2], "export"]).ok();
+    let recorded = std::fs::read_to_string(rig.data("earlier-ring/export.jsonl")).unwrap();
+    assert_eq!(BTreeSet::from_iter(exported.lines()), BTreeSet::from_iter(recorded.lines()));
+    has_recorded_structures(&nodes[0]);
+    has_recorded_collections(&nodes[2]);
+    assert_eq!(redis.say("INCR count"), "42");
+    for node in &nodes {
+        assert!(!node.stderr().contains("damage"), "{}", node.stderr());
+    }
+}
+
 /// The data directory of a node that was built before there were conditional writes.
 #[test]
 #[ignore = "gate"]
@@ -94,11 +134,7 @@ fn node_uses_the_data_of_an_earlier_version() {
     asks("GET /v1/kv/deleted", &[], 404);
     asks("GET /v1/kv/expired", &[], 404);
 
-    // The ring notices first that this node has been upgraded.
-    until("the ring knows conditional writes", || {
-        let answer = ask(&address, "PUT /v1/kv/deleted", &["if-match: *"], b"").unwrap();
-        (answer.status != 503).then(|| assert_eq!(answer.status, 412, "{}", answer.text()))
-    });
+    asks("PUT /v1/kv/deleted", &["if-match: *"], 412);
     asks("PUT /v1/kv/deleted", &["if-none-match: *"], 204);
     asks("PUT /v1/kv/a", &[&format!("if-match: {version}")], 204);
     assert_eq!(asks("POST /v1/kv/count?increment=1", &[], 200).text(), "42\n");
@@ -268,97 +304,36 @@ fn has_recorded_structures(node: &Node<'_>) {
     }
 }
 
+/// That version had no transactions.
 #[test]
-#[cfg(not(feature = "log"))]
 #[ignore = "gate"]
-fn ring_of_version_0_2_0_gets_transactions_while_a_member_is_down() {
-    gets_transactions_while_a_member_is_down("../released/0.2.0/ring.tgz");
-}
-
-#[test]
-#[cfg(not(feature = "log"))]
-#[ignore = "gate"]
-fn ring_of_an_earlier_version_gets_transactions_while_a_member_is_down() {
-    gets_transactions_while_a_member_is_down("earlier-ring.tgz");
-}
-
-#[cfg(not(feature = "log"))]
-fn gets_transactions_while_a_member_is_down(archive: &str) {
+fn ring_of_version_0_2_0_is_upgraded_without_a_member_and_then_takes_it_and_a_new_one() {
     let rig = Rig::new();
-    unpack(&rig, archive);
+    unpack(&rig, "../released/0.2.0/ring.tgz");
     let ports = [7001, 7002, 7003, 7004].map(|port| rig.at(port));
     let tool = |arguments: &[&str]| rig.tool("storectl", &[&["--peer", &ports[0]], arguments].concat());
-    let transact = |at: usize| {
-        let items = br#"{"items":[{"put":{"key":"x","value":"1"}},{"get":{"key":"k7"}}]}"#;
-        ask(&ports[at], "POST /v1/transaction", &[], items).unwrap()
-    };
-    let mut nodes = vec![member(&rig, &ports, 0)];
-    let alone = until("the first node serves", || rig.layout(&ports[0]));
-    assert!(alone.understands(UP_TO_0_2_0), "one of three members is no majority");
+    let missing = whose(&DataDir::open(rig.data("earlier-ring/3")).unwrap().vault()).unwrap();
+    let mut nodes = Vec::from_iter((0..2).map(|at| member(&rig, &ports, at)));
+    for node in &mut nodes {
+        node.says("finish-upgrade --without");
+    }
+    tool(&["finish-upgrade", "--without", &format!("{missing:.8}")]).ok();
 
-    nodes.push(member(&rig, &ports, 1));
-    wait_for_transactions(&rig, &ports[..2]);
-    assert!(tool(&["finish-upgrade", "--yes"]).silent().contains("has transactions"));
-
-    // The third member learns of the vote, and a new one joins.
     nodes.push(member(&rig, &ports, 2));
     nodes.push(member(&rig, &ports, 3));
     rig.settled(&nodes);
-    wait_for_collections(&rig, &ports);
-    assert_eq!(transact(2).status, 200);
+    let items = br#"{"items":[{"put":{"key":"x","value":"1"}},{"get":{"key":"k7"}}]}"#;
+    assert_eq!(ask(&ports[2], "POST /v1/transaction", &[], items).unwrap().status, 200);
     assert!(tool(&["status", "--json"]).silent().contains(r#""transactions":true"#));
     assert_eq!(tool(&["get", "k7"]).ok(), "7");
 }
 
-/// Waits until these nodes have a layout with transactions, which shuts out 0.2.0.
-#[cfg(not(feature = "log"))]
-fn wait_for_transactions(rig: &Rig, addresses: &[String]) {
-    for address in addresses {
-        let layout = until(format!("{address} has transactions"), || {
-            rig.layout(address).filter(|layout| layout.speaks(TRANSACTIONS))
-        });
-        assert!(!layout.understands(UP_TO_0_2_0));
-    }
-}
-
-/// Waits until these nodes have a layout with large collections, which shuts out 0.7.0.
-fn wait_for_collections(rig: &Rig, addresses: &[String]) {
-    for address in addresses {
-        let layout = until(format!("{address} has large collections"), || {
-            rig.layout(address).filter(|layout| layout.speaks(COLLECTIONS))
-        });
-        assert!(!layout.understands(UP_TO_0_7_0));
-    }
-}
-
-#[test]
-#[cfg(not(feature = "log"))]
-#[ignore = "gate"]
-fn ring_of_version_0_7_0_gets_large_collections_when_its_last_member_is_back() {
-    let rig = Rig::new();
-    unpack(&rig, "../released/0.7.0/ring.tgz");
-    let ports = [7001, 7002, 7003].map(|port| rig.at(port));
-    let status = |more: &[&str]| rig.tool("storectl", &[&["--peer", &ports[0], "status"], more].concat());
-    let mut nodes = Vec::from_iter((0..2).map(|at| member(&rig, &ports, at)));
-    nodes[0].says(" is down");
-    let said = status(&[]).ok();
-    assert!(said.contains("does not answer: start it with the new program, or remove it"), "{said}");
-    assert!(status(&["--json"]).ok().contains(r#""large_collections":false"#));
-    assert!(rig.layout(&ports[0]).unwrap().understands(UP_TO_0_7_0));
-
-    nodes.push(member(&rig, &ports, 2));
-    wait_for_collections(&rig, &ports);
-    nodes[0].says("has large collections now");
-    assert!(status(&["--json"]).ok().contains(r#""large_collections":true"#));
-}
-
 #[test]
 #[ignore = "gate"]
-fn new_store_has_large_collections_and_refuses_older_programs() {
+fn new_store_refuses_older_programs() {
     let rig = Rig::new();
     let nodes = rig.ring_of(2);
-    let layout = rig.layout(&nodes[1].address()).unwrap();
-    assert!(layout.speaks(COLLECTIONS) && !layout.understands(UP_TO_0_7_0));
+    assert!(!rig.layout(&nodes[1].address()).unwrap().understands(EARLIER_PROTOCOLS));
     rig.tool("storectl", &["--peer", &nodes[1].address(), "status"]).silent();
 }
 
@@ -367,7 +342,6 @@ fn recorded_ring<'a>(rig: &'a Rig, archive: &str) -> ([String; 3], Vec<Node<'a>>
     unpack(rig, archive);
     let ports = [7001, 7002, 7003].map(|port| rig.at(port));
     let nodes: Vec<Node<'_>> = (0..3).map(|at| member(rig, &ports, at)).collect();
-    wait_for_collections(rig, &ports);
     wait_until_ready(&ports);
     rig.settled(&nodes);
     (ports, nodes)

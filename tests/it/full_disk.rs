@@ -9,7 +9,6 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use thrifty::ClientError;
 use thrifty::client::Item;
-use thrifty::core::USES_LOG;
 use thrifty::storage::StorageError;
 use thrifty::storage::disk::DiskEngine;
 use thrifty::storage::engine::Engine;
@@ -293,7 +292,7 @@ fn smallest_reserve_is_enough_on_a_large_ext4() {
 
 #[test]
 #[ignore = "gate"]
-fn reads_succeed_when_full_owners_lack_a_newer_value() {
+fn set_with_a_full_majority_refuses_values_and_serves_reads() {
     let rig = Rig::new();
     let disks: Option<Vec<_>> =
         ["disk-1", "disk-2"].map(|name| SmallDisk::mount(&rig.data(name))).into_iter().collect();
@@ -311,26 +310,15 @@ fn reads_succeed_when_full_owners_lack_a_newer_value() {
         node.says("new values are refused until there is room");
     }
     let get = |key: &String| rig.tool("storeget", &["--peer", &peer, "--strict", key]).silent();
-    if USES_LOG {
-        // The leader refuses a value as soon as it knows, so that no owner has it.
-        until("the leader knows it", || (put("other", "new").code == Some(3)).then_some(()));
-        keys.iter().for_each(|key| put(key, "new").fails(3, &["disks are full", "nothing was done"]));
-        return assert!(keys.iter().map(get).all(|value| value == "old"));
-    }
-    keys.iter().for_each(|key| put(key, "new").fails(5, &["disks are full"]));
-    // The full nodes copy nothing, and the third node finds only older records on them.
-    let repaired = rig.tool("storectl", &["--peer", &peer, "repair", "--json"]);
-    let told: serde_json::Value = serde_json::from_slice(&repaired.stdout).unwrap();
-    assert!(told["differing"].as_u64() > Some(0) && told["keys"] == 0, "{told}");
-    // Whether a read asks the third node depends on the key.
-    let found: Vec<String> = keys.iter().map(get).collect();
-    assert!(found.iter().any(|value| value == "new"), "{found:?}");
-    assert!(found.iter().all(|value| value == "new" || value == "old"), "{found:?}");
+    // The leader refuses a value as soon as it knows, so that no owner has it.
+    until("the leader knows it", || (put("other", "new").code == Some(3)).then_some(()));
+    keys.iter().for_each(|key| put(key, "new").fails(3, &["disks are full", "nothing was done"]));
+    assert!(keys.iter().map(get).all(|value| value == "old"));
 }
 
 #[test]
 #[ignore = "gate"]
-fn node_whose_join_was_aborted_keeps_what_it_has_but_no_deleted_key() {
+fn node_whose_join_was_aborted_brings_no_deleted_key_back() {
     let rig = Rig::new();
     let Some(disk) = SmallDisk::mount(&rig.data("disk")) else { return };
     let first = rig.node("1", &rig.any_port(), &["--bootstrap", "--collect-every", "1s"]);
@@ -351,13 +339,6 @@ fn node_whose_join_was_aborted_keeps_what_it_has_but_no_deleted_key() {
     disk.make_room();
     let mut joiner = joiner.start_again();
     joiner.says("joined ring");
-    // With logs, it copies all segments again.
-    if !USES_LOG {
-        let log = joiner.stderr();
-        let received: u32 =
-            log.rsplit("received ").next().unwrap().split(' ').next().unwrap().parse().unwrap();
-        assert!(received < 90, "{log}");
-    }
     let own = rig.tool("storectl", &["--peer", &joiner.address(), "ls", "--local"]).ok();
     assert_eq!(own.lines().count(), 100);
     rig.identical(&peer);

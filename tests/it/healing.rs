@@ -4,7 +4,6 @@ use crate::rig::{Node, Rig, addresses};
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use thrifty::client::ClientConfig;
-use thrifty::core::USES_LOG;
 use thrifty::core::request::quorum::Consistency;
 
 /// Stores keys with this prefix, and deletes every tenth again.
@@ -19,6 +18,14 @@ fn write(rig: &Rig, nodes: &[Node<'_>], name: &str, count: usize) {
             }
         }
     });
+}
+
+/// Changes the first place at which the journal of a node has this text.
+fn damage(rig: &Rig, node: &str, text: &str) {
+    let journal = rig.data(node).join("engine/journal/00000001");
+    let stored = fs::read(&journal).unwrap();
+    let at = stored.windows(text.len()).position(|bytes| bytes == text.as_bytes()).unwrap();
+    File::options().write(true).open(&journal).unwrap().write_all_at(b"THE", at as u64).unwrap();
 }
 
 #[test]
@@ -37,12 +44,7 @@ fn restarted_node_catches_up_by_itself() {
     assert_eq!((partly.code, &told["nodes"], &told["unreachable"]), (Some(3), &2.into(), &2.into()));
     write(&rig, &nodes, "meanwhile", 300);
     rig.tool("storectl", &["--peer", &peer, "verify", "--wait", "0.1"]).fails(3, &["could not be compared"]);
-    let mut back = away.start_again();
-    // With logs, it gets the entries that it has missed like any others.
-    if !USES_LOG {
-        back.says("caught up on 270 keys");
-    }
-    nodes.push(back);
+    nodes.push(away.start_again());
     rig.settled(&nodes);
     rig.identical(&peer);
     let verified = rig.tool("storectl", &["--peer", &peer, "verify", "--json"]).json();
@@ -67,10 +69,7 @@ fn damaged_value_is_copied_from_another_owner() {
     let mut nodes = rig.ring_of(2);
     let value = "the bytes of this value change on the disk ".repeat(100);
     rig.wait(rig.client(&addresses(&nodes)).put("k", value.clone())).unwrap();
-    let journal = rig.data("2").join("engine/journal/00000001");
-    let stored = fs::read(&journal).unwrap();
-    let at = stored.windows(value.len()).position(|bytes| bytes == value.as_bytes()).unwrap();
-    File::options().write(true).open(&journal).unwrap().write_all_at(b"THE", at as u64).unwrap();
+    damage(&rig, "2", &value);
     // A scan reads the value from both owners.
     let peer = nodes[0].address();
     let scanned = rig.tool("storectl", &["--peer", &peer, "get", "--prefix", "k"]).ok();
@@ -81,4 +80,28 @@ fn damaged_value_is_copied_from_another_owner() {
     let config = ClientConfig { consistency: Consistency::One, ..ClientConfig::default() };
     let found = rig.wait(rig.client_with(&[nodes[1].address()], config).get("k")).unwrap().unwrap();
     assert_eq!(found.value, value);
+}
+
+#[test]
+fn salvaged_node_serves_its_keys_and_its_last_write() {
+    let rig = Rig::new();
+    let mut nodes = rig.ring_of(1);
+    let address = nodes[0].address();
+    let client = rig.client(std::slice::from_ref(&address));
+    let values = [("a", "the damaged entry"), ("b", "banana"), ("c", "cherry")];
+    for (key, value) in values {
+        rig.wait(client.put(key, value)).unwrap();
+    }
+    // The commit of the last write may not be in the journal yet.
+    nodes[0].kill();
+    damage(&rig, "1", "the damaged entry");
+    let mut node = rig.node("1", &address, &["--salvage"]);
+    node.says("salvaged 3 keys");
+    rig.settled(std::slice::from_ref(&node));
+    let client = rig.client(&[address]);
+    for (key, value) in values {
+        assert_eq!(rig.wait(client.get(key)).unwrap().unwrap().value, value);
+    }
+    rig.wait(client.put("c", "cranberry")).unwrap();
+    assert_eq!(rig.wait(client.get("c")).unwrap().unwrap().value, "cranberry");
 }

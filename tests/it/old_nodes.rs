@@ -1,14 +1,13 @@
-//! The Rust client refuses nodes before version 0.7.0. The nodes are mocks that answer as those did.
+//! The Rust client refuses nodes whose pipelines take no windows. The nodes are mocks that answer as those did.
 
 use futures_util::{StreamExt, stream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
-use thrifty::client::{Client, ClientConfig, ClientError, LockOptions, Order, ScanOptions};
-use thrifty::core::record::ttl::Ttl;
+use thrifty::client::{Client, ClientConfig, ClientError};
 use thrifty::core::testing::ring_of;
 use thrifty::wire::pipe::TAKES_WINDOWS;
-use thrifty::wire::store::{self as pb, pipelined_request, pipelined_response};
+use thrifty::wire::store::{self as pb, pipelined_response};
 use thrifty::wire::{convert, location};
 use tokio::net::TcpListener;
 use tonic::body::Body;
@@ -16,7 +15,7 @@ use tonic::codegen::http;
 use tonic::server::Grpc;
 use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
-use tonic::{Code, Request, Response, Status, Streaming};
+use tonic::{Request, Response, Status, Streaming};
 use tonic_prost::ProstCodec;
 use tower::service_fn;
 
@@ -33,27 +32,11 @@ async fn ring_of_old_nodes_is_refused_and_gets_no_request() {
 
 #[tokio::test]
 async fn other_members_serve_the_keys_of_an_old_node() {
-    let (client, nodes) = ring(&[Release::WithoutWindows, Release::WithoutQueues]).await;
+    let (client, nodes) = ring(&[Release::WithoutWindows, Release::Current]).await;
     for number in 0..20 {
         client.put(number.to_string(), "value").await.unwrap();
     }
     assert_eq!(nodes[0].requests.load(Ordering::Relaxed), 0);
-}
-
-#[tokio::test]
-async fn lock_does_not_wait_at_a_node_without_queues() {
-    let (client, _nodes) = ring(&[Release::WithoutQueues]).await;
-    let ttl = Ttl::from_ms(60_000).unwrap();
-    let waited = client.lock_with("a", ttl, LockOptions::default().wait(TIMEOUT)).await;
-    assert_asks_for_upgrade(waited.map(|_lock| ()).unwrap_err());
-    assert!(client.try_lock("a", ttl).await.unwrap().is_none());
-}
-
-#[tokio::test]
-async fn scan_is_refused_if_a_node_ignores_its_order() {
-    let (client, _nodes) = ring(&[Release::WithoutWindows]).await;
-    let mut scan = client.scan(ScanOptions::default()).ordered(Order::ascending());
-    assert_asks_for_upgrade(scan.next().await.unwrap().unwrap_err());
 }
 
 fn assert_asks_for_upgrade(error: ClientError) {
@@ -65,11 +48,10 @@ fn assert_asks_for_upgrade(error: ClientError) {
 enum Release {
     /// Up to 0.3.0.
     WithoutWindows,
-    /// 0.4.0 to 0.6.0.
-    WithoutQueues,
+    Current,
 }
 
-/// A node on which each key is a lock that another client holds.
+/// A node that acknowledges each request as a put.
 struct Mock {
     release: Release,
     layout: location::GetLayoutResponse,
@@ -113,12 +95,6 @@ impl Mock {
                 });
                 Grpc::new(ProstCodec::default()).unary(method, call).await
             }
-            "/thrifty.store.v1.StoreService/Scan" => {
-                let method = service_fn(|_: Request<pb::ScanRequest>| {
-                    std::future::ready(Ok(Response::new(pb::ScanResponse::default())))
-                });
-                Grpc::new(ProstCodec::default()).unary(method, call).await
-            }
             "/thrifty.store.v1.StoreService/Pipeline" => {
                 let method = service_fn(move |request: Request<Streaming<pb::PipelineRequest>>| {
                     std::future::ready(Ok(self.clone().pipeline(request.into_inner())))
@@ -149,21 +125,6 @@ impl Mock {
 
 fn answer(request: pb::PipelinedRequest) -> pb::PipelinedResponse {
     let version = Some(pb::Version { hlc: 1, node: 1 });
-    let response = match request.request {
-        Some(pipelined_request::Request::Put(put)) if put.condition.is_none() => {
-            pipelined_response::Response::Put(pb::PutResponse { version, ..Default::default() })
-        }
-        Some(pipelined_request::Request::Get(_)) => pipelined_response::Response::Get(pb::GetResponse {
-            version,
-            expires_at_ms: Some(u64::MAX),
-            ..Default::default()
-        }),
-        _ => pipelined_response::Response::Failure(pb::Failure {
-            code: Code::FailedPrecondition.into(),
-            condition_not_met: true,
-            current: version,
-            ..Default::default()
-        }),
-    };
+    let response = pipelined_response::Response::Put(pb::PutResponse { version, ..Default::default() });
     pb::PipelinedResponse { number: request.number, response: Some(response) }
 }

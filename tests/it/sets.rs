@@ -1,4 +1,4 @@
-//! Replica sets with logs on real disks, and what operators see of them: the leaders, and the nodes that catch up.
+//! Replica sets on real disks, and what operators see of them: the leaders, and the nodes that catch up.
 
 use crate::rig::http::{ask, metrics};
 use crate::rig::redis::connect;
@@ -30,11 +30,11 @@ fn reports(rig: &Rig, node: &Node<'_>) -> [String; 3] {
 }
 
 #[test]
-#[cfg_attr(not(feature = "log"), ignore = "no test, but with the feature `log`")]
 fn reports_name_the_leader_and_follow_a_takeover() {
     let rig = Rig::new();
     let mut nodes = rig.ring_of(3);
     let client = rig.client(&addresses(&nodes));
+    assert!(client.layout().has_logs(), "the client could not find the leaders");
     rig.wait(client.put("a", "apple")).unwrap();
     let mut first = nodes.remove(leader(&nodes));
     let [status, doctor, page] = reports(&rig, &nodes[0]);
@@ -66,7 +66,6 @@ fn reports_name_the_leader_and_follow_a_takeover() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "log"), ignore = "no test, but with the feature `log`")]
 fn full_node_that_has_missed_writes_counts_in_quorums_and_catches_up_when_it_has_room() {
     let rig = Rig::new();
     let mut nodes = rig.ring_of(3);
@@ -101,7 +100,6 @@ fn full_node_that_has_missed_writes_counts_in_quorums_and_catches_up_when_it_has
 }
 
 #[test]
-#[cfg_attr(not(feature = "log"), ignore = "no test, but with the feature `log`")]
 fn leader_whose_writes_hang_hands_over_and_keeps_serving_its_clients() {
     let rig = Rig::new();
     let Some(library) = rig.library("writes that hang", &["tests/it/sets/hung_writes.c"]) else { return };

@@ -7,7 +7,6 @@ Then node 3 runs alone, and takes two writes at ONE: the new key `alone`, and a 
 """
 
 import contextlib
-import http.client
 import itertools
 import random
 import subprocess
@@ -17,7 +16,7 @@ import threading
 import time
 from pathlib import Path
 
-from record import pack, redis, start
+from record import call, pack, redis, start
 
 MOVE = "redis.call('DECR',KEYS[1])redis.call('INCR',KEYS[2])return(redis.call('RPUSH',KEYS[3],ARGV[1]))"
 PLACE = "--ring earlier --data-dir earlier-ring/{0} --name node-{0}"
@@ -34,13 +33,6 @@ def transfer(peer: str) -> None:
             keys = [f"account:{source}", f"account:{target}", f"journal:{source % 8}"]
             if redis(peer, ["EVAL", MOVE, "3", *keys, str(number)]).startswith(":"):
                 acknowledged.append(number)
-
-
-def call(peer: str, method: str, path: str, body: str = "") -> int:
-    """The status of a request in HTTP."""
-    connection = http.client.HTTPConnection(peer, timeout=60)
-    connection.request(method, path, body)
-    return connection.getresponse().status
 
 
 def kill_at(count: int, servers: list[subprocess.Popen[str]]) -> None:
@@ -60,7 +52,7 @@ def main() -> None:
         first, peer = start(folder, f"{PLACE.format(1)} --bootstrap --segments 64", work)
         second, other = start(folder, f"{PLACE.format(2)} --peer {peer}", work)
         third, _ = start(folder, f"{PLACE.format(3)} --peer {peer}", work)
-        assert call(peer, "PUT", "/v1/kv/contested?consistency=all", "old") == 204
+        assert call(peer, "PUT", "/v1/kv/contested?consistency=all", "old")[0] == 204
         threads = [threading.Thread(target=transfer, args=[at]) for at in [peer, other] * 8]
         for thread in threads:
             thread.start()
@@ -72,7 +64,7 @@ def main() -> None:
 
         third, alone = start(folder, PLACE.format(3), work)
         for key in ["alone", "contested"]:
-            while call(alone, "PUT", f"/v1/kv/{key}?consistency=one", "new") != 204:
+            while call(alone, "PUT", f"/v1/kv/{key}?consistency=one", "new")[0] != 204:
                 time.sleep(0.1)
         kill_at(0, [third])
         pack(work, Path(__file__).resolve().parent / version / "crash.tgz")

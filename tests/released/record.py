@@ -201,15 +201,20 @@ def redis(peer: str, words: list[str]) -> str:
         return connection.makefile().read().removesuffix("+OK\n")
 
 
+def call(peer: str, method: str, path: str, body: str | None = None) -> tuple[int, str]:
+    """The status and the body of an answer in HTTP."""
+    connection = http.client.HTTPConnection(peer, timeout=60)
+    connection.request(method, path, body)
+    response = connection.getresponse()
+    return response.status, response.read().decode()
+
+
 def answer(folder: Path, peer: str, words: list[str], work: str) -> tuple[int, str]:
     """The exit code or HTTP status of one line of the session, and its output."""
     if words[0] == "redis":
         return 0, redis(peer, words[1:])
     if words[0] == "http":
-        connection = http.client.HTTPConnection(peer, timeout=60)
-        connection.request(words[1], words[2])
-        response = connection.getresponse()
-        return response.status, response.read().decode()
+        return call(peer, words[1], words[2])
     # The first word after the program may be a subcommand. Those of storebench have the option, not storebench.
     at = 2 if words[0] == "storebench" else 1
     ended = run(folder, [*words[:at], "--peer", peer, *words[at:]], work)
@@ -300,16 +305,21 @@ def collections(peer: str) -> None:
         assert not redis(peer, typed.split()).startswith("-"), typed
 
 
+def plain_keys(folder: Path, peer: str, work: str) -> None:
+    """Stores values and small structures, and waits until all owners have them."""
+    puts = [f"put k{number} {number}" for number in range(40)]
+    for typed in ["HSET hash name ann", "SADD set x", "ZADD sorted 1.5 x", "MSET from 70 to 30"]:
+        assert not redis(peer, typed.split()).startswith("-"), typed
+    Path(work, "other.jsonl").write_text('{"database":1,"key":"other","value":"one"}\n')
+    for typed in [*puts, "import other.jsonl", "incr count 41", "put deleted x", "del deleted", "verify"]:
+        assert answer(folder, peer, ["storectl", *typed.split()], work)[0] == 0, typed
+
+
 def ring(folder: Path, archive: Path, more: str = "") -> None:
     """Records a ring with a few keys, with a backup and an export of them."""
     with tempfile.TemporaryDirectory() as work, packed_ring(folder, work, archive, more) as peer:
         collections(peer)
-        puts = [f"put k{number} {number}" for number in range(40)]
-        for typed in ["HSET hash name ann", "SADD set x", "ZADD sorted 1.5 x", "MSET from 70 to 30"]:
-            assert not redis(peer, typed.split()).startswith("-"), typed
-        Path(work, "other.jsonl").write_text('{"database":1,"key":"other","value":"one"}\n')
-        for typed in [*puts, "import other.jsonl", "incr count 41", "put deleted x", "del deleted", "verify"]:
-            assert answer(folder, peer, ["storectl", *typed.split()], work)[0] == 0, typed
+        plain_keys(folder, peer, work)
         for typed in ["backup earlier-ring/backup", "export --output earlier-ring/export.jsonl"]:
             assert answer(folder, peer, ["storectl", *typed.split()], work)[0] == 0, typed
 

@@ -2,7 +2,9 @@
 
 use bytes::{Buf, BufMut, Bytes};
 use std::time::Duration;
+use thrifty::core::ring::protocol::LOGS;
 use thrifty::wire::channel::Channel;
+use thrifty::wire::pipe::PROTOCOL;
 use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::{Request, Status};
 
@@ -11,6 +13,8 @@ pub(crate) async fn send_raw(channel: &Channel, method: &'static str, message: B
     let mut client = tonic::client::Grpc::new(channel.clone());
     client.ready().await.unwrap();
     let mut request = Request::new(tokio_stream::once(message));
+    // Without it, a node reads no message of a link.
+    request.metadata_mut().insert(PROTOCOL, LOGS.into());
     request.set_timeout(Duration::from_millis(500));
     let path = tonic::codegen::http::uri::PathAndQuery::from_static(method);
     let talk = async {

@@ -11,7 +11,9 @@ use std::net::TcpStream;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use thrifty::client::{Client, ScanOptions};
+use thrifty::core::ring::protocol::LOGS;
 use thrifty::wire::location::ProbeRequest;
+use thrifty::wire::pipe::PROTOCOL;
 use thrifty::wire::store::{PipelineRequest, PipelinedRequest, ScanRequest};
 use thrifty::wire::{MAX_MESSAGE_BYTES, MAX_STREAMS, REQUEST_BYTES, channel};
 use tokio_stream::StreamExt;
@@ -46,7 +48,7 @@ fn headers() -> Vec<u8> {
     headers_of("/thrifty.store.v1.StoreService/Put")
 }
 
-/// The headers of a gRPC request, in HPACK without tables or Huffman codes.
+/// The headers of a gRPC request, in HPACK without tables or Huffman codes. They are enough to open a link.
 fn headers_of(path: &str) -> Vec<u8> {
     let mut block = vec![0x83, 0x86];
     let mut add = |name: &str, value: &str| {
@@ -59,6 +61,7 @@ fn headers_of(path: &str) -> Vec<u8> {
     add(":authority", "127.0.0.1");
     add("content-type", "application/grpc");
     add("te", "trailers");
+    add(PROTOCOL, &LOGS.to_string());
     block
 }
 
@@ -287,7 +290,7 @@ fn writes_for_a_hanging_node_use_limited_memory() {
     let before = [first, second].map(resident);
     hung.signal(Signal::STOP);
     let mut written = 0;
-    // Writes whose coordinator is the hanging node may have an unknown outcome.
+    // Writes whose leader is the hanging node may have an unknown outcome.
     crate::rig::until("300 megabytes are written", || {
         while written < 300 && rig.wait(client.put("big", value.clone())).is_ok() {
             written += 1;

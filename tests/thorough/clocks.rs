@@ -3,15 +3,12 @@
 use crate::rig::http::ask;
 use crate::rig::redis::connect;
 use crate::rig::{Node, Rig, Signal, addresses, until};
-use crate::ties::keep;
 use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use thrifty::client::{Client, PutOptions};
-use thrifty::core::record::clock::at_ms;
-use thrifty::wire::store::Version;
 
 const YEAR: i64 = 366 * 86_400;
 
@@ -397,23 +394,17 @@ fn again<'r>(rig: &'r Rig, nodes: Vec<Node<'r>>, options: &[&str]) -> Vec<Node<'
 #[test]
 fn keys_written_by_a_wrong_clock_are_usable_after_raising_the_limit() {
     let rig = Rig::new();
-    let raised = ["--accept-ahead", "73200d"];
-    let mut nodes = vec![rig.first()];
+    let Some(clocks) = Clocks::new(&rig) else { return };
+    let (raised, key) = (["--accept-ahead", "73200d"], "k".to_owned());
+    let founder = clocks.ring(&[150 * YEAR]);
+    let hlc = rig.wait(rig.client(&addresses(&founder)).put(key.clone(), "late")).unwrap().version.hlc;
+    let mut nodes = again(&rig, founder, &raised);
     let peer = nodes[0].address();
-    nodes.push(rig.join("2", &peer));
-    // This node stands for one of an earlier version, which followed its wrong clock.
-    nodes.push(rig.node("3", &rig.any_port(), &[&["--peer", &peer], &raised[..]].concat()));
+    for name in ["2", "3"] {
+        nodes.push(rig.node(name, &rig.any_port(), &[&["--peer", &peer], &raised[..]].concat()));
+    }
     rig.settled(&nodes);
-    let layout = rig.client(&addresses(&nodes)).layout();
-    let third = layout.members.iter().find(|m| m.address.as_str() == nodes[2].address()).unwrap().id;
-    let first = |key: &String| layout.coordinators(layout.segment(key.as_bytes()))[0] == third;
-    let key = (0..).map(|number| format!("k{number}")).find(first).unwrap();
-    let hlc = at_ms(now_ms() + 150 * YEAR as u64 * 1_000);
-    rig.wait(keep(&layout, third, &key, Version { hlc, node: 3 }, "late"));
     let get = |nodes: &[Node<'_>]| rig.wait(rig.client(&addresses(nodes)).get(key.clone()));
-    assert!(!matches!(get(&nodes), Ok(Some(_))), "the others refuse the stamp");
-
-    let nodes = again(&rig, nodes, &raised);
     assert_eq!(get(&nodes).unwrap().unwrap().value, "late");
     let put = rig.wait(rig.client(&addresses(&nodes)).put(key.clone(), "later")).unwrap();
     assert!(put.version.hlc > hlc, "versions are never lowered");

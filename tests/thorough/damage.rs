@@ -38,6 +38,16 @@ impl Expected {
         }
     }
 
+    /// Expects no value for the few keys that a salvage has lost.
+    fn forget_missing(&mut self, rig: &Rig, client: &Client) {
+        for (key, value) in &mut self.0 {
+            if rig.wait(client.get(key.clone())).unwrap().is_none() {
+                *value = None;
+            }
+        }
+        assert!(self.0.values().flatten().count() > KEYS / 2);
+    }
+
     fn value(&self, key: &str) -> &str {
         self.0[key].as_ref().unwrap()
     }
@@ -82,6 +92,12 @@ fn in_table(rig: &Rig, peer: &str, node: &str, text: &str) -> (PathBuf, usize) {
     rig.tool("storectl", &["--peer", peer, "scrub"]).ok();
     until("the flush", || rig.data(node).join("engine/tree/checkpoint").exists().then_some(()));
     find_text(rig, node, "tree/tables", text)
+}
+
+/// Stores a value, and makes sure that the node no longer reads it from memory. The next write's sync flushes it.
+fn set_on_disk(redis: &mut crate::rig::redis::Connection, key: &str, value: &str) {
+    redis.set::<_, _, ()>(key, value).unwrap();
+    redis.set::<_, _, ()>("next", "write").unwrap();
 }
 
 /// Waits until a scrub finds no damage that is left, and all owners have the same records.
@@ -251,13 +267,13 @@ fn client_of_redis_can_delete_a_lost_value() {
     let rig = Rig::new();
     let nodes = rig.ring_of(1);
     let (mut redis, value) = (crate::rig::redis::connect(&nodes[0]), "it changes on the disk ".repeat(100));
-    redis.set::<_, _, ()>("cold", &value).unwrap();
+    set_on_disk(&mut redis, "cold", &value);
     flip_text(&rig, "1", &value);
     assert_eq!(redis.get::<_, String>("cold").unwrap_err().code(), Some("LOST"));
     assert_eq!(redis.append::<_, _, u64>("cold", "x").unwrap_err().code(), Some("LOST"));
     assert_eq!(redis.del("cold"), Ok(1));
     let value = value.to_uppercase();
-    redis.set::<_, _, ()>("cold", &value).unwrap();
+    set_on_disk(&mut redis, "cold", &value);
     flip_text(&rig, "1", &value);
     let replaced = redis::pipe().atomic().set("cold", "new").ignore().get("cold").query(&mut redis);
     assert_eq!(replaced, Ok(("new".to_owned(),)));
@@ -325,6 +341,8 @@ fn single_node_is_salvaged_only_if_asked_and_says_what_is_lost() {
         rig.tool("storeput", &["--peer", &address, key, value]).ok();
     }
     node.stop();
+    // Both the entry and the record.
+    flip_text(&rig, "1", "banana");
     flip_text(&rig, "1", "banana");
     fs::remove_file(rig.data("1").join("vault/layout.blob")).unwrap();
     let mut node = node.start_again();
@@ -353,5 +371,61 @@ fn single_node_with_a_damaged_table_stops_and_its_advice_works() {
     let mut replaced = rig.node("1", &address, &["--replace"]);
     replaced.says("start with --salvage");
     assert_eq!(replaced.end(), Some(4));
-    rig.node("1", &address, &["--salvage"]).says("keys; lost: parts of tables");
+    let mut node = rig.node("1", &address, &["--salvage"]);
+    node.says("keys; lost: parts of tables");
+    rig.settled(std::slice::from_ref(&node));
+    let client = rig.client(&[address]);
+    expected.forget_missing(&rig, &client);
+    expected.write(&rig, &client, &mut rng);
+    expected.check(&rig, &client);
+}
+
+#[test]
+fn two_owners_that_have_lost_their_logs_heal_after_one_is_salvaged() {
+    for count in [2, 3] {
+        let (rig, mut rng, mut expected) = (Rig::new(), StdRng::seed_from_u64(1), Expected::default());
+        let mut nodes = rig.ring_of(count);
+        let client = rig.client(&addresses(&nodes));
+        rig.wait(client.put("first", "an early write")).unwrap();
+        expected.write(&rig, &client, &mut rng);
+        // A third owner misses the last writes, so the salvaged node has their only copy.
+        nodes.iter_mut().skip(2).for_each(Node::kill);
+        let client = rig.client(&addresses(&nodes[..2]));
+        expected.write(&rig, &client, &mut rng);
+        nodes.iter_mut().take(2).for_each(Node::kill);
+        flip_text(&rig, "1", "an early write");
+        fs::remove_dir_all(rig.data("2").join("engine")).unwrap();
+        let behind = nodes.split_off(2);
+        let mut nodes: Vec<_> = nodes.into_iter().map(Node::start_again).collect();
+        nodes.iter_mut().for_each(|node| node.says("can't go on"));
+        nodes[0].stop();
+        nodes[0] = rig.node("1", &nodes[0].address(), &["--salvage"]);
+        nodes[0].says("salvaged");
+        nodes.extend(behind.into_iter().map(Node::start_again));
+        nodes[1].says("healed: copied");
+        expected.check(&rig, &client);
+        whole(&rig, &nodes);
+        expected.write(&rig, &client, &mut rng);
+        expected.check(&rig, &client);
+    }
+}
+
+#[test]
+fn needless_salvage_gets_its_lost_keys_from_the_other_owner() {
+    let (rig, mut expected) = (Rig::new(), Expected::default());
+    let mut nodes = rig.ring_of(2);
+    let client = rig.client(&addresses(&nodes));
+    expected.write(&rig, &client, &mut StdRng::seed_from_u64(1));
+    rig.identical(&nodes[0].address());
+    let (table, at) = in_table(&rig, &nodes[0].address(), "1", expected.value("k1"));
+    nodes.iter_mut().for_each(Node::kill);
+    flip(&table, at);
+    // As a read does that finds it.
+    fs::write(table.parent().unwrap().with_file_name("suspect"), "").unwrap();
+    nodes[0] = rig.node("1", &nodes[0].address(), &["--salvage"]);
+    nodes[0].says("lost: parts of tables");
+    let other = nodes.remove(1).start_again();
+    nodes.push(other);
+    whole(&rig, &nodes);
+    expected.check(&rig, &client);
 }

@@ -39,7 +39,6 @@ mod redis;
 mod removal;
 mod slow_links;
 mod stories_crash;
-mod ties;
 mod torture;
 mod upgrade;
 mod web_pages;

@@ -24,7 +24,7 @@
 //! numbers differ from run to run, so a failure repeats often but not always. The simulator in `tests/sim` is fully deterministic.
 //!
 //! More seeds: `THRIFTY_TURMOIL_SEEDS=5000 THRIFTY_TURMOIL_FIRST_SEED=1000 cargo test --release --test turmoil`.
-//! With `THRIFTY_TURMOIL_MUTANT=JudgedByFirstGrant`, the nodes have this planted bug, and the test should fail.
+//! With `THRIFTY_TURMOIL_MUTANT=PageOfOne`, the nodes have this planted bug, and the test should fail.
 //!
 //! | file | contents |
 //! | --- | --- |
@@ -126,8 +126,7 @@ fn rings_recover_from_faults_on_a_simulated_network() {
         panic!("{why}");
     }
     let strikes = strikes::Strike::ALL.iter().map(|strike| strike.name());
-    let wanted =
-        strikes.chain([ring::COLLECTING]).chain(load::wanted()).chain(forgotten.map(|(name, _)| name));
+    let wanted = strikes.chain(load::wanted()).chain(forgotten.map(|(name, _)| name));
     let never: Vec<_> = wanted.filter(|name| counts.get(name).is_none_or(|count| *count == 0)).collect();
     assert!(many < SEEDS_FOR_ALL || never.is_empty(), "never happened: {never:?}");
 }

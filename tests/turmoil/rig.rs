@@ -10,7 +10,6 @@ use std::fmt::Debug;
 use std::rc::Rc;
 use std::time::Duration;
 use thrifty::client::{Client, ClientConfig};
-use thrifty::core::USES_LOG;
 use thrifty::core::ring::node::NodeId;
 use thrifty::core::ring::token::{Segment, Token};
 use thrifty::core::ring::transition::Patience;
@@ -99,7 +98,7 @@ impl Rig {
         host
     }
 
-    /// Starts a settled ring on the hosts from 0 on. With logs, host 0 leads the set that it has with the last two.
+    /// Starts a settled ring on the hosts from 0 on. Host 0 leads the set that it has with the last two.
     pub(crate) async fn ring_of(&self, count: usize) -> Vec<usize> {
         self.ring_with(count, |_| ()).await
     }
@@ -110,7 +109,7 @@ impl Rig {
         while hosts.len() < count {
             let mut setup = setup(&hosts[..hosts.len().min(1)]);
             change(&mut setup);
-            if USES_LOG && count > 1 && hosts.len() == count - 1 {
+            if count > 1 && hosts.len() == count - 1 {
                 setup.id = Some(self.id_of_follower(&hosts).await);
             }
             hosts.push(self.start(setup).await);
@@ -221,18 +220,16 @@ impl Rig {
         Client::connect(seeds.iter().copied().map(address).collect(), config).await.unwrap()
     }
 
-    /// Some keys whose first coordinator is the node of this host. If it leads some of their sets at first, they are
+    /// Some keys whose first owner is the node of this host. If it leads some of their sets at first, they are
     /// from these. So it gets their reads and their writes.
     pub(crate) fn keys_of(&self, host: usize) -> impl Iterator<Item = String> + use<> {
         let (me, layout) = (self.node(host).me(), self.node(host).layout().unwrap());
         let mut segments =
             Vec::from_iter(layout.segments.all().filter(|at| layout.coordinators(*at)[0] == me));
-        if layout.has_logs() {
-            let placement = Placement::new(layout.clone());
-            let is_led = |segment: &Segment| placement.home(*segment).set.nodes()[0] == me;
-            if segments.iter().any(is_led) {
-                segments.retain(is_led);
-            }
+        let placement = Placement::new(layout.clone());
+        let is_led = |segment: &Segment| placement.home(*segment).set.nodes()[0] == me;
+        if segments.iter().any(is_led) {
+            segments.retain(is_led);
         }
         let keys = (0..).map(|number| format!("key {number}"));
         keys.filter(move |key| segments.contains(&layout.segment(key.as_bytes())))

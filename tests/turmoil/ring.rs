@@ -56,9 +56,6 @@ const PATIENCE: Patience = Patience {
     collect_every: Duration::from_secs(10),
 };
 
-/// The counter for collecting layouts.
-pub(crate) const COLLECTING: &str = "collecting layouts";
-
 /// The time before a stopped host starts again.
 const REST: Duration = Duration::from_millis(500);
 
@@ -245,12 +242,7 @@ impl Ring {
             let layout = host.borrow().location.as_ref().and_then(Location::layout);
             let Some(layout) = layout else { continue };
             let mut layouts = self.layouts.borrow_mut();
-            let known = layouts.entry((layout.ring, layout.epoch)).or_insert_with(|| {
-                if layout.collects() {
-                    self.count(COLLECTING);
-                }
-                layout.clone()
-            });
+            let known = layouts.entry((layout.ring, layout.epoch)).or_insert_with(|| layout.clone());
             if *known != layout {
                 self.fail(format!("two layouts of epoch {}: {known:?} and {layout:?}", layout.epoch));
             }

@@ -24,7 +24,6 @@ import { clearTimeout, performance, setTimeout, sleep } from "./timers";
 import type { Bytes, Found, Lock, LockHolder, ValueOptions, Version, Written } from "./types";
 import * as pb from "./wire/protocol";
 import { NotYetError, UnmetError } from "./wire/status";
-import { tooOld } from "./wire/tooOld";
 
 /** Only those who list or break locks look at it: any value that expires excludes other holders. */
 const CONTENT_TYPE = "application/vnd.thrifty.lock";
@@ -183,16 +182,9 @@ async function sendPut(ring: Ring, put: pb.Request<"put">, waiter: Waiter | unde
       waiter.queue(error.ticket);
     } else if (error instanceof ConditionNotMetError) {
       waiter.mustPause = true;
-      await requireQueue(ring, put.key);
     }
     throw error;
   }
-}
-
-/** Throws if the key's coordinator is too old to keep a queue. A newer one rarely answers without a ticket, too. */
-async function requireQueue(ring: Ring, key: Buffer): Promise<void> {
-  const { get } = await send(ring, { ...requests.get(key), countWaiters: true }, { isOfLock: true });
-  if (get && get.waiters === undefined) throw tooOld();
 }
 
 /** How many callers hold a lock or wait for it. A free one has none. */

@@ -8,7 +8,6 @@ import type { Ring } from "./ring/ring";
 import { sleep } from "./timers";
 import type { Scanned, WatchEvent } from "./types";
 import * as pb from "./wire/protocol";
-import { tooOld } from "./wire/tooOld";
 
 /** The pause of a watch after no node could serve it for a whole timeout. */
 const INTERRUPTED_PAUSE_MS = 250;
@@ -22,8 +21,7 @@ export async function* scan(ring: Ring, request: pb.ScanRequest & { limit?: numb
     const route = await attempts.next();
     let hasAdvanced = false;
     try {
-      for await (const { items, pageToken, ordered } of route.node.stream(pb.store.Scan, request)) {
-        if (request.order && !ordered) throw tooOld();
+      for await (const { items, pageToken } of route.node.stream(pb.store.Scan, request)) {
         for (const item of items) yield scanned(item);
         if (request.limit !== undefined) request.limit -= items.length;
         if (pageToken.length === 0 || request.limit === 0) return;

@@ -299,17 +299,6 @@ describe("the client", () => {
     assert.deepEqual(nodes[0].requests, []);
   });
 
-  test("does not wait for a lock at a node without queues", async (t) => {
-    const { nodes, client } = await mockRing(t);
-    nodes[0].script = [NOT_MET];
-    await assert.rejects(client.lock("a"), TOO_OLD);
-  });
-
-  test("refuses a scan if a node ignores its order", async (t) => {
-    const { client } = await mockRing(t);
-    await assert.rejects(collect(client.scan({ order: {} })), TOO_OLD);
-  });
-
   test("sends no repeat to a node without the header", async (t) => {
     const { nodes, client } = await mockRing(t, { old: 1 });
     nodes[0].script = ["hang"];
@@ -337,9 +326,7 @@ describe("the client", () => {
     await assert.rejects(client.put("a", "", { ifAbsent: true }), ConditionNotMetError);
     const [, first, ...repeats] = nodes.flatMap((node) => node.requests);
     assert.ok(repeats.length >= 3);
-    for (const { window, put } of repeats) {
-      assert.deepEqual([window, put.options.coordinateHere], [repeatOf(first), false]);
-    }
+    for (const { window } of repeats) assert.deepEqual(window, repeatOf(first));
   });
 
   for (const [name, late] of Object.entries({ success: undefined, "unmet condition": NOT_MET, refusal: REFUSED })) {

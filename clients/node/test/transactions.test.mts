@@ -287,12 +287,6 @@ test("a transaction whose answer is lost is not repeated", async (t) => {
   assert.equal((await client.get("counter"))?.text, "1");
 });
 
-test("a node that does not know a condition asks for an upgrade", () => {
-  const request = requests.transact([], [requests.put("a", "")]);
-  const failure = { code: 3, message: "the kind of a condition (exists, version or value) is missing" };
-  assert.match(String(ofFailure(request, failure)), /^RefusedError.*upgrade the ring to 0.7.0 first/);
-});
-
 test("a transaction that only reads never has an unknown outcome", () => {
   const request = requests.transact([], [requests.get("a")]);
   assert.ok(ofFailure(request, { code: 10, message: "", outcomeUnknown: true }) instanceof UnavailableError);

@@ -12,7 +12,7 @@ from proxy import Proxy
 from rings import TIMEOUT, value, wait_until
 from test_repeat_rules import HLC, NOT_MET, OVERLOADED, REFUSED, UNKNOWN
 
-from thrifty import Client, ConditionNotMetError, ExhaustedError, Order, OutcomeUnknownError, Put, RefusedError
+from thrifty import Client, ConditionNotMetError, ExhaustedError, OutcomeUnknownError, Put, RefusedError
 from thrifty._core import thread
 from thrifty._core.clock import monotonic
 from thrifty.location.v1 import location_pb2 as location
@@ -141,17 +141,6 @@ def test_other_members_serve_the_keys_of_an_old_node(client: Client, nodes: list
     assert nodes[0].requests == []
 
 
-def test_lock_does_not_wait_at_a_node_without_queues(client: Client, nodes: list[Mock]) -> None:
-    nodes[0].script = [lambda _: NOT_MET]
-    with pytest.raises(RefusedError, match=UPGRADE), client.lock("a"):
-        pass
-
-
-def test_scan_is_refused_if_a_node_ignores_its_order(client: Client) -> None:
-    with pytest.raises(RefusedError, match=UPGRADE):
-        list(client.scan(order=Order()))
-
-
 def test_repeat_passes_over_a_node_without_the_header(client: Client, nodes: list[Mock]) -> None:
     nodes[1].takes_windows = False
     client.increment("a")
@@ -181,7 +170,7 @@ def test_repeats_go_on_after_refusals_until_one_counts(client: Client, nodes: li
         client.put("a", "", if_absent=True)
     _, first, *repeats = [request for node in nodes for request in node.requests]
     assert len(repeats) >= 3
-    assert all(each.window == repeat_of(first) and not each.put.options.coordinate_here for each in repeats)
+    assert all(each.window == repeat_of(first) for each in repeats)
 
 
 @pytest.mark.parametrize("late_answer", [None, NOT_MET, REFUSED])

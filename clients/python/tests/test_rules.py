@@ -15,7 +15,6 @@ from thrifty import (
     InvalidError,
     OutcomeUnknownError,
     Put,
-    RefusedError,
     UnavailableError,
 )
 from thrifty._core.pipeline import error_of
@@ -73,14 +72,6 @@ def test_only_a_refusal_means_nothing_was_done(code: StatusCode, unknown: bool, 
     assert type(error_of(Put("a", "").message, failure)) is of_write
     assert type(error_of(Transact([], [Get("a")]).message, failure)) is of_read
     assert type(error_of(Transact([], [Get("a"), Put("a", "")]).message, failure)) is of_write
-
-
-def test_node_that_does_not_know_a_condition_asks_for_an_upgrade() -> None:
-    message = "the kind of a condition (exists, version or value) is missing"
-    failure = store.Failure(code=StatusCode.INVALID_ARGUMENT.value[0], message=message)
-    error = error_of(Transact([], [Put("a", "")]).message, failure)
-    assert isinstance(error, RefusedError)
-    assert "upgrade the ring to 0.7.0 first" in str(error)
 
 
 def test_marker_advances_with_the_last_event_of_a_message() -> None:

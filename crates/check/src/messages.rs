@@ -7,7 +7,8 @@
 //! A subscriber proves with pings that it is still connected. So a missing message is lost if a later one of its
 //! publisher has arrived, or if the node has answered a ping long after the acknowledgement.
 //!
-//! The manual allows a loss if a majority restarts at once. So a message may be missing if two nodes ended near its time.
+//! The manual allows a loss if a majority restarts at once. So a message may be missing if two nodes ended near its
+//! time.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -14,15 +14,15 @@
 //! | [`round_trips`] | how long an answer of another machine takes |
 //! | [`log`] | how the owners of a replica set agree on a sequence of commands, and which of them leads |
 //! | [`sets`] | how a node serves requests with these logs, copies what it has missed, and moves segments |
-//! | [`request`] | whom a read, a write or a scan asks, and when it has ended |
+//! | [`request`] | what a write makes of a record, and whom a scan asks |
 //! | [`repeat`] | how a write is sent again without taking effect twice |
-//! | [`replica`] | what a node does with its own copies: serve, compare, hand over and forget them |
+//! | [`replica`] | how a node stores its copies, and shows them to scans, watches and backups |
 //! | [`transaction`] | what a request for several keys consists of, and why it takes effect at one moment |
 //! | [`coordinator`] | where and when a client's request runs, and which result it returns |
-//! | [`executor`] | what an owner does with a request, if the sets are [in use](USES_LOG) |
+//! | [`executor`] | what an owner does with a request for one key |
 //! | [`interruption`] | whether a node was paused or cut off for so long that its clients may have gone elsewhere |
 //! | [`accounts`] | how much of a node's memory each client may have |
-//! | [`upkeep`] | when and in which order a node copies, mends and collects records in the background |
+//! | [`upkeep`] | how a node mends damaged values, and merges the copies that an earlier program has left |
 //! | [`backup`] | how all nodes take snapshots of one moment, and what a backup reads from them |
 //! | [`tree`] | how a large hash or set is divided into pages, and when these may be deleted |
 //! | [`watch`] | which changes a watch reports, and from where its client can continue |
@@ -57,7 +57,3 @@ pub mod transaction;
 pub mod tree;
 pub mod upkeep;
 pub mod watch;
-
-/// Whether the [sets] execute requests, instead of one Paxos register for each key. The Cargo feature `log` selects that.
-/// Both branches are compiled and linted, but a program keeps only one.
-pub const USES_LOG: bool = cfg!(feature = "log");

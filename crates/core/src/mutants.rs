@@ -23,7 +23,7 @@ macro_rules! mutants {
 }
 
 mutants! {
-    /// The bugs that the simulator has to find with the Cargo feature `log`.
+    /// The bugs of the executor, which the simulator has to find while leaders change.
     EXECUTOR {
         /// A transaction doesn't confirm that its intents were all there at one moment.
         IntentsUnconfirmed,
@@ -51,6 +51,8 @@ mutants! {
         LeaverDefers,
         /// One owner takes a conditional write alone.
         ConditionDeferred,
+        /// One owner takes a repeat alone.
+        RepeatGoesAlone,
         /// A read that finds an intent returns its old content.
         IntentInspectedAsOld,
         /// A read says that a decision is missing, and doesn't keep its attempt from committing.
@@ -59,6 +61,10 @@ mutants! {
         UnreadDecisionAborts,
         /// A hold whose lease is over restores the old content, although its attempt may have committed.
         SilentAttemptAborts,
+        /// A write goes to the next owner as a first attempt when the link to its coordinator breaks.
+        LostWriteForwardedAgain,
+        /// A repeat that fails tells its client that nothing was done.
+        RepeatSaysNothingDone,
     }
     /// The bugs that the simulator of the upgrade has to find.
     UPGRADE {
@@ -88,56 +94,29 @@ mutants! {
         UnmergedRecordsKept,
         /// It keeps the logs of a merge that was given up.
         AbandonedLogsKept,
+        /// A participant sends records before it has installed the layout of the merge.
+        SnapshotBeforeInstall,
+        /// A merge doesn't copy tombstones.
+        TombstonesNotPulled,
+        /// Owners that compare their segments never find a difference.
+        DifferencesOverlooked,
+        /// A node copies a lost segment from one owner too few.
+        HealedFromTooFew,
+        /// A node serves a lost segment again before its copy is durable.
+        HealedUnsynced,
+        /// A node sends a segment that it has lost to other nodes.
+        LostSegmentSent,
+        /// A segment whose fingerprints take several requests is copied with the last one only.
+        OnlyLastPartsPulled,
     }
     /// The bugs that the simulator has to find.
     SIMULATED {
-        /// A read takes an owner whose value exceeds the allowance for one without a record.
-        LargeValueTakenAsAbsent,
-        /// A replica takes writes of another epoch.
-        UnfencedWrites,
-        /// A replica answers reads of another epoch.
+        /// A replica gives a scan a page of another epoch.
         UnfencedReads,
-        /// A source serves a snapshot before it has installed the puller's Dual. A write of the old epoch may still
-        /// follow.
-        SnapshotBeforeInstall,
-        /// In a transition writes (and write-backs) go to the old owners only.
-        DualWritesOldSetOnly,
-        /// Reads go to the new owners before all of these have gathered their segments.
+        /// A Dual ends before the new owners have gathered their segments.
         ReadNewBeforeSynced,
-        /// A node drops segments that the next table gives to others while the transition may still be aborted.
-        DroppedBeforeStable,
-        /// A read returns the newest version without making sure that a quorum holds it.
-        ReadWithoutWriteBack,
-        /// An optimistic read returns its own copy if that is the newest one, although no quorum holds it.
-        OptimisticReadTrustsNewest,
-        /// A newer copy that superseded a write counts as having accepted it.
-        SupersededCountsAsAccepted,
-        /// An answer contains a version that isn't durable yet.
-        UnsyncedReported,
-        /// A write that is retried at a newer layout gets a newer version.
-        RetriedUnderNewVersion,
-        /// A write is acknowledged as soon as one of the owner sets has a quorum.
-        AnySetIsEnough,
-        /// A write that one owner refused because its disk is full reports that nothing was written, though other
-        /// owners may have stored it.
-        RefusedAfterSending,
-        /// In a read, a newer copy that superseded a write-back counts as holding the target.
-        SupersededReadCounted,
-        /// Only new owners gather segments, even if a write may then be missing on a majority of the next owners.
-        /// Leaving nodes don't offer their records, because that would hide the bug.
-        NewcomersAlwaysSuffice,
-        /// A puller reads from n - W owners instead of n - W + 1.
-        OneSourceTooFew,
-        /// A puller counts a source that refused or did not answer as read.
-        SourceSkipped,
-        /// New owners don't copy tombstones.
-        TombstonesNotPulled,
         /// `synced` of another Dual counts for this one.
         SyncedOfAnotherDual,
-        /// A restarted clock ignores its mark.
-        ClockFromZero,
-        /// A record that was there already is accepted at once, even if it isn't durable.
-        EqualAnsweredUnsynced,
         /// An installed layout is not made durable.
         LayoutNotDurable,
         /// Votes are not made durable.
@@ -152,28 +131,6 @@ mutants! {
         RemovedByOne,
         /// A voter votes on layouts of past epochs.
         VotesForPastEpochs,
-        /// Owners that compare their segments never find a difference.
-        DifferencesOverlooked,
-        /// An owner confirms a tombstone while it coordinates an older write, which it sends again after the
-        /// collection.
-        LateAfterCollection,
-        /// A tombstone is collected although one owner does not hold it.
-        CollectedUnconfirmed,
-        /// A record that has expired according to the first owner is collected, even if it has not according to the
-        /// others.
-        ExpiredByOneClock,
-        /// A node without room frees values that have not expired yet.
-        FreedBeforeExpiry,
-        /// A record that is copied from another owner loses its expiry.
-        ExpiryDropped,
-        /// Slots don't contain the epoch, so old records of an aborted Dual are merged.
-        LeftoversMerged,
-        /// A joining node keeps what it has copied in an earlier attempt, without comparing it.
-        LeftoversTrusted,
-        /// A page that was pulled at an older epoch is merged.
-        LatePagesMerged,
-        /// A node that receives a page does not raise its clock to the sender's.
-        SendersClockIgnored,
         /// A member follows a forced removal although its own ring has a majority.
         MajorityGivesWay,
         /// The ring after a forced removal uses the same epochs as the old ring.
@@ -186,40 +143,16 @@ mutants! {
         PagesOfTwoEpochs,
         /// A scan returns records beyond the end of its shortest page.
         ShortPagesTrusted,
-        /// An owner accepts records that are older than its lock.
-        WritesIgnoreLocks,
-        /// An owner locks a key for an older version than before.
-        OlderLockGranted,
-        /// A locked tombstone is collected.
-        LockedCollected,
-        /// New owners don't copy locks.
-        LocksNotPulled,
-        /// A conditional write begins when one owner of each set has locked the key.
-        LockOfOne,
-        /// A conditional write is judged by the first record that an owner sent, not by the newest one.
-        JudgedByFirstGrant,
-        /// A conditional write whose record was refused begins again, though some owners have taken the record.
-        UpdateBegunAgain,
-        /// A conditional write is judged after its deadline.
-        JudgedAfterDeadline,
         /// The time that a member was down counts from the first time that it was, although it has been up since.
         OutagesAddedUp,
         /// A new claimant decides before it has heard how far a change is.
         ClaimantUninformed,
-        /// A leave ends before the leaving node has handed over all its records.
+        /// A leave ends before the leaving node has offered its deferred writes.
         LeaverNotAwaited,
-        /// In a shared round, only the last stamp has to be above that of the base.
-        FirstStampUnchecked,
-        /// All changes of a shared round have the same stamp.
+        /// All changes of a batch of programs have the same stamp.
         StampShared,
-        /// A write whose deadline passes during a shared round hears that nothing was done.
-        RunningCalledUndone,
         /// The requests of a sequence don't wait for each other.
         SequenceIgnored,
-        /// A program is put off although its round has run it.
-        PutOffAfterRunning,
-        /// A puller reports that it has gathered all segments before they are durable.
-        GatheredUnsynced,
     }
 
     /// The bugs that the simulator has to find while a client watches keys.
@@ -240,7 +173,7 @@ mutants! {
     SURVEYS {
         /// A scan at QUORUM skips a segment that one owner calls empty.
         EmptyByOne,
-        /// A segment stays empty in a bitmap if repair or handoff brings its first record.
+        /// A segment stays empty in a bitmap when its first record is stored.
         BitmapMissesCopies,
         /// A replica calls a segment empty that it has lost.
         LostSegmentEmpty,
@@ -272,92 +205,30 @@ mutants! {
 
     /// The bugs that the simulator has to find when disks lose their records.
     ROTTING {
-        /// A node answers coordinators from a segment that it has lost.
+        /// A node answers scans from a segment that it has lost.
         LostSegmentCounted,
         /// A restarted node forgets which segments it has lost.
         LossForgotten,
-        /// A node copies a lost segment from one owner too few.
-        HealedFromTooFew,
-        /// A node serves a lost segment again before its copy is durable.
-        HealedUnsynced,
-        /// A conditional write stores a lost value under a new version, which replaces the good copies of other owners.
-        LostValueRenewed,
-        /// A lost value counts as an empty one.
-        LostValueShown,
-    }
-
-    /// The bugs that the simulator has to find where most writes are repeated.
-    REPEATS {
-        /// A write whose record has lost a race begins again as a first attempt.
-        SentChangeRepeated,
-        /// A write goes to the next owner as a first attempt when the link to its coordinator breaks.
-        LostWriteForwardedAgain,
-        /// A first attempt gets a stamp above its ceiling.
-        CeilingIgnored,
-        /// A first attempt gets a stamp below its floor.
-        FloorIgnored,
-        /// A record that a read has written back leaves no note.
-        WriteBackLeavesNoNote,
-        /// An owner notes a record that it has refused.
-        RefusedCountsAsAccepted,
-        /// After a restart, an owner claims that its notes are complete.
-        NoHorizonAfterRestart,
-        /// The same after it has dropped some.
-        NoHorizonAfterDropping,
-        /// The notes of owners count for the time before they got the key.
-        NotesOfNewOwnersTrusted,
-        /// A repeat that fails tells its client that nothing was done.
-        RepeatSaysNothingDone,
-        /// A repeat locks its key below the ceiling, so the first attempt may still follow.
-        RepeatBelowCeiling,
-        /// A plain put is repeated without a lock.
-        PutRepeatedWithoutLock,
-        /// A repeat that changes nothing leaves no receipt.
-        UnchangedRepeatLeavesNoReceipt,
-        /// Two repeats of one write share a round.
-        TwiceInOneRound,
-        /// A receipt counts although only one owner has its record.
-        AnyReceiptCounts,
-        /// A record that was overwritten counts as never having taken effect.
-        OverwrittenMeansNever,
-        /// An owner that has sent no notes counts as not having stored a record.
-        SilentOwnersHoldNothing,
-        /// The base of a record that has taken effect doesn't count as having done so.
-        BasesNotFollowed,
-        /// A record without a label counts as another write's.
-        UnlabelledIsHarmless,
-        /// A record of a key that had none counts as directly following all earlier ones.
-        AbsentBaseSkips,
     }
 
     /// The bugs that the simulator has to find while clients send transactions.
     TRANSACTIONS {
-        /// A client's transaction that changes one key writes no intent, so owners show the value before it has committed.
-        OnlyChangeCommitsItself,
-        /// The commit of an internal transaction that changes one key leaves no receipt.
-        CommitLeavesNoReceipt,
         /// A transaction writes its decision without a lock, so a read of the decision doesn't abort it.
         DecisionUnlocked,
         /// A key that a transaction only reads is released before its other keys are locked.
         ReleasedBeforeAllLocks,
         /// A transaction commits although it has lost the lock of a key that it only reads.
         ReadKeysUnchecked,
-        /// A read at QUORUM takes an intent for its old content.
-        IntentReadAsOld,
         /// A scan at QUORUM takes an intent for its old content.
         IntentScannedAsOld,
         /// An orchestrator aborts after a commit whose outcome is unknown.
         UnknownCommitTakenAsAbort,
-        /// A coordinator restores the old content of an intent because the orchestrator is silent.
-        SilenceTakenAsAbort,
         /// An orchestrator deletes its decision before the intents are replaced.
         DecisionDeletedEarly,
         /// An orchestrator deletes its decision although it has failed to replace an intent.
         RefusedIntentLeftAlone,
         /// All members of a batch give their changes the version of the lock.
         BatchSharesStamp,
-        /// The lock of a batch takes only one stamp, so those of its first members may be below the base.
-        BatchStampsUnreserved,
         /// The member that changes a key last names its own stamp, although the record gets that of the lock.
         BatchNamesUnstoredVersion,
         /// A member whose condition fails keeps the changes of its earlier items.
@@ -384,8 +255,6 @@ mutants! {
         SweptByScanAlone,
         /// Two reads that find no record count as equal, although the ring has collected in between.
         SnapshotIgnoresCollection,
-        /// A former owner writes under a lock from before a collection.
-        HeldPastCollection,
     }
 
     /// The bugs that the simulator has to find while it takes backups.
@@ -590,14 +459,6 @@ mutants! {
         NoSlowStart,
         /// A node with a long span never lowers its limit to measure again.
         NeverProbes,
-        /// A slow owner carries out all writes in its queue, however old.
-        LateWritesKept,
-        /// An owner commits all writes in the order of their arrival.
-        SmallWritesWaitInLine,
-        /// An owner commits large writes and the locks of large values in the order of their arrival.
-        LargeWritesWaitForLocks,
-        /// An owner makes its commits smaller although the sync alone is what takes long.
-        SlowSyncsIgnored,
         /// A request that has waited begins even if its time is too short.
         BeginsTooLate,
         /// A client without other requests waits for its turn like all others.
@@ -614,13 +475,10 @@ mutants! {
         AccountsUnlimited,
         /// A waiter for memory holds up those of other accounts, too.
         WaitersHoldUpOtherAccounts,
-        /// A transaction that lacks memory doesn't notice when some is freed.
-        FreedMemoryUnnoticed,
         /// Transactions wait only in the fair queue and for busy keys.
         PoolsIgnored,
     }
 
-    // Each of these has a scenario of the model, or a test of its own.
     /// The bugs that the simulated waiters of locks have to find.
     WAITERS {
         /// A waiter that asks again gets a new ticket.
@@ -631,13 +489,11 @@ mutants! {
         AbsentWaitersAddUp,
         /// A turn lasts until its put arrives.
         TurnNeverEnds,
-        /// A queue never reads its key.
-        FreedKeyUnnoticed,
         /// After a queue was lost, the first waiter that returns has its turn.
         NewQueueOpensAtOnce,
         /// A put that doesn't wait takes the key during the turn of a waiter.
         NewcomerGoesFirst,
-        /// The time that a put has waited includes its round.
+        /// The time that a put has waited includes its commit.
         WaitOverstated,
         /// A waiter keeps its place after its client has gone.
         GoneWaiterStays,
@@ -814,7 +670,8 @@ mutants! {
         TwoAreAlwaysMajority,
         /// A follower reads before it has applied the leader's commit index.
         ReadBeforeApply,
-        /// A follower reads before it has the leader's tail. A write with an unknown outcome may take effect afterwards.
+        /// A follower reads before it has the leader's tail. A write with an unknown outcome may take effect
+        /// afterwards.
         ReadIgnoresTail,
         /// The log of a replica that has lost the end of its journal counts in a takeover like any other.
         LossTrusted,
@@ -849,8 +706,6 @@ mutants! {
         IncompleteCopyTrusted,
         /// A read at one owner misses a write that all owners have acknowledged.
         ReadAloneSkipsTail,
-        /// The repeat of a write is deferred like a first attempt.
-        DeferredRepeatIgnoresFloor,
         /// A replacement counts although its peek was in an earlier term.
         BasisOutlivesTerm,
         /// A replacement counts although its key has got another record.
@@ -1035,6 +890,8 @@ mutants! {
         AnyHalfCommits,
         /// A fetch takes the half of a set that lacks the tie-breaker for enough.
         FetchIgnoresTie,
+        /// The tie-breaker of two commits alone, although it has lost its copy.
+        LostCopyBreaksTie,
         /// An owner doesn't say that it has lost its copy.
         LostCopyIsSilent,
         /// A fetch that has met a damaged value waits for all owners that are down.
@@ -1077,7 +934,10 @@ mutants! {
         OfferPassesThroughOffer,
         /// A store keeps the entries that its log has dropped.
         TruncatedEntriesStored,
+        /// A scan at QUORUM shows a record that only a minority of the owners has.
+        UnconfirmedRecordListed,
     }
+    // Each of these has a test of its own.
     _ {
         /// A transaction whose program runs for long keeps its room in its pool and in the fair queue.
         LongProgramKeepsRoom,
@@ -1093,18 +953,8 @@ mutants! {
         QueueReorders,
         /// A node never finds that it is cut off, so it carries out what its clients have given up meanwhile.
         CutUnnoticed,
-        /// After a refusal and a pause, a coordinator takes the very next stamp.
-        NoLeap,
-        /// A node that stops in order keeps its mark, and so starts ahead of the ring.
-        MarkKeptAtStop,
-        /// A repeat ends in doubt although an owner that has refused its lock could tell.
-        RefusedNotesForgone,
-        /// A request goes to the first owner, although only another one reaches a quorum.
-        PartialPartitionIgnored,
-        /// A request goes to the first owner, although another one reaches a quorum far sooner.
+        /// An owner keeps the lead, although another one reaches a quorum far sooner.
         SlowOwnerCoordinates,
-        /// A read asks the owners in the order of the table, however far they are.
-        FarOwnerAskedFirst,
         /// A node publishes its last round trip instead of the shortest recent one.
         LoadCountsAsDistance,
         /// A copy counts as good although no probe reaches it.
@@ -1115,28 +965,24 @@ mutants! {
         IsolatedMemberClaims,
         /// A member gets new segments, although no records pass its links.
         IsolatedMemberGathers,
-        /// Handoff uses an owner with slow or broken links, although others would do.
-        HandoffIgnoresLinks,
-        /// A repeat ends in doubt although an owner beyond its quorum could tell.
-        FarNotesForgone,
         /// A node counts as silent while its bytes arrive.
         MovingBytesIgnored,
+        /// A node whose link has broken while it was down gets no ping, and so stays silent.
+        CutNodeNeverPinged,
         /// Timeouts don't follow the round trips of the ring.
         TimesAreFixed,
         /// The ring removes a member by itself although no other one can take its copies.
         RemovedUnreplaced,
         /// A link counts as broken or slow although most links of its node lag.
         LoadBreaksLinks,
+        /// The same as soon as one of the queues has drained.
+        LoadForgottenAtOnce,
         /// A node ignores the bound of the ring's time in the replies of owners.
         PauseUnnoticed,
-        /// A plain write succeeds although its time to live has started too early.
+        /// A write succeeds although its time to live has started too early.
         EarlyExpiryAcknowledged,
         /// A repeat succeeds although the time to live of the first attempt has started too early.
         RepeatIgnoresEarlyExpiry,
-        /// A put succeeds although another write has found its value expired, long before its time.
-        ReplacedEarlyExpiryAcknowledged,
-        /// A repeat judges the start of a time to live by its own arrival, and not by when its put was sent.
-        RepeatForgetsItsAge,
         /// The only owner of a key starts a time to live without a reply from another member.
         NoWitness,
         /// The only owner of a key acknowledges a time to live although it has heard no other clock.
@@ -1145,12 +991,6 @@ mutants! {
         StepEndsTimesToLive,
         /// The time of a lone node stands still after its clock was set back.
         TimeStandsStill,
-        /// A plain write takes no lock although its version is ahead of the time.
-        AheadWithoutLock,
-        /// A node with a slow clock makes versions that are behind the ring's time.
-        StampsFromSlowClock,
-        /// A scan at QUORUM shows a record that only a minority of the owners has.
-        UnconfirmedRecordListed,
         /// A node joins although no member has called it.
         JoinerNotCalled,
         /// Any node that answers at the address of a new one counts for that.
@@ -1165,79 +1005,20 @@ mutants! {
         LastDiskLeaves,
         /// A change that has filled a node is tried again without more space.
         LimitIgnored,
-        /// Accepts of an older epoch still count at the next one.
-        AcceptsAddedAcrossEpochs,
-        /// A replica serves requests of a newer epoch than the installed one.
-        NewerEpochsServed,
-        /// A read keeps the answers of an older epoch.
-        ReadKnowledgeKept,
-        /// In a Dual, reads go to the next owners.
-        DualReadsNextOwners,
-        /// An owner confirms a tombstone that isn't durable.
-        ConfirmedUnsynced,
-        /// A ReadNew ends with one old owner too few. [`AbsentByReadSet`](Mutant::AbsentByReadSet) guards against the
-        /// effect.
-        ReadNewLeftEarly,
-        /// A read returns that a key is absent if only a quorum of the read set says so.
-        AbsentByReadSet,
-        /// Both of the bugs above.
-        ReadNewLeftEarlyAndAbsentByReadSet,
-        /// [`DualReadsNextOwners`](Mutant::DualReadsNextOwners) and [`AbsentByReadSet`](Mutant::AbsentByReadSet), for
-        /// reads at QUORUM.
-        DualReadsNextOwnersAndAbsentByReadSet,
-        /// Tombstones are dropped before all members have installed the collecting layout. The guard of
-        /// [`ForgottenAtAnyLayout`](Mutant::ForgottenAtAnyLayout) hides this.
-        ForgottenUnawaited,
-        /// A replica drops tombstones at any layout.
-        ForgottenAtAnyLayout,
-        /// Both of the bugs above.
-        CollectedBeforeAllInstalled,
-        /// In a read, a locked copy counts as holding the target.
-        LockedCounts,
-        /// Digests don't cover locks, so owners with different ones look alike.
-        LocksNotCompared,
-        /// A conditional write is judged by the time from before its key was locked.
-        JudgedByEarlyTime,
-        /// A read judges whether a value has expired by the time from after it has fetched the record.
-        ReadByLateTime,
         /// The next request of a sequence begins while the one before it is put off.
         PutOffLosesItsPlace,
         /// The few commands of a short pipeline of Redis don't wait for each other.
         FewStepsUnordered,
         /// A command of a long pipeline doesn't wait for the earlier writes of lower stages.
         StagesIgnored,
-        /// A node copies a lost segment at the epoch at which it lost it.
-        HealedAtSameEpoch,
-        /// Tombstones are collected while an owner heals.
-        CollectedWhileHealing,
-        /// A node sends a segment that it has lost to other nodes.
-        LostSegmentSent,
         /// A lost value replaces a good copy of the same version.
         LostValueWins,
-        /// A segment whose fingerprints take several requests is copied with the last one only.
-        OnlyLastPartsPulled,
-        /// A segment counts as copied although a full node has refused some of its pages.
-        RefusedPagesOverlooked,
-        /// A new owner keeps a lost value that a read has written back to it, although an old owner has not answered.
-        WrittenBackLossKept,
-        /// A new owner keeps a lost value that it got before its restart, without asking for a good copy.
-        ListedLossKept,
-        /// A new owner takes a lost value from one old owner, without asking the others for a good copy.
-        LostValuesHandedOver,
-        /// A new owner takes a lost value while an owner is down that will delete its copy.
-        GiverNotAwaited,
         /// A node leaves before the owners that stay have checked their copies.
         KeptCopiesUnchecked,
-        /// A surplus owner deletes its copy without offering what only it holds.
-        SurplusNotOffered,
         /// A node that heals deletes its damaged files before the other owners have answered.
         DamagedFilesDeletedEarly,
-        /// With logs, the damaged files go as soon as the sets have noted the loss.
+        /// The damaged files go as soon as the sets have noted the loss.
         HealedAtFirstSync,
-        /// A joining node keeps a locked leftover that no owner has.
-        LockedLeftoverKept,
-        /// It uses its old slots before it is durable what it has dropped from them.
-        LeftoversUnsynced,
         /// An orchestrator believes a decision that says "aborted", although its commit may have been collected before.
         AbortTrustedPastCollection,
         /// A backup reuses a part with an intent.
@@ -1250,14 +1031,6 @@ mutants! {
         ExportOfTwoMoments,
         /// A transaction keeps a key for which an older one waits.
         YoungerKeepsKeys,
-        /// A read takes over the lock of a coordinator that is alive.
-        HeldKeyTakenOver,
-        /// A first attempt is carried out before the epoch of its window.
-        WindowsEpochIgnored,
-        /// A record that repair has copied leaves no note.
-        RepairLeavesNoNote,
-        /// The locks of a batch have the conditions of its first member.
-        BatchLocksWithCondition,
         /// A batch waits for a lock that only some of its members need.
         SlowKeyHoldsBatch,
         /// If the lock of one key fails, all members of its batch do.
@@ -1268,10 +1041,8 @@ mutants! {
         FurtherKeysJudgedByFirstTime,
         /// After a repeat was sent, a result of the first attempt counts without a receipt.
         FirstAttemptBelieved,
-        /// In a transition, a receipt counts if a majority of one owner set has its record.
-        OneSetMakesCertain,
-        /// The same for the one set that the key had when the write began.
-        LaterSetsIgnored,
+        /// An owner commits all writes in the order of their arrival.
+        SmallWritesWaitInLine,
     }
 }
 
@@ -1280,18 +1051,7 @@ impl Mutant {
     /// missing.
     pub const fn parts(self) -> &'static [Mutant] {
         match self {
-            Mutant::ReadNewLeftEarlyAndAbsentByReadSet => {
-                &[Mutant::ReadNewLeftEarly, Mutant::AbsentByReadSet]
-            }
-            Mutant::DualReadsNextOwnersAndAbsentByReadSet => {
-                &[Mutant::DualReadsNextOwners, Mutant::AbsentByReadSet]
-            }
-            Mutant::LostValuesHandedOver => &[Mutant::ListedLossKept, Mutant::WrittenBackLossKept],
-            Mutant::KeptCopiesUnchecked => &[Mutant::ListedLossKept],
             Mutant::ReleasedBeforeAllLocks => &[Mutant::ReadKeysUnchecked],
-            Mutant::CollectedBeforeAllInstalled => {
-                &[Mutant::ForgottenUnawaited, Mutant::ForgottenAtAnyLayout]
-            }
             _ => &[],
         }
     }

@@ -1,9 +1,5 @@
 //! Records: the value or tombstone that is stored under a key, and the rule that decides which of two records wins.
 //!
-//! A conditional write first asks owners to *lock* the key for its version, see [`update`](crate::request::update).
-//! Each owner keeps the newest lock in the key's record, until a record of that version or a newer one arrives. If
-//! there is no record yet, the owner keeps a tombstone of version [`Version::ABSENT`] with the lock.
-//!
 //! A value that was damaged on a disk is [*lost*](Record::lost) on that owner. Its record keeps the version, so it
 //! still hides older values, and a good copy of the same version replaces it.
 
@@ -56,9 +52,9 @@ pub const FOLDER_CONTENT_TYPE: &str = "x-thrifty-e6015909b65650bfe1dc58a7/folder
 /// When and by which node a record was written. Versions are totally ordered. The default is [`Version::ABSENT`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Version {
-    /// The stamp of the coordinator's hybrid logical clock.
+    /// The stamp of its writer's hybrid logical clock.
     pub hlc: Stamp,
-    /// The low half of the coordinator's node id.
+    /// The low half of its writer's node id.
     pub node: u64,
 }
 
@@ -66,7 +62,7 @@ impl Version {
     /// The version of a key without a record. It is lower than every other version.
     pub const ABSENT: Version = Version { hlc: 0, node: 0 };
 
-    /// The time of the coordinator's clock, in milliseconds since 1970.
+    /// The time of its writer's clock, in milliseconds since 1970.
     pub fn wall_ms(self) -> u64 {
         wall_ms(self.hlc)
     }
@@ -74,14 +70,6 @@ impl Version {
     /// The lowest version with this [time](Version::wall_ms).
     pub fn first_at(wall_ms: u64) -> Version {
         Version { hlc: wall_ms.saturating_mul(1 << 16), node: 0 }
-    }
-
-    /// The lowest version that is higher than this one.
-    pub fn just_after(self) -> Version {
-        match self.node.checked_add(1) {
-            Some(node) => Version { node, ..self },
-            None => Version { hlc: self.hlc.saturating_add(1), node: 0 },
-        }
     }
 }
 
@@ -131,8 +119,8 @@ pub struct Record {
     pub value: Option<Bytes>,
     /// The MIME type of the value, if its writer gave one; otherwise empty.
     pub content_type: String,
-    /// The version of the conditional write for which this replica has locked the key. It is newer than `version`. It
-    /// belongs to the replica, not to the write: no coordinator sends it.
+    /// Its *lock*, a version that is newer than `version`. In a page of a scan, it marks a record that may not be
+    /// committed. Stored records have one only from a conditional write of an earlier program, until the upgrade.
     pub promised: Option<Version>,
 }
 
@@ -165,7 +153,8 @@ impl Record {
         self.value.is_none() && self.renews == Some(self.version)
     }
 
-    /// A lock for a key without a record.
+    /// How an earlier program has stored the lock of a key without a record.
+    #[cfg(any(test, feature = "testing"))]
     pub fn lock(version: Version) -> Self {
         Record { promised: Some(version), ..Record::tombstone(Version::ABSENT) }
     }
@@ -198,11 +187,6 @@ impl Record {
     /// Whether the key is locked for a newer version.
     pub fn is_locked(&self) -> bool {
         self.promised.is_some()
-    }
-
-    /// The same record without the lock; `None` if there is only a lock.
-    pub fn unlocked(self) -> Option<Record> {
-        (self.version != Version::ABSENT).then_some(Record { promised: None, ..self })
     }
 
     /// The same record with a lock for this version, unless that version is not newer than the record.
@@ -313,9 +297,7 @@ mod tests {
         let at = |hlc| Version { hlc, node: 1 };
         let locked = Record::lock(at(5)).merge(Record::value(at(3), "x"));
         assert_eq!((locked.promised, locked.version), (Some(at(5)), at(3)));
-        assert_eq!(locked.clone().unlocked(), Some(Record::value(at(3), "x")));
         assert!(!locked.merge(Record::value(at(5), "y")).is_locked());
-        assert_eq!(Record::lock(at(5)).unlocked(), None);
     }
 
     #[test]

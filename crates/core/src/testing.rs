@@ -4,9 +4,12 @@
 
 use crate::ring::layout::{Kind, Layout, Member, Replicas, Standing};
 use crate::ring::node::{NodeId, RingId};
-use crate::ring::protocol::{CONDITIONAL_WRITES, Protocols};
+use crate::ring::protocol::{LOGS, Protocols};
 use crate::ring::token::SegmentCount;
 use std::collections::BTreeSet;
+
+/// What version 0.8.0 speaks.
+pub const EARLIER_PROTOCOLS: Protocols = Protocols { oldest: 0, newest: LOGS - 1 };
 
 /// Fails with the invariant unless it holds.
 pub(crate) fn ensure(holds: bool, invariant: &'static str) -> Result<(), &'static str> {
@@ -21,8 +24,7 @@ pub fn member(id: u128) -> Member {
         zone: String::new(),
         weight: 1,
         durable: true,
-        // As most rings list it.
-        protocols: Protocols { newest: CONDITIONAL_WRITES, ..Protocols::OWN },
+        protocols: Protocols::OWN,
         standing: Standing::Staying,
     }
 }
@@ -42,4 +44,17 @@ pub fn in_zones(zones: &[&str]) -> Layout {
         (1..).zip(zones).map(|(id, zone)| Member { zone: (*zone).into(), ..member(id) }).collect();
     let ring = ring_of(zones.len() as u128, 3, 64);
     ring.dual(&members, &BTreeSet::new()).map_or(ring, |dual| dual.read_new().settled())
+}
+
+/// The same layout at the next epoch.
+pub fn renewed(layout: &Layout) -> Layout {
+    Layout { epoch: layout.epoch + 1, ..layout.clone() }
+}
+
+/// This layout as version 0.8.0 has it. A store then awaits its upgrade.
+pub fn of_earlier_release(mut layout: Layout) -> Layout {
+    for member in &mut layout.members {
+        member.protocols = EARLIER_PROTOCOLS;
+    }
+    Layout { stays: None, upgrade: None, ..layout }
 }

@@ -138,8 +138,6 @@ pub struct Workspace {
     pub(super) indexes: Indexes,
     /// Those of the present program. Without them, trees can't be read.
     pub pages: Option<Box<Pages>>,
-    /// Whether a large structure becomes a tree. All members of the ring have to know trees.
-    pub makes_trees: bool,
 }
 
 impl Workspace {

@@ -65,12 +65,9 @@ const TOO_MANY_MESSAGES: Error =
     Error::fixed(Code::Err, "the messages of a script have at most 2 MiB together: publish fewer at once")
         .because(Unsupported::LargeMessagesOfScript);
 
-const UNEXPECTED_MESSAGE: Error = Error::fixed(
-    Code::Err,
-    "a script can publish only if its text or an argument has the word PUBLISH, and \
-    its client uses a node of version 0.7.0 or newer",
-)
-.because(Unsupported::UnnamedPublish);
+const UNEXPECTED_MESSAGE: Error =
+    Error::fixed(Code::Err, "a script can publish only if its text or an argument has the word PUBLISH")
+        .because(Unsupported::UnnamedPublish);
 
 const UNLOCKED: Error =
     Error::fixed(Code::Err, "an internal error on this node: a command uses a key that is not locked");

@@ -158,7 +158,7 @@ impl<T> Peering<T> {
         self.sentinel.check(&self.heartbeat, now)
     }
 
-    /// Answers a check that comes alone: from a node that stops, or from one of 0.7.0.
+    /// Answers a check that comes alone, from a node that stops.
     pub fn on_check(&mut self, check: &Check, now: Moment, host: &impl Host) -> Health {
         self.sentinel.answer(check, &mut self.heartbeat, host, now)
     }

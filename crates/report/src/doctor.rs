@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use thrifty_core::ring::census::Census;
 use thrifty_core::ring::layout::{Kind, Layout};
-use thrifty_core::ring::protocol::{COLLECTIONS, OLDEST_RELEASE, is_outdated_release};
+use thrifty_core::ring::protocol::{OLDEST_RELEASE, is_outdated_release};
 use thrifty_storage::memory_limit;
 use thrifty_wire::location::{Disk, Health, NodeStatus, StatusResponse, Sweeps, UnsupportedCommand};
 use thrifty_wire::text::{counted, mebibytes, one_line, utc};
@@ -149,7 +149,7 @@ pub fn examine(status: &StatusResponse, layout: &Layout, now_ms: u64) -> Vec<Fin
     let versions: Vec<&str> = versions.into_iter().collect();
     let mixed = format!("the nodes run different versions ({}): upgrade the older ones", versions.join(", "));
     all.one(if versions.len() > 1 { vec![mixed] } else { Vec::new() }, "all nodes run the same version");
-    all.found.extend(unfinished_upgrade(status, layout).map(|text| Finding { ok: false, text }));
+    all.found.extend(unfinished_upgrade(status).map(|text| Finding { ok: false, text }));
     if layout.kind == Kind::Store {
         all.each("the disks are fast enough", |node, health| {
             if disk_hangs(node) {
@@ -206,7 +206,7 @@ pub fn examine(status: &StatusResponse, layout: &Layout, now_ms: u64) -> Vec<Fin
     all.found
 }
 
-/// The problem of a member whose release is too old. It is up, but gets no writes.
+/// The problem of a member whose release is too old.
 pub fn outdated(node: &NodeStatus) -> Option<String> {
     let version = &node.health.as_ref()?.version;
     is_outdated_release(version).then(|| {
@@ -217,28 +217,10 @@ pub fn outdated(node: &NodeStatus) -> Option<String> {
     })
 }
 
-/// What a store waits for before it serves again or gets large collections, if anything.
-pub fn unfinished_upgrade(status: &StatusResponse, layout: &Layout) -> Option<String> {
-    if let Some((node, advice)) = status.nodes.iter().find_map(|node| Some((node, node.upgrade_advice()?))) {
-        return Some(format!("{} says: {}", name(node), one_line(advice)));
-    }
-    if !layout.lacks_collections() {
-        return None;
-    }
-    let obstacle = |node: &NodeStatus| match &node.health {
-        None => Some(format!("{} does not answer: start it with the new program, or remove it", name(node))),
-        Some(health) if health.newest_protocol < COLLECTIONS => {
-            Some(format!("{} runs thrifty {}: upgrade it", name(node), one_line(&health.version)))
-        }
-        Some(_) => None,
-    };
-    let obstacles = Vec::from_iter(status.nodes.iter().filter_map(obstacle));
-    (!obstacles.is_empty()).then(|| {
-        format!(
-            "hashes, sets and sorted sets end at 1 MiB until all members are upgraded; {}",
-            obstacles.join("; ")
-        )
-    })
+/// What a store waits for before its data is upgraded, if anything.
+pub fn unfinished_upgrade(status: &StatusResponse) -> Option<String> {
+    let (node, advice) = status.nodes.iter().find_map(|node| Some((node, node.upgrade_advice()?)))?;
+    Some(format!("{} says: {}", name(node), one_line(advice)))
 }
 
 /// A problem for each name that several members have.
@@ -444,8 +426,7 @@ mod tests {
 
     /// The problems of a ring in these zones, whose first nodes are down.
     fn problems(zones: &[&str], down: usize) -> String {
-        let ((well, _), layout) =
-            (ring(), thrifty_core::testing::in_zones(zones).speaking(Protocols::OWN.newest));
+        let ((well, _), layout) = (ring(), thrifty_core::testing::in_zones(zones));
         let node = |member: &Member| NodeStatus {
             id: id_bytes(member.id.0),
             zone: member.zone.clone(),
@@ -498,22 +479,6 @@ mod tests {
             examine(&status, &layout, NOW_MS).iter().any(|finding| finding.text.contains("--force"))
         };
         assert_eq!([[15, 15], [119, 600], [120, 600]].map(forces), [false, false, true]);
-    }
-
-    #[test]
-    fn the_members_that_delay_large_collections_are_named() {
-        let (mut status, upgraded) = ring();
-        let mut layout = upgraded.clone();
-        layout.members.iter_mut().for_each(|member| member.protocols.newest = COLLECTIONS - 1);
-        assert_eq!(unfinished_upgrade(&status, &layout), None, "the vote is under way");
-        status.nodes[1].health =
-            Some(Health { version: "0.7.0".into(), newest_protocol: COLLECTIONS - 1, ..Health::default() });
-        status.nodes[2].health = None;
-        let said = unfinished_upgrade(&status, &layout).unwrap();
-        assert!(said.contains("10.0.0.2:9900 runs thrifty 0.7.0: upgrade it"), "{said}");
-        assert!(said.contains("10.0.0.3:9900 does not answer") && !said.contains("10.0.0.1"), "{said}");
-        assert!(examine(&status, &layout, NOW_MS).contains(&Finding { ok: false, text: said }));
-        assert_eq!(unfinished_upgrade(&status, &upgraded), None);
     }
 
     #[test]
@@ -580,6 +545,7 @@ mod tests {
             "sweeps fall behind",
             &health(|health| health.sweeps = Some(Sweeps { backlog: LARGE_BACKLOG, failing: 0 })),
         );
+        check("10.0.0.2:9900 says: stop all", &health(|health| health.upgrade_advice = "stop all".into()));
         check("10.0.0.2:9900 runs thrifty 0.6.0", &health(|health| health.version = "0.6.0".into()));
         check("different versions", &health(|health| health.version = "2".into()));
         check("one machine: if it fails, 8 of 8", &health(|health| health.machine = 1));

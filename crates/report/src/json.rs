@@ -8,9 +8,8 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use thrifty_core::ring::announcement::Announcement;
 use thrifty_core::ring::census::Redundancy;
-use thrifty_core::ring::layout::{Layout, Phase, Replicas, Standing, Table};
+use thrifty_core::ring::layout::{Kind, Layout, Phase, Replicas, Standing, Table};
 use thrifty_core::ring::node::{Address, NodeId};
-use thrifty_core::ring::protocol::{COLLECTIONS, TRANSACTIONS};
 use thrifty_core::ring::token::Token;
 use thrifty_wire::convert;
 use thrifty_wire::location::{NodeState, NodeStatus, ReplicaSets, StatusResponse};
@@ -62,8 +61,9 @@ pub fn status(status: &StatusResponse, layout: &Layout) -> Value {
         "segments_with_too_few_owners": layout.short(),
         "moving": status.moving,
         "moving_least": status.moving_least,
-        "transactions": layout.speaks(TRANSACTIONS),
-        "large_collections": layout.speaks(COLLECTIONS),
+        // Scripts that have waited for an earlier upgrade still read these two.
+        "transactions": layout.kind == Kind::Store,
+        "large_collections": layout.kind == Kind::Store,
         "nodes": status.nodes.iter().map(node).collect::<Vec<_>>(),
     })
 }

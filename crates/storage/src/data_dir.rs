@@ -2,7 +2,7 @@
 //!
 //! | name | content |
 //! |---|---|
-//! | `THRIFTY` | marks the folder as ours and names its format: `thrifty data 2` |
+//! | `THRIFTY` | marks the folder as ours and names its format: `thrifty data 3` |
 //! | `lock` | locked by the node's process, with its process id for messages |
 //! | `vault/` | the node's identity and state, see [`vault`] |
 //! | `engine/` | its records, if it keeps them on disk |
@@ -36,7 +36,6 @@ use std::io::ErrorKind::{
 };
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
-use thrifty_core::USES_LOG;
 
 /// The name of the file that marks a folder as ours.
 pub const MARKER: &str = "THRIFTY";
@@ -44,7 +43,7 @@ pub const MARKER: &str = "THRIFTY";
 /// The marker's text before the number of the format.
 const MARKER_TEXT: &str = "thrifty data ";
 /// The newest format that this program knows.
-const FORMAT: u32 = if USES_LOG { FORMAT_WITH_LOGS } else { FORMAT_WITHOUT_LOGS };
+const FORMAT: u32 = FORMAT_WITH_LOGS;
 /// The format of a new folder. In format 1, the engine's files differ.
 const FORMAT_WITHOUT_LOGS: u32 = 2;
 /// The format from the moment at which the node's ring has replica sets, or can't go back to a program without them.
@@ -422,7 +421,7 @@ mod tests {
             DataDir::open(root.path()).map(drop)
         };
         let newer = opened(format!("thrifty data {}\n", FORMAT + 1).as_bytes());
-        std::assert_matches!(newer, Err(DataDirError::TooNew { found, .. }) if found == 3 + u32::from(USES_LOG));
+        std::assert_matches!(newer, Err(DataDirError::TooNew { found: 4, .. }));
         for bad in [&b""[..], b"thrifty data", b"thrifty data x", b"\xff\xfe", b"thrifty data 0\n"] {
             std::assert_matches!(opened(bad), Err(DataDirError::Damaged { .. }));
         }
@@ -441,10 +440,7 @@ mod tests {
         dir.vault().allow_logs().unwrap();
         assert_eq!(marker(), "thrifty data 3\n");
         drop(dir);
-        match DataDir::open(root.path()) {
-            Ok(dir) if USES_LOG => dir.use_this_format().unwrap(),
-            opened => assert!(!USES_LOG && matches!(opened, Err(DataDirError::TooNew { .. })), "{opened:?}"),
-        }
+        DataDir::open(root.path()).unwrap().use_this_format().unwrap();
         assert_eq!(marker(), "thrifty data 3\n");
     }
 

@@ -336,21 +336,8 @@ impl Engine for DiskEngine {
         self.record(slot, key)
     }
 
-    fn get_within(
-        &self,
-        slot: Slot,
-        key: &[u8],
-        most: usize,
-    ) -> Result<Within<Option<Record>>, StorageError> {
-        self.record_within(slot, key, most)
-    }
-
     fn head(&self, slot: Slot, key: &[u8]) -> Result<Option<codec::Head>, StorageError> {
         Ok(self.data.records.known(slot, Hashed::new(key))?.map(|known| known.head))
-    }
-
-    fn warm(&self, keys: &[(Slot, &[u8])]) {
-        self.data.records.warm(keys);
     }
 
     fn merge(&self, entries: &[Entry]) -> Result<Vec<Merged>, StorageError> {

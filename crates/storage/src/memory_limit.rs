@@ -4,7 +4,7 @@
 mod shares;
 
 #[cfg(feature = "store")]
-pub use shares::{COMMIT_QUEUE_BYTES, shares, too_low};
+pub use shares::{shares, too_low};
 
 use std::path::Path;
 use std::sync::LazyLock;

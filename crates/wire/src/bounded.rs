@@ -4,8 +4,7 @@
 //! could be built to take hundreds of megabytes of memory. That is why the codec counts the fields before it decodes a
 //! message.
 //!
-//! It counts the fields at the top level, and the items of the transactions in a pipeline. The only other long list is
-//! that of records to collect. Decoded, one of its entries takes about sixty bytes for two, which is tolerable.
+//! It counts the fields at the top level, and the items of the transactions in a pipeline.
 
 use super::MAX_MESSAGE_BYTES;
 use super::store::PipelineRequest;

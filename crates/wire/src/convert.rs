@@ -38,7 +38,6 @@ use thrifty_core::record::{
     RESERVED_KEY, Record, Version,
 };
 use thrifty_core::repeat::Window;
-use thrifty_core::replica::collection::MAX_LISTED;
 use thrifty_core::replica::digest::{Digest, PARTS, Parts};
 use thrifty_core::request::change::Condition;
 use thrifty_core::request::quorum::Consistency;
@@ -254,8 +253,8 @@ pub fn stamp(stamp: Stamp, latest: Stamp) -> Result<Stamp, Malformed> {
     Err(Malformed::Stamp(stamp))
 }
 
-/// Checks the lengths and the stamps of a record that another node has sent.
-pub fn check_record(record: &Record, latest: Stamp) -> Result<(), Malformed> {
+/// Checks the lengths and the stamps of a record.
+fn check_record(record: &Record, latest: Stamp) -> Result<(), Malformed> {
     // A tombstone needs no content type, but its sender may have set one.
     lengths(record.value.as_ref().unwrap_or(&Bytes::new()), MAX_STORED_BYTES, &record.content_type)?;
     let only_locked = record.value.is_none() && record.promised.is_some();
@@ -266,7 +265,7 @@ pub fn check_record(record: &Record, latest: Stamp) -> Result<(), Malformed> {
     stamp(stamps.into_iter().fold(0, Stamp::max), latest).map(drop)
 }
 
-/// A record that is [checked](check_record).
+/// A record that another node has sent. Its lengths and stamps are checked.
 pub fn record(record: sp::Record, latest: Stamp) -> Result<Record, Malformed> {
     let is_lost = record.lost.is_some();
     let written = record.lost.or(record.version).ok_or(Malformed::Missing("a record's version"))?;
@@ -325,26 +324,6 @@ pub fn condition_to(condition: Condition) -> sp::Condition {
     sp::Condition { condition: Some(condition) }
 }
 
-/// The records of one segment that a node wants to collect.
-pub fn garbage(garbage: sp::Garbage) -> Result<(Segment, Vec<(Bytes, Version)>), Malformed> {
-    if garbage.dead.len() > MAX_LISTED {
-        return Err(Malformed::Range("the number of records to collect"));
-    }
-    let dead = garbage.dead.into_iter().map(|dead| {
-        key(&dead.key)?;
-        Ok((dead.key, version(dead.version)))
-    });
-    Ok((segment(garbage.segment)?, dead.collect::<Result<_, Malformed>>()?))
-}
-
-/// The protobuf form.
-pub fn garbage_to(segment: Segment, dead: &[(Bytes, Version)]) -> sp::Garbage {
-    let dead = dead
-        .iter()
-        .map(|(key, version)| sp::KeyedVersion { key: key.clone(), version: Some(version_to(*version)) });
-    sp::Garbage { segment: segment.0.into(), dead: dead.collect() }
-}
-
 /// The window of a write. Its stamps are checked where they would move a clock.
 pub fn window(sp::Window { id, epoch, floor, ceiling, is_repeat }: sp::Window) -> Window {
     Window { id, epoch, floor, ceiling, is_repeat }
@@ -393,9 +372,6 @@ mod tests {
         assert!(tombstone(1, "x".repeat(255)).is_ok());
         assert_eq!(tombstone(1, "x".repeat(256)), Err(Malformed::ContentType(256)));
         assert_eq!(tombstone(u64::MAX, String::new()), Err(Malformed::Stamp(u64::MAX)));
-        let listed = |dead| garbage(sp::Garbage { segment: 1, dead: vec![dead; MAX_LISTED + 1] });
-        let dead = sp::KeyedVersion { key: "k".into(), version: None };
-        assert_eq!(listed(dead), Err(Malformed::Range("the number of records to collect")));
         assert!(consistency(9).is_err());
         assert_eq!(ttl(None), Ok(None));
         assert_eq!(ttl(Some(0)), Err(Malformed::Ttl));

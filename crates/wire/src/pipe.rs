@@ -24,7 +24,6 @@ use parking_lot::{Mutex, MutexGuard};
 use prost::Message;
 use std::collections::{HashMap, VecDeque};
 use std::hash::{BuildHasherDefault, Hasher};
-use std::ops::Range;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
@@ -76,6 +75,9 @@ pub const NO_MORE: u64 = u64::MAX;
 /// writes, so that no repeat takes effect twice.
 pub const TAKES_WINDOWS: &str = "thrifty-windows";
 
+/// Both ends of a link send this header. It has the newest [version](thrifty_core::ring::protocol) that they speak.
+pub const PROTOCOL: &str = "thrifty-protocol";
+
 /// Whether these headers come from a node, and not from the error page of a proxy before it.
 pub fn is_grpc(headers: &MetadataMap) -> bool {
     headers.get("content-type").is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
@@ -83,7 +85,7 @@ pub fn is_grpc(headers: &MetadataMap) -> bool {
 
 /// The messages of a pipe.
 pub trait Protocol: Send + 'static {
-    /// A question without its number, or a batch of questions. These get consecutive numbers.
+    /// A question, without its number.
     type Ask: Send;
     /// An answer, without its number.
     type Answer: Send;
@@ -215,7 +217,7 @@ enum Asker<P: Protocol> {
 }
 
 struct Queued<P: Protocol> {
-    numbers: Range<u64>,
+    number: u64,
     ask: P::Ask,
     size: usize,
     /// The age of the pipe when it was queued.
@@ -281,7 +283,7 @@ impl<P: Protocol> Pipe<P> {
     pub fn ask(&self, ask: P::Ask) -> PendingAnswer<P> {
         let (reply, answer) = oneshot::channel();
         let mut number = 0;
-        self.0.change(|state| number = state.put(ask, [Asker::Task(reply)], state.opened.elapsed()));
+        self.0.change(|state| number = state.put(ask, Asker::Task(reply), state.opened.elapsed()));
         PendingAnswer { shared: self.0.clone(), number, answer, ended: false }
     }
 }
@@ -351,23 +353,21 @@ impl<P: Protocol> Shared<P> {
 }
 
 impl<P: Protocol> State<P> {
-    /// Queues questions, and returns the number of the first. If there are too many, they are never sent.
-    fn put(&mut self, ask: P::Ask, askers: impl IntoIterator<Item = Asker<P>>, since: Duration) -> u64 {
-        let (first, size) = (self.next, P::size(&ask));
+    /// Queues a question, and returns its number. If there are too many, it is never sent.
+    fn put(&mut self, ask: P::Ask, asker: Asker<P>, since: Duration) -> u64 {
+        let (number, size) = (self.next, P::size(&ask));
         let full = self.queue.len() >= QUEUE || self.queued_bytes + size > QUEUE_BYTES;
         let takes_more = self.sends && self.waiting.len() < MAX_PENDING;
-        for asker in askers {
-            self.waiting.insert(self.next, asker);
-            self.next += 1;
-        }
+        self.waiting.insert(number, asker);
+        self.next += 1;
         if takes_more && !full {
-            self.queue.push_back(Queued { numbers: first..self.next, ask, size, since });
+            self.queue.push_back(Queued { number, ask, size, since });
             self.queued_bytes += size;
         } else {
             let why = if takes_more { Unanswered::QueueFull } else { Unanswered::NeverSent };
-            (first..self.next).for_each(|number| self.tell(number, Err(why)));
+            self.tell(number, Err(why));
         }
-        first
+        number
     }
 
     fn tell(&mut self, number: u64, outcome: Result<P::Answer, Unanswered>) {
@@ -385,7 +385,7 @@ impl<P: Protocol> State<P> {
     }
 
     fn is_queued(&self, number: u64) -> bool {
-        self.queue.binary_search_by_key(&number, |queued| queued.numbers.start).is_ok()
+        self.queue.binary_search_by_key(&number, |queued| queued.number).is_ok()
     }
 
     fn report(&mut self) {
@@ -398,7 +398,7 @@ impl<P: Protocol> State<P> {
     fn stop_sending(&mut self, why: Unanswered) {
         (self.sends, self.queued_bytes) = (false, 0);
         while let Some(queued) = self.queue.pop_front() {
-            queued.numbers.for_each(|number| self.tell(number, Err(why)));
+            self.tell(queued.number, Err(why));
         }
         self.report();
     }
@@ -453,22 +453,22 @@ impl<P: Protocol> State<P> {
         };
         let now = self.opened.elapsed();
         let mut questions = Vec::with_capacity(self.queue.len().min(FRAME_ITEMS));
-        let (mut bytes, mut count) = (0, 0);
+        let mut bytes = 0;
         while bytes < FRAME_BYTES
-            && count < FRAME_ITEMS
+            && questions.len() < FRAME_ITEMS
             && !self.is_full_after(bytes)
-            && let Some(Queued { numbers, mut ask, size, since }) = self.queue.pop_front()
+            && let Some(Queued { number, mut ask, size, since }) = self.queue.pop_front()
         {
             self.queued_bytes -= size;
             // The caller may have given up, or its time may have run out while this process was suspended.
-            if self.waiting.contains_key(&numbers.start) && Self::schedule(&mut ask, clock, since, now) {
+            if self.waiting.contains_key(&number) && Self::schedule(&mut ask, clock, since, now) {
                 if self.timed.is_none() && P::times(&mut ask).is_none() {
-                    self.timed = Some((numbers.start, since));
+                    self.timed = Some((number, since));
                 }
-                questions.push((numbers.start, ask));
-                (bytes, count) = (bytes + size, count + numbers.count());
+                questions.push((number, ask));
+                bytes += size;
             } else {
-                numbers.for_each(|number| self.tell(number, Err(Unanswered::NeverSent)));
+                self.tell(number, Err(Unanswered::NeverSent));
             }
         }
         self.report();
@@ -512,7 +512,7 @@ impl<P: Protocol> PipePair<P> {
     /// Sends questions with their tags. Returns the tags of those that no pipe took, because it has just failed.
     pub fn ask_all(
         &mut self,
-        asks: impl IntoIterator<Item = (impl IntoIterator<Item = P::Tag>, P::Ask)>,
+        asks: impl IntoIterator<Item = (P::Tag, P::Ask)>,
         open: impl Fn() -> Pipe<P>,
     ) -> Vec<P::Tag> {
         let (mut asks, mut unsent) = (asks.into_iter().peekable(), Vec::new());
@@ -522,10 +522,11 @@ impl<P: Protocol> PipePair<P> {
                 std::iter::from_fn(|| asks.next_if(|(_, ask)| (P::size(ask) > SMALL) == is_large));
             self.pipe(is_large, &open).0.change(|state| {
                 let now = state.opened.elapsed();
-                (&mut alike)
-                    .for_each(|(tags, ask)| _ = state.put(ask, tags.into_iter().map(Asker::Tagged), now));
+                for (tag, ask) in &mut alike {
+                    state.put(ask, Asker::Tagged(tag), now);
+                }
             });
-            unsent.extend(alike.flat_map(|(tags, _)| tags));
+            unsent.extend(alike.map(|(tag, _)| tag));
         }
         unsent
     }
@@ -537,7 +538,7 @@ impl<P: Protocol> PipePair<P> {
             pipe.0.change(|state| {
                 let now = state.opened.elapsed();
                 if state.waiting.is_empty() && state.clock.is_some_and(|it| it.heard + OLD_READING <= now) {
-                    state.put(ask(), [Asker::Task(oneshot::channel().0)], now);
+                    state.put(ask(), Asker::Task(oneshot::channel().0), now);
                 }
             });
         }

@@ -5,9 +5,10 @@
 use crate::core::record::Record;
 use crate::core::ring::layout::Layout;
 use crate::core::ring::node::NodeId;
+use crate::core::sets::{Placement, Salvage};
 use crate::core::tree::{Anchor, Collection, PageId, TreeId};
 use crate::location::LocationError;
-use crate::location::state::{Memory, NodeState, backup, installed, peek, whose};
+use crate::location::state::{Memory, NodeState, backup, installed, load_promises, peek, whose};
 use crate::node::open_engine;
 use crate::storage::StorageError;
 use crate::storage::data_dir::DataDir;
@@ -80,7 +81,7 @@ pub(super) fn salvage(directory: &DataDir) -> anyhow::Result<()> {
         Err(error) => return Err(error.into()),
     }
     news!("salvaging: copying all that can be read in {path}");
-    let mut salvaged = DiskEngine::salvage(&directory.engine_path())?;
+    let mut salvaged = DiskEngine::salvage(&directory.engine_path(), logs_of(directory)?.as_ref())?;
     name_collections(directory, &mut salvaged.lost_keys)?;
     let list = salvaged.aside.join(LOST_KEYS);
     let keys: String = salvaged.lost_keys.iter().map(|key| escape(key) + "\n").collect();
@@ -88,6 +89,23 @@ pub(super) fn salvage(directory: &DataDir) -> anyhow::Result<()> {
     news!("salvaged {}; {}", counted(salvaged.keys, "key"), losses(&salvaged));
     news!("the damaged files are in {}: delete them when you no longer need them", salvaged.aside.display());
     Ok(())
+}
+
+/// What the node's state says about its logs; `None` if it has none. A node whose state is damaged needs none either,
+/// because another one replaces it.
+fn logs_of(directory: &DataDir) -> anyhow::Result<Option<Salvage>> {
+    if Damaged::of(directory).is_some() {
+        return Ok(None);
+    }
+    let state = NodeState::read(Arc::new(directory.vault()))?;
+    let Some(layout) = state.layout.filter(|layout| layout.has_logs()) else { return Ok(None) };
+    Ok(Some(Salvage {
+        me: state.id,
+        placement: Placement::new(layout),
+        promises: load_promises(&directory.vault())?,
+        clock_mark: state.clock_mark,
+        time_ms: state.expired_ms,
+    }))
 }
 
 /// Replaces the keys of lost pages by those of their collections. A page stays if this node lacks its anchor.
@@ -118,7 +136,7 @@ fn name_collections(directory: &DataDir, lost: &mut BTreeSet<Bytes>) -> anyhow::
     Ok(())
 }
 
-fn losses(Salvaged { lost_keys, lost_batches, gaps, lost_records, has_lost_logs, .. }: &Salvaged) -> String {
+fn losses(Salvaged { lost_keys, lost_batches, gaps, lost_records, .. }: &Salvaged) -> String {
     let mut lost = Vec::new();
     if !lost_keys.is_empty() {
         let named: Vec<_> = lost_keys.iter().take(MOST_NAMED).map(|key| escape(key)).collect();
@@ -136,9 +154,6 @@ fn losses(Salvaged { lost_keys, lost_batches, gaps, lost_records, has_lost_logs,
         ));
     } else if *gaps > 0 {
         lost.push("parts of tables, whose keys are unknown".into());
-    }
-    if *has_lost_logs {
-        lost.push("the logs of its replica sets, with the last writes that they had not applied".into());
     }
     match lost.is_empty() {
         true => "no loss was found, but that of a whole table may not show".into(),

@@ -294,10 +294,6 @@ impl Node for Host {
         self.client.store.ring.location().is_any_full()
     }
 
-    fn shares_batches(&self) -> bool {
-        self.client.store.requests.shares_batches.load(Ordering::Relaxed)
-    }
-
     fn log_in(&mut self, access: Access) {
         self.client_id = access.client().id;
         self.access = Some(access);

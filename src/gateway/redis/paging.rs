@@ -22,7 +22,6 @@ pub(super) struct Paging {
     trees: Option<Arc<Trees>>,
     /// Whether their edits will be written, which needs their keys locked.
     is_locked: bool,
-    makes_trees: bool,
     /// That of the present program; `None` if this node has written it for itself.
     client: Option<u64>,
     /// Most programs need none.
@@ -32,8 +31,7 @@ pub(super) struct Paging {
 impl Paging {
     /// For programs whose keys are locked, or are not.
     pub(super) fn new(trees: Option<Arc<Trees>>, is_locked: bool) -> Self {
-        let makes_trees = trees.as_ref().is_some_and(|trees| trees.are_known());
-        Paging { trees, is_locked, makes_trees, client: None, requests: None }
+        Paging { trees, is_locked, client: None, requests: None }
     }
 
     /// Gives a workspace the pages for one run of this program. The memory of the last one is free again.
@@ -41,7 +39,6 @@ impl Paging {
         self.client = split_client(program).0;
         self.requests = None;
         workspace.pages = self.trees.as_ref().map(|trees| Box::new(trees.pages()));
-        workspace.makes_trees = self.makes_trees;
         workspace
     }
 

@@ -456,7 +456,7 @@ mod tests {
         });
         let output = |effect: &Effect| match effect {
             Effect::Changed(_, output) | Effect::Unchanged(output) => replies(output),
-            Effect::Unmet(..) | Effect::ValueLost | Effect::Earlier(_) => panic!("{effect:?}"),
+            Effect::Unmet(..) | Effect::ValueLost => panic!("{effect:?}"),
         };
         judged.map(move |judged| (judged.effects.iter().map(output).collect(), judged.record.value)).boxed()
     }

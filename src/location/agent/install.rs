@@ -139,19 +139,6 @@ impl Agent {
                 (_, None) => news!("audit: user {name} was removed"),
             }
         }
-        if old.lacks_transactions() && !new.lacks_transactions() {
-            news!(
-                "ring {} has transactions now: version 0.2.0 and older can never run in it again",
-                new.name
-            );
-        }
-        if old.lacks_collections() && !new.lacks_collections() {
-            news!(
-                "all members are upgraded, so ring {} has large collections now: version 0.7.0 and older can never \
-                 run in it again",
-                new.name
-            );
-        }
         let has_its_replicas = |layout: &Layout| layout.replicas_so_far().is_none() && layout.short() == 0;
         if old.replicas != new.replicas {
             let (before, now) = (resume::as_option(old.replicas), resume::as_option(new.replicas));

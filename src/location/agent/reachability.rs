@@ -44,7 +44,7 @@ impl Agent {
         }
     }
 
-    /// Calls all members if this node's links have changed, so that they soon choose the same coordinators.
+    /// Calls all members if this node's links have changed, so that they soon know the same topology.
     pub(super) fn publish_links(&mut self, layout: &Layout, links: Arc<LinkReport>) {
         if links == self.links {
             return;

@@ -5,7 +5,6 @@ use crate::core::ring::ballot::Vote;
 use crate::core::ring::joins::Call;
 use crate::core::ring::layout::{self, Layout, Phase};
 use crate::core::ring::membership::{self, Membership, Output};
-use crate::core::ring::protocol::{COLLECTIONS, Protocols};
 use crate::core::ring::transition::Patience;
 use crate::core::testing::{member, ring_of};
 use std::collections::{BTreeSet, VecDeque};
@@ -57,20 +56,18 @@ fn all_members_hear_of_a_death_within_seconds() {
     }
 }
 
-/// Runs the agreement until the layouts of all nodes are done. Returns the number of messages for each node.
-fn agree(ring: Layout, joiner: Option<layout::Member>, is_done: impl Fn(&Layout) -> bool) -> usize {
+/// Runs the agreement until all nodes know that a node has joined. Returns the number of messages for each node.
+fn join(ring: Layout, joiner: layout::Member) -> usize {
+    let is_done = |layout: &Layout| layout.phase == Phase::Stable && layout.is_member(joiner.id);
     let ring = Arc::new(ring);
     let new = |id| Membership::new(id, ring.clone(), Vote::default(), Patience::default());
-    let ids = ring.ids().chain(joiner.as_ref().map(|joiner| joiner.id));
+    let ids = ring.ids().chain([joiner.id]);
     let mut nodes: BTreeMap<_, _> = ids.map(|id| (id, new(id))).collect();
     let mut messages = 0;
     let up = &|_| Liveness::Up;
     for now in (0..30).map(|ticks| Duration::from_millis(200 * ticks)) {
-        let mut outputs = VecDeque::new();
-        if let Some(joiner) = &joiner {
-            outputs
-                .push_back((joiner.id, Output::Send(NodeId(1), membership::Message::Join(joiner.clone()))));
-        }
+        let request = Output::Send(NodeId(1), membership::Message::Join(joiner.clone()));
+        let mut outputs = VecDeque::from([(joiner.id, request)]);
         for (id, node) in &mut nodes {
             for (voter, joiner) in node.due_calls(now, up) {
                 messages += 2;
@@ -104,14 +101,6 @@ fn agree(ring: Layout, joiner: Option<layout::Member>, is_done: impl Fn(&Layout)
 
 #[test]
 fn a_join_takes_a_few_messages_for_each_member() {
-    let ring = ring_of(members().into(), 3, 1024).speaking(COLLECTIONS);
-    let joiner = layout::Member { protocols: Protocols::OWN, ..member(u128::from(members()) + 1) };
-    let id = joiner.id;
-    let messages = agree(ring, Some(joiner), |layout| layout.phase == Phase::Stable && layout.is_member(id));
+    let messages = join(ring_of(members().into(), 3, 1024), member(u128::from(members()) + 1));
     assert!(messages < 30, "{messages}");
-}
-
-#[test]
-fn an_old_ring_whose_members_start_together_gets_the_newest_version() {
-    agree(ring_of(members().into(), 3, 1024), None, |layout| layout.speaks(COLLECTIONS));
 }

@@ -1,6 +1,6 @@
 //! The service for clients: the layout, the status, and changes of the membership.
 
-use super::{AGREE_TIMEOUT, Service, health};
+use super::{Service, health};
 use crate::core::ring::layout::{Layout, Member, Phase, Standing};
 use crate::core::ring::node::{Liveness, NodeId, RingId};
 use crate::core::ring::token::{Epoch, Token};
@@ -232,13 +232,7 @@ impl LocationService for Service {
             self.finish_upgrade_to_logs(&layout, convert::member_ids(&request.get_ref().without)?).await?;
             return Ok(Response::new(pb::FinishUpgradeResponse { changed: true }));
         }
-        let changed = layout.lacks_transactions();
-        let advice = "see `storectl status`, then try again";
-        let layout =
-            self.wait_for_layout(AGREE_TIMEOUT, |layout| !layout.lacks_transactions(), advice).await?;
-        // The operator's next request may be a transaction, at any node.
-        self.let_members_learn(&layout).await;
-        Ok(Response::new(pb::FinishUpgradeResponse { changed }))
+        Ok(Response::new(pb::FinishUpgradeResponse { changed: false }))
     }
 
     async fn check_collections(
@@ -279,7 +273,6 @@ impl Service {
     fn for_clients(&self, layout: &Layout) -> pb::Layout {
         let mut layout = convert::layout_to(layout);
         layout.users = None;
-        layout.stays = None;
         layout.merge = None;
         layout.upgraded = 0;
         layout.members = layout.members.into_iter().map(|member| self.whereabouts(member)).collect();

@@ -7,12 +7,10 @@ use crate::core::ring::layout::{Layout, Member};
 use crate::core::ring::membership::Message;
 use crate::core::ring::node::{Address, Liveness, NodeId};
 use crate::core::ring::obstacle::Obstacle;
-use crate::core::ring::protocol::{COLLECTIONS, TRANSACTIONS};
+use crate::location::Stage;
 use crate::location::agent::{Event, Stranger};
 use crate::location::gossip::sender_of;
-use crate::location::joiners::advise_upgrade;
 use crate::location::peers::Reply;
-use crate::location::{LocationError, Stage};
 use crate::wire::convert::{self, Malformed, id_bytes};
 use crate::wire::location as pb;
 use crate::wire::location::location_peer_service_server::LocationPeerService;
@@ -288,17 +286,11 @@ impl Service {
             ));
         }
         self.same_or_former_ring(&request.ring_id)?;
-        if joiner.protocols.newest < COLLECTIONS && layout.speaks(COLLECTIONS) {
+        if !layout.understands(joiner.protocols) {
             return refuse(format!(
-                "this ring needs thrifty 0.8.0 or newer: upgrade the node at {}; nothing was changed",
+                "this ring needs a newer version of thrifty: upgrade the node at {}; nothing was changed",
                 joiner.address
             ));
-        }
-        if joiner.protocols.newest < TRANSACTIONS {
-            return refuse(advise_upgrade(joiner));
-        }
-        if !layout.understands(joiner.protocols) {
-            return refuse(LocationError::OtherVersion(layout.name.clone()).to_string());
         }
         let settings = request.settings.unwrap_or_default();
         if settings.replicas.is_some_and(|asked| asked != convert::replicas_to(layout.replicas)) {

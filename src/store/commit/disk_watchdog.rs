@@ -134,11 +134,12 @@ pub(in crate::store) async fn death(engine: &AnyEngine, mut checks: Interval) ->
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::record::{Record, Version};
-    use crate::core::request::question::{Answer, Ask, Question};
-    use crate::core::testing::ring_of;
+    use crate::core::request::question::{Answer, Direction, Question, Stretch};
+    use crate::core::ring::token::Token;
+    use crate::core::testing::{renewed, ring_of};
     use crate::location::SegmentHost;
     use crate::storage::engine::hooked::FaultyEngine;
+    use crate::store::commit::testing::{change, put};
     use crate::store::tests::member_with;
     use std::sync::atomic::Ordering;
     use std::sync::{Arc, Barrier};
@@ -161,38 +162,45 @@ mod tests {
     /// The disk hangs during a write, and the installation of a layout waits for that write. One thread serves all
     /// requests, as on a small machine.
     #[tokio::test]
-    async fn a_node_with_a_hanging_disk_serves_reads_and_stops_when_its_engine_dies() {
+    async fn a_node_with_a_hanging_disk_serves_pages_and_stops_when_its_engine_dies() {
         let ring = ring_of(1, 1, 4);
         let (engine, barrier) = (Arc::new(FaultyEngine::default()), Arc::new(Barrier::new(2)));
-        engine.hook.barrier.set(barrier.clone()).unwrap();
         let store = member_with(ring.clone(), engine.clone(), None).await;
         tokio::spawn(store.clone().housekeeping());
-        let committer = store.owner.committer().unwrap();
-        let request = |key: &'static str, ask| (&Question::new(ring.epoch, key, ask)).into();
-        let record = Record::value(Version { hlc: 1, node: 1 }, "v");
-        let write = committer.ask(request("written", Ask::Write(record.into())), |_| Box::new(|_, _| ()));
-        assert_eq!(write, None);
-        barrier.wait();
-        let (host, next) = (store.clone(), Arc::new(ring.collecting()));
+        change(&store, "read", put(1, None)).await.unwrap();
+        engine.hook.barrier.set(barrier.clone()).unwrap();
+        let writer = store.clone();
+        let write = tokio::spawn(async move { change(&writer, "written", put(1, None)).await });
+        let hangs = barrier.clone();
+        blocking::run(move || hangs.wait()).await;
+        let (host, next) = (store.clone(), Arc::new(renewed(&ring)));
         // The location's agent installs layouts the same way. The test does not join this thread, because it may hang
         // if the test fails.
         let installing = std::thread::spawn(move || host.install(next).unwrap());
+        let stretch = Stretch {
+            segment: ring.segments.segment(Token::of(b"read")),
+            prefix: "read".into(),
+            after: Default::default(),
+            direction: Direction::Forward,
+            keys_only: false,
+            max_bytes: 100,
+        };
+        let question = Question::Page { epoch: ring.epoch, stretch, allowance: None };
         for _ in 0..20 {
             tokio::time::sleep(Duration::from_millis(10)).await;
-            // On a busy machine, reads count as slow, and other threads answer them.
-            let (done, later) = std::sync::mpsc::channel();
-            let read =
-                committer.ask(request("read", Ask::Version), |_| Box::new(move |_, it| _ = done.send(it)));
-            assert_eq!(
-                read.or_else(|| later.recv_timeout(LONG).ok()).unwrap(),
-                [Answer::Version(Version::ABSENT)]
-            );
+            let answer = store.owner.clone().answer(store.ring.me, question.clone()).await;
+            std::assert_matches!(answer, Answer::Page(page) if page.records.len() == 1);
         }
-        assert!(!installing.is_finished());
+        assert!(!installing.is_finished() && !write.is_finished());
         engine.hook.dead.store(true, Ordering::Relaxed);
         let why = tokio::time::timeout(Duration::from_secs(10), store.owner.failed()).await.expect("it ends");
         assert!(why.contains("has free space"), "{why}");
-        barrier.wait();
+        // The runtime can't end while one of its threads waits for the disk.
+        std::thread::spawn(move || {
+            loop {
+                barrier.wait();
+            }
+        });
     }
 
     #[test]

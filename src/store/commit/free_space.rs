@@ -1,19 +1,17 @@
-//! Refuses writes before the disk or the memory for data is full.
+//! Notices that the disk or the memory for data is nearly full, so that the [sets](crate::core::sets) refuse writes.
 //!
-//! An engine needs some space to free space, and the system kills a process that takes too much memory. So the node
-//! refuses new values while less than the *reserve* is free. Deletes are still accepted, since they free space.
-//! Reads still work, and may write back what they found to owners that lack it.
+//! An engine needs some space to free space, and the system kills a process that takes too much memory. So new values
+//! are refused while less than the *reserve* is free. Deletes are still accepted, since they free space. Reads still
+//! work.
 //!
-//! Deletes and write-backs need a little space, too: the tombstone of a missing key replaces nothing. Half of the
-//! reserve is for them, and for flushing what was accepted. Below that half, only deletes that free space soon are
-//! accepted.
+//! Deletes need a little space, too, and so do the logs. Half of the reserve is for them, and for flushing what was
+//! accepted. Below that half, only deletes that free space soon are accepted.
 //!
 //! The snapshots of backups keep records that were replaced. They are dropped a little before values would be refused.
 //!
-//! The node checks the space before the first request, before each batch and each page from another node, and once a
-//! second. So a node without requests notices, too, that it has space again. Values are accepted again when the free
-//! space exceeds the reserve by a tenth. Otherwise a nearly full disk would switch between accepting and refusing at
-//! each compaction.
+//! The node checks the space before the first request, after each write, and once a second. So a node without requests
+//! notices, too, that it has space again. Values are accepted again when the free space exceeds the reserve by a tenth.
+//! Otherwise a nearly full disk would switch between accepting and refusing at each compaction.
 
 use crate::core::replica::Replica;
 use crate::storage::StorageError;
@@ -152,17 +150,18 @@ impl SpaceGuard {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::record::{Record, Version};
-    use crate::core::request::question::{Answer, Ask, Question};
+    use crate::core::executor::Input;
+    use crate::core::record::ttl::Ttl;
+    use crate::core::request::change::Edit;
     use crate::core::testing::ring_of;
-    use crate::location::SegmentHost;
-    use crate::location::state::NodeState;
     use crate::storage::engine::simulated::SimulatedEngine;
-    use crate::storage::vault::MemoryVault;
+    use crate::store::Store;
+    use crate::store::commit::testing::{TIMEOUT, change, put};
+    use crate::store::error::StoreError;
+    use crate::store::owner::executor::Event;
     use crate::store::tests::member_with;
-    use crate::store::tests::new_store;
-    use std::sync::atomic::{AtomicU64, Ordering};
-    use tokio::sync::mpsc;
+    use std::time::Duration;
+    use tokio::time::{sleep, timeout};
 
     const RESERVE: u64 = 800;
 
@@ -183,77 +182,67 @@ mod tests {
         assert_eq!([1 << 20, 640 << 20, 1 << 40].map(default_reserve), [128 << 20, 160 << 20, 1 << 30]);
     }
 
-    #[tokio::test]
-    async fn a_node_in_memory_refuses_values_beyond_its_limit_and_accepts_deletes() {
-        let layout = Arc::new(ring_of(1, 1, 8));
-        let mut state = NodeState::open(Arc::new(MemoryVault::new())).unwrap();
-        state.id = layout.members[0].id;
+    async fn is_accepted(store: &Store, key: u64, edit: Edit) -> bool {
+        match change(store, key.to_string(), edit).await {
+            Ok(_) => true,
+            Err(StoreError::Exhausted(_)) => false,
+            Err(error) => panic!("{error}"),
+        }
+    }
+
+    /// Changes the keys from `first` on until one is refused, and returns that.
+    async fn first_refused(store: &Store, first: u64, edit: Edit) -> u64 {
+        for key in first..first + 10_000 {
+            if !is_accepted(store, key, edit.clone()).await {
+                return key;
+            }
+        }
+        panic!("nothing is refused");
+    }
+
+    /// A node whose values may take 1 MiB.
+    async fn in_memory() -> (Store, Arc<MemoryEngine>) {
         let engine = Arc::new(MemoryEngine::new());
         let free_space = FreeSpace::in_memory(engine.clone(), 1 << 20);
-        let store = new_store(&state, engine.clone(), Some(free_space));
-        store.install(layout.clone()).unwrap();
-        let write = |key: u64, record| {
-            let request = Question::new(layout.epoch, key.to_string(), Ask::Write(record));
-            store
-                .owner
-                .committer()
-                .unwrap()
-                .ask((&request).into(), |_| Box::new(|_, _| ()))
-                .unwrap()
-                .remove(0)
-        };
-        let version = |hlc| Version { hlc, node: 1 };
-        let full =
-            (0..).find(|key| write(*key, Record::value(version(1), vec![0; 1000]).into()) == Answer::NoSpace);
-        assert!((900..1024).contains(&full.unwrap()), "{full:?}");
-        assert!(engine.used() <= (1 << 20) + 1100);
+        (member_with(ring_of(1, 1, 8), engine.clone(), Some(free_space)).await, engine)
+    }
+
+    #[tokio::test]
+    async fn a_node_in_memory_refuses_values_beyond_its_limit_and_accepts_deletes() {
+        let (store, engine) = in_memory().await;
+        let full = first_refused(&store, 0, put(1024, None)).await;
+        // The allocator rounds each record up to 1280 bytes, and its receipt takes memory, too.
+        assert!((700..1024).contains(&full), "{full}");
+        assert!(engine.used().abs_diff(1 << 20) <= 1500, "{}", engine.used());
         for key in 0..200 {
-            assert_eq!(write(key, Record::tombstone(version(2)).into()), Answer::Accepted(version(2)));
+            assert!(is_accepted(&store, key, Edit::Delete).await);
         }
-        assert_eq!(write(1, Record::value(version(3), "again").into()), Answer::Accepted(version(3)));
+        assert!(is_accepted(&store, 1, put(5, None)).await);
         // Deletes of missing keys free nothing, and are refused in the end.
-        let end = (1000..).find(|key| write(*key, Record::tombstone(version(2)).into()) == Answer::NoSpace);
-        assert!(end.is_some() && engine.used() < (1 << 20) + (1 << 16), "{}", engine.used());
-        assert_eq!(
-            write(500, Record::tombstone(version(2)).into()),
-            Answer::Accepted(version(2)),
-            "it frees space"
-        );
+        first_refused(&store, 2000, Edit::Delete).await;
+        assert!(engine.used() < (1 << 20) + (1 << 16), "{}", engine.used());
+        assert!(is_accepted(&store, 500, Edit::Delete).await, "a value of 1 KiB is worth deleting");
     }
 
     #[tokio::test]
-    async fn a_node_without_room_frees_expired_values_at_once() {
-        let (layout, engine) = (ring_of(1, 1, 8), Arc::new(MemoryEngine::new()));
-        let free_space = FreeSpace::in_memory(engine.clone(), 1 << 20);
-        let store = member_with(layout.clone(), engine.clone(), Some(free_space)).await;
-        let write = |key: u64, expires_at_ms| {
-            let record = Record::value(Version { hlc: 1, node: 1 }, vec![0; 1000]);
-            let ask = Ask::Write(Record { expires_at_ms, ..record }.into());
-            let request = Question::new(layout.epoch, key.to_string(), ask);
-            store
-                .owner
-                .committer()
-                .unwrap()
-                .ask((&request).into(), |_| Box::new(|_, _| ()))
-                .unwrap()
-                .remove(0)
+    async fn a_collection_frees_the_expired_values_of_a_full_node() {
+        let (store, _) = in_memory().await;
+        for key in 0..100 {
+            assert!(is_accepted(&store, key, put(1000, None)).await);
+        }
+        let full = first_refused(&store, 100, put(1000, Ttl::from_ms(1).ok())).await;
+        let freed = async {
+            while !is_accepted(&store, full, put(1000, None)).await {
+                let collect = Input::Collect { lag: 2 * TIMEOUT };
+                store.owner.executor.send(Event::Inputs(vec![collect]));
+                sleep(Duration::from_millis(50)).await;
+            }
         };
-        (0..100).for_each(|key| assert_ne!(write(key, None), Answer::NoSpace));
-        let full = (100..).find(|key| write(*key, Some(1)) == Answer::NoSpace).unwrap();
-        store.owner.free_expired().await.unwrap();
-        assert!(engine.used() < 250_000, "{}", engine.used());
-        assert_ne!(write(full, None), Answer::NoSpace);
-        // The versions are still there, so that older values can't come back.
-        assert_eq!(store.owner.replica().unwrap().totals().records, full + 1);
-        // A coordinator that didn't get the answer may send the same record again.
-        assert_eq!(write(100, Some(1)), Answer::Accepted(Version { hlc: 1, node: 1 }));
+        timeout(TIMEOUT, freed).await.expect("expired values needn't wait for the lag");
     }
 
     #[tokio::test]
-    async fn free_space_is_checked_before_the_first_request_and_each_batch() {
-        let mut state = NodeState::open(Arc::new(MemoryVault::new())).unwrap();
-        let layout = Arc::new(ring_of(1, 1, 8));
-        state.id = layout.members[0].id;
+    async fn free_space_is_checked_before_the_first_request_and_after_each_write() {
         let free = Arc::new(AtomicU64::new(RESERVE - 1));
         let asked = free.clone();
         let bytes = move || match asked.load(Ordering::Relaxed) {
@@ -261,33 +250,20 @@ mod tests {
             bytes => Ok(bytes),
         };
         let free_space = FreeSpace { folder: None, bytes: Box::new(bytes), reserve: RESERVE };
-        let engine = Arc::new(SimulatedEngine::new());
-        let store = new_store(&state, engine, Some(free_space));
-        store.install(layout.clone()).unwrap();
-        let committer = store.owner.committer().unwrap();
-        assert!(committer.replica().is_full());
-        let write = async |hlc| {
-            let version = Version { hlc, node: 1 };
-            let ask = Ask::Write(Record::value(version, "v").into());
-            let (done, mut answers) = mpsc::channel(1);
-            let request = Question::new(layout.epoch, "k", ask);
-            committer.ask((&request).into(), |_| Box::new(move |_, it| done.try_send(it).unwrap()));
-            answers.recv().await.unwrap().remove(0)
+        let store = member_with(ring_of(1, 1, 8), Arc::new(SimulatedEngine::new()), Some(free_space)).await;
+        assert!(!is_accepted(&store, 1, put(1, None)).await);
+        let accepts_values_with = async |bytes| {
+            free.store(bytes, Ordering::Relaxed);
+            assert!(is_accepted(&store, 1, Edit::Delete).await);
+            is_accepted(&store, 1, put(1, None)).await
         };
-        assert_eq!(write(1).await, Answer::NoSpace);
-        free.store(RESERVE / 10 * 11 - 1, Ordering::Relaxed);
-        assert_eq!(write(2).await, Answer::NoSpace, "a little more than the reserve must be free");
-        free.store(0, Ordering::Relaxed);
-        assert_eq!(write(2).await, Answer::NoSpace, "a failed check changes nothing");
-        free.store(RESERVE / 10 * 11, Ordering::Relaxed);
-        std::assert_matches!(write(3).await, Answer::Accepted(_));
-        free.store(RESERVE, Ordering::Relaxed);
-        std::assert_matches!(
-            write(4).await,
-            Answer::Accepted(_),
-            "values are refused only below the reserve"
+        assert!(
+            !accepts_values_with(RESERVE / 10 * 11 - 1).await,
+            "a little more than the reserve must be free"
         );
-        free.store(RESERVE - 1, Ordering::Relaxed);
-        assert_eq!(write(5).await, Answer::NoSpace);
+        assert!(!accepts_values_with(0).await, "a failed check changes nothing");
+        assert!(accepts_values_with(RESERVE / 10 * 11).await);
+        assert!(accepts_values_with(RESERVE).await, "values are refused only below the reserve");
+        assert!(!accepts_values_with(RESERVE - 1).await);
     }
 }

@@ -69,7 +69,7 @@ impl Links {
     async fn sign_of(self: &Arc<Self>, probe: Probe) -> Option<Sign> {
         match probe {
             Probe::Ping(to) => {
-                let answer = self.with(to, |peer, _| self.ask_like_probe(to, peer, probes::refused(1)))?;
+                let answer = self.with(to, |peer, _| self.ask_like_probe(to, peer, probes::ping()))?;
                 matches!(timeout(INTERRUPTION, answer).await, Ok(Ok(_))).then_some(Sign::Reached(to))
             }
             Probe::Connect(to) => {

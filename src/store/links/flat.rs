@@ -1,20 +1,17 @@
-//! The usual answers and forwarded requests of a frame, in one flat buffer.
+//! The usual forwarded requests of a frame, or their results, in one flat buffer.
 //!
 //! A protobuf message for each would cost more than the request itself. Those that are rare or large are still sent as
 //! [messages](super::messages).
 //!
-//! Nodes of other versions read this format, so it must not change. Numbers are big-endian. Each item has the number
-//! of its question (8 bytes), the length of the rest (4), its kind (1), and a body:
+//! Nodes of later versions read this format, so it may only get new kinds. Numbers are big-endian. Each item has the
+//! number of its question (8 bytes), the length of the rest (4), its kind (1), and a body:
 //!
-//! | kind of answer | body |
+//! | kind of result | body |
 //! |---|---|
-//! | 0 accepted, 1 superseded, 2 promised, 3 version | the version (16) |
-//! | 4 record | the record as the [`codec`] encodes it, if there is one |
-//! | 5 granted | the version (16), and the same |
-//! | 6 reply | its [kind](REPLIES) (1), [consistency](CONSISTENCIES) (1), epoch (8), sum (8), and the rest as a record |
-//! | 7 not found | nothing |
+//! | 0 reply | its [kind](REPLIES) (1), [consistency](CONSISTENCIES) (1), epoch (8), sum (8), the rest as a record |
+//! | 1 not found | nothing |
 //!
-//! Only an increment has a sum. Other replies have [`Reply::value_bytes`] in its place.
+//! The [`codec`] encodes the record. Only an increment has a sum. Other replies have [`Reply::value_bytes`] instead.
 //!
 //! The body of a request begins with `timeout_ms` (4), `deadline_us` (8), its consistency (1), whether it falls back to
 //! one owner (1), and its key (2 + n). If 64 is added to its kind, its [`Window`] comes next: the id, the epoch, the floor
@@ -30,13 +27,10 @@
 use super::Forward;
 use crate::core::coordinator::{Failure, Operation, Reply, Request, RequestKind};
 use crate::core::prefetch::boxed;
-use crate::core::record::clock::Stamp;
-use crate::core::record::{MAX_CONTENT_TYPE_BYTES, Record, Version};
+use crate::core::record::{MAX_CONTENT_TYPE_BYTES, Record};
 use crate::core::repeat::Window;
-use crate::core::replica::batch::LARGE;
 use crate::core::replica::engine::codec;
 use crate::core::request::change::{Change, Edit};
-use crate::core::request::question::Answer;
 use crate::core::request::quorum::Consistency;
 use crate::store::calls::checked;
 use crate::store::error::StoreError;
@@ -45,14 +39,11 @@ use bytes::{Buf, Bytes};
 use std::mem::take;
 use std::sync::Arc;
 
-const ACCEPTED: u8 = 0;
-const SUPERSEDED: u8 = 1;
-const PROMISED: u8 = 2;
-const VERSION: u8 = 3;
-const RECORD: u8 = 4;
-const GRANTED: u8 = 5;
-const REPLY: u8 = 6;
-const NOT_FOUND: u8 = 7;
+/// A larger value is not copied into a buffer. Its message only refers to it.
+pub(super) const MAX_COPIED_BYTES: usize = 12 << 10;
+
+const REPLY: u8 = 0;
+const NOT_FOUND: u8 = 1;
 
 const GET: u8 = 0;
 const DELETE: u8 = 1;
@@ -128,39 +119,10 @@ fn number_in<T: PartialEq>(list: &[T], entry: &T) -> Option<u8> {
 }
 
 fn is_small(value_bytes: usize, content_type: &str) -> bool {
-    value_bytes <= LARGE && content_type.len() <= MAX_CONTENT_TYPE_BYTES
+    value_bytes <= MAX_COPIED_BYTES && content_type.len() <= MAX_CONTENT_TYPE_BYTES
 }
 
-/// What appends the answer of a replica, if it has a flat form.
-pub(crate) fn answer_to(number: u64, answer: &Answer) -> Option<impl FnOnce(&mut Vec<u8>)> {
-    let (kind, version, record) = match answer {
-        Answer::Accepted(version) => (ACCEPTED, Some(*version), None),
-        Answer::Superseded(version) => (SUPERSEDED, Some(*version), None),
-        Answer::Promised(version) => (PROMISED, Some(*version), None),
-        Answer::Version(version) => (VERSION, Some(*version), None),
-        Answer::Record(record) => (RECORD, None, record.as_deref()),
-        Answer::Granted(version, record) => (GRANTED, Some(*version), record.as_deref()),
-        Answer::GrantedWithNotes(..)
-        | Answer::Page(_)
-        | Answer::OverAllowance(_)
-        | Answer::Stale(_)
-        | Answer::NoSpace
-        | Answer::Silence
-        | Answer::Unsent => {
-            return None;
-        }
-    };
-    let body = move |out: &mut Vec<u8>| {
-        if let Some(Version { hlc, node }) = version {
-            out.extend_from_slice([hlc.to_be_bytes(), node.to_be_bytes()].as_flattened());
-        }
-        record.into_iter().for_each(|record| codec::encode(record, out));
-    };
-    is_small(answer.bytes(), record.map_or("", |record| &record.content_type))
-        .then_some(move |out: &mut Vec<u8>| put_item(number, kind, out, body))
-}
-
-/// The same for the result of a forwarded request. If it has a flat form, its value is taken out.
+/// What appends the result of a forwarded request, if it has a flat form. That takes its value out.
 pub(crate) fn result_to(
     number: u64,
     result: &mut Result<Box<Reply>, StoreError>,
@@ -230,31 +192,6 @@ pub(crate) fn put_request(number: u64, forward: &Forward, out: &mut Vec<u8>) -> 
 }
 
 impl Item {
-    /// The answer of a replica; `None` if it is invalid, or has a stamp later than `latest`.
-    pub(crate) fn answer(&self, latest: Stamp) -> Option<Answer> {
-        let (kind, mut body) = self.0.split_first()?;
-        let mut version = || {
-            let hlc = convert::stamp(first_number(&mut body)?, latest).ok()?;
-            Some(Version { hlc, node: first_number(&mut body)? })
-        };
-        let record = |encoded: &[u8]| match encoded {
-            [] => Some(None),
-            _ => self
-                .record(encoded)
-                .filter(|it| convert::check_record(it, latest).is_ok())
-                .map(|it| Some(it.into())),
-        };
-        Some(match *kind {
-            ACCEPTED => Answer::Accepted(version()?),
-            SUPERSEDED => Answer::Superseded(version()?),
-            PROMISED => Answer::Promised(version()?),
-            VERSION => Answer::Version(version()?),
-            RECORD => Answer::Record(record(body)?),
-            GRANTED => Answer::Granted(version()?, record(body)?),
-            _ => return None,
-        })
-    }
-
     /// The result of a forwarded request; `None` if it is invalid. It doesn't move this node's clock, so its stamp may
     /// be any.
     pub(crate) fn result(&self) -> Option<Result<Box<Reply>, Failure>> {

@@ -1,87 +1,67 @@
-//! What two nodes say when a link opens. It keeps out nodes that are older than 0.7.0.
+//! What two nodes say when a link opens. Each names the newest version of the protocol that it speaks, in a header.
 //!
-//! Such a node might carry out a repeated write twice. A pipe sends no question before it has the other end's headers,
-//! so all requests for that node count as unsent.
+//! Nodes of 0.8.0 and older send no such header. A link from one is refused before it is accepted, and a link to one
+//! carries nothing. A pipe sends no question before it has the other end's headers, so all those requests count as
+//! unsent.
+//!
+//! A later version may add fields and kinds of questions. This one ignores such a field, and answers such a question
+//! with silence. What a node must not ignore has to wait until [all members speak](crate::core::ring::protocol) it.
 
 use crate::core::ring::node::{NodeId, RingId};
-use crate::core::ring::protocol::OLDEST_RELEASE;
+use crate::core::ring::protocol::{LOGS, Protocols};
 use crate::store::error::StoreError;
 use crate::wire::convert::id_bytes;
-use crate::wire::pipe::TAKES_WINDOWS;
+use crate::wire::pipe::PROTOCOL;
 use crate::wire::store::LinkHello;
 use tonic::metadata::MetadataMap;
 
-/// The header that 0.7.0 was the first to send.
-const TAKES_REDIS: &str = "thrifty-redis";
-
-/// A node accepts a link with these headers. If one is missing, a node of 0.7.0 uses an encoding that this version
-/// can't read.
-const HEADERS: [&str; 5] =
-    ["thrifty-batches", "thrifty-flat", TAKES_WINDOWS, "thrifty-allowances", TAKES_REDIS];
-
-/// The first message of a link. A node of 0.7.0 needs both flags.
+/// The first message of a link.
 pub(super) fn hello(from: NodeId, to: NodeId, ring: RingId) -> LinkHello {
-    LinkHello {
-        from: id_bytes(from.0),
-        to: id_bytes(to.0),
-        ring_id: id_bytes(ring.0),
-        takes_flat: true,
-        admits: true,
-    }
+    LinkHello { from: id_bytes(from.0), to: id_bytes(to.0), ring_id: id_bytes(ring.0) }
 }
 
-/// Fails unless this node can serve the link. Those that 0.5.0 and 0.6.0 open look like current ones, and are safe.
-pub(in crate::store) fn check_hello(hello: &LinkHello) -> Result<(), StoreError> {
-    if hello.admits {
+/// Adds the header with which this node opens or accepts a link.
+pub(in crate::store) fn add_header(headers: &mut MetadataMap) {
+    headers.insert(PROTOCOL, Protocols::OWN.newest.into());
+}
+
+/// Fails unless this node can serve a link that is opened with these headers.
+pub(in crate::store) fn check_headers(headers: &MetadataMap) -> Result<(), StoreError> {
+    if is_supported(headers) {
         return Ok(());
     }
-    Err(StoreError::Impossible(format!(
-        "this ring needs thrifty {OLDEST_RELEASE} or newer: upgrade this node"
-    )))
+    Err(StoreError::Impossible(
+        "this node has no links to nodes of thrifty 0.8.0 or older: upgrade all nodes".into(),
+    ))
 }
 
-/// Adds the headers with which this node accepts a link.
-pub(in crate::store) fn add_headers(headers: &mut MetadataMap) {
-    for name in HEADERS {
-        headers.insert(name, 1.into());
-    }
-}
-
-/// Whether the node that has accepted a link with these headers may get requests.
+/// Whether this node can have a link with the node that has sent these headers.
 pub(super) fn is_supported(headers: &MetadataMap) -> bool {
-    headers.contains_key(TAKES_REDIS)
+    let version = headers.get(PROTOCOL).and_then(|value| value.to_str().ok()?.parse::<u32>().ok());
+    version.is_some_and(|version| version >= LOGS)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn headers(names: &[&'static str]) -> MetadataMap {
+    fn is_accepted(name: &'static str, value: u32) -> bool {
         let mut headers = MetadataMap::new();
-        for name in names {
-            headers.insert(*name, 1.into());
-        }
-        headers
-    }
-
-    const OF_0_6_0: [&str; 4] = ["thrifty-batches", "thrifty-flat", "thrifty-windows", "thrifty-allowances"];
-
-    #[test]
-    fn node_says_all_that_version_0_7_0_looks_for() {
-        let mut sent = MetadataMap::new();
-        add_headers(&mut sent);
-        for name in OF_0_6_0.into_iter().chain(["thrifty-redis"]) {
-            assert!(sent.contains_key(name), "{name}");
-        }
-        assert!(is_supported(&sent));
-        let hello = hello(NodeId(1), NodeId(2), RingId(3));
-        assert!(hello.takes_flat && hello.admits);
-        assert!(check_hello(&hello).is_ok());
+        headers.insert(name, value.into());
+        check_headers(&headers).is_ok()
     }
 
     #[test]
-    fn older_nodes_are_refused() {
-        assert!(!is_supported(&headers(&OF_0_6_0)));
-        assert!(check_hello(&LinkHello { takes_flat: true, ..LinkHello::default() }).is_err());
+    fn this_version_and_later_ones_are_accepted() {
+        let mut own = MetadataMap::new();
+        add_header(&mut own);
+        assert!(is_supported(&own));
+        assert!(is_accepted(PROTOCOL, Protocols::OWN.newest + 1));
+    }
+
+    #[test]
+    fn older_versions_are_refused() {
+        assert!(!is_accepted("thrifty-redis", 1));
+        assert!(!is_accepted(PROTOCOL, LOGS - 1));
     }
 }

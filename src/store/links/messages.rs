@@ -1,13 +1,12 @@
-//! Forwarded requests, and the answers of other nodes, as protobuf messages.
+//! Questions, forwarded requests, and the answers of other nodes, as protobuf messages.
 
 use super::{Forward, Said, steps};
 use crate::core::coordinator::{
     Declined, Excess, Failure, Operation, Reply, Request, RequestKind, Wait, WaitResult,
 };
 use crate::core::record::clock::Stamp;
-use crate::core::record::{Record, Version};
 use crate::core::request::change::Unmet;
-use crate::core::request::question::Answer;
+use crate::core::request::question::{Answer, Question};
 use crate::core::ring::node::NodeId;
 use crate::core::sets::Deferred;
 use crate::store::calls::checked;
@@ -16,6 +15,7 @@ use crate::store::messages::{IntoRequest, request_to};
 use crate::wire::convert::{self, Malformed};
 use crate::wire::pipe::Unanswered;
 use crate::wire::store::answer::Answer as Wire;
+use crate::wire::store::question::Ask;
 use crate::wire::store::{self as pb};
 use crate::wire::texts;
 use bytes::Bytes;
@@ -23,65 +23,41 @@ use std::time::Duration;
 use thrifty_redis::program::is_unreadable;
 use tonic::Code;
 
+/// The protobuf form of a question for a replica.
+pub(crate) fn question_to(question: Question) -> Ask {
+    match question {
+        Question::Ping => Ask::Ping(Bytes::new()),
+        Question::Page { epoch, stretch, allowance } => {
+            Ask::ReadPage(pb::ReadPage { question: Some(convert::stretch_to(epoch, stretch)), allowance })
+        }
+    }
+}
+
+/// The question for a page.
+pub(crate) fn page_question(
+    pb::ReadPage { question, allowance }: pb::ReadPage,
+) -> Result<Question, Malformed> {
+    let (epoch, stretch) = convert::stretch(question.ok_or(Malformed::Missing("the question for a page"))?)?;
+    Ok(Question::Page { epoch, stretch, allowance })
+}
+
 /// The answer of another node's replica. An invalid one becomes [`Answer::Silence`], also if it has a stamp later than
 /// `latest`.
 pub(crate) fn answer(answer: Wire, latest: Stamp) -> Answer {
-    let of = |answer: fn(Version) -> Answer, version: pb::Version| {
-        let credible = convert::stamp(version.hlc, latest);
-        credible.map_or(Answer::Silence, |_| answer(convert::version(Some(version))))
-    };
     match answer {
-        Wire::Accepted(version) => of(Answer::Accepted, version),
-        Wire::Superseded(version) => of(Answer::Superseded, version),
-        Wire::Record(record) if record.version.is_none() => Answer::Record(None),
-        Wire::Record(record) => convert::record(record, latest)
-            .map_or(Answer::Silence, |record| Answer::Record(Some(record.into()))),
-        Wire::Version(version) => of(Answer::Version, version),
+        Wire::Pong(_) => Answer::Pong,
         Wire::Page(page) => convert::page(page, latest).map_or(Answer::Silence, Answer::Page),
-        Wire::Granted(pb::Granted { version, record, notes }) => {
-            let record = record.map(|record| convert::record(record, latest).map(Box::new)).transpose();
-            match (version, record) {
-                (Some(_), Ok(record)) if notes.is_empty() => {
-                    Answer::Granted(convert::version(version), record)
-                }
-                (Some(_), Ok(record)) => {
-                    Answer::GrantedWithNotes(convert::version(version), Box::new((record, notes)))
-                }
-                _ => Answer::Silence,
-            }
-        }
-        Wire::Promised(version) => of(Answer::Promised, version),
-        Wire::StaleEpoch(epoch) => Answer::Stale(epoch),
-        Wire::NoSpace(_) => Answer::NoSpace,
         Wire::OverAllowance(size) => Answer::OverAllowance(size),
-        Wire::Silence(_)
-        | Wire::Put(_)
-        | Wire::Get(_)
-        | Wire::Delete(_)
-        | Wire::Increment(_)
-        | Wire::Touch(_)
-        | Wire::Hints(_)
-        | Wire::Ran(_)
-        | Wire::PutOff(_)
-        | Wire::Stepped(_)
-        | Wire::NotHeld(_)
-        | Wire::Stalled(_)
-        | Wire::AboveCeiling(_)
-        | Wire::Unfinished(_)
-        | Wire::Redirect(_)
-        | Wire::MovedEpoch(_)
-        | Wire::Failure(_)
-        | Wire::Redis(_)
-        | Wire::NotOwnerEpoch(_) => Answer::Silence,
+        Wire::StaleEpoch(epoch) => Answer::Stale(epoch),
+        _ => Answer::Silence,
     }
 }
 
 /// The same, if there is an answer.
 pub(super) fn answer_or_none(outcome: Result<Said, Unanswered>, latest: Stamp) -> Answer {
     match outcome {
-        Ok(Said::Flat(item)) => item.answer(latest).unwrap_or(Answer::Silence),
         Ok(Said::Message(wire)) => answer(*wire, latest),
-        Err(Unanswered::Lost) => Answer::Silence,
+        Ok(Said::Flat(_)) | Err(Unanswered::Lost) => Answer::Silence,
         Err(Unanswered::NeverSent | Unanswered::QueueFull | Unanswered::PipeFull | Unanswered::TooOld) => {
             Answer::Unsent
         }
@@ -91,24 +67,12 @@ pub(super) fn answer_or_none(outcome: Result<Said, Unanswered>, latest: Stamp) -
 /// The reverse of [`answer`].
 pub(crate) fn answer_to(answer: Answer) -> Wire {
     match answer {
-        Answer::Accepted(version) => Wire::Accepted(convert::version_to(version)),
-        Answer::Superseded(version) => Wire::Superseded(convert::version_to(version)),
-        Answer::Record(record) => Wire::Record(record.map(|it| convert::record_to(*it)).unwrap_or_default()),
-        Answer::Version(version) => Wire::Version(convert::version_to(version)),
+        Answer::Pong => Wire::Pong(pb::Nothing {}),
         Answer::Page(page) => Wire::Page(convert::page_to(page)),
-        Answer::Granted(version, record) => granted_to(version, (record, Bytes::new())),
-        Answer::GrantedWithNotes(version, grant) => granted_to(version, *grant),
-        Answer::Promised(version) => Wire::Promised(convert::version_to(version)),
-        Answer::Stale(epoch) => Wire::StaleEpoch(epoch),
         Answer::OverAllowance(size) => Wire::OverAllowance(size),
-        Answer::NoSpace => Wire::NoSpace(pb::Nothing {}),
+        Answer::Stale(epoch) => Wire::StaleEpoch(epoch),
         Answer::Silence | Answer::Unsent => Wire::Silence(pb::Nothing {}),
     }
-}
-
-fn granted_to(version: Version, (record, notes): (Option<Box<Record>>, Bytes)) -> Wire {
-    let (version, record) = (Some(convert::version_to(version)), record.map(|it| convert::record_to(*it)));
-    Wire::Granted(pb::Granted { version, record, notes })
 }
 
 /// The reverse of [`forward`].
@@ -135,7 +99,7 @@ pub(super) fn forward_to(
             None
         },
         request: Some(request_to(request)),
-        whole_record: matches!(request.operation, Operation::GetRecord { .. }),
+        whole_record: request.operation == Operation::GetRecord,
         program: if let Operation::Run(program) = &request.operation { Some(program.clone()) } else { None },
     }
 }
@@ -156,7 +120,7 @@ pub(in crate::store) fn forward(forward: pb::ForwardedRequest) -> Result<Forward
     } else if forward.turn.is_some() {
         request.operation = Operation::Wait;
     } else if forward.whole_record {
-        request.operation = Operation::GetRecord { optimistic: false };
+        request.operation = Operation::GetRecord;
     }
     if let Some(pb::Turn { ticket, wait_us, client }) = forward.turn {
         let time = Duration::from_micros(wait_us);
@@ -231,7 +195,7 @@ pub(super) fn wait_result(outcome: Result<Said, Unanswered>, node: NodeId) -> Re
     Ok(Reply::of_wait(wait_result))
 }
 
-/// The code by which a link carries the result of a wait. Nodes of 0.7.0 read it, too.
+/// The code by which a link carries the result of a wait.
 pub(in crate::store) fn wait_result_to(result: WaitResult) -> StoreError {
     match result {
         WaitResult::Granted => StoreError::NotFound,
@@ -251,7 +215,6 @@ fn reply(wire: Wire) -> Result<Option<Reply>, Failure> {
     Ok(match wire {
         Wire::NotOwnerEpoch(epoch) => return Err(Failure::PassedBack(epoch)),
         Wire::Stalled(_) => return Err(Failure::Declined(Declined::Stalled)),
-        Wire::AboveCeiling(stamp) => return Err(Failure::Declined(Declined::AboveCeiling(stamp))),
         Wire::Unfinished(_) => return Err(Failure::Declined(Declined::Unfinished)),
         Wire::Redirect(node) => match convert::node_id(&node) {
             Ok(node) => return Err(Failure::Declined(Declined::Redirect(node))),
@@ -311,7 +274,6 @@ pub(in crate::store) fn result_to(result: Result<Reply, StoreError>) -> Wire {
         },
         Err(StoreError::PassedBack(epoch)) => Wire::NotOwnerEpoch(epoch),
         Err(StoreError::Declined(Declined::Stalled)) => Wire::Stalled(pb::Nothing {}),
-        Err(StoreError::Declined(Declined::AboveCeiling(stamp))) => Wire::AboveCeiling(stamp),
         Err(StoreError::Declined(Declined::Unfinished)) => Wire::Unfinished(pb::Nothing {}),
         Err(StoreError::Declined(Declined::Redirect(node))) => Wire::Redirect(convert::id_bytes(node.0)),
         Err(StoreError::Declined(Declined::Moved(epoch))) => Wire::MovedEpoch(epoch),

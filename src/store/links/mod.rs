@@ -1,12 +1,12 @@
 //! Links: how nodes send questions to each other.
 //!
-//! A question asks another node to read or write a record on its replica, to read a page of a scan, or to coordinate a
-//! client's request. Each node keeps a [pair of pipes](PipePair) to every other node that it asks. The asking node
-//! can't know how large an answer will be; [`crate::wire::answers`] handles that.
+//! A question asks another node to carry out a request, to read a page of a scan, or only to answer a ping. Each node
+//! keeps a [pair of pipes](PipePair) to every other node that it asks. The asking node can't know how large an answer
+//! will be; [`crate::wire::answers`] handles that.
 //!
-//! The usual requests and answers travel in [`flat`] buffers. [`messages`] and `steps` convert the others from and to
-//! protobuf. [`greeting`] keeps out nodes that are too old. `probes` measures the links, and `contact` finds out whether
-//! this node is cut off. `redis` carries messages of pub/sub, and other questions for clients of Redis.
+//! The usual requests and their results travel in [`flat`] buffers. [`messages`] and `steps` convert the others from
+//! and to protobuf. [`greeting`] keeps out nodes that are too old. `probes` measures the links, and `contact` finds out
+//! whether this node is cut off. `redis` carries messages of pub/sub, and other questions for clients of Redis.
 //! [`replication`] has the streams of the replica sets.
 
 mod contact;
@@ -27,13 +27,11 @@ use crate::core::coordinator::{
     Declined, Failure, Forwarded, Frame, Input, Operation, Request, RequestId, RequestKind, Ticket,
 };
 use crate::core::repeat::Window;
-use crate::core::replica::batch::{Batch, LARGE};
 use crate::core::replica::count::Count;
 use crate::core::request::judge::MOST_SENT;
-use crate::core::request::question::{Answer, Question, ScanPage, Stretch};
+use crate::core::request::question::{Question, ScanPage, Stretch};
 use crate::core::ring::node::{Address, Liveness, NodeId, RingId};
 use crate::core::ring::probes::Prober;
-use crate::core::ring::protocol::OLDEST_RELEASE;
 use crate::core::ring::segment_set::SegmentSet;
 use crate::core::ring::token::{Epoch, Segment};
 use crate::wire::MAX_MESSAGE_BYTES;
@@ -69,11 +67,11 @@ enum Sent {
     /// A forwarded [`Operation::Wait`].
     Wait(RequestId),
     /// A forwarded program, whether it is a repeat if it has a window, and its deadline. This node may have to
-    /// [run it](programs) after all.
+    /// run it after all.
     Program(RequestId, Arc<Request>, Option<bool>, Instant),
 }
 
-/// A request that another node should coordinate.
+/// A request for another node.
 #[derive(Debug)]
 pub(crate) struct Forward {
     pub(crate) request: Arc<Request>,
@@ -88,7 +86,9 @@ pub(crate) struct Forward {
 
 /// The questions in the queue of a link. They are encoded when they are sent.
 enum Asking {
-    Batch(Batch),
+    Question(Question),
+    /// A ping with this padding.
+    Probe(Bytes),
     Forward(Forward),
     Poll(Box<pb::Poll>),
     Redis(Box<pb::RedisQuestion>),
@@ -127,14 +127,15 @@ impl Protocol for Link {
     type Answers = LinkResponse;
     type Tag = Sent;
 
-    // A coordinator often has a quorum before the last owner answers. Telling that owner would only cost time.
+    // A request that is no longer wanted ends at its deadline, or is withdrawn by another one.
     const CANCELS: bool = false;
 
     fn size(asking: &Asking) -> usize {
         match asking {
-            Asking::Batch(batch) => batch.bytes(),
+            Asking::Question(Question::Page { stretch, .. }) => stretch.prefix.len() + stretch.after.len(),
+            Asking::Probe(padding) => padding.len(),
             Asking::Forward(forward) => forward.request.bytes(),
-            Asking::Poll(_) => 0,
+            Asking::Question(Question::Ping) | Asking::Poll(_) => 0,
             Asking::Redis(question) => prost::Message::encoded_len(&**question),
         }
     }
@@ -158,17 +159,17 @@ impl Protocol for Link {
 
     fn frame(asked: Vec<(u64, Asking)>, _: Vec<u64>) -> LinkRequest {
         let forwards = asked.iter().filter(|(_, asking)| matches!(asking, Asking::Forward(_)));
-        let flat_bytes =
-            forwards.map(|(_, asking)| flat::REQUEST_BYTES + Self::size(asking).min(LARGE)).sum();
+        let flat_bytes = forwards
+            .map(|(_, asking)| flat::REQUEST_BYTES + Self::size(asking).min(flat::MAX_COPIED_BYTES))
+            .sum();
         let mut flat = Vec::with_capacity(flat_bytes);
         let mut questions = Vec::new();
         for (number, asking) in asked {
             match asking {
-                Asking::Batch(batch) => {
-                    let (epoch, items, large_value) = batch.into_parts();
-                    let ask = Ask::Batch(pb::BatchQuestion { epoch, items, large_value });
-                    questions.push(numbered(number, ask));
+                Asking::Question(question) => {
+                    questions.push(numbered(number, messages::question_to(question)))
                 }
+                Asking::Probe(padding) => questions.push(numbered(number, Ask::Ping(padding))),
                 Asking::Forward(forward) => {
                     if !flat::put_request(number, &forward, &mut flat) {
                         let ask = Ask::Forward(Box::new(messages::forward_to(&forward)));
@@ -255,21 +256,10 @@ impl Links {
 
     /// Sends a frame of the coordinator. That gets an answer for each question, and a result for each request.
     pub(super) fn send(self: &Arc<Self>, Frame { to, questions, forwards }: Frame) {
-        let (mut batches, mut unsent) = (questions.into_batches(), Vec::new());
-        if self.is_down(to) {
-            // Writes to a dead node would only pile up in the queue. It catches up by repair when it is back.
-            for (batch, tickets) in std::mem::take(&mut batches) {
-                for (writes, batch, tickets) in batch.split(tickets, |item| item.kind.writes()) {
-                    match writes {
-                        true => unsent.extend(tickets.into_iter().map(Sent::Question)),
-                        false => batches.push((batch, tickets)),
-                    }
-                }
-            }
-        }
-        let mut batches = batches
+        let mut unsent = Vec::new();
+        let mut questions = questions
             .into_iter()
-            .map(|(batch, tickets)| (tickets.into_iter().map(Sent::Question), Asking::Batch(batch)));
+            .map(|(ticket, question)| (Sent::Question(ticket), Asking::Question(question)));
         let mut forwards =
             forwards.into_iter().filter_map(|Forwarded { id, request, window, allowance, left }| {
                 let sent = match &request.operation {
@@ -286,13 +276,13 @@ impl Links {
                     Operation::Wait => Sent::Wait(id),
                     _ => Sent::Request(id, request.kind()),
                 };
-                Some(([sent], Asking::forward(request, window, allowance, left)))
+                Some((sent, Asking::forward(request, window, allowance, left)))
             });
         self.with(to, |peer, open| {
-            unsent.append(&mut peer.pipes.ask_all(&mut batches, open));
+            unsent.append(&mut peer.pipes.ask_all(&mut questions, open));
             unsent.append(&mut peer.pipes.ask_all(&mut forwards, open));
         });
-        unsent.extend(batches.flat_map(|(sent, _)| sent).chain(forwards.flat_map(|(sent, _)| sent)));
+        unsent.extend(questions.chain(forwards).map(|(sent, _)| sent));
         if !unsent.is_empty() {
             self.report(to, unsent.into_iter().map(|sent| (sent, Err(Unanswered::NeverSent))).collect());
         }
@@ -321,31 +311,12 @@ impl Links {
                 }
             }
         }
-        for (_, result) in &mut results {
-            if matches!(result, Err(Failure::Declined(Declined::AboveCeiling(stamp))) if *stamp > latest) {
-                *result = Err(Failure::Declined(Declined::Window));
-            }
-        }
         if !answers.is_empty() {
             self.inbox.send(Input::Answers(from, answers));
         }
         if !results.is_empty() {
             self.inbox.send(Input::Results(from, results));
         }
-    }
-
-    /// Asks the replica of another node a single question.
-    pub(super) async fn ask_replica(
-        self: &Arc<Self>,
-        to: NodeId,
-        question: Question,
-        timeout: Duration,
-    ) -> Answer {
-        if question.ask.writes() && self.is_down(to) {
-            return Answer::Unsent;
-        }
-        let outcome = self.ask(to, Asking::Batch(Batch::from(&question)), timeout).await;
-        messages::answer_or_none(outcome, self.ring.location().clocks().latest_accepted())
     }
 
     async fn ask(
@@ -496,7 +467,7 @@ impl Links {
         peer.is_too_old = is_grpc(headers) && !greeting::is_supported(headers);
         if peer.is_too_old && !was_too_old {
             tracing::warn!(
-                "node {node:.8} at {} is older than thrifty {OLDEST_RELEASE}, so this node sends it no requests: upgrade it",
+                "node {node:.8} at {} runs thrifty 0.8.0 or older, so this node sends it no requests: upgrade it",
                 peer.address
             );
         }
@@ -514,5 +485,7 @@ async fn call(
     channel: Channel,
     frames: Frames<Link>,
 ) -> Result<tonic::Response<tonic::Streaming<LinkResponse>>, tonic::Status> {
-    StorePeerServiceClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES).link(frames).await
+    let mut request = tonic::Request::new(frames);
+    greeting::add_header(request.metadata_mut());
+    StorePeerServiceClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES).link(request).await
 }

@@ -2,9 +2,7 @@
 //! A small one also brings the time of another node.
 
 use super::{Asking, Link, Links, Peer, Sent};
-use crate::core::record::MAX_KEY_BYTES;
-use crate::core::replica::batch::Batch;
-use crate::core::request::question::{Ask, Question};
+use crate::core::request::question::Question;
 use crate::core::ring::node::{Liveness, NodeId};
 use crate::core::ring::probes::{AGAIN, PROBE_BYTES, PROBE_TIMEOUT, Probe};
 use crate::location::clocks::ASK_FOR;
@@ -19,14 +17,12 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// The key that gives a probe its size.
-static KEY: [u8; PROBE_BYTES] = [b'.'; PROBE_BYTES];
+/// What gives a probe its size.
+static PADDING: [u8; PROBE_BYTES] = [b'.'; PROBE_BYTES];
 
-const _: () = assert!(PROBE_BYTES <= MAX_KEY_BYTES);
-
-/// A question of this size. Its epoch is 0, so a replica of any version refuses it without a look.
-pub(super) fn refused(bytes: usize) -> Asking {
-    Asking::Batch(Batch::from(&Question::new(0, Bytes::from_static(&KEY[..bytes]), Ask::Version)))
+/// The smallest question.
+pub(super) fn ping() -> Asking {
+    Asking::Question(Question::Ping)
 }
 
 impl Links {
@@ -36,7 +32,7 @@ impl Links {
         let Some(layout) = location.layout() else { return };
         let others = layout.ids().filter(|id| *id != self.ring.me && location.liveness(*id) == Liveness::Up);
         let mut answers: FuturesUnordered<_> =
-            others.take(2).map(|to| self.ask(to, refused(1), ASK_FOR)).collect();
+            others.take(2).map(|to| self.ask(to, ping(), ASK_FOR)).collect();
         while let Some(Err(_)) = answers.next().await {}
     }
 
@@ -74,7 +70,7 @@ impl Links {
         }
     }
 
-    /// How long the records for each node wait for their answers.
+    /// How long the pings and pages for each node wait for their answers.
     fn waits(&self) -> BTreeMap<NodeId, Duration> {
         self.peers.lock().iter().map(|(id, peer)| (*id, peer.pipes.wait())).collect()
     }
@@ -110,8 +106,9 @@ impl Links {
     /// Whether a node answers a probe.
     async fn probe(self: &Arc<Self>, Probe { to, parts }: Probe) -> (NodeId, bool) {
         let ask = |peer: &mut Peer| {
-            peer.pipes.refresh_clocks(|| refused(1));
-            try_join_all((0..parts).map(|_| self.ask_like_probe(to, peer, refused(PROBE_BYTES))))
+            peer.pipes.refresh_clocks(ping);
+            let part = || Asking::Probe(Bytes::from_static(&PADDING));
+            try_join_all((0..parts).map(|_| self.ask_like_probe(to, peer, part())))
         };
         let Some(answers) = self.with(to, |peer, _| ask(peer)) else { return (to, false) };
         (to, matches!(timeout(PROBE_TIMEOUT, answers).await, Ok(Ok(_))))

@@ -24,7 +24,7 @@ impl Links {
         ask: Ask,
         within: Duration,
     ) -> RedisOutcome {
-        // Behind the node's records, a heartbeat would measure their load.
+        // Behind the node's requests, a heartbeat would measure their load.
         let is_heartbeat = match &ask {
             Ask::Push(push) => push.messages.is_empty() && push.gaps.is_empty(),
             other => matches!(other, Ask::Check(_)),

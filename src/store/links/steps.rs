@@ -19,11 +19,10 @@ pub(super) fn step_to(operation: &Operation) -> Option<pb::Step> {
         _ => return None,
     };
     let step = match step {
-        Step::Lock(LockStep { age, position, needs_value, condition, stamps }) => Wire::Lock(pb::LockStep {
+        Step::Lock(LockStep { age, position, needs_value, stamps }) => Wire::Lock(pb::LockStep {
             age: Some(convert::version_to(age)),
             position,
             needs_value,
-            condition: condition.map(convert::condition_to),
             stamps: stamps.into(),
         }),
         Step::Release(version) => Wire::Release(convert::version_to(version)),
@@ -40,9 +39,10 @@ pub(super) fn step_to(operation: &Operation) -> Option<pb::Step> {
 pub(super) fn step(pb::Step { attempt, step }: pb::Step) -> Result<Operation, Malformed> {
     let step = match step.ok_or(Malformed::Missing("the kind of a step"))? {
         Wire::Read(needs_value) => return Ok(Operation::Look(needs_value)),
-        Wire::Lock(pb::LockStep { age, position, needs_value, condition, stamps }) => {
-            let (age, condition) = (convert::version(age), convert::condition(condition)?);
-            Step::Lock(LockStep { age, position, needs_value, condition, stamps: bounded(stamps).max(1) })
+        Wire::Lock(pb::LockStep { age, position, needs_value, stamps }) => {
+            let age = convert::version(age);
+            let stamps = stamps.clamp(1, MAX_MEMBERS as u32) as u16;
+            Step::Lock(LockStep { age, position, needs_value, stamps })
         }
         Wire::Release(version) => Step::Release(convert::version(Some(version))),
         Wire::Propose(record) => Step::Propose(convert::record(record, Stamp::MAX)?),
@@ -55,35 +55,16 @@ pub(super) fn step(pb::Step { attempt, step }: pb::Step) -> Result<Operation, Ma
     Ok(Operation::Step(AttemptId(u128::from_be_bytes(attempt)), Box::new(step)))
 }
 
-pub(super) fn reply_to(
-    Reply { version, record, epoch, value, value_bytes, stamps, .. }: Reply,
-) -> pb::Stepped {
+pub(super) fn reply_to(Reply { version, record, epoch, value, value_bytes, .. }: Reply) -> pb::Stepped {
     let (version, record) = (Some(convert::version_to(version)), record.map(|it| convert::record_to(*it)));
-    pb::Stepped {
-        version,
-        record,
-        epoch,
-        yielded: value,
-        value_bytes: value_bytes as u32,
-        stamps: stamps.into(),
-    }
+    pb::Stepped { version, record, epoch, yielded: value, value_bytes: value_bytes as u32 }
 }
 
 /// The reverse of [`reply_to`]; `None` if the reply is invalid. It doesn't move this node's clock.
 pub(super) fn reply(
-    pb::Stepped { version, record, epoch, yielded, value_bytes, stamps }: pb::Stepped,
+    pb::Stepped { version, record, epoch, yielded, value_bytes }: pb::Stepped,
 ) -> Option<Reply> {
     let record = record.map(|record| convert::record(record, Stamp::MAX).map(Box::new)).transpose().ok()?;
     let reply = Reply::new(RequestKind::Step, convert::version(version), Consistency::Quorum, epoch);
-    Some(Reply {
-        record,
-        value: yielded,
-        value_bytes: value_bytes as usize,
-        stamps: bounded(stamps),
-        ..reply
-    })
-}
-
-fn bounded(stamps: u32) -> u16 {
-    stamps.min(MAX_MEMBERS as u32) as u16
+    Some(Reply { record, value: yielded, value_bytes: value_bytes as usize, ..reply })
 }

@@ -1,4 +1,4 @@
-//! The metrics of a node whose replica sets have logs.
+//! The metrics of a node's replica sets.
 
 use super::{Metrics, histogram, labeled};
 use crate::core::sets::Signals;

@@ -1,4 +1,4 @@
-//! Notices that clients wait for this node, so that handoff, repair and backups give way to them.
+//! Notices that clients wait for this node, so that backups give way to them.
 //!
 //! Its own clients wait in its queue. Those of other nodes wait for its commits.
 
@@ -17,13 +17,12 @@ impl Owner {
         self.busy_until_ms.store((now + LATELY).as_millis() as u64, Ordering::Relaxed);
     }
 
-    /// See [`Driver::is_busy`](upkeep::Driver::is_busy).
-    pub(in crate::store) fn is_busy(&self) -> bool {
+    fn is_busy(&self) -> bool {
         self.ring.now() < Moment::from_millis(self.busy_until_ms.load(Ordering::Relaxed))
             || self.committer().is_ok_and(|committer| committer.watchdog().was_slow_within(LATELY))
     }
 
-    /// Reads a page for a backup or for another node's upkeep. Then it pauses, if this node is busy.
+    /// Reads a page. Then it pauses, if this node is busy.
     pub(super) async fn giving_way<T>(&self, read: impl Future<Output = T>) -> T {
         let began = self.ring.now();
         let page = read.await;

@@ -21,8 +21,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 
-/// How often a node looks whether it has copied the segments that it gets.
+/// How often a node looks whether it has copied the segments that it gets, or handed its sets over.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
+
+/// A node that stops waits at most this long for other leaders. A handover takes one resend interval, unless the disk
+/// hangs.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A node says why it waits if no part of its new segments has arrived for this long.
+const WAITS_AFTER: Duration = Duration::from_secs(2);
 
 /// The executor of a running node.
 pub(in crate::store) type NodeExecutor = Executor<Arc<Buffer<AnyEngine>>>;
@@ -145,9 +152,12 @@ impl Owner {
             return;
         }
         self.executor.send(Event::Inputs(vec![Input::Stop]));
-        while self.executor.inspect(NodeExecutor::is_handing_over).await == Some(true) {
-            tokio::time::sleep(LOOK_EVERY).await;
-        }
+        let handed_over = async {
+            while self.executor.inspect(NodeExecutor::is_handing_over).await == Some(true) {
+                tokio::time::sleep(LOOK_EVERY).await;
+            }
+        };
+        let _or_the_others_take_over = tokio::time::timeout(HANDOVER_TIMEOUT, handed_over).await;
     }
 
     /// Deletes the files of a damaged engine if this node is full, and other owners have all that it has lost.
@@ -173,6 +183,8 @@ impl Owner {
             layout.member(self.ring.me).is_some_and(|member| member.standing == Standing::Leaving);
         // The scrub before has counted its own steps.
         let scrubbed = progress.steps.load(Ordering::Relaxed);
+        let mut moved = self.ring.now();
+        let mut has_logged = false;
         self.executor.send(Event::Inputs(vec![Input::Check(layout.epoch)]));
         let look = |executor: &NodeExecutor| {
             (executor.gathered(), executor.has_checked(), executor.has_deferred_writes())
@@ -181,13 +193,23 @@ impl Owner {
         {
             progress.done.store(done as u64, Ordering::Relaxed);
             progress.total.store(total as u64, Ordering::Relaxed);
-            progress.steps.store(scrubbed + self.executor.fetched.load(Ordering::Relaxed), Ordering::Relaxed);
+            let steps = scrubbed + self.executor.fetched.load(Ordering::Relaxed);
+            if progress.steps.swap(steps, Ordering::Relaxed) < steps {
+                moved = self.ring.now();
+            }
             if done == total && has_checked && !(is_leaving && has_deferred_writes) {
                 return true;
             }
             // The proposer then gives it no segments. A ReadNew can't be given up.
             if done < total && self.is_full() && layout.phase == Phase::Dual {
                 return false;
+            }
+            let waits = done < total && self.ring.now() >= moved + WAITS_AFTER;
+            if waits && !has_logged && !self.ring.location().census(layout).down.is_empty() {
+                has_logged = true;
+                news!(
+                    "taking over segments has to wait: an owner that may have a good copy is down: start it, or remove it"
+                );
             }
             tokio::time::sleep(LOOK_EVERY).await;
         }

@@ -1,4 +1,4 @@
-//! Decides whether values have expired, for scans, watches and upkeep: by the [time of the
+//! Decides whether values have expired, for scans and watches: by the [time of the
 //! ring](crate::core::record::wall).
 //!
 //! A scan takes that time *before* it asks the owners. A later one could call a value expired that was renewed in time,

@@ -1,14 +1,11 @@
 //! The owner's work in the background: it watches the disk and the clock, and frees space while it is full.
 
 use super::Owner;
-use crate::core::USES_LOG;
 use crate::core::ring::node::NodeId;
 use crate::store::blocking;
 use crate::store::commit::disk_watchdog;
-use crate::store::error::StoreError;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::Instant;
 
 /// How often the node saves the clock's mark if needed, and checks the disk and its free space.
 const CHECK: Duration = Duration::from_secs(1);
@@ -16,12 +13,6 @@ const CHECK: Duration = Duration::from_secs(1);
 /// How often the engine deletes files that it no longer needs, while values are refused. This is often, because each
 /// compaction leaves some files, and deletes are refused too if they fill the disk.
 const DELETE_FILES: Duration = Duration::from_secs(1);
-
-/// The pause between two searches for expired values.
-const SEARCH: Duration = Duration::from_secs(1);
-
-/// The pause is also at least so many times as long as the last search, which reads all keys.
-const SEARCH_SHARE: u32 = 10;
 
 /// In one of this many rounds, the engine frees the space of deleted keys instead. This is seldom, because it rewrites
 /// all data that is left.
@@ -33,7 +24,7 @@ impl Owner {
         let watch_engine = async {
             self.storage_error(&disk_watchdog::death(&self.engine, self.ring.location().every(CHECK)).await)
         };
-        tokio::join!(watch_engine, self.watch_disk(), self.maintain(), self.reclaim(), self.expire());
+        tokio::join!(watch_engine, self.watch_disk(), self.maintain(), self.reclaim());
     }
 
     /// Logs when the disk hangs. Separate from [`Owner::maintain`], which may itself wait for the disk.
@@ -77,7 +68,7 @@ impl Owner {
     async fn reclaim(self: &Arc<Self>) {
         for round in (1..=RECLAIM_EVERY).cycle() {
             self.ring.location().pause(DELETE_FILES).await;
-            if USES_LOG && self.is_full() {
+            if self.is_full() {
                 self.make_space_to_heal().await;
             }
             let Some(free) = self.is_full().then(|| self.space.free_bytes()).flatten() else { continue };
@@ -96,39 +87,5 @@ impl Owner {
                 tracing::warn!(%error, "could not free disk space that the engine doesn't need");
             }
         }
-    }
-
-    /// While values are refused, frees the space of expired ones.
-    async fn expire(self: &Arc<Self>) {
-        let mut searched_for = Duration::ZERO;
-        loop {
-            self.ring.location().pause(SEARCH.max(searched_for * SEARCH_SHARE)).await;
-            if !self.is_full() {
-                continue;
-            }
-            let began = Instant::now();
-            if let Err(error) = self.free_expired().await {
-                tracing::debug!(%error, "could not free the space of expired values");
-            }
-            searched_for = began.elapsed();
-        }
-    }
-
-    /// Frees the space of all expired values on this node.
-    pub(in crate::store) async fn free_expired(self: &Arc<Self>) -> Result<(), StoreError> {
-        // The sets do that at each collection.
-        if USES_LOG {
-            return Ok(());
-        }
-        let now_ms = self.saved_time().await?;
-        for slot in self.ring.layout()?.slots(self.ring.me) {
-            let space = self.space.clone();
-            self.with_replica(move |replica| {
-                space.look(replica);
-                replica.free_expired(slot, now_ms)
-            })
-            .await?;
-        }
-        Ok(())
     }
 }

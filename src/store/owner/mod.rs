@@ -1,9 +1,9 @@
 //! This node as an owner of keys: all that reads or writes its own replica.
 //!
-//! `questions` answers coordinators, and `scans` reads parts of segments for their scans. [`segments`] serves handoff
-//! and repair. `expiry` has the time by which values have expired, and `housekeeping` watches the disk and frees space.
-//! `sending` counts what a leaving node has sent, and `snapshots` answers backups. `busy` tells when such work has to
-//! give way to clients. `executor` leads to the replica sets, if these are in use.
+//! `executor` leads to the replica sets. `questions` answers coordinators, and `scans` reads parts of segments for their
+//! scans. [`segments`] serves digests, and the merge of an upgrade. `expiry` has the time by which values have expired,
+//! and `housekeeping` watches the disk and frees space. `sending` counts what a leaving node has sent, and `snapshots`
+//! answers backups. `busy` tells when these have to give way to clients.
 
 mod busy;
 pub(super) mod executor;
@@ -15,31 +15,25 @@ pub(crate) mod segments;
 mod sending;
 mod snapshots;
 
-pub(super) use questions::{Unasked, paired};
-
-use super::blocking;
 use super::commit::committer::{AnyEngine, Committer};
 use super::commit::free_space::{FreeSpace, SpaceGuard};
 use super::error::StoreError;
 use super::ring::{Ring, no_member};
-use crate::core::USES_LOG;
 use crate::core::executor::Input;
 use crate::core::record::clock::Clock;
 use crate::core::replica::{Refusal, Replica};
-use crate::core::ring::layout::Layout;
+use crate::core::ring::layout::{Layout, Phase};
 use crate::core::ring::node::Generation;
+use crate::core::ring::token::Slot;
 use crate::core::sets::Placement;
 use crate::location::state::NodeState;
 use crate::location::tasks;
 use crate::storage::StorageError;
 use crate::storage::vault::Vault;
-use std::sync::atomic::AtomicU64;
+use crate::text::counted;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
-
-/// The pause before a node tries again to delete old segments from a full disk.
-const TIDY_AGAIN: Duration = Duration::from_secs(1);
 
 /// See the module's documentation.
 pub(crate) struct Owner {
@@ -57,8 +51,6 @@ pub(crate) struct Owner {
     /// It starts with the first layout.
     committer: OnceLock<Committer>,
     pub(super) space: Arc<SpaceGuard>,
-    /// Limits the questions that wait until this node has installed a newer layout.
-    ahead: Arc<Semaphore>,
     /// Limits the nodes that read segments from this one at the same time.
     pullers: Arc<Semaphore>,
     /// Limits the pages of scans that are read or wait for a thread.
@@ -68,6 +60,8 @@ pub(crate) struct Owner {
     /// Limits the threads that look for empty segments.
     bitmap_builders: Arc<Semaphore>,
     pub(super) sending: sending::Sending,
+    /// The keys that it had copied when the present transition began.
+    copied_before: AtomicU64,
     /// Until when its queue makes it count as [`busy`], by the steady clock.
     busy_until_ms: AtomicU64,
     /// Why the storage failed, once it has.
@@ -92,12 +86,12 @@ impl Owner {
             starts_with_old_data: state.layout.as_deref().is_some_and(Layout::awaits_upgrade),
             committer: OnceLock::new(),
             space: Arc::new(SpaceGuard::new(free_space)),
-            ahead: Arc::new(Semaphore::new(questions::MAX_AHEAD)),
             pullers: Arc::new(Semaphore::new(segments::MAX_PULLERS)),
             pages: Semaphore::new(scans::MAX_PAGES),
             page_readers: Semaphore::new(scans::PAGE_READERS),
             bitmap_builders: Arc::new(Semaphore::new(scans::BITMAP_BUILDERS)),
             sending: sending::Sending::default(),
+            copied_before: AtomicU64::new(0),
             busy_until_ms: AtomicU64::new(0),
             failed: watch::Sender::default(),
         }
@@ -118,8 +112,7 @@ impl Owner {
         Ok(())
     }
 
-    /// Switches to a layout. The segments that belong to other nodes since then are deleted later, once a majority of
-    /// the members reports it.
+    /// Switches to a layout. Blocks.
     pub(super) fn install(&self, layout: Arc<Layout>) -> Result<(), StorageError> {
         let committer = match self.committer.get() {
             Some(committer) => committer,
@@ -129,7 +122,7 @@ impl Owner {
                     Arc::new(Replica::new(self.ring.me, self.engine.clone(), layout.clone(), clock)?);
                 self.space.look(&replica);
                 let first =
-                    Committer::start(replica, self.vault.clone(), self.space.clone(), self.failed.clone())?;
+                    Committer::new(replica, self.vault.clone(), self.space.clone(), self.failed.clone());
                 if layout.has_logs() {
                     // The replica must not answer before it knows the tails.
                     self.open_executor(first.replica())?;
@@ -141,18 +134,30 @@ impl Owner {
         let before = committer.replica().layout();
         let is_newer = layout.epoch > before.epoch;
         committer.replica().install(layout.clone());
+        if is_newer {
+            self.log_received(committer.replica(), &before, &layout);
+        }
         if layout.awaits_upgrade() {
             committer.replica().prepare_for_merge()?;
         } else if before.awaits_upgrade() {
             self.open_executor(committer.replica())?;
-        } else if USES_LOG {
+        } else {
             let placement = is_newer.then(|| Input::Install(Arc::new(Placement::new(layout))));
             self.executor.send(executor::Event::Inputs(Vec::from_iter(placement)));
-        } else if !committer.replica().unneeded(&layout).is_empty() {
-            // This may take long, and no request has to wait for it.
-            tasks::spawn(tidy(self.ring.clone(), committer.clone(), layout));
         }
         Ok(())
+    }
+
+    /// Says at the end of a transition how many keys this node has copied for it.
+    fn log_received(&self, replica: &Replica<AnyEngine>, before: &Layout, layout: &Layout) {
+        if before.phase == Phase::Stable {
+            self.copied_before.store(replica.copied_keys(), Ordering::Relaxed);
+        }
+        let is_new = |slot: &Slot| before.current_owners(slot.segment).all(|id| id != self.ring.me);
+        if layout.phase == Phase::Stable && layout.slots(self.ring.me).iter().any(is_new) {
+            let keys = replica.copied_keys() - self.copied_before.load(Ordering::Relaxed);
+            news!("received {}", counted(keys, "key"));
+        }
     }
 
     pub(super) fn committer(&self) -> Result<&Committer, StoreError> {
@@ -172,20 +177,9 @@ impl Owner {
         self.failed.borrow().is_some() || self.committer().is_ok_and(|it| it.watchdog().hangs())
     }
 
-    /// Saves the clock's mark if it is due: see [`Committer::cover_clock`].
-    pub(super) async fn cover_clock(&self) -> Result<(), StoreError> {
-        let covered = self.committer()?.cover_clock().await;
-        covered.map_err(|error| self.storage_error(&error))
-    }
-
-    /// Makes all writes durable and saves the clock, because the node stops. Blocks.
+    /// Makes all writes durable, because the node stops. Blocks.
     pub(crate) fn flush(&self) -> Result<(), StorageError> {
-        self.engine.sync()?;
-        // The earlier mark is safe too, so a full disk doesn't make the stop fail.
-        if let Some(Err(error)) = self.committer.get().map(Committer::lower_mark) {
-            tracing::debug!("the clock was not saved, so it will start some seconds ahead: {error}");
-        }
-        Ok(())
+        self.engine.sync()
     }
 
     /// Runs blocking work outside of the async runtime. If the work panics, only this call fails.
@@ -198,19 +192,18 @@ impl Owner {
         done.map_err(|error| StoreError::Internal(format!("an internal error on this node: {error}")))?
     }
 
-    /// The same for work that needs only the replica. It may write, so it waits for a barrier.
+    /// The same for work that needs only the replica.
     pub(super) async fn with_replica<T: Send + 'static>(
         self: &Arc<Self>,
         work: impl FnOnce(&Replica<AnyEngine>) -> Result<T, Refusal> + Send + 'static,
     ) -> Result<T, StoreError> {
-        self.committer()?.pass_barrier().await;
         self.blocking(|owner| work(owner.replica()?).map_err(|refusal| owner.refused(&refusal))).await
     }
 
     /// The error for a refusal. If the engine has failed, the node stops.
     pub(super) fn refused(&self, refusal: &Refusal) -> StoreError {
         match refusal {
-            Refusal::Stale(_) | Refusal::Behind(_) | Refusal::NotHeld(_) | Refusal::NotCollecting(_) => {
+            Refusal::Stale(_) | Refusal::Behind(_) | Refusal::NotHeld(_) => {
                 StoreError::Impossible(refusal.to_string())
             }
             Refusal::Lost(_) => StoreError::unavailable(refusal.to_string()),
@@ -246,22 +239,5 @@ impl Owner {
         let mut failed = self.failed.subscribe();
         // This can't fail, because the sender is still there.
         failed.wait_for(Option::is_some).await.ok().and_then(|why| why.clone()).unwrap_or_default()
-    }
-}
-
-/// Deletes the slots that this node doesn't own in a layout, once a majority reports that layout. On a full disk it
-/// tries again until the next layout takes over.
-async fn tidy(ring: Arc<Ring>, committer: Committer, layout: Arc<Layout>) {
-    if !ring.location().is_agreed(&layout).await {
-        return;
-    }
-    loop {
-        let (replica, tidied) = (committer.replica().clone(), layout.clone());
-        match blocking::run(move || replica.tidy(&tidied)).await {
-            Ok(()) => return,
-            Err(StorageError::NoSpace { .. }) if committer.replica().layout().epoch != layout.epoch => return,
-            Err(StorageError::NoSpace { .. }) => ring.location().pause(TIDY_AGAIN).await,
-            Err(error) => return committer.fail(&error),
-        }
     }
 }

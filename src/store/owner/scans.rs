@@ -1,16 +1,15 @@
 //! Reads pages of scans from this node's replica, for itself and for others.
 
 use super::Owner;
-use crate::core::replica::batch::Batch;
 use crate::core::replica::count::Count;
-use crate::core::request::question::{Answer, Ask, Question, ScanPage, Stretch};
+use crate::core::request::question::{Answer, Question, ScanPage, Stretch};
 use crate::core::ring::node::NodeId;
 use crate::core::ring::segment_set::SegmentSet;
 use crate::core::ring::token::{Epoch, Segment};
 use crate::store::error::StoreError;
 use bytes::Bytes;
 use std::sync::Arc;
-use tokio::sync::{TryAcquireError, mpsc};
+use tokio::sync::TryAcquireError;
 
 /// The most pages that are read or wait for a thread.
 pub(super) const MAX_PAGES: usize = 64;
@@ -40,18 +39,16 @@ impl Owner {
         self.blocking(read).await
     }
 
-    /// Answers a question for a page, perhaps from disk. Returns nothing if too many pages are being read: the asking
+    /// Answers a question for a page, perhaps from disk. It gets silence if too many pages are being read, and the asking
     /// node retries.
-    pub(super) async fn page(self: &Arc<Self>, question: Batch) -> Vec<Answer> {
-        let Ok(_being_read) = self.pages.try_acquire() else { return Vec::new() };
-        let (done, mut later) = mpsc::channel(1);
-        let ask = |owner: &Owner| {
-            Ok(owner.committer()?.ask_here(question, None, |_| Box::new(move |_, it| _ = done.try_send(it))))
-        };
-        match self.read_pages(ask).await {
-            Ok(Some(answers)) => answers,
-            _ => later.recv().await.unwrap_or_default(),
-        }
+    pub(super) async fn page(self: &Arc<Self>, question: Question) -> Answer {
+        let Ok(_being_read) = self.pages.try_acquire() else { return Answer::Silence };
+        self.read_pages(move |owner| owner.answer_here(&question)).await.unwrap_or(Answer::Silence)
+    }
+
+    /// Blocks.
+    fn answer_here(&self, question: &Question) -> Result<Answer, StoreError> {
+        self.replica()?.answer(question).map_err(|error| self.storage_error(&error))
     }
 
     /// The segments that have no record with a prefix. If the caller gives up, a bitmap that was begun is still built
@@ -96,16 +93,13 @@ impl Owner {
         let _being_read = self.pages.try_acquire().map_err(busy)?;
         self.ring.reach(from, epoch).await?;
         self.read_pages(move |owner| {
-            let (committer, mut pages, mut bytes) = (owner.committer()?, Vec::new(), 0);
-            let allowance = Bytes::copy_from_slice(&(GROUP_BYTES as u32).to_be_bytes());
+            let mut pages = Vec::new();
+            let mut bytes = 0;
             for stretch in stretches {
                 let segment = stretch.segment;
-                let question = Question::new(epoch, Bytes::new(), Ask::Page(stretch));
-                let question = Batch::from(&Question { annex: allowance.clone(), ..question });
-                // A large page is left out. So is one with data that is not durable yet, whose answer would come later.
-                if let Some(mut answers) = committer.ask_here(question, None, |_| Box::new(|_, _| ()))
-                    && let Some(Answer::Page(page)) = answers.pop()
-                {
+                let question = Question::Page { epoch, stretch, allowance: Some(GROUP_BYTES as u32) };
+                // A large page is left out.
+                if let Answer::Page(page) = owner.answer_here(&question)? {
                     bytes += page.bytes();
                     pages.push((segment, page));
                 }

@@ -1,10 +1,8 @@
-//! The serving side of handoff and repair: sends pages of segments to nodes that copy them, and digests to nodes that
-//! compare them.
+//! Sends digests to tools and nodes that compare them, and pages of segments to the participants of an upgrade.
 
 use super::Owner;
-use crate::core::replica::digest::{Digest, PartSet};
-use crate::core::replica::handoff::Wanted;
-use crate::core::replica::repair::MAX_COMPARED;
+use crate::core::replica::Wanted;
+use crate::core::replica::digest::{Digest, MAX_COMPARED, PartSet};
 use crate::core::ring::token::{Epoch, Segment};
 use crate::location::tasks;
 use crate::store::error::StoreError;
@@ -23,11 +21,10 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 
-/// The size of a page that is sent to another node. It is large enough to be worth a message, and small enough that
-/// clients' writes hardly wait while the other node merges it.
+/// The size of a page that is sent to another node. It is large enough to be worth a message.
 const SENT_PAGE_BYTES: usize = 32 << 10;
 
-/// The size of a page that this node reads for itself, to compare its records or to offer them.
+/// The size of a page that this node reads for itself.
 pub(in crate::store) const READ_PAGE_BYTES: usize = 256 << 10;
 
 /// The most pages that wait to be sent while the next ones are read.
@@ -39,8 +36,8 @@ const SIGN_OF_LIFE: Duration = Duration::from_secs(1);
 /// How long a puller may take to receive a page. This is longer than the puller itself waits for one.
 const TAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The most nodes that are served at the same time. Each may hold a few pages. The others get an error, and ask another
-/// owner meanwhile.
+/// The most nodes that are served at the same time. Each may hold a few pages. The others get an error, and try
+/// again.
 pub(super) const MAX_PULLERS: usize = 64;
 
 /// The memory for one segment in an answer with digests, including the encoded copy.
@@ -177,9 +174,8 @@ async fn serve_segment(
         let asked = wanted.clone();
         let read =
             owner.with_replica(move |it| it.page_for(epoch, &asked, after.as_deref(), READ_PAGE_BYTES));
-        let page = owner.giving_way(read).await?;
+        let page = read.await?;
         after = page.next;
-        owner.sending.count(&page.records);
         let keyed = |(key, record)| KeyedRecord { key, record: Some(convert::record_to(record)) };
         let mut records = page.records.into_iter().map(keyed).peekable();
         loop {
@@ -230,9 +226,9 @@ mod tests {
 
     #[tokio::test]
     async fn an_unreadable_record_found_by_a_scan_stops_the_node() {
-        let mut engine = FaultyEngine::default();
-        engine.hook.is_unreadable = true;
-        let store = member_with(ring_of(1, 3, 4), Arc::new(engine), None).await;
+        let engine = Arc::new(FaultyEngine::default());
+        let store = member_with(ring_of(1, 3, 4), engine.clone(), None).await;
+        engine.hook.is_unreadable.store(true, std::sync::atomic::Ordering::Relaxed);
         let epoch = store.ring.layout().unwrap().epoch;
         let page = store.owner.with_replica(move |replica| replica.snapshot(epoch, Segment(0), None, 1));
         let error = page.await.unwrap_err();

@@ -1,12 +1,11 @@
 //! Counts what this node sends to new owners while it leaves.
 
-use crate::core::record::Record;
 use crate::core::record::database::is_tree_part;
 use crate::core::ring::layout::{Layout, Phase, Standing};
 use crate::core::ring::leave::Sent;
 use crate::core::ring::node::NodeId;
+use crate::core::sets::{Body, Message};
 use crate::store::commit::committer::AnyEngine;
-use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -32,12 +31,15 @@ impl Sending {
         self.0.lock().get_or_insert((sent, Instant::now()));
     }
 
-    /// Counts a page.
-    pub(super) fn count(&self, records: &[(Bytes, Record)]) {
-        let Some((sent, _)) = &mut *self.0.lock() else { return };
-        for (key, record) in records {
-            sent.keys += u64::from(record.value.is_some() && !is_tree_part(key));
-            sent.bytes += (key.len() + record.value.as_ref().map_or(0, Bytes::len)) as u64;
+    /// Counts the pages among the messages for another node.
+    pub(in crate::store) fn count(&self, messages: &[Message]) {
+        for message in messages {
+            let Body::Fetched(page) = &message.body else { continue };
+            let Some((sent, _)) = &mut *self.0.lock() else { return };
+            for (key, record) in &page.records {
+                sent.keys += u64::from(record.value.is_some() && !is_tree_part(key));
+                sent.bytes += (key.len() + record.value_bytes()) as u64;
+            }
         }
     }
 

@@ -4,24 +4,23 @@ use super::Peers;
 use super::inbound_links::InboundLink;
 use crate::core::coordinator::{Declined, Operation, Reply};
 use crate::core::record::clock::Stamp;
-use crate::core::replica::batch::{Batch, Kind};
-use crate::core::request::question::Answer;
+use crate::core::request::question::{Answer, Question};
 use crate::core::ring::layout::Layout;
 use crate::core::ring::node::NodeId;
 use crate::store::calls::{Call, Recipient, deadline_of};
 use crate::store::error::StoreError;
 use crate::store::links::messages::{self, answer_to, result_to};
-use crate::store::links::{Forward, flat, greeting};
-use crate::store::owner::{Unasked, paired};
+use crate::store::links::{Forward, flat};
 use crate::store::watches::messages::{self as watches, hints_to};
 use crate::wire::answers::Answering;
 use crate::wire::budget::Held;
 use crate::wire::convert::{self, Malformed};
 use crate::wire::pipe::FRAME_ITEMS;
 use crate::wire::store::{self as pb, question};
-use crate::wire::trace::Trace;
+use futures_util::FutureExt;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tonic::Streaming;
 
@@ -29,18 +28,25 @@ use tonic::Streaming;
 /// waits then if this node is about to join the ring.
 pub(super) const HELLO: Duration = Duration::from_secs(3);
 
+/// A link isn't read while so many of its questions wait for the replica. Pages have a lower limit of their own, so
+/// only the pings for an executor that hangs for long reach this one.
+const MAX_WAITING_QUESTIONS: usize = 4096;
+
 /// Queues the answers of a link. Cheap to clone.
 #[derive(Clone)]
 struct AnswerSender {
     queue: Answering<pb::LinkResponse>,
+    /// See [`MAX_WAITING_QUESTIONS`].
+    waiting: Arc<Semaphore>,
 }
 
 impl AnswerSender {
+    fn new(queue: Answering<pb::LinkResponse>) -> Self {
+        AnswerSender { queue, waiting: Arc::new(Semaphore::new(MAX_WAITING_QUESTIONS)) }
+    }
+
     /// Sends an answer of this node's replica.
     fn answer(&self, number: u64, answer: Answer) {
-        if let Some(write) = flat::answer_to(number, &answer) {
-            return self.queue.send_flat(write);
-        }
         self.message(number, answer_to(answer));
     }
 
@@ -97,13 +103,12 @@ impl Peers {
             Ok(hello)
         };
         let hello = stranger.keeps(hello).await?;
-        greeting::check_hello(&hello)?;
         let from = self.greeted(&hello.from, &hello.to, &hello.ring_id)?;
         let mut link = match self.ring.layout()?.is_member(from) {
             true => self.inbound_links.take(Some(from)),
             false => stranger,
         };
-        let answers = AnswerSender { queue: queue.clone() };
+        let answers = AnswerSender::new(queue.clone());
         let questions = async {
             while let Some(frame) = queue.next(&mut frames).await? {
                 self.answer_all(from, frame, &answers).await?;
@@ -143,7 +148,7 @@ impl Peers {
         answers: &AnswerSender,
     ) -> Result<(), StoreError> {
         let arrived = Instant::now();
-        let mut batches = Vec::new();
+        let mut questions = Vec::new();
         let mut calls = Vec::with_capacity(FRAME_ITEMS.min(frame.flat.len() / flat::REQUEST_BYTES));
         let latest = self.ring.location().clocks().latest_accepted();
         let mut take = |number, forward: Result<_, _>| match forward
@@ -158,13 +163,14 @@ impl Peers {
             take(number, item.request());
         }
         for pb::Question { number, ask } in frame.questions {
-            match ask.ok_or(Malformed::Missing("a question"))? {
-                question::Ask::Batch(pb::BatchQuestion { epoch, items, large_value }) => {
-                    let batch =
-                        Batch::received(epoch, items, large_value).ok_or(Malformed::Range("a batch"))?;
-                    let numbers = (0..batch.count() as u64).map(|at| number.wrapping_add(at)).collect();
-                    batches.push((batch, numbers));
-                }
+            let Some(ask) = ask else {
+                // A later version has added its kind.
+                answers.answer(number, Answer::Silence);
+                continue;
+            };
+            match ask {
+                question::Ask::Ping(_) => questions.push((number, Question::Ping)),
+                question::Ask::ReadPage(page) => questions.push((number, messages::page_question(page)?)),
                 question::Ask::Forward(forward) => take(number, messages::forward(*forward)),
                 question::Ask::Poll(poll) => {
                     let (poll, watches, answers) =
@@ -185,7 +191,9 @@ impl Peers {
         let waits = calls.extract_if(.., |call| call.request.operation == Operation::Wait).collect();
         self.begin(waits, answers);
         self.begin(calls, answers);
-        self.ask_replica(from, batches, latest, answers).await;
+        for (number, question) in questions {
+            self.ask_replica(from, number, question, answers).await;
+        }
         Ok(())
     }
 
@@ -210,7 +218,7 @@ impl Peers {
         (arrived, latest): (Instant, Stamp),
     ) -> Result<Call, StoreError> {
         let Forward { request, window, timeout_ms, deadline_us, .. } = forward;
-        if window.is_some_and(|window| window.above() > latest) {
+        if window.is_some_and(|window| window.floor > latest) {
             return Err(StoreError::Declined(Declined::Window));
         }
         if let Operation::Offer(write) = &request.operation {
@@ -223,91 +231,86 @@ impl Peers {
         }
     }
 
-    /// Has this node's replica answer batches, whose questions have these numbers. Large values wait until the other
-    /// node has read those before them.
-    async fn ask_replica(
-        &self,
-        from: NodeId,
-        batches: Vec<(Batch, Vec<u64>)>,
-        latest: Stamp,
-        answers: &AnswerSender,
-    ) {
-        let sender = answers.clone();
-        let send = move |given: Vec<(u64, Answer)>| {
-            given.into_iter().for_each(|(number, answer)| sender.answer(number, answer));
-        };
-        let mut unasked = Unasked::new();
-        for (batch, numbers) in batches {
-            let groups = batch.split(numbers, |item| {
-                if let (Some(trace), Some(what)) = (item.trace, asked_of_replica(item.kind)) {
-                    Trace::from(trace).say(format_args!("node {from:.8} asks this one to {what}"));
-                }
-                if matches!(item.kind, Kind::Write | Kind::WriteBack) && self.requests.cache.is_in_use() {
-                    self.requests.cache.forget(&item.shared_key());
-                }
-                convert::stamp(item.newest_stamp(), latest).is_ok()
-            });
-            for (is_credible, batch, numbers) in groups {
-                // Only the questions whose stamps are too far ahead get no answer, because the link serves many others.
-                match is_credible {
-                    true => unasked.push_back((batch, numbers)),
-                    false => send(paired(numbers, Vec::new()).collect()),
-                }
-            }
+    /// Begins to answer a question for this node's replica. It waits only if the other node doesn't read its answers,
+    /// or has too many questions in progress.
+    async fn ask_replica(&self, from: NodeId, number: u64, question: Question, answers: &AnswerSender) {
+        if !answers.queue.wait_for_capacity().await {
+            return;
         }
-        send(self.owner.ask(from, &mut unasked, &send));
-        while !unasked.is_empty() && answers.queue.wait_for_capacity().await {
-            tokio::task::yield_now().await;
-            send(self.owner.ask(from, &mut unasked, &send));
+        let mut answer = Box::pin(self.owner.clone().answer(from, question));
+        if let Some(answer) = (&mut answer).now_or_never() {
+            return answers.answer(number, answer);
         }
-    }
-}
-
-/// What a question asks of this node's replica, for the log.
-fn asked_of_replica(kind: Kind) -> Option<&'static str> {
-    match kind {
-        Kind::Write | Kind::WriteBack => Some("store a record"),
-        Kind::Read | Kind::Version => Some("read a record"),
-        Kind::Prepare => Some("lock the key for a conditional write"),
-        Kind::Page => None,
+        let permit = answers.waiting.clone().acquire_owned().await;
+        let answers = answers.clone();
+        tokio::spawn(async move {
+            answers.answer(number, answer.await);
+            drop(permit);
+        });
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::request::question::{Ask, Question};
+    use crate::core::record::{Record, Version};
+    use crate::core::request::question::{Direction, ScanPage, Stretch};
+    use crate::core::ring::token::Segment;
     use crate::core::testing::ring_of;
+    use crate::store::Store;
     use crate::store::tests::member_of;
     use crate::wire::answers::Answers;
-    use crate::wire::store::answer;
-    use futures_util::StreamExt;
+    use crate::wire::store::store_peer_service_client::StorePeerServiceClient;
+    use futures_util::{StreamExt, stream};
+    use tonic::Code;
+
+    /// The answers to the questions of one frame, in the order of the questions.
+    async fn answers_to(store: &Store, asks: Vec<Option<question::Ask>>) -> Vec<Answer> {
+        let (queue, frames) = Answers::channel(Default::default());
+        let questions = (0..).zip(asks).map(|(number, ask)| pb::Question { number, ask }).collect();
+        let frame = pb::LinkRequest { questions, ..Default::default() };
+        store.peers.answer_all(NodeId(2), frame, &AnswerSender::new(queue)).await.unwrap();
+        let mut answers: Vec<_> =
+            frames.flat_map(|frame| stream::iter(frame.unwrap().answers)).collect().await;
+        answers.sort_by_key(|answer| answer.number);
+        answers.into_iter().map(|answer| messages::answer(answer.answer.unwrap(), Stamp::MAX)).collect()
+    }
 
     #[tokio::test]
-    async fn a_stamp_too_far_ahead_is_refused_and_does_not_move_the_clock() {
-        let layout = ring_of(1, 3, 4);
+    async fn pings_and_pages_are_answered_and_an_unknown_question_gets_silence() {
+        let layout = ring_of(1, 1, 4);
         let store = member_of(layout.clone()).await;
-        let (queue, mut answers) = Answers::channel(Default::default());
-        let record =
-            pb::Record { version: Some(pb::Version { hlc: u64::MAX, node: 2 }), ..Default::default() };
-        let write = Ask::Write(convert::record(record.clone(), Stamp::MAX).unwrap().into());
-        let (epoch, items, large_value) = Batch::from(&Question::new(layout.epoch, "k", write)).into_parts();
-        let ask = question::Ask::Batch(pb::BatchQuestion { epoch, items, large_value });
-        let question = pb::Question { number: 1, ask: Some(ask) };
-        let frame = pb::LinkRequest { questions: vec![question], ..Default::default() };
-        store.peers.answer_all(NodeId(2), frame, &AnswerSender { queue }).await.unwrap();
-        let answer = answers.next().await.unwrap().unwrap().answers.remove(0).answer;
-        std::assert_matches!(answer, Some(answer::Answer::Silence(_)));
-        let version = record.version.unwrap();
-        for answer in [
-            answer::Answer::Superseded(version),
-            answer::Answer::Version(version),
-            answer::Answer::Accepted(version),
-            answer::Answer::Record(record),
-        ] {
-            let latest = store.ring.location().clocks().latest_accepted();
-            assert_eq!(messages::answer(answer, latest), Answer::Silence);
-        }
-        assert!(store.owner.replica().unwrap().clock().last() < u64::MAX);
+        let stretch = Stretch {
+            segment: Segment(0),
+            prefix: "a".into(),
+            after: "ab".into(),
+            direction: Direction::Forward,
+            keys_only: false,
+            max_bytes: 100,
+        };
+        let page = |epoch| Question::Page { epoch, stretch: stretch.clone(), allowance: Some(100) };
+        let known = [Question::Ping, page(layout.epoch), page(layout.epoch - 1)];
+        let asks = [None].into_iter().chain(known.map(messages::question_to).map(Some)).collect();
+        let empty = Answer::Page(ScanPage { records: Vec::new(), last: true });
+        assert_eq!(
+            answers_to(&store, asks).await,
+            [Answer::Silence, Answer::Pong, empty, Answer::Stale(layout.epoch)]
+        );
+    }
+
+    #[test]
+    fn a_page_with_a_stamp_too_far_ahead_counts_as_silence() {
+        let records = vec![("k".into(), Record::tombstone(Version { hlc: 8, node: 2 }))];
+        let page = Answer::Page(ScanPage { records, last: true });
+        assert_eq!(messages::answer(answer_to(page.clone()), 8), page);
+        assert_eq!(messages::answer(answer_to(page), 7), Answer::Silence);
+    }
+
+    #[tokio::test]
+    async fn a_link_of_an_older_node_is_refused_before_it_is_accepted() {
+        let store = member_of(ring_of(1, 1, 4)).await;
+        let mut peer = StorePeerServiceClient::new(store.peers.service());
+        let refusal = peer.link(stream::pending()).await.unwrap_err();
+        assert_eq!(refusal.code(), Code::FailedPrecondition, "{refusal}");
     }
 }

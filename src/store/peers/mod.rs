@@ -1,8 +1,8 @@
 //! What this node does for other nodes.
 //!
 //! `answering` serves their [links](super::links), and `inbound_links` limits how many they may open. `service` is the
-//! gRPC service for links, and for handoff, repair and garbage collection. All work is done by the other parts.
-//! `replication` receives the messages of the replica sets.
+//! gRPC service for links, scans and upgrades. `replication` receives the messages of the replica sets. All work is
+//! done by the other parts.
 
 mod answering;
 mod inbound_links;
@@ -13,7 +13,6 @@ use super::owner::Owner;
 use super::redis::Redis;
 use super::requests::Requests;
 use super::ring::Ring;
-use super::upkeep::Upkeep;
 use super::watches::Watches;
 use inbound_links::InboundLinks;
 use std::sync::Arc;
@@ -26,10 +25,8 @@ pub(crate) struct Peers {
     requests: Arc<Requests>,
     watches: Arc<Watches>,
     redis: Arc<Redis>,
-    upkeep: Arc<Upkeep>,
     inbound_links: InboundLinks,
-    /// `None` unless the replica sets have logs.
-    replication: Option<replication::Inbound>,
+    replication: replication::Inbound,
 }
 
 impl Peers {
@@ -39,27 +36,22 @@ impl Peers {
         requests: Arc<Requests>,
         watches: Arc<Watches>,
         redis: Arc<Redis>,
-        upkeep: Arc<Upkeep>,
         deliver: replication::Deliver,
     ) -> Self {
-        let replication = crate::core::USES_LOG.then(|| replication::Inbound::new(deliver));
         Peers {
             ring,
             owner,
             requests,
             watches,
             redis,
-            upkeep,
             inbound_links: InboundLinks::default(),
-            replication,
+            replication: replication::Inbound::new(deliver),
         }
     }
 
     /// Closes the links from other nodes.
     pub(super) fn close(&self) {
         self.inbound_links.end();
-        if let Some(replication) = &self.replication {
-            replication.close();
-        }
+        self.replication.close();
     }
 }

@@ -58,7 +58,6 @@ pub(super) struct Inbound {
 /// The receiving end of one stream.
 struct Receiver<'a> {
     peers: &'a Peers,
-    inbound: &'a Inbound,
     frames: Streaming<ReplicateRequest>,
     activity: &'a Activity,
     /// Whether the log has said that this stream has an invalid message.
@@ -82,18 +81,14 @@ impl Peers {
     pub(super) fn accept_replication(
         &self,
         request: Request<Streaming<ReplicateRequest>>,
-    ) -> Result<Response<Streamed<ReplicateResponse>>, StoreError> {
-        let Some(inbound) = self.replication.clone() else {
-            return Err(StoreError::Unsupported("this node has no replicated logs".into()));
-        };
+    ) -> Response<Streamed<ReplicateResponse>> {
         let peers = self.clone();
-        let stranger = inbound.streams.take(None);
+        let stranger = self.replication.streams.take(None);
         let activity = Activity::new(request.extensions().get().cloned().unwrap_or_default());
         let (answers, answered) = mpsc::channel(1);
         tasks::spawn(async move {
             let frames = request.into_inner();
-            let receiver =
-                Receiver { peers: &peers, inbound: &inbound, frames, activity: &activity, has_warned: false };
+            let receiver = Receiver { peers: &peers, frames, activity: &activity, has_warned: false };
             let ended = tokio::select! {
                 biased;
                 never = activity.acknowledge(&answers) => match never {},
@@ -105,7 +100,7 @@ impl Peers {
                 let _sender_reads_nothing = answers.try_send(Err(error));
             }
         });
-        Ok(streamed(ReceiverStream::new(answered)))
+        streamed(ReceiverStream::new(answered))
     }
 }
 
@@ -126,7 +121,7 @@ impl Receiver<'_> {
         let (from, layout) = stranger.keeps(self.hello()).await?;
         let mut stream = if layout.is_member(from) {
             drop(stranger);
-            self.inbound.streams.take(Some(from))
+            self.peers.replication.streams.take(Some(from))
         } else {
             stranger
         };
@@ -181,7 +176,7 @@ impl Receiver<'_> {
             }
             if !messages.is_empty() {
                 held.resize(bytes + size_of_val(&messages[..]));
-                (self.inbound.deliver)(from, messages, held);
+                (self.peers.replication.deliver)(from, messages, held);
             }
         }
         Ok(())
@@ -193,7 +188,7 @@ impl Receiver<'_> {
         if bytes > MAX_BATCH_BYTES {
             return Err(Malformed::Range("the size of a batch").into());
         }
-        let budget = &self.inbound.budget;
+        let budget = &self.peers.replication.budget;
         let reserved = bytes.min(MAX_RESERVED_BYTES);
         let held = match budget.hold(reserved) {
             Ok(held) => held,

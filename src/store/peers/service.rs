@@ -12,7 +12,7 @@ use crate::store::owner::{Owner, segments};
 use crate::store::requests::scan::GROUP;
 use crate::wire::MAX_MESSAGE_BYTES;
 use crate::wire::answers::Answers;
-use crate::wire::convert::{self, Malformed};
+use crate::wire::convert;
 use crate::wire::store as pb;
 use crate::wire::store::store_peer_service_server::{StorePeerService, StorePeerServiceServer};
 use futures_util::TryStreamExt;
@@ -35,6 +35,7 @@ impl StorePeerService for Peers {
         &self,
         request: Request<Streaming<pb::LinkRequest>>,
     ) -> Result<Response<Self::LinkStream>, Status> {
+        greeting::check_headers(request.metadata())?;
         let (sender, answers) = Answers::channel(request.extensions().get().cloned().unwrap_or_default());
         let (peers, frames) = (self.clone(), request.into_inner());
         let stranger = self.inbound_links.take(None);
@@ -47,7 +48,7 @@ impl StorePeerService for Peers {
         let with_time =
             move |frame| pb::LinkResponse { time_bound_ms: location.time_bound_ms().unwrap_or(0), ..frame };
         let mut accepted = Response::new(Box::pin(answers.map_ok(with_time)) as Self::LinkStream);
-        greeting::add_headers(accepted.metadata_mut());
+        greeting::add_header(accepted.metadata_mut());
         Ok(accepted)
     }
 
@@ -57,7 +58,7 @@ impl StorePeerService for Peers {
         &self,
         request: Request<Streaming<pb::ReplicateRequest>>,
     ) -> Result<Response<Self::ReplicateStream>, Status> {
-        Ok(self.accept_replication(request)?)
+        Ok(self.accept_replication(request))
     }
 
     type PullSegmentStream = Streamed<pb::PullSegmentResponse>;
@@ -71,30 +72,6 @@ impl StorePeerService for Peers {
             self.greeted_at(&*self.ring.layout_for_copies()?, &request.from, &request.to, &request.ring_id)?;
         self.ring.reach(from, request.epoch).await?;
         Ok(streamed(segments::serve(self.owner.clone(), request)?))
-    }
-
-    async fn confirm_garbage(
-        &self,
-        request: Request<pb::ConfirmGarbageRequest>,
-    ) -> Result<Response<pb::ConfirmGarbageResponse>, Status> {
-        let request = request.into_inner();
-        let from = self.greeted(&request.from, &request.to, &request.ring_id)?;
-        self.ring.reach(from, request.epoch).await?;
-        let (segment, dead) =
-            convert::garbage(request.garbage.ok_or(Malformed::Missing("what to confirm"))?)?;
-        let held = self.upkeep.confirm_garbage(request.epoch, segment, dead).await?;
-        Ok(Response::new(pb::ConfirmGarbageResponse { held }))
-    }
-
-    async fn forget_garbage(
-        &self,
-        request: Request<pb::ForgetGarbageRequest>,
-    ) -> Result<Response<pb::ForgetGarbageResponse>, Status> {
-        let request = request.into_inner();
-        let from = self.greeted(&request.from, &request.to, &request.ring_id)?;
-        self.ring.reach(from, request.epoch).await?;
-        self.upkeep.forget_garbage(request.epoch, request.garbage.map(convert::garbage).transpose()?).await?;
-        Ok(Response::new(pb::ForgetGarbageResponse {}))
     }
 
     async fn read_pages(

@@ -20,7 +20,7 @@ use thrifty_redis::pubsub::broadcast::{Failure, TIMEOUT};
 use thrifty_redis::sentinel::{Check, Health, Host, Reason};
 use tokio::sync::futures::Notified;
 use tokio::sync::{Notify, watch};
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 /// Takes the result of a publisher's messages.
 pub(super) type Publisher = Box<dyn FnOnce(Result<u64, Failure>) + Send>;
@@ -153,30 +153,17 @@ impl Driver {
     }
 
     async fn send(&self, Call { to, .. }: Call, request: Request) -> Option<Response> {
-        let deadline = Instant::now() + TIMEOUT;
-        let push = messages::request_to(request);
-        let check = push.check.clone();
-        let Answer::Ack(mut ack) = self.ask(to, Ask::Push(push), deadline).await? else { return None };
-        // A node of 0.7.0 answers a check only if that comes alone.
-        if let Some(check) = check.filter(|_| ack.fitness.is_none()) {
-            let Answer::Fitness(fitness) = self.ask(to, Ask::Check(check), deadline).await? else {
-                return None;
-            };
-            ack.fitness = Some(fitness);
-        }
+        let push = Ask::Push(messages::request_to(request));
+        let RedisOutcome::Answer(Some(Answer::Ack(ack))) = self.links.ask_redis(to, push, TIMEOUT).await
+        else {
+            return None;
+        };
         let epoch = ack.epoch;
         if self.ring.layout().is_ok_and(|layout| layout.epoch < epoch) {
             let ring = self.ring.clone();
             tasks::spawn(async move { ring.reach(to, epoch).await });
         }
         messages::response(ack).ok()
-    }
-
-    async fn ask(&self, to: NodeId, ask: Ask, deadline: Instant) -> Option<Answer> {
-        match self.links.ask_redis(to, ask, deadline.saturating_duration_since(Instant::now())).await {
-            RedisOutcome::Answer(answer) => answer,
-            RedisOutcome::Silence => None,
-        }
     }
 }
 

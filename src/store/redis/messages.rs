@@ -97,7 +97,6 @@ pub(super) fn check_to(check: Check) -> pb::Fitness {
 fn health(fitness: pb::Fitness) -> Result<Health, Malformed> {
     let asked = |pb::MasterName { name, stamp }| AskedName { name, stamp };
     Ok(Health {
-        is_fit: fitness.is_fit,
         failures: failures(fitness.failures)?,
         names: fitness.names.into_iter().map(asked).collect(),
         reached: ids(&fitness.reached)?,
@@ -107,7 +106,6 @@ fn health(fitness: pb::Fitness) -> Result<Health, Malformed> {
 pub(super) fn health_to(health: Health) -> pb::Fitness {
     let name = |AskedName { name, stamp }| pb::MasterName { name, stamp };
     pb::Fitness {
-        is_fit: health.is_fit,
         failures: failures_to(health.failures),
         names: health.names.into_iter().map(name).collect(),
         reached: ids_to(&health.reached),

@@ -2,7 +2,7 @@
 
 use super::{Awaiting, Call, Requests, stopped};
 use crate::core::coordinator::{Reply, Request};
-use crate::core::request::read::HEDGE;
+use crate::core::request::HEDGE;
 use crate::location::access::Access;
 use crate::store::calls::{Holding, Recipient, ResultSender};
 use crate::store::error::StoreError;

@@ -1,8 +1,7 @@
-//! Answers reads at ONE from this node's [cache](crate::cache), for keys that another node coordinates.
+//! Answers reads at ONE from this node's [cache](crate::cache), for keys whose first owner is another node.
 //!
-//! Each cached value comes from the node that coordinates the key's requests, which reads its own replica and never its
-//! cache. So a request is forwarded only once, and a cached value is at most one `ttl` old. Nodes that own the key also
-//! ask its coordinator, because their own replicas may have missed a write.
+//! Each cached value comes from an owner's replica, and never from another cache. So it is at most one `ttl` older than
+//! what a read at ONE may return anyway.
 
 use super::{Call, Form, Recipient, Requests};
 use crate::cache::{Cache, CacheConfig};
@@ -10,12 +9,13 @@ use crate::client::Found;
 use crate::core::coordinator::{Client, Operation, Reply, RequestKind};
 use crate::core::request::quorum::Consistency;
 use crate::core::ring::layout::Layout;
+use crate::core::ring::node::Liveness;
 use crate::store::error::StoreError;
 use crate::store::ring::Ring;
 use std::sync::Arc;
 
 /// The cache of a node. It uses the upper bound of the ring's time, so it leaves each value that may have expired to
-/// the key's coordinator.
+/// the key's leader.
 pub(super) fn cache(config: CacheConfig, ring: Arc<Ring>) -> Cache {
     Cache::with_clock(config, move || {
         let location = ring.location();
@@ -24,18 +24,19 @@ pub(super) fn cache(config: CacheConfig, ring: Arc<Ring>) -> Cache {
 }
 
 impl Requests {
-    /// Whether a call may be answered from the cache: it is a read at ONE that would be forwarded, and that waits for
-    /// no other request.
+    /// Whether a call may be answered from the cache: it is a read at ONE that waits for no other request, and another
+    /// node is the first owner of its key.
     pub(super) fn may_be_cached(&self, Call { request, sequence, .. }: &Call, layout: &Layout) -> bool {
         let is_at_one = request.consistency == Consistency::One && !request.fallback_to_one;
-        let candidates = || {
-            layout.candidates(layout.segments.segment(request.token), &|id| self.ring.location().liveness(id))
+        let first_owner = || {
+            let mut owners = layout.read_owners(layout.segments.segment(request.token)).into_iter();
+            owners.find(|id| self.ring.location().liveness(*id) == Liveness::Up)
         };
         is_at_one
             && request.operation == Operation::Get
             && sequence.is_none()
             && self.cache.is_on()
-            && candidates().first() != Some(&self.ring.me)
+            && first_owner() != Some(self.ring.me)
     }
 
     /// Answers a read from the cache, or loads the value into it first.

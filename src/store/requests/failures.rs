@@ -5,7 +5,6 @@ use crate::core::coordinator::{Excess, Failure, Operation, Request, RequestKind}
 use crate::core::record::database::is_internal;
 use crate::core::record::intent::is_decision;
 use crate::core::request::change::Unmet;
-use crate::core::request::machine::Outcome;
 use crate::core::request::quorum::{Consistency, all_meet};
 use crate::core::ring::layout::Layout;
 use crate::core::ring::node::{Liveness, NodeId};
@@ -37,9 +36,13 @@ impl Requests {
             _ => (layout.epoch, layout.segments.segment(request.token)),
         };
         let nothing_done = |why: &str| StoreError::Unavailable(format!("{why}; nothing was done"));
-        let coordinator = |node: NodeId| {
+        let whom = || {
+            let (consistency, owners) = (request.consistency.name(), self.describe_owners(segment));
+            format!("segment {segment} at epoch {epoch}, {consistency} of {owners}")
+        };
+        let owner = |node: NodeId| {
             let address = self.ring.location().address_of(node).map(|address| address.to_string());
-            format!("the coordinator {node:.8} at {}", address.unwrap_or_default())
+            format!("the owner {node:.8} at {}", address.unwrap_or_default())
         };
         match failure {
             Failure::NotFound => StoreError::NotFound,
@@ -96,10 +99,6 @@ impl Requests {
                 "the transaction of {keys} keys did not end in time: use fewer keys, or a longer timeout for the \
                  client's requests"
             )),
-            Failure::NoTransactions => nothing_done(
-                "the data of this ring is from a version without transactions, and gets them as soon as a majority of \
-                 its members is up: try again",
-            ),
             Failure::Overloaded | Failure::CoordinatorOverloaded => StoreError::Overloaded,
             Failure::Crowded => nothing_done("too many requests for this key are waiting"),
             Failure::KeyBusy => nothing_done("timed out while waiting for other requests for this key"),
@@ -110,36 +109,38 @@ impl Requests {
             Failure::NoOwnerReached | Failure::Unsent => nothing_done(&format!(
                 "no owner of segment {segment} could be reached in time at epoch {epoch}"
             )),
-            Failure::NoStamps => nothing_done("this node's clock has no stamps left"),
-            Failure::Owners(Outcome::TimedOut, _) if request.operation == Operation::GetLocal => {
+            Failure::TimedOut if request.operation == Operation::GetLocal => {
                 StoreError::unavailable("this node's disk did not answer in time")
             }
             Failure::SlowDisk => nothing_done("this node's disk did not answer in time"),
             Failure::SlowProgram => nothing_done("the commands or scripts for this key took too long: let each do less"),
-            Failure::Owners(outcome, full) => {
-                let (consistency, owners) = (request.consistency.name(), self.describe_owners(segment));
-                let whom = format!("segment {segment} at epoch {epoch}, {consistency} of {owners}");
+            Failure::NoQuorum => {
                 let is_up = |id| self.ring.location().liveness(id) == Liveness::Up;
                 // A conditional write needs a quorum, whatever it asks for.
                 let needed = request.consistency.max(Consistency::Quorum);
-                let are_enough_up = all_meet(&layout.owner_sets(segment), needed, is_up);
-                if outcome == Outcome::Unavailable && are_enough_up && full.is_empty() {
-                    let why = "they are slow or have lost data, see `storectl doctor`";
-                    return nothing_done(&format!("too few owners answered in time ({whom}): {why}"));
+                if !all_meet(&layout.owner_sets(segment), needed, is_up) {
+                    return nothing_done(&format!("too few owners are up ({})", whom()));
                 }
-                let is_step = request.kind() == RequestKind::Step && !full.is_empty();
-                let advice = if is_step { "; to free space, delete keys one at a time" } else { "" };
-                self.of_owners(&outcome, &full, &format!("{whom}{advice}"))
+                let why = "they are slow or have lost data, see `storectl doctor`";
+                nothing_done(&format!("too few owners answered in time ({}): {why}", whom()))
             }
+            Failure::NoSpace(full) => {
+                let is_step = request.kind() == RequestKind::Step;
+                let advice = if is_step { "; to free space, delete keys one at a time" } else { "" };
+                let (full, whom) = (self.describe_full(&full), whom());
+                StoreError::Exhausted(format!("the owners' {full} ({whom}{advice}); nothing was done"))
+            }
+            Failure::Uncommitted => StoreError::Aborted(format!("the leader has changed before the commit ({})", whom())),
+            Failure::TimedOut => StoreError::TimedOut(format!("too few owners answered in time ({})", whom())),
             Failure::PutOff => StoreError::PutOff,
             Failure::PassedBack(epoch) => StoreError::PassedBack(epoch),
             Failure::Declined(why) => StoreError::Declined(why),
             Failure::InDoubt(None) => StoreError::Aborted(format!(
-                "the write's coordinator has failed or lost a race, and the owners of segment {segment} can't tell \
+                "the write's leader has failed, and the owners of segment {segment} can't tell \
                  what came of it, or have not kept its long reply"
             )),
             Failure::ExpiresEarly => StoreError::Aborted(
-                "the time of the write's coordinator may have been behind, so the value may expire too early: its \
+                "the time of the write's leader may have been behind, so the value may expire too early: its \
                  machine was paused, or it has heard no other member's clock since its start"
                     .into(),
             ),
@@ -147,14 +148,14 @@ impl Requests {
                 let why = self.explain(*why, request, layout).to_string();
                 let why = why.trim_end_matches("; nothing was done");
                 StoreError::Aborted(format!(
-                    "the write's coordinator has failed or lost a race, and then: {why}"
+                    "the write's leader has failed, and then: {why}"
                 ))
             }
             Failure::CoordinatorLost(node) => {
-                StoreError::Aborted(format!("the connection to {} broke", coordinator(node)))
+                StoreError::Aborted(format!("the connection to {} broke", owner(node)))
             }
             Failure::CoordinatorSilent(node) => {
-                StoreError::TimedOut(format!("{} did not answer in time", coordinator(node)))
+                StoreError::TimedOut(format!("{} did not answer in time", owner(node)))
             }
             Failure::Reported { code, message, is_unknown } => {
                 pb::Failure { code, message, outcome_unknown: is_unknown, ..pb::Failure::default() }.into()
@@ -172,39 +173,6 @@ impl Requests {
         let error = self.explain(why, &Request::new(key, Operation::Look(true), Consistency::Quorum), layout);
         let text = format!("for {name}: {error}");
         (error, text)
-    }
-
-    /// Why the owners have not carried out a request. `whom` names the segment and its owners.
-    fn of_owners(&self, outcome: &Outcome<()>, full: &[NodeId], whom: &str) -> StoreError {
-        let (is_full, full) = (!full.is_empty(), self.describe_full(full));
-        match outcome {
-            Outcome::Unavailable if is_full => StoreError::Unavailable(format!(
-                "some owners' {full}, and too few others answered in time ({whom}); nothing was done"
-            )),
-            Outcome::Unavailable => {
-                StoreError::Unavailable(format!("too few owners are up ({whom}); nothing was done"))
-            }
-            Outcome::NoSpace => {
-                StoreError::Exhausted(format!("the owners' {full} ({whom}); nothing was done"))
-            }
-            Outcome::Aborted if is_full => StoreError::Aborted(format!("too many owners' {full} ({whom})")),
-            Outcome::Aborted => {
-                StoreError::Aborted(format!("another writer was faster, or owners refused ({whom})"))
-            }
-            Outcome::Locked => StoreError::Unavailable(format!(
-                "other conditional writes of the key were faster until the deadline ({whom}); nothing was done"
-            )),
-            Outcome::Collected => {
-                StoreError::Aborted(format!("the key has moved to other owners meanwhile ({whom})"))
-            }
-            Outcome::TimedOut if is_full => StoreError::TimedOut(format!(
-                "some owners' {full}, and too few others answered in time ({whom})"
-            )),
-            Outcome::TimedOut => StoreError::TimedOut(format!("too few owners answered in time ({whom})")),
-            Outcome::Done(..) | Outcome::ValueLost | Outcome::OverAllowance(_) => {
-                StoreError::Internal(format!("the owners have answered, but count as failed ({whom})"))
-            }
-        }
     }
 
     /// Names the disks or memories that are full, for messages. This node's own disk is named by its folder, others by
@@ -249,21 +217,13 @@ mod tests {
     use crate::store::tests::member_of;
 
     #[tokio::test]
-    async fn errors_name_the_full_owners_even_if_the_outcome_is_unknown() {
+    async fn an_error_names_the_full_owners() {
         let layout = ring_of(3, 3, 4);
         let store = member_of(layout.clone()).await;
         let request = Request::new("k".into(), Operation::Get, Consistency::Quorum);
-        for (outcome, unknown) in [
-            (Outcome::NoSpace, false),
-            (Outcome::Unavailable, false),
-            (Outcome::Aborted, true),
-            (Outcome::TimedOut, true),
-        ] {
-            let error = store.requests.explain(Failure::Owners(outcome, vec![NodeId(2)]), &request, &layout);
-            assert_eq!(error.outcome_unknown(), unknown, "{error}");
-            let address = layout.member(NodeId(2)).unwrap().address.to_string();
-            let named = format!("disks are full: that of {address}");
-            assert!(error.to_string().contains(&named), "{error}");
-        }
+        let error = store.requests.explain(Failure::NoSpace(vec![NodeId(2)]), &request, &layout);
+        assert!(!error.outcome_unknown(), "{error}");
+        let address = layout.member(NodeId(2)).unwrap().address.to_string();
+        assert!(error.to_string().contains(&format!("disks are full: that of {address}")), "{error}");
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! Every front end submits its requests here, in batches. The core's [`Coordinator`](crate::core::coordinator) decides
 //! all that happens to them, and `task` carries out what it says. `failures` puts its failures into words.
-//! `programs` runs those that their coordinator can't. `executor` runs the replica sets, if these are in use.
+//! `programs` runs those that their leader can't. `executor` runs the replica sets.
 //!
 //! `batch`, `scan` and `count` feed it the parts of larger calls. `cached` serves reads at ONE from the node's cache.
 //! `collections` turns the roots of trees into what clients may see.
@@ -45,7 +45,7 @@ use crate::wire::trace::Trace;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use parking_lot::Mutex;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc, oneshot};
@@ -70,8 +70,6 @@ pub(crate) struct Requests {
     pub(crate) traffic: Arc<Traffic>,
     /// How many requests were refused, because the node was overloaded.
     pub(super) refused: AtomicU64,
-    /// See [`Coordinator::shares_batches`](crate::core::coordinator::Coordinator::shares_batches), as of the last tick.
-    pub(crate) shares_batches: AtomicBool,
     /// The nodes that are [silent](crate::core::coordinator::Coordinator::silent).
     silent: ArcSwap<Vec<NodeId>>,
     in_flight: AtomicUsize,
@@ -144,7 +142,6 @@ impl Requests {
             cache,
             counters: Counters::new(),
             refused: AtomicU64::new(0),
-            shares_batches: AtomicBool::new(true),
             silent: ArcSwap::default(),
             in_flight: AtomicUsize::new(0),
             sequences: AtomicU64::new(0),
@@ -396,13 +393,13 @@ impl Requests {
         Ok(self.carry_out_own(call, Some(Access::FULL.client())).await?.replies)
     }
 
-    /// Unlocks or sweeps a key that a dead node has left behind.
-    pub(super) async fn clean_up(&self, key: Bytes, operation: Operation) {
-        let request = Request::new(key, operation, Consistency::Quorum);
+    /// Reads a key whose value is damaged here, so that its set fetches a good copy.
+    pub(super) async fn look_up(&self, key: Bytes) {
+        let request = Request::new(key, Operation::Look(false), Consistency::Quorum);
         if let Err(error) =
             self.carry_out_own(self.call(0, request, Instant::now() + DEFAULT_TIMEOUT), None).await
         {
-            tracing::debug!(%error, "a lock, an intent or a decision stays");
+            tracing::debug!(%error, "could not read a damaged value from its set");
         }
     }
 
@@ -410,14 +407,6 @@ impl Requests {
     pub(crate) async fn confirmed_time(&self) -> Time {
         self.links.ask_time().await;
         self.ring.location().learn_time().await
-    }
-
-    /// Those of these keys that [are written](crate::core::coordinator::Coordinator::is_written) now; `None` if the
-    /// node has stopped.
-    pub(super) async fn written(&self, keys: Vec<Bytes>) -> Option<Vec<Bytes>> {
-        let (done, written) = oneshot::channel();
-        self.inbox.0.send(Event::Written(keys, done)).ok()?;
-        written.await.ok()
     }
 
     /// How many requests have been submitted and have not ended, with those in the inbox.

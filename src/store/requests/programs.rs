@@ -1,4 +1,4 @@
-//! Programs that their coordinator can't run: it is too old for them, or the program or its output is too large for a
+//! Programs that their leader can't run: it doesn't know one of their commands, or the program or its output is too large for a
 //! message. They become transactions, whose programs run on the node that has the client.
 
 use super::Requests;

@@ -20,10 +20,10 @@ use crate::core::coordinator::{self, Client, Operation, Reply, Request};
 use crate::core::record::database::OTHER_DATABASES;
 use crate::core::record::structure::Kind;
 use crate::core::record::{MAX_VALUE_BYTES, Record, is_reserved};
-use crate::core::request::machine::{Action, Terms};
 use crate::core::request::ordered::{Merge, Order};
-use crate::core::request::question::{Ask, Direction, ScanPage, Stretch};
+use crate::core::request::question::{Direction, ScanPage, Stretch};
 use crate::core::request::quorum::Consistency;
+use crate::core::request::scan::{Action, Terms};
 use crate::core::ring::node::NodeId;
 use crate::core::ring::token::{Epoch, Segment};
 use crate::core::tree::Collection;
@@ -692,8 +692,8 @@ impl Requests {
             let (step, mut asks) = (wanted.step(stretch.clone(), Vec::new(), asked_last), Vec::new());
             step.start(self.ring.me, layout.clone(), terms, now, &liveness, &mut asks);
             for ask in asks {
-                if let Action::Ask(node, _, Ask::Page(stretch)) = ask {
-                    questions.entry(node).or_default().push(stretch);
+                if let Action::Ask(node, _) = ask {
+                    questions.entry(node).or_default().push(stretch.clone());
                 }
             }
         }

@@ -7,24 +7,22 @@
 
 use super::Requests;
 use crate::core::coordinator::{
-    Coordinator, Ended, Failure, Input, MemoryLimits, Need, Now, Operation, Outputs, Reply, Request,
-    RequestKind, Ticket, Traced, Waiter,
+    Coordinator, Ended, Failure, Frame, Input, MemoryLimits, Need, Now, Operation, Outputs, Reply, Request,
+    RequestKind, Waiter,
 };
+use crate::core::executor;
 use crate::core::record::database::is_internal;
 use crate::core::replica::Replica;
-use crate::core::request::machine::Outcome;
 use crate::core::request::sketch::Sampler;
 use crate::core::ring::layout::Layout;
 use crate::core::ring::node::Moment;
 use crate::core::ring::token::Epoch;
-use crate::core::{USES_LOG, executor};
 use crate::storage::memory_limit::shares;
 use crate::store::blocking;
 use crate::store::calls::{Caller, Event};
 use crate::store::commit::committer::AnyEngine;
 use crate::store::counters::Ending;
 use crate::store::error::StoreError;
-use crate::store::owner::Unasked;
 use crate::store::owner::executor::Event as ExecutorEvent;
 use crate::store::ring::FETCH_TIMEOUT;
 use crate::store::traffic::Finished;
@@ -44,11 +42,8 @@ const MOST_EVENTS: usize = 256;
 /// A step begins when it has so many requests and answers. More would not fit into the processor's cache.
 const STEP_ITEMS: usize = 64;
 
-/// So many bytes that a program has made count as one of these. A step copies them for each owner.
-const ITEM_BYTES: usize = 16 << 10;
-
-/// Other tasks run when the steps have taken so long together. If this node answers all questions itself, the steps
-/// of a large transaction follow each other without a pause.
+/// Other tasks run when the steps have taken so long together. The steps of a large transaction may follow each
+/// other without a pause.
 const BUSY: Duration = Duration::from_millis(5);
 
 /// A transaction with more keys is *large*: the steps that begin and judge it take more than a few milliseconds.
@@ -68,8 +63,6 @@ struct Task {
     /// The inputs for the next step, and the number of requests and answers in them.
     inputs: Vec<Input<Caller>>,
     items: usize,
-    /// The questions for this node's replica.
-    unasked: Unasked<Ticket>,
     /// See [`BUSY`].
     busy: Duration,
     /// The number of [large](MANY_KEYS) transactions in progress.
@@ -105,7 +98,6 @@ impl Requests {
             layout,
             inputs: Vec::new(),
             items: 0,
-            unasked: Unasked::new(),
             busy: Duration::ZERO,
             large: 0,
             has_grown_large: false,
@@ -141,12 +133,6 @@ impl Requests {
                             Input::Results(node, vec![(id, requests.run_here(&program, deadline).await)])
                         });
                     }
-                    Event::Written(mut keys, done) => {
-                        // The answer covers the requests that arrived before the question.
-                        running = running.work().await;
-                        keys.retain(|key| running.coordinator.is_written(key));
-                        let _asker_is_gone = done.send(keys);
-                    }
                 }
                 if running.task.items >= STEP_ITEMS {
                     running = running.work().await;
@@ -156,8 +142,6 @@ impl Requests {
             if ticks {
                 running.count_memory();
                 running.task.has_grown_large = running.coordinator.most_keys() > MANY_KEYS;
-                self.shares_batches
-                    .store(running.coordinator.shares_batches(running.task.now), Ordering::Relaxed);
             }
             let next = Instant::now() + running.coordinator.tick_every();
             let next = if running.coordinator.is_idle() { self.ring.location().on_beat(next) } else { next };
@@ -172,7 +156,7 @@ impl Running {
     /// Gives the coordinator its inputs and carries out what it says, until nothing more follows at once.
     async fn work(mut self: Box<Self>) -> Box<Self> {
         self.task.items = 0;
-        while !(self.task.inputs.is_empty() && self.task.unasked.is_empty()) {
+        while !self.task.inputs.is_empty() {
             if self.task.large > 0 || self.task.has_grown_large {
                 self = blocking::run(move || self.step()).await;
                 continue;
@@ -202,7 +186,7 @@ impl Running {
         task.requests.ring.layout().into_iter().for_each(|layout| task.layout = layout);
         let outputs = task.step(coordinator);
         task.carry_out(outputs);
-        if USES_LOG && !coordinator.silent().eq(task.requests.silent.load().iter().copied()) {
+        if !coordinator.silent().eq(task.requests.silent.load().iter().copied()) {
             task.requests.silent.store(Arc::new(coordinator.silent().collect()));
         }
         self
@@ -243,11 +227,9 @@ impl Task {
             Input::Answers(_, all) => self.items += all.len(),
             Input::Results(_, all) => self.items += all.len(),
             Input::Provided(need) => self.needs.retain(|other| other != need),
-            Input::Judged(_, judged) => {
-                self.items += judged.record.value.as_ref().map_or(0, |value| value.len() / ITEM_BYTES)
-            }
             Input::Ask(..)
             | Input::Awaited(_)
+            | Input::Causes(_)
             | Input::Ran(..)
             | Input::Stopping
             | Input::Interrupted
@@ -275,7 +257,7 @@ impl Task {
             liveness: &liveness,
             topology: known.as_deref().map(|known| &known.topology),
             received_at: &|id| self.requests.links.received_at(id).map(|at| self.requests.ring.moment(at)),
-            clock: &|| self.replica.clock(),
+            newest_stamp: &|| self.replica.clock().last(),
         };
         self.now = now.moment;
         coordinator.step(self.inputs.drain(..), &now)
@@ -283,13 +265,16 @@ impl Task {
 
     fn carry_out(&mut self, outputs: &mut Outputs<Caller>) {
         let requests = self.requests.clone();
-        for (traces, step) in outputs.traced.drain(..) {
-            traces.iter().for_each(|trace| Trace::from(*trace).say(describe(&step, traces.len())));
+        for (trace, node) in outputs.traced.drain(..) {
+            Trace::from(trace).say(format_args!("this node forwards it to node {node:.8}"));
         }
-        // The other nodes work on their frames while this one reads its own replica.
-        let own = outputs.frames.iter().position(|frame| frame.to == requests.ring.me);
-        let own = own.map(|at| outputs.frames.swap_remove(at));
-        outputs.frames.drain(..).for_each(|frame| requests.links.send(frame));
+        for frame in outputs.frames.drain(..) {
+            if frame.to == requests.ring.me {
+                self.ask_own_replica(frame);
+            } else {
+                requests.links.send(frame);
+            }
+        }
         let calls = outputs.calls.drain(..).map(|(id, call)| executor::Input::Call(id, call));
         let answers = outputs.answers.drain(..).map(|(id, result)| executor::Input::Answered(id, result));
         let inputs = Vec::from_iter(calls.chain(answers));
@@ -299,13 +284,6 @@ impl Task {
         let ended = outputs.ended.len();
         outputs.ended.drain(..).for_each(|ended| self.end(ended));
         requests.in_flight.fetch_sub(ended, Ordering::AcqRel);
-        self.unasked.extend(own.into_iter().flat_map(|frame| frame.questions.into_batches()));
-        self.ask_own_replica();
-        for (round, judging) in outputs.judgings.drain(..) {
-            self.at_once_or_beside(
-                requests.interpreter.judge(judging).map(move |it| Input::Judged(round, it)),
-            );
-        }
         for (workflow, draft) in outputs.drafts.drain(..) {
             self.at_once_or_beside(
                 requests.interpreter.run(draft).map(move |draft| Input::Ran(workflow, draft)),
@@ -339,12 +317,10 @@ impl Task {
         }
     }
 
-    fn ask_own_replica(&mut self) {
-        if !self.unasked.is_empty() {
-            let (me, inbox) = (self.requests.ring.me, self.requests.inbox.clone());
-            let later = move |answers| inbox.send(Input::Answers(me, answers));
-            let ready = self.requests.owner.ask(me, &mut self.unasked, &later);
-            self.inputs.extend((!ready.is_empty()).then_some(Input::Answers(me, ready)));
+    fn ask_own_replica(&mut self, Frame { to: me, questions, .. }: Frame) {
+        for (ticket, question) in questions {
+            let answer = self.requests.owner.clone().answer(me, question);
+            self.beside(answer.map(move |answer| Input::Answers(me, vec![(ticket, answer)])));
         }
     }
 
@@ -420,32 +396,10 @@ async fn provide(requests: Arc<Requests>, need: Need) -> Input<Caller> {
     let provided = match need {
         Need::Time => requests.ring.location().learn_time().map(|_| Ok(())).await,
         Need::SavedTime => requests.owner.saved_time().await.map(drop),
-        Need::Mark => requests.owner.cover_clock().await,
     };
     if provided.is_err() {
         // The disk has failed, so the node stops. Until then, the requests wait for their deadlines.
         std::future::pending::<()>().await;
     }
     Input::Provided(need)
-}
-
-/// Describes a step for the log. `requests` is the number of requests that share it.
-fn describe(step: &Traced, requests: usize) -> String {
-    match step {
-        Traced::Forwarded(node) => format!("this node forwards it to node {node:.8}"),
-        Traced::OptimisticRead => "this node is an owner of the key, and asks a quorum itself".into(),
-        Traced::OptimisticReadFailed => "their answers need the key's coordinator".into(),
-        Traced::Began if requests == 1 => "it is its turn on the key".into(),
-        Traced::Began => "it is its turn on the key, together with others".into(),
-        Traced::Sent { record, base: None, .. } => format!("this node writes version {}", record.version),
-        Traced::Sent { record, base: Some(base), .. } => {
-            format!("this node has locked the key at version {base}, and writes version {}", record.version)
-        }
-        Traced::Ended { outcome, .. } => match outcome {
-            Outcome::Done(_, consistency) => {
-                format!("the owners have answered: done at {}", consistency.name())
-            }
-            failed => format!("the owners have answered: {:?}", failed.as_ref().map(drop)),
-        },
-    }
 }

@@ -122,7 +122,7 @@ impl Driver for PageRequests {
     }
 
     async fn get(&self, key: Bytes) -> Result<Record, StoreError> {
-        let get = Request::new(key, Operation::GetRecord { optimistic: true }, Consistency::Quorum);
+        let get = Request::new(key, Operation::GetRecord, Consistency::Quorum);
         match self.carry_out(get).await {
             Err(StoreError::ValueLost(_)) => Ok(Record::tombstone(Version::ABSENT).lost()),
             Err(StoreError::NotFound) => Ok(Record::as_read(None, 0)),

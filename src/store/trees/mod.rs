@@ -16,7 +16,6 @@ use super::error::StoreError;
 use super::requests::Requests;
 use super::ring::Ring;
 use crate::core::record::structure::Member;
-use crate::core::ring::protocol::COLLECTIONS;
 use crate::core::tree::{self, Absent, Collection, Pages, Sizes};
 use bytes::Bytes;
 use cache::PageCache;
@@ -35,11 +34,6 @@ impl Trees {
     pub(super) fn new(ring: Arc<Ring>, requests: Arc<Requests>) -> Self {
         let cache = Arc::new(PageCache::new(requests.budget.nothing()));
         Trees { ring, requests, cache }
-    }
-
-    /// Whether all members know trees.
-    pub(crate) fn are_known(&self) -> bool {
-        self.ring.layout().is_ok_and(|layout| layout.speaks(COLLECTIONS))
     }
 
     /// The pages for one run of a program, or for one read.

@@ -59,7 +59,7 @@ impl Sweeps {
         let mut sweeper = Sweeper::default();
         loop {
             location.pause(if location.has_tiny_pages() { TINY_PAUSE } else { PAUSE }).await;
-            if !self.trees.are_known() {
+            if self.trees.ring.layout().is_err() {
                 continue;
             }
             let driver = self.driver();

@@ -1,11 +1,10 @@
 //! Watches the garbage that piles up while a member is down, because collection waits for every member.
 //!
-//! If space gets short, this node frees its expired values, which needs no agreement. If the tombstones alone
+//! A full node frees its expired values, which needs no agreement. If the tombstones alone
 //! [threaten to fill it](threatens_to_fill), it says so in its vitals, and the ring removes that member.
 
 use super::Upkeep;
-use crate::core::replica::collection::{most_garbage, threatens_to_fill, tombstone_bytes};
-use crate::core::ring::transition::COLLECTIONS;
+use crate::core::upkeep::collection::{COLLECTIONS, most_garbage, threatens_to_fill, tombstone_bytes};
 use crate::store::error::StoreError;
 use crate::store::owner::segments::READ_PAGE_BYTES;
 use std::sync::atomic::Ordering;
@@ -52,10 +51,7 @@ async fn look(upkeep: &Upkeep) -> Result<bool, StoreError> {
     if !threatens_to_fill(most_garbage(&held), held.bytes, room()) {
         return Ok(false);
     }
-    let _or_too_full_for_it = owner.free_expired().await;
-    // The engine may need a while to give that space back.
-    let left = owner.with_replica(|replica| Ok(replica.totals())).await?.bytes;
-    let (mut garbage, freed) = (0, held.bytes.saturating_sub(left));
+    let mut garbage = 0;
     for slot in layout.slots(upkeep.ring.me) {
         let mut after = None::<bytes::Bytes>;
         loop {
@@ -68,5 +64,5 @@ async fn look(upkeep: &Upkeep) -> Result<bool, StoreError> {
             after = Some(last.clone());
         }
     }
-    Ok(threatens_to_fill(garbage, left, room().saturating_add(freed)))
+    Ok(threatens_to_fill(garbage, held.bytes, room()))
 }

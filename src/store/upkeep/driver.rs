@@ -1,20 +1,15 @@
 //! The [`Driver`] of a server: tokio's clock, blocking threads for the disk, and gRPC to the other nodes.
 
 use super::{Upkeep, events, scrub};
-use crate::core::coordinator::Operation;
-use crate::core::repeat::upload_time;
-use crate::core::replica::collection::DeadKeys;
 use crate::core::replica::digest::{Digest, MAX_FINGERPRINTS, Parts};
-use crate::core::replica::handoff::Wanted;
-use crate::core::replica::{Refusal, Replica, SnapshotPage};
-use crate::core::request::question::{Answer, Question};
-use crate::core::ring::census::{Census, Reroutes};
+use crate::core::replica::{Refusal, Replica, SnapshotPage, Wanted};
+use crate::core::ring::census::Census;
 use crate::core::ring::layout::Layout;
-use crate::core::ring::node::{Address, Liveness, Moment, NodeId};
-use crate::core::ring::token::{Epoch, Segment, Slot};
+use crate::core::ring::node::{Address, Moment, NodeId};
+use crate::core::ring::token::{Epoch, Segment};
 use crate::core::upkeep::{Driver, Event, Page, Progress, Setback, Settings};
 use crate::location::Location;
-use crate::store::commit::committer::{AnyEngine, Committer};
+use crate::store::commit::committer::AnyEngine;
 use crate::store::error::StoreError;
 use crate::store::links::client;
 use crate::store::owner::segments::{self, READ_PAGE_BYTES};
@@ -43,22 +38,16 @@ const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// for a thread.
 const PAGES_AT_ONCE: usize = 32;
 
-/// How often a page that waits behind the barrier of a backup looks whether that is lifted.
-const BARRIER_LOOK: Duration = Duration::from_millis(5);
-
 type Client = StorePeerServiceClient<Channel>;
 
-/// Connections for large messages, one to each node. Votes and gossip use others, so they never wait behind pages.
+/// The connections of an upgrade's merge, one to each node. Votes and gossip use others, so they never wait behind pages.
 #[derive(Debug, Default)]
 pub(super) struct Clients(Mutex<BTreeMap<NodeId, (Address, Channel)>>);
 
 impl Clients {
-    /// Closes the connections to nodes that are down. Such a connection may keep waiting long after the node is back.
-    pub(super) async fn run(&self, location: &Location) {
-        loop {
-            location.pause(LOOK_EVERY).await;
-            self.0.lock().retain(|id, _| location.liveness(*id) != Liveness::Down);
-        }
+    /// Closes all of them, because the upgrade has ended.
+    pub(super) fn close(&self) {
+        self.0.lock().clear();
     }
 
     fn of(&self, location: &Location, node: NodeId) -> Result<Client, Setback> {
@@ -155,12 +144,8 @@ impl Driver for Upkeep {
         Settings {
             retry_after: Duration::from_millis(200),
             look_every: LOOK_EVERY,
-            repair_every: Duration::from_secs(10),
-            collect_every: self.ring.location().collect_every(),
             page_bytes: READ_PAGE_BYTES,
             max_fingerprints: MAX_FINGERPRINTS,
-            // With keys of 20 bytes, a node can remove 13,000 a second.
-            garbage_bytes: 64 << 20,
         }
     }
 
@@ -168,24 +153,8 @@ impl Driver for Upkeep {
         self.ring.now()
     }
 
-    fn time_ms(&self) -> u64 {
-        self.ring.location().ring_time().now_ms
-    }
-
-    fn is_busy(&self) -> bool {
-        self.owner.is_busy()
-    }
-
-    fn liveness(&self, node: NodeId) -> Liveness {
-        self.ring.location().liveness(node)
-    }
-
     fn census(&self, layout: &Layout) -> Census {
         self.ring.location().census(layout)
-    }
-
-    fn reroutes(&self) -> Reroutes {
-        self.ring.location().reroutes().clone()
     }
 
     fn report(&self, event: Event<'_>) {
@@ -201,46 +170,17 @@ impl Driver for Upkeep {
         &self,
         work: impl FnOnce(&Replica<AnyEngine>) -> Result<T, Refusal> + Send + 'static,
     ) -> Result<T, Setback> {
-        Ok(self.owner.with_replica(work).await?)
-    }
-
-    /// The records move this node's clock. Its mark is saved before the clock gives a stamp above it.
-    async fn absorb(
-        &self,
-        epoch: Epoch,
-        pages: Vec<(Slot, SnapshotPage)>,
-    ) -> Result<Vec<Result<u64, Setback>>, Setback> {
-        let (committer, mut pages, mut results) = (self.owner.committer()?, pages.into_iter(), Vec::new());
-        let barrier = |committer: &Committer| committer.replica().copies_wait_until(committer.now());
-        while pages.len() > 0 {
-            // No page waits for a second barrier.
-            let met = barrier(committer);
-            while met.is_some() && barrier(committer) == met {
-                tokio::time::sleep(BARRIER_LOOK).await;
-            }
-            let absorbed = self.owner.blocking(move |owner| {
-                let (replica, committer) = (owner.replica()?, owner.committer()?);
-                // A barrier may be raised while this waits for its thread, or between two pages.
-                let mut has_waited = met.is_some();
-                while (std::mem::take(&mut has_waited) || barrier(committer).is_none())
-                    && let Some((slot, page)) = pages.next()
-                {
-                    owner.space.look(replica);
-                    results.push(replica.absorb(epoch, slot, page).map_err(|why| owner.refused(&why).into()));
-                }
-                Ok((pages, results))
-            });
-            (pages, results) = absorbed.await?;
-        }
-        Ok(results)
+        let space = self.owner.space.clone();
+        let done = self.owner.with_replica(move |replica| {
+            // The work may store pages.
+            space.look(replica);
+            work(replica)
+        });
+        Ok(done.await?)
     }
 
     async fn sync(&self) -> Result<(), Setback> {
         self.with_replica(|replica| Ok(replica.sync()?)).await
-    }
-
-    async fn cover_clock(&self) -> Result<(), Setback> {
-        Ok(self.owner.cover_clock().await?)
     }
 
     async fn scrub(&self, segment: Segment, progress: &Arc<Progress>) -> Result<(), Setback> {
@@ -252,15 +192,8 @@ impl Driver for Upkeep {
         Ok(scrub::read(self, segment, no_pause).await.map(drop)?)
     }
 
-    async fn clean_up(&self, key: Bytes, operation: Operation) {
-        self.requests.clean_up(key, operation).await;
-    }
-
-    async fn ask(&self, owner: NodeId, question: Question) -> Answer {
-        // A record may wait behind the rest of its page.
-        let value = question.ask.record().and_then(|record| record.value.as_ref());
-        let bytes = value.map_or(0, |value| READ_PAGE_BYTES + value.len());
-        self.links.ask_replica(owner, question, CALL_TIMEOUT + upload_time(bytes)).await
+    async fn look_up(&self, key: Bytes) {
+        self.requests.look_up(key).await;
     }
 
     async fn compare(
@@ -306,85 +239,33 @@ impl Driver for Upkeep {
             Err(setback) => vec![Err(setback)],
         })
     }
-
-    async fn confirm(
-        &self,
-        owner: NodeId,
-        layout: &Layout,
-        (segment, dead): (Segment, DeadKeys),
-    ) -> Result<Vec<bool>, Setback> {
-        let (epoch, ring_id, from, to) = self.envelope(layout, owner);
-        if owner == self.ring.me {
-            return Ok(self.confirm_garbage(epoch, segment, dead).await?);
-        }
-        let garbage = Some(convert::garbage_to(segment, &dead));
-        let request = in_time(pb::ConfirmGarbageRequest { epoch, ring_id, from, to, garbage });
-        Ok(self.clients.reply(owner, self.client(owner)?.confirm_garbage(request)).await?.into_inner().held)
-    }
-
-    async fn forget(
-        &self,
-        member: NodeId,
-        layout: &Layout,
-        garbage: Option<(Segment, DeadKeys)>,
-    ) -> Result<(), Setback> {
-        let (epoch, ring_id, from, to) = self.envelope(layout, member);
-        if member == self.ring.me {
-            return Ok(self.forget_garbage(epoch, garbage).await?);
-        }
-        let garbage = garbage.map(|(segment, dead)| convert::garbage_to(segment, &dead));
-        let request = in_time(pb::ForgetGarbageRequest { epoch, ring_id, from, to, garbage });
-        self.clients.reply(member, self.client(member)?.forget_garbage(request)).await.map(drop)
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::replica::snapshots::{BARRIER, Priority, SnapshotAnswer, SnapshotAsk, SnapshotId};
     use crate::core::testing::ring_of;
     use crate::store::tests::member_of;
     use tonic::transport::Server;
     use tonic::transport::server::TcpIncoming;
 
-    #[tokio::test(start_paused = true)]
-    async fn copied_pages_wait_for_a_barrier_that_is_lifted_late() {
-        let layout = ring_of(1, 1, 4);
-        let store = member_of(layout.clone()).await;
-        let ask = |ask| store.owner.answer_backup(ask, SnapshotId(1));
-        let Ok(SnapshotAnswer::Raised(id)) =
-            ask(SnapshotAsk::Raise(layout.ring, layout.epoch, Priority::Admin)).await
-        else {
-            panic!("no barrier")
-        };
-        let page = (layout.slots(NodeId(1))[0], SnapshotPage { records: Vec::new(), next: None, clock: 0 });
-        let lift = async {
-            tokio::time::sleep(4 * BARRIER).await;
-            ask(SnapshotAsk::Lift(id)).await
-        };
-        let (absorbed, lifted) = tokio::join!(store.upkeep.absorb(layout.epoch, vec![page; 3]), lift);
-        assert!(lifted.is_ok(), "{lifted:?}");
-        std::assert_matches!(absorbed.as_deref(), Ok([Ok(0), Ok(0), Ok(0)]));
-    }
-
     #[tokio::test]
-    async fn an_owner_whose_address_is_wrong_leaves_out_no_other() {
+    async fn a_node_that_answers_at_the_address_of_another_is_not_compared() {
         let at_it = TcpIncoming::bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let mut layout = ring_of(3, 3, 4);
         for other in &mut layout.members[1..] {
             other.address = at_it.local_addr().unwrap().to_string().parse().unwrap();
         }
-        let store = member_of(layout).await;
+        let store = member_of(layout.clone()).await;
         // This very node answers where it looks for the others.
         let server = Server::builder().add_service(store.peers.service());
         tokio::spawn(server.serve_with_incoming(at_it));
-        let (upkeep, mut refused) = (&*store.upkeep, Vec::new());
-        for id in [NodeId(2), NodeId(3)] {
-            assert_ne!(upkeep.liveness(id), Liveness::Down);
-            let request = pb::CompareDigestsRequest { to: id_bytes(id.0), ..Default::default() };
-            refused.push(upkeep.client(id).unwrap().compare_digests(request).await.unwrap_err().code());
+        let compare = |owner| store.upkeep.compare(owner, &layout, Vec::new());
+        for other in [NodeId(2), NodeId(3)] {
+            let request = pb::CompareDigestsRequest { to: id_bytes(other.0), ..Default::default() };
+            let refused = store.upkeep.client(other).unwrap().compare_digests(request).await.unwrap_err();
+            assert_eq!(refused.code(), Code::FailedPrecondition);
+            assert!(compare(other).await.is_err());
         }
-        assert_eq!(refused, [tonic::Code::FailedPrecondition; 2]);
-        assert_eq!(upkeep.repair.round(upkeep, &mut |_| ()).await.unwrap().unreachable, 2);
     }
 }

@@ -3,7 +3,6 @@
 use super::Upkeep;
 use crate::core::record::database::is_tree_part;
 use crate::core::record::redacted::Redacted;
-use crate::core::replica::repair::RepairProgress;
 use crate::core::upkeep::Event;
 use crate::text::counted;
 use std::sync::atomic::Ordering;
@@ -18,19 +17,10 @@ pub(super) fn report(upkeep: &Upkeep, event: Event<'_>) {
         Event::Hindered(Some(source), why) => {
             news!("taking over segments from node {source:.8} has to wait: {why}")
         }
-        Event::ComparesLeftovers => {
-            news!("comparing the keys that this node has from an earlier attempt to join")
-        }
-        Event::Received { keys, sources: sources @ 1.. } => {
-            news!("received {} from {}", counted(keys, "key"), counted(sources, "node"));
-        }
         Event::CheckFailed => tracing::warn!(
             target: "thrifty::news",
             "a leave has to wait, because this node could not mend its damaged data: see `storectl doctor`"
         ),
-        Event::DamagedFilesDeleted => {
-            news!("deleted the damaged files to free space: the other owners have all their keys");
-        }
         Event::Mended(values) => _ = upkeep.values_mended.fetch_add(values, Ordering::Relaxed),
         Event::MendedAfterReads(values) => {
             news!("replaced {} with a good copy", counted(values, "damaged value"));
@@ -54,16 +44,5 @@ pub(super) fn report(upkeep: &Upkeep, event: Event<'_>) {
                 named.collect::<Vec<_>>().join(", ")
             );
         }
-        Event::Repairs(progress, keys) => {
-            upkeep.keys_repaired.fetch_add(keys, Ordering::Relaxed);
-            *upkeep.repaired.lock() = progress;
-        }
-        Event::Repaired(RepairProgress { keys: keys @ 1.., bytes, .. }) => {
-            news!("caught up on {}: {} KiB compared and pulled", counted(keys, "key"), bytes >> 10);
-        }
-        Event::Found(epoch, found) => _ = upkeep.found.send_replace((epoch, found)),
-        Event::Forgot(keys @ 1..) => news!("forgot {}", counted(keys, "deleted or expired key")),
-        Event::KeepsLeftovers | Event::Healed(_) => {}
-        Event::Received { .. } | Event::Repaired(_) | Event::Forgot(_) => {}
     }
 }

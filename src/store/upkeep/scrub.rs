@@ -1,7 +1,7 @@
 //! Scrubs: reads all of this node's data now and then, so that damage is found while the other owners have good copies.
 //!
 //! A scrub goes through the segments in order. After each one, it [mends](mend) the values that were damaged. If
-//! records are lost, the engine fails, and the node [heals](super::healing) after its next start. How far the scrub has
+//! records are lost, the engine fails, and the node heals after its next start. How far the scrub has
 //! come is saved, so it goes on after a restart.
 //!
 //! Finding damage takes this node out of some quorums. So a scrub waits while another owner heals.

@@ -31,6 +31,7 @@ impl Upkeep {
             _or_stopped = upgraded => {}
             never = measure => never,
         }
+        self.clients.close();
     }
 
     /// Does this node's part in the merge of a layout. It fails in a transition of nodes with an earlier program.

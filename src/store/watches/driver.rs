@@ -180,7 +180,7 @@ impl Driver {
                     let answer = self.watches.clone().poll(owner, poll, self.keys.empty());
                     self.polls.insert(owner, (number, answer.boxed()));
                 }
-                WatchAction::Read { number, keys, optimistic } => self.reads.begin(number, keys, optimistic),
+                WatchAction::Read { number, keys } => self.reads.begin(number, keys),
             }
         }
         Ok(Some(ring.at(due)))

@@ -45,7 +45,6 @@ struct Read {
     /// See [`WatchAction::Read`](crate::core::watch::WatchAction::Read).
     number: u64,
     key: Bytes,
-    optimistic: bool,
     /// The size of the value, if it is known to be large; otherwise 0.
     size: u32,
 }
@@ -72,10 +71,10 @@ impl Reads {
         !self.large.is_empty()
     }
 
-    pub(super) fn begin(&mut self, number: u64, keys: Vec<Bytes>, optimistic: bool) {
+    pub(super) fn begin(&mut self, number: u64, keys: Vec<Bytes>) {
         // No owner has a key that is invalid.
         let keys = keys.into_iter().filter(|key| convert::key(key).is_ok());
-        self.submit(keys.map(|key| Read { number, key, optimistic, size: 0 }).collect());
+        self.submit(keys.map(|key| Read { number, key, size: 0 }).collect());
     }
 
     /// Reads the next large values, up to [`READ_BYTES`].
@@ -111,7 +110,7 @@ impl Reads {
     fn submit(&mut self, reads: Vec<Read>) {
         let mut calls = Vec::with_capacity(reads.len());
         for read in reads {
-            let operation = Operation::GetRecord { optimistic: read.optimistic };
+            let operation = Operation::GetRecord;
             let mut request = Request::new(read.key.clone(), operation, Consistency::Quorum);
             // A value that keeps growing must fit in the end.
             request.allowance = Some(LEAST_ALLOWANCE.max(read.size.saturating_add(read.size / 2)));

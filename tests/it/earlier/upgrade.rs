@@ -1,14 +1,12 @@
 //! The upgrade to logs, of a ring of 0.8.0 that `tests/released/crash.py` has killed amid transactions.
 
-#![cfg(feature = "log")]
-
 use super::{member, unpack, wait_until_ready};
 use crate::rig::http::ask;
 use crate::rig::redis::connect_to;
 use crate::rig::{Node, Ran, Rig, until};
 use std::collections::BTreeSet;
 use std::fs;
-use thrifty::core::ring::layout::Layout;
+use thrifty::core::ring::layout::{Layout, Member};
 use thrifty::core::ring::node::NodeId;
 use thrifty::core::testing;
 use thrifty::location::state::{installed, save_layout, whose};
@@ -87,7 +85,8 @@ fn ring_waits_for_a_dead_member_until_an_operator_names_it_and_never_takes_its_r
 #[test]
 fn upgrade_gives_up_a_join_whose_new_owner_has_no_copies_yet() {
     let ring = Crashed::new();
-    ring.change_layout(|layout| layout.dual(&[testing::member(4)], &BTreeSet::new()).unwrap());
+    let joiner = Member { protocols: testing::EARLIER_PROTOCOLS, ..testing::member(4) };
+    ring.change_layout(|layout| layout.dual(std::slice::from_ref(&joiner), &BTreeSet::new()).unwrap());
     let mut nodes = ring.start(3);
     wait_until_ready(&ring.ports[..3]);
     ring.rig.settled(&nodes);
@@ -111,6 +110,16 @@ fn upgrade_completes_a_leave_whose_new_owners_answer_reads() {
     assert_eq!(ring.state(0), ring.state(1));
 }
 
+#[test]
+fn upgrade_begins_at_a_layout_that_has_collected_tombstones() {
+    let ring = Crashed::new();
+    ring.change_layout(|layout| Layout { collected: layout.epoch + 1, ..testing::renewed(layout) });
+    let nodes = ring.start(3);
+    wait_until_ready(&ring.ports[..3]);
+    ring.rig.settled(&nodes);
+    assert_eq!(ring.state(0), ring.state(2));
+}
+
 /// The recorded directories of three nodes, and the ports of four.
 struct Crashed {
     rig: Rig,
@@ -121,7 +130,7 @@ struct Crashed {
 #[derive(PartialEq, Eq, Debug)]
 struct State {
     accounts: Vec<i64>,
-    moves: Vec<String>,
+    moves: Vec<u32>,
     /// The two keys that the third node has written last.
     written_alone: [String; 2],
 }
@@ -186,12 +195,16 @@ impl Crashed {
 
         let mut moves = Vec::new();
         for number in 0..8 {
-            moves.extend(redis.say(&format!("LRANGE journal:{number} 0 -1")).split(' ').map(str::to_owned));
+            let reply = redis.say(&format!("LRANGE journal:{number} 0 -1"));
+            moves.extend(reply.split(' ').map(|number| number.parse::<u32>().expect(&reply)));
         }
-        let distinct = BTreeSet::from_iter(moves.iter().map(String::as_str));
+        let distinct = BTreeSet::from_iter(&moves);
         assert_eq!(distinct.len(), moves.len(), "a move is doubled");
         let acknowledged = fs::read_to_string(self.rig.data("earlier-ring/acknowledged")).unwrap();
-        assert!(acknowledged.lines().all(|number| distinct.contains(number)), "a move is lost");
+        assert!(
+            acknowledged.lines().all(|number| distinct.contains(&number.parse::<u32>().unwrap())),
+            "a move is lost"
+        );
         State { accounts, moves, written_alone: ["GET alone", "GET contested"].map(|get| redis.say(get)) }
     }
 }

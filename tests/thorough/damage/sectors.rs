@@ -58,7 +58,7 @@ fn read_error_that_passes_costs_no_value_whatever_was_refused_meanwhile() {
     let commands: [&[&str]; 4] =
         [&["GET", "a"], &["EXPIRE", "b", "999"], &["APPEND", "c", "x"], &["COPY", "d", "other"]];
     for words in commands {
-        redis.set::<_, _, ()>(words[1], large(words[0])).unwrap();
+        super::set_on_disk(&mut redis, words[1], &large(words[0]));
         let (path, at) = find_text(&rig, "1", "journal", &large(words[0]));
         sectors.spoil(&path, at + 5000);
         let refused = redis::cmd(words[0]).arg(&words[1..]).exec(&mut redis).unwrap_err();
@@ -154,7 +154,6 @@ fn only_owner_hands_a_value_on_after_its_read_error_has_passed() {
     }
     let second = rig.join("2", &first.address());
     first.says("no other owner has sent a good copy");
-    // These reads write lost values back to the new owner.
     (0..10).for_each(|key| assert!(rig.wait(client.get(key.to_string())).unwrap_err().is_value_lost()));
     sectors.recover();
     let nodes = [first, second];

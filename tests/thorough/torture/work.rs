@@ -123,11 +123,6 @@ impl Work {
         self.shared.acknowledged.load(Ordering::Relaxed)
     }
 
-    /// Sets how many unique keys may be written in total.
-    pub(crate) fn wants(&self, keys: u64) {
-        self.shared.wanted.store(keys, Ordering::Relaxed);
-    }
-
     /// Waits until this many unique keys are acknowledged.
     #[track_caller]
     pub(crate) fn reaches(&self, keys: u64) {

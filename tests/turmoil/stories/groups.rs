@@ -9,6 +9,7 @@ use std::time::Duration;
 use thrifty::client::{Client, ClientConfig, ClientError, Group, GroupOptions};
 use thrifty::core::group::GroupName;
 use thrifty::core::ring::token::Segment;
+use thrifty::core::sets::Placement;
 use tokio::time::Instant;
 
 /// A worker that holds all shards of the group "g".
@@ -25,12 +26,19 @@ fn first_host(rig: &Rig, key: &[u8]) -> usize {
     (0..3).find(|host| rig.node(*host).me() == layout.coordinators(layout.segment(key))[0]).unwrap()
 }
 
+/// The same for a transaction that writes this key first.
+fn leading_host(rig: &Rig, key: &[u8]) -> usize {
+    let layout = rig.node(0).layout().unwrap();
+    let leader = Placement::new(layout.clone()).home(layout.segment(key)).set.nodes()[0];
+    (0..3).find(|host| rig.node(*host).me() == leader).unwrap()
+}
+
 #[test]
 fn delete_whose_reply_is_lost_does_not_erase_a_later_write() {
     story(async |rig| {
         let client = Arc::new(rig.client(&rig.ring_of(3).await).await);
         let group = worker(&client, 1).await;
-        let host = first_host(rig, &"g".parse::<GroupName>().unwrap().claim(Segment(0)));
+        let host = leading_host(rig, &"g".parse::<GroupName>().unwrap().claim(Segment(0)));
         let (shard, mut other) = (group.shards().remove(0), connect((host + 1) % 3).await);
         shard.put("inbox", "job 1").await.unwrap();
         turmoil::partition_oneway(name(host), CLIENT);

@@ -5,7 +5,6 @@ use crate::rig::{story, until};
 use crate::ring::{CLIENT, address, name};
 use futures_util::future::join;
 use std::time::Duration;
-use thrifty::core::USES_LOG;
 use thrifty::core::mutants::{Mutant, plant};
 use thrifty::wire::channel;
 use thrifty::wire::store::PutRequest;
@@ -91,12 +90,12 @@ fn two_owners_read_a_key_that_a_dead_coordinator_has_locked_at_one_of_them() {
         let (key, mut redis) = (&rig.keys_of(0).next().unwrap(), connect(0).await);
         insist(&mut redis, &["SET", key, "1"]).await;
         rig.identical(&nodes).await;
-        // The second node gets the lock or the entry, but its answer is lost. The third one gets nothing.
+        // The second node gets the entry, but its answer is lost. The third one gets nothing.
         turmoil::partition_oneway(name(1), name(0));
         turmoil::partition_oneway(name(0), name(2));
         std::assert_matches!(ask(&mut redis, &["INCR", key]).await, Reply::Error(_));
         rig.crash(0).await;
-        assert_eq!(ask(&mut connect(1).await, &["GET", key]).await, text(if USES_LOG { "2" } else { "1" }));
+        assert_eq!(ask(&mut connect(1).await, &["GET", key]).await, text("2"));
     });
 }
 

@@ -84,7 +84,7 @@ fn no_request_fails_while_the_ring_collects() {
 
 #[test]
 #[ignore = "gate"]
-fn nothing_is_collected_while_a_member_is_down() {
+fn keys_deleted_while_a_member_is_down_are_collected_and_do_not_come_back() {
     story(async |rig| {
         let hosts = collecting_ring(rig, 4).await;
         let (client, away) = (rig.client(&hosts).await, rig.node(3).me());
@@ -93,10 +93,8 @@ fn nothing_is_collected_while_a_member_is_down() {
         rig.sees_down(0, 3).await;
         join_all((0..100).map(async |key| client.delete(key.to_string()).await.unwrap())).await;
         // Its removal takes several times as long as a collection.
-        until_true("it is removed, and then the tombstones are collected", || {
-            let layout = rig.node(0).layout().unwrap();
-            assert!(!layout.is_member(away) || layout.collected == 0, "collected while it is a member");
-            (0..3).all(|host| rig.records(host) == 0)
+        until_true("it is removed, and the tombstones are collected", || {
+            !rig.node(0).layout().unwrap().is_member(away) && (0..3).all(|host| rig.records(host) == 0)
         })
         .await;
         // The node still has all old values, but it can only come back as a new node.

@@ -7,7 +7,6 @@ import type { Node } from "../ring/node";
 import type { Ring } from "../ring/ring";
 import { sleep } from "../timers";
 import { CallError } from "../wire/status";
-import { tooOld } from "../wire/tooOld";
 
 /** The pause after a final error, or a whole timeout without an answer. It is short beside the shortest lease. */
 const PAUSE_MS = 200;
@@ -71,5 +70,5 @@ export function withReason(error: Error, reason: string | undefined): Error {
 /** Makes the error final if the ring has no groups. */
 export function explained(error: unknown): unknown {
   if (!(error instanceof CallError) || error.status.code !== status.UNIMPLEMENTED) return error;
-  return error.status.details ? new RefusedError(error.status.details) : tooOld();
+  return new RefusedError(error.status.details || "the node has no groups: give the address of a store");
 }

@@ -67,7 +67,6 @@ export class Exchange {
       onError: (error) => this.#failed(attempt, error),
       onSilence: () => this.#failOver(),
     });
-    attempt.coordinateHere = bypassesPrimary(this.#request, route);
     attempt.repeats = this.#attempts[0]?.window;
     if (wantsWindow) attempt.windows = this.#ring.windows;
     this.#attempts.push(attempt);
@@ -152,14 +151,4 @@ export class Exchange {
     clearTimeout(this.#pause);
     for (const attempt of this.#attempts) if (attempt.isOpen) attempt.pipeline.withdraw(attempt);
   }
-}
-
-/**
- * Whether the node should coordinate a request itself, because the key's first owner may hang. Writes of one key with
- * different coordinators abort each other. So writes still go to a first owner that has only paused, or that this
- * client has never reached.
- */
-function bypassesPrimary(request: pb.Request, { node, primary }: Route): boolean {
-  if (!primary || primary === node || primary.isResponsive) return false;
-  return primary.isLost || pb.isRead(request);
 }

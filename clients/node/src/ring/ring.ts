@@ -29,8 +29,6 @@ const MAX_REASONS = 3;
 export interface Route {
   node: Node;
   pipeline: Pipeline;
-  /** The first owner of the key. */
-  primary: Node | undefined;
 }
 
 /** A node belongs to another ring than the client, as after a restore. */
@@ -117,11 +115,10 @@ export class Ring {
 
   #best(key: Uint8Array, accepts: (node: Node) => boolean, connecting: { eager: boolean }): Route | undefined {
     const owners = this.#layout ? coordinators(this.#layout, key) : [];
-    const primary = this.#nodes.get(owners[0] ?? "");
     for (const address of this.#candidates(owners)) {
       const node = this.#nodes.get(address)!;
       if (!node.pipeline) void node.connector.start(connecting);
-      else if (accepts(node)) return { node, pipeline: node.pipeline, primary };
+      else if (accepts(node)) return { node, pipeline: node.pipeline };
     }
     return undefined;
   }

@@ -74,8 +74,6 @@ export interface Listener {
 
 /** One request on one pipeline. */
 export class Attempt {
-  /** Applies only if the request gets no window. */
-  coordinateHere = false;
   /** For a first attempt that wants a window. */
   windows: Windows | undefined;
   /** For a repeat: the window of the first attempt. */
@@ -274,7 +272,7 @@ export class Pipeline {
       const mayGetWindow = (stream.writtenBytes ?? 0) <= NGINX_STREAM_BYTES;
       const windows = mayGetWindow ? attempt.windows : undefined;
       attempt.window = attempt.repeats ?? windows?.create(randomId(), time, uploadBytes(request), timeoutMs);
-      requests.push({ number, timeoutMs, deadlineUs, window: windowOf(attempt), [request.kind]: bodyOf(attempt) });
+      requests.push({ number, timeoutMs, deadlineUs, window: windowOf(attempt), [request.kind]: request });
     }
     this.#queued.splice(0, taken);
     if (requests.length > 0) stream.call.write({ requests });
@@ -400,10 +398,6 @@ function isStale({ age }: Stream): boolean {
 function uploadBytes(request: pb.Request): number {
   if (request.kind === "put") return request.value?.length ?? 0;
   return request.kind === "transact" ? request.bytes : 0;
-}
-
-function bodyOf({ request, coordinateHere, window }: Attempt): pb.Request {
-  return coordinateHere && !window ? { ...request, options: { ...request.options, coordinateHere } } : request;
 }
 
 function windowOf({ window, repeats }: Attempt): pb.PipelinedRequest["window"] {

@@ -3,13 +3,9 @@
 import { status } from "@grpc/grpc-js";
 import * as errors from "../errors";
 import * as pb from "./protocol";
-import { tooOld } from "./tooOld";
 
 /** A node's message about an unknown outcome has these words, followed by its advice. */
 const MAYBE = "the write may or may not have happened";
-
-/** Each condition of this client has a kind. A node that misses it is too old for the number of a shard's write. */
-const UNKNOWN_CONDITION = "the kind of a condition";
 
 /** A node is overloaded. Unlike a full disk, that passes soon. */
 export class OverloadError extends errors.ExhaustedError {}
@@ -67,7 +63,6 @@ export function ofFailure(request: pb.Request, failure: pb.Failure): errors.Thri
     if (request.kind === "transact") return new UnmetError(request.keys, failure.position ?? 0, version);
     return new errors.ConditionNotMetError(message, version, request.key);
   }
-  if (code === status.INVALID_ARGUMENT && message.includes(UNKNOWN_CONDITION)) return tooOld();
   if (failure.reason === "REASON_OVERLOADED") return new OverloadError(message);
   if (code === status.UNIMPLEMENTED) return new errors.RefusedError(message);
   if (code === status.UNAVAILABLE) return new errors.UnavailableError(message);

@@ -1,6 +1,6 @@
 // The errors for nodes before version 0.7.0, which this client does not support.
 //
-// A node does not tell a client its version. So each operation refuses a node when it finds a feature missing.
+// A node does not tell a client its version. So the client refuses a node whose pipelines take no windows.
 
 import { RefusedError, UnavailableError } from "../errors";
 
@@ -11,6 +11,6 @@ export class OldNodeError extends UnavailableError {
   }
 }
 
-export function tooOld(node = "a node"): RefusedError {
+export function tooOld(node: string): RefusedError {
   return new RefusedError(`${node} is older than thrifty 0.7.0, so nothing was done: upgrade the ring to 0.7.0 first`);
 }

@@ -173,10 +173,6 @@ pub(super) trait Routed: Message + Clone {
     /// Whether it carries a [deadline](thrifty_core::request::deadline), so that it never begins after its timeout.
     const HAS_DEADLINE: bool = true;
 
-    /// Asks the receiver to coordinate the request itself if it is an owner, because the node that should do so doesn't
-    /// answer.
-    fn coordinate_here(&mut self);
-
     /// Whether it is a write whose effect depends on the present value.
     fn is_conditional(&self) -> bool;
 
@@ -227,10 +223,6 @@ macro_rules! pipelined {
     ($($message:ty => $answer:ty, $kind:ident: $is_conditional:expr $(; renews: $is_renewal:expr)? $(=> waits: $waits:expr)?),*) => {$(
         impl Routed for $message {
             type Answer = $answer;
-
-            fn coordinate_here(&mut self) {
-                self.options.get_or_insert_default().coordinate_here = true;
-            }
 
             fn is_conditional(&self) -> bool {
                 let is_conditional: fn(&Self) -> bool = $is_conditional;
@@ -294,10 +286,6 @@ impl Routed for TransactRequest {
     /// The results, or the condition that has failed.
     type Answer = PipelinedResponse;
 
-    fn coordinate_here(&mut self) {
-        self.options.get_or_insert_default().coordinate_here = true;
-    }
-
     fn is_conditional(&self) -> bool {
         true
     }
@@ -329,16 +317,6 @@ impl Routed for BatchRequest {
     type Answer = BatchResponse;
 
     const HAS_DEADLINE: bool = false;
-
-    fn coordinate_here(&mut self) {
-        for item in self.items.iter_mut().filter_map(|item| item.item.as_mut()) {
-            match item {
-                batch_item::Item::Put(put) => put.coordinate_here(),
-                batch_item::Item::Get(get) => get.coordinate_here(),
-                batch_item::Item::Delete(delete) => delete.coordinate_here(),
-            }
-        }
-    }
 
     fn is_conditional(&self) -> bool {
         self.items.iter().filter_map(|item| item.item.as_ref()).any(|item| match item {
@@ -372,8 +350,7 @@ impl Client {
             true => self.ring.any(self.turn.fetch_add(1, Ordering::Relaxed)),
             false => self.ring.first(key, op),
         };
-        let bypasses = !self.ring.may_ask(&first);
-        if bypasses {
+        if !self.ring.may_ask(&first) {
             self.refresher.look_again(&self.ring);
             first = self.ring.another(key, std::slice::from_ref(&first.address)).unwrap_or(first);
         }
@@ -384,10 +361,10 @@ impl Client {
             Op::Write => timeout,
         };
         let call = Call { key, op, message, deadline };
-        match self.ask(&call, &first, bypasses, time_limit).await {
+        match self.ask(&call, &first, time_limit).await {
             Ok(answer) => Ok(answer),
             Err(Failure { status, next: Next::Nothing, .. }) => Err(status),
-            Err(failed) => Box::pin(self.call_again(&call, bypasses, (&first, failed))).await,
+            Err(failed) => Box::pin(self.call_again(&call, (&first, failed))).await,
         }
     }
 
@@ -396,7 +373,6 @@ impl Client {
     async fn call_again<Q: Routed>(
         &self,
         call: &Call<'_, Q>,
-        mut bypasses: bool,
         (first, mut last): (&Node, Failure),
     ) -> Result<Q::Answer, Status> {
         let Call { key, deadline, .. } = *call;
@@ -433,8 +409,7 @@ impl Client {
                 return Err(last.status);
             }
             let Some(node) = self.ring.another(key, &tried) else { return Err(last.status) };
-            bypasses |= last.silent;
-            let failure = match self.ask(call, &node, bypasses, left).await {
+            let failure = match self.ask(call, &node, left).await {
                 Ok(answer) => return Ok(answer),
                 Err(failure) => failure,
             };
@@ -450,26 +425,12 @@ impl Client {
         }
     }
 
-    /// A copy of a request for one node. If the client `bypasses` a node that doesn't answer, it asks an owner to
-    /// coordinate.
-    ///
-    /// It never asks that of another address, which may be a load balancer or a port mapping. Behind those, each client
-    /// would choose another coordinator for a key, and their writes would abort each other.
-    fn addressed<Q: Routed>(&self, message: &Q, key: &[u8], node: &Node, bypasses: bool) -> Q {
-        let mut message = message.clone();
-        if bypasses && self.ring.owners(key).contains(&node.address) {
-            message.coordinate_here();
-        }
-        message
-    }
-
     /// Sends a request to one node as a first attempt, and waits for its answer. If that node fails, the request is
     /// [repeated](super::repeat) where that is safe.
     async fn ask<Q: Routed>(
         &self,
         call: &Call<'_, Q>,
         node: &Arc<Node>,
-        bypasses: bool,
         time_limit: Duration,
     ) -> Result<Q::Answer, Failure> {
         let ready = self.ready(call, node, Instant::now() + time_limit).await?;
@@ -481,7 +442,7 @@ impl Client {
         let window = window.map(|it| Window { ceiling: after_upload(it.ceiling, bytes, left), ..it });
         let is_silent = AtomicBool::new(false);
         let found_silent = || is_silent.store(true, Ordering::Relaxed);
-        let mut first = std::pin::pin!(self.send(call, ready, window, bypasses, found_silent));
+        let mut first = std::pin::pin!(self.send(call, ready, window, found_silent));
         // The flag needs no waker, because the attempt sets it only while it is polled.
         let ended = std::future::poll_fn(|context| match first.as_mut().poll(context) {
             Poll::Pending if is_silent.load(Ordering::Relaxed) => Poll::Ready(None),
@@ -542,7 +503,6 @@ impl Client {
         call: &Call<'_, Q>,
         ready: Ready<'_>,
         window: Option<Window>,
-        bypasses: bool,
         found_silent: impl Fn() + Sync,
     ) -> Result<Q::Answer, Failure> {
         let (node, op, sent_ms) = (ready.node, call.op, self.ring.ms(ready.now));
@@ -556,10 +516,8 @@ impl Client {
             }
             again
         };
-        // For a write with a window, the nodes find a coordinator that answers.
-        let message = self.addressed(&call.message, call.key, node, bypasses && window.is_none());
         let attempt = Attempt { timeout: ready.end - ready.now, window, check: &check };
-        let answer = message.send(ready.connection, attempt).await;
+        let answer = call.message.clone().send(ready.connection, attempt).await;
         let now_ms = self.ring.elapsed_ms();
         if !answer.as_ref().is_err_and(made_here) {
             if is_quick {
@@ -716,21 +674,6 @@ mod tests {
         let failed = client.put("a", "b").await.unwrap_err();
         std::assert_matches!(failed, ClientError::Exhausted(_), "nothing was done: {failed:?}");
         assert!(node.accept().is_err(), "the client has not connected");
-    }
-
-    #[tokio::test]
-    async fn a_load_balancer_is_not_asked_to_coordinate() {
-        let (balancer, config): (Address, _) = ("127.0.0.1:7".parse().unwrap(), ClientConfig::default());
-        let ring = Arc::new(Ring::new(vec![balancer.clone()], &config, ring_of(3, 3, 4), &[]));
-        let client = Client { config, ring, refresher: Arc::default(), turn: Default::default() };
-        let coordinates = |address, bypasses| {
-            let put = client.addressed(&PutRequest::default(), b"a", &client.ring.node(address), bypasses);
-            put.options.is_some_and(|options| options.coordinate_here)
-        };
-        let second = &client.ring.owners(b"a")[1];
-        assert!(coordinates(second, true));
-        assert!(!coordinates(second, false));
-        assert!(!coordinates(&balancer, true));
     }
 
     #[test]

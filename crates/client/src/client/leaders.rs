@@ -1,4 +1,4 @@
-//! Which owner leads each replica set, in a ring with logs. Any other owner would have to forward a write.
+//! Which owner leads each replica set, if the ring has any. Any other owner would have to forward a write.
 //!
 //! A set's first owner leads at first. The version of each write names its term, so the client learns of a takeover
 //! from its next write. A wrong guess only costs that one hop.

@@ -383,7 +383,7 @@ impl Ring {
     }
 
     /// The addresses of the owners that may coordinate requests for a key, the best one first.
-    pub(super) fn owners(&self, key: &[u8]) -> Vec<Address> {
+    fn owners(&self, key: &[u8]) -> Vec<Address> {
         let layout = self.layout();
         let owners = layout.coordinators(layout.segment(key)).into_iter();
         owners.filter_map(|id| layout.member(id)).map(|m| m.address.clone()).collect()

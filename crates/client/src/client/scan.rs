@@ -2,7 +2,6 @@
 
 use super::calls::{explained, made_here, unsent};
 use super::routes::Node;
-use super::too_old;
 use super::{Client, ClientError, Order, achieved, store};
 use bytes::Bytes;
 use std::collections::VecDeque;
@@ -248,9 +247,6 @@ impl Scan<'_> {
         };
         self.reason = None;
         self.client.ring.answered(&node);
-        if self.order.is_some() && !response.ordered {
-            return Err(Status::unimplemented(too_old::message(&node.address)));
-        }
         self.client.seen(response.epoch);
         let said = achieved(response.consistency);
         self.achieved = Some(self.achieved.map_or(said, |least| least.min(said)));

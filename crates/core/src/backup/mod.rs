@@ -5,7 +5,7 @@
 //! transaction completely or not at all. A request that was in progress may count or not, whatever its client hears
 //! later.
 //!
-//! Nine rules make that true. No clock is trusted, and coordinators know nothing of backups.
+//! Nine rules make that true. No clock is trusted.
 //!
 //! 1. A node takes its snapshot behind a *barrier*, which holds its writes back for a short time. It notices if its
 //!    records change all the same ([`snapshots`](crate::replica::snapshots)).
@@ -14,7 +14,7 @@
 //!    moment of that request, each snapshot that counts equals its engine.
 //! 3. Each segment needs such snapshots of a majority of each owner set, all at one epoch, and none that has lost the
 //!    segment. So a backup works during a transition, too.
-//! 4. The tool reads a majority of the snapshots. The newest record wins, even if only one has it. Locks don't count.
+//! 4. The tool reads a majority of the snapshots. The newest record wins, even if only one has it.
 //! 5. An intent means its new content if its decision has a value in the snapshots. Two majorities may differ in that,
 //!    so each decision is read once.
 //! 6. If the digests of a majority agree, one of these owners is enough. A part of the backup that was saved with the
@@ -26,7 +26,7 @@
 //! 9. The pages of a [tree](crate::tree) are read from the same snapshots as its root. Only its members are saved, as one
 //!    value or as [`pieces`]. If a page is lost, so is the value of its key. Pages never change, so rule 6 holds for it.
 //!
-//! With [replica sets](crate::sets), the tails of the logs drain behind the barriers. A snapshot doesn't count for a
+//! The tails of the [logs](crate::sets) drain behind the barriers. A snapshot doesn't count for a
 //! segment that was still in a tail, or has changed before the barrier was lifted. So each majority has exactly the
 //! entries that were committed at that moment, and all agree on each decision. One that a settler has aborted is a
 //! tombstone. In a Dual, rule 3 needs only [the current owners](crate::request::sources). A write that is deferred at

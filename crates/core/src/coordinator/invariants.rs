@@ -14,13 +14,13 @@ impl<W> Coordinator<W> {
         ensure(waits.count() == cx.waits.total(), "the waits are counted")?;
         self.router.check(cx)?;
         self.orchestrator.check(cx)?;
-        self.executor.check(cx)
+        self.scanner.check(cx)
     }
 }
 
 impl<W: Waiter> Coordinator<W> {
     /// Whether it has no requests and no workflows. It may still ping the nodes to which the sets have sent messages.
     pub fn is_at_rest(&self) -> bool {
-        self.in_flight() == 0 && self.orchestrator.is_idle() && self.executor.is_idle()
+        self.in_flight() == 0 && self.orchestrator.is_idle()
     }
 }

@@ -2,28 +2,21 @@
 
 use super::orchestrator::Draft;
 use super::request::{Failure, Reply, Request};
-use super::waits::Waits;
-use crate::record::clock::Clock;
+use super::waits::{Cause, Waits};
+use crate::record::clock::Stamp;
 use crate::record::wall::Time;
-use crate::record::{Record, Version};
 use crate::repeat::Window;
-use crate::replica::batch::Questions;
-use crate::request::judge::{Judged, Judging};
-use crate::request::machine::Outcome;
-use crate::request::question::{Answer, TraceId};
+use crate::request::question::{Answer, Question, TraceId};
 use crate::ring::census::Topology;
 use crate::ring::layout::Layout;
 use crate::ring::node::{Liveness, Moment, NodeId};
 use crate::ring::token::Epoch;
-use std::sync::{Arc, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 slotmap::new_key_type! {
     /// A request in progress. A later one never has the same id.
     pub struct RequestId;
-
-    /// A round in progress: one read, write or scan of the owners.
-    pub struct RoundId;
 
     /// Work on several keys that this node orchestrates.
     pub struct WorkflowId;
@@ -69,7 +62,7 @@ pub struct Now<'a> {
     pub moment: Moment,
     /// The machine's wall clock, in milliseconds since 1970. It shows that the machine has slept.
     pub wall_ms: u64,
-    /// The node's time, which its stamps follow, in milliseconds since 1970.
+    /// The node's own time, in milliseconds since 1970.
     pub node_ms: u64,
     /// The ring's time.
     pub time: Time,
@@ -83,8 +76,8 @@ pub struct Now<'a> {
     pub topology: Option<&'a Topology>,
     /// When the links to a node last brought any bytes, be it only a part of an answer.
     pub received_at: &'a dyn Fn(NodeId) -> Option<Moment>,
-    /// The node's hybrid logical clock.
-    pub clock: &'a dyn Fn() -> MutexGuard<'a, Clock>,
+    /// The newest stamp that the node has stored.
+    pub newest_stamp: &'a dyn Fn() -> Stamp,
 }
 
 impl Now<'_> {
@@ -112,16 +105,16 @@ pub enum Input<W> {
     Ask(AskId, Box<Request>, Moment),
     /// The sets have sent messages to these nodes, and have got none back.
     Awaited(Vec<NodeId>),
-    /// What [`Outputs::judgings`] asked for.
-    Judged(RoundId, Judged),
+    /// What calls [wait for](crate::executor::Outputs::causes) in this node's executor.
+    Causes(Vec<(RequestId, Cause)>),
     /// What [`Outputs::drafts`] asked for.
     Ran(WorkflowId, Box<Draft>),
     /// The node has tried to get what [`Outputs::needs`] asked for.
     Provided(Need),
     /// The node stops. From now on, no put waits here.
     Stopping,
-    /// The node was [interrupted](crate::interruption). The writes in progress whose clients have gone time out now:
-    /// they could still get a new version, and replace what these clients have written since.
+    /// The node was [interrupted](crate::interruption). The transactions whose clients have gone time out now: they
+    /// could still commit, and replace what these clients have written since.
     Interrupted,
     /// Time has passed, see [`Coordinator::tick_every`](super::Coordinator::tick_every).
     Tick,
@@ -134,7 +127,7 @@ pub struct Submitted<W> {
     pub request: Arc<Request>,
     /// The waiter for its result.
     pub waiter: W,
-    /// Whether a node has chosen this one as the coordinator. The request is then never forwarded.
+    /// Whether another node has forwarded it. It then goes on only if it [may be relayed](Request::may_relay).
     pub is_routed: bool,
     /// Requests for one key with the same number here are carried out in the order of their arrival.
     pub sequence: Option<u64>,
@@ -154,7 +147,8 @@ pub enum Limit {
 /// Says where the answer to a question belongs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Ticket {
-    pub(super) round: RoundId,
+    /// The id of a ping names no request.
+    pub(super) scan: RequestId,
     pub(super) epoch: Epoch,
 }
 
@@ -165,8 +159,6 @@ pub enum Need {
     Time,
     /// Save the ring's time.
     SavedTime,
-    /// Save the [mark](Clock::mark_due) of the hybrid logical clock.
-    Mark,
 }
 
 /// What the node has to do after a step. It empties the lists.
@@ -180,16 +172,14 @@ pub struct Outputs<W> {
     pub answers: Vec<(AskId, Result<Box<Reply>, Failure>)>,
     /// The requests that have ended.
     pub ended: Vec<Ended<W>>,
-    /// Mutations with programs to run. The result is [`Input::Judged`].
-    pub judgings: Vec<(RoundId, Judging)>,
     /// Transactions with programs to run. The result is [`Input::Ran`].
     pub drafts: Vec<(WorkflowId, Box<Draft>)>,
     /// What requests wait for. Each is followed by [`Input::Provided`].
     pub needs: Vec<Need>,
     /// A node from which to fetch a layout of at least this epoch.
     pub fetch: Option<(NodeId, Epoch)>,
-    /// What has happened to requests that are followed through the logs.
-    pub traced: Vec<(Vec<TraceId>, Traced)>,
+    /// The requests that are followed through the logs, each with the node to which it is forwarded.
+    pub traced: Vec<(TraceId, NodeId)>,
 }
 
 /// All that one step sends to one node.
@@ -198,20 +188,19 @@ pub struct Frame {
     /// The node.
     pub to: NodeId,
     /// Questions for its replica.
-    pub questions: Questions<Ticket>,
-    /// Requests that it should coordinate.
+    pub questions: Vec<(Ticket, Question)>,
+    /// Requests for its executor.
     pub forwards: Vec<Forwarded>,
 }
 
-/// A request for another coordinator.
+/// A request for another node.
 #[derive(Clone, Debug)]
 pub struct Forwarded {
     /// Its id for [`Input::Results`].
     pub id: RequestId,
     /// The request.
     pub request: Arc<Request>,
-    /// The [window](Request::window) with which it has to arrive. A node that would ignore that must not get it: the
-    /// result is then [`Declined::Window`](super::Declined::Window).
+    /// The [window](Request::window) with which it arrives.
     pub window: Option<Window>,
     /// The [allowance](Request::allowance) with which it arrives.
     pub allowance: Option<u32>,
@@ -239,6 +228,8 @@ pub struct Call {
     pub is_routed: bool,
     /// When it has to end.
     pub deadline: Moment,
+    /// The memory that its transaction has, if this node orchestrates that.
+    pub workflow_bytes: usize,
 }
 
 /// A request that has ended.
@@ -258,60 +249,17 @@ pub struct Ended<W> {
     pub has_waited: bool,
 }
 
-/// A step of some requests.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Traced {
-    /// It was sent to this coordinator.
-    Forwarded(NodeId),
-    /// They have the latch of their key, and share a round.
-    Began,
-    /// It begins with an optimistic read of its key.
-    OptimisticRead,
-    /// That read has no result, and the request is routed like any other.
-    OptimisticReadFailed,
-    /// Their record is sent to the owners.
-    Sent {
-        /// The record.
-        record: Record,
-        /// The version of the record by which they were judged; `None` for a plain write.
-        base: Option<Version>,
-        /// Whether the record has the same content as its base.
-        renews: bool,
-        /// The positions of the repeats among them that were not judged, because they may have been before.
-        earlier: Vec<usize>,
-        /// The time by which they were judged, in milliseconds since 1970.
-        now_ms: u64,
-    },
-    /// Their round has ended.
-    Ended {
-        /// The record that a read or a conditional write has found or left.
-        outcome: Outcome<Option<Record>>,
-        /// The time by which that record is judged, in milliseconds since 1970.
-        now_ms: u64,
-    },
-}
-
 impl<W> Default for Outputs<W> {
     fn default() -> Self {
-        let (frames, calls, answers, ended, judgings, drafts) = Default::default();
-        Outputs {
-            frames,
-            calls,
-            answers,
-            ended,
-            judgings,
-            drafts,
-            needs: Vec::new(),
-            fetch: None,
-            traced: Vec::new(),
-        }
+        let (frames, calls, answers, ended, drafts, needs, traced) = Default::default();
+        Outputs { frames, calls, answers, ended, drafts, needs, fetch: None, traced }
     }
 }
 
 impl<W> Outputs<W> {
     pub(super) fn frame(&mut self, to: NodeId) -> &mut Frame {
         let at = self.frames.iter().position(|frame| frame.to == to).unwrap_or_else(|| {
-            self.frames.push(Frame { to, questions: Questions::default(), forwards: Vec::new() });
+            self.frames.push(Frame { to, questions: Vec::new(), forwards: Vec::new() });
             self.frames.len() - 1
         });
         &mut self.frames[at]
@@ -326,12 +274,6 @@ impl<W> Outputs<W> {
     pub(super) fn fetch(&mut self, from: NodeId, epoch: Epoch) {
         if self.fetch.is_none_or(|(_, known)| known < epoch) {
             self.fetch = Some((from, epoch));
-        }
-    }
-
-    pub(super) fn trace(&mut self, traces: &[Option<TraceId>], step: impl FnOnce() -> Traced) {
-        if traces.iter().any(Option::is_some) {
-            self.traced.push((traces.iter().flatten().copied().collect(), step()));
         }
     }
 }

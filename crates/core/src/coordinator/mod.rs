@@ -1,18 +1,18 @@
-//! The coordinator: all that a node decides about the requests of clients, as one state machine.
+//! The coordinator: all that a node decides about a request before and after an [executor](crate::executor) has it.
 //!
-//! Batches of requests, answers, layouts and ticks go in. Frames for other nodes and results come out. A single request
-//! is a batch of one, and the servers and the simulator run this same code. It has three roles, which for one request
-//! often run on different nodes:
+//! Batches of requests, answers, layouts and ticks go in. Frames for other nodes, calls for this node's executor and
+//! results come out. A single request is a batch of one, and the servers and the simulator run this same code. It has
+//! three roles:
 //!
-//! | role | its question | where it runs |
-//! | --- | --- | --- |
-//! | `router` | When does a request begin, and which node gets it? | on the node that has the client |
-//! | `executor` | What happens at its key? | on an owner of the key |
-//! | `orchestrator` | Which requests does a [transaction](crate::transaction) need? | on the node that has the client |
+//! | role | its question |
+//! | --- | --- |
+//! | `router` | When does a request begin, and which node gets it? |
+//! | `orchestrator` | Which requests does a [transaction](crate::transaction) need? |
+//! | `scanner` | Which owners does a [step of a scan](crate::request::scan) ask? |
 //!
 //! Each role has private state. They share the `context`, which has the layout, the table of requests and the outputs.
 //!
-//! **Calls go one way.** The router calls the executor and the orchestrator. These never call the router, or each
+//! **Calls go one way.** The router calls the orchestrator and the scanner. These never call the router, or each
 //! other: they emit events. [`Coordinator::step`] handles all events before it takes the next answer or request. So
 //! nothing is recursive, and a role is never entered while it is at work.
 //!
@@ -27,11 +27,8 @@
 //! their order.
 //!
 //! `invariants` says what holds after each step.
-//!
-//! A new kind of request is an [`Operation`]. If it asks the owners in a new way, it also gets a kind of round.
 
 mod context;
-mod executor;
 #[cfg(any(test, feature = "testing"))]
 mod invariants;
 mod messages;
@@ -39,14 +36,15 @@ mod orchestrator;
 mod request;
 pub mod round_robin;
 mod router;
+mod scanner;
 mod waits;
 
 pub use crate::request::question::TraceId;
 pub(crate) use context::GracePeriod;
 pub use context::{LEAST_ALLOWANCE, MemoryLimits};
 pub use messages::{
-    AskId, Call, Client, Ended, Forwarded, Frame, Input, Limit, Need, Now, Outputs, RequestId, RoundId,
-    Submitted, Ticket, Traced, Waiter, WorkflowId,
+    AskId, Call, Client, Ended, Forwarded, Frame, Input, Limit, Need, Now, Outputs, RequestId, Submitted,
+    Ticket, Waiter, WorkflowId,
 };
 pub use orchestrator::Draft;
 pub use request::{
@@ -55,16 +53,14 @@ pub use request::{
 };
 pub use waits::{Cause, SLOW, Waits};
 
-use crate::USES_LOG;
 use crate::request::question::Answer;
 use crate::ring::layout::Layout;
-use crate::ring::node::{Moment, NodeId};
-use crate::ring::token::Token;
+use crate::ring::node::NodeId;
 use context::{Context, Due, Event, Pending, Place, ReplyTo};
-use executor::{Executor, ExecutorPlace};
 use foldhash::fast::FixedState;
 use orchestrator::{Orchestrator, OrchestratorPlace};
 use router::{Local, Router, RouterPlace};
+use scanner::Scanner;
 use std::sync::Arc;
 use std::time::Duration;
 use waits::Sampler;
@@ -77,7 +73,7 @@ const TICK: Duration = Duration::from_millis(5);
 pub struct Coordinator<W> {
     context: Context<W>,
     router: Router<W>,
-    executor: Executor,
+    scanner: Scanner,
     orchestrator: Orchestrator,
     sampler: Sampler,
 }
@@ -86,10 +82,9 @@ impl<W: Waiter> Coordinator<W> {
     /// The coordinator of the node `me`. `secret` is a new random number. Clients must not know it, or they could
     /// choose keys with equal hashes.
     pub fn new(me: NodeId, layout: Arc<Layout>, secret: u64) -> Self {
-        let hasher = FixedState::with_seed(secret);
         Coordinator {
-            router: Router::new(hasher.clone()),
-            executor: Executor::new(layout.clone(), hasher),
+            router: Router::new(FixedState::with_seed(secret)),
+            scanner: Scanner::default(),
             orchestrator: Orchestrator::new(me, secret),
             sampler: Sampler::default(),
             context: Context::new(me, layout, secret),
@@ -103,12 +98,7 @@ impl<W: Waiter> Coordinator<W> {
 
     /// The memory for the values of transactions, and for those that the requests in progress have on their way.
     pub fn bytes(&self) -> usize {
-        self.context.workflow_bytes + self.executor.held_bytes() + self.router.cost_in_progress()
-    }
-
-    /// Whether transactions can share batches. They can't while a key's coordinator is of version 0.7.0.
-    pub fn shares_batches(&self, now: Moment) -> bool {
-        self.orchestrator.may_share(now)
+        self.context.workflow_bytes + self.router.cost_in_progress()
     }
 
     /// The most keys of one attempt. A script can make that more than any request has named.
@@ -138,15 +128,14 @@ impl<W: Waiter> Coordinator<W> {
 
     /// Whether it has nothing to do, not even for requests that have ended.
     pub fn is_idle(&self) -> bool {
-        !self.is_busy() && self.in_flight() == 0 && !self.executor.has_queues()
+        !self.is_busy() && self.in_flight() == 0
     }
 
     /// Whether it has more to do than to let puts wait, which may go on for days.
     fn is_busy(&self) -> bool {
         self.in_flight() > self.context.waits.total()
-            || !self.executor.is_idle()
             || !self.orchestrator.is_idle()
-            || (USES_LOG && self.context.detector.is_waiting())
+            || self.context.detector.is_waiting()
     }
 
     /// How many requests have been submitted and have not ended.
@@ -159,16 +148,10 @@ impl<W: Waiter> Coordinator<W> {
         self.context.detector.silent()
     }
 
-    /// Whether a write of this key may have a version. Garbage collection relies on this, see
-    /// [`unless_written`](crate::replica::collection::unless_written).
-    pub fn is_written(&self, key: &[u8]) -> bool {
-        self.executor.is_written(Token::of(key))
-    }
-
     /// The router, and all that it may call.
     fn split(&mut self) -> (&mut Router<W>, Local<'_, W>) {
-        let Coordinator { context, router, executor, orchestrator, .. } = self;
-        (router, Local { cx: context, executor, orchestrator })
+        let Coordinator { context, router, scanner, orchestrator, .. } = self;
+        (router, Local { cx: context, scanner, orchestrator })
     }
 
     fn take(&mut self, input: Input<W>, now: &Now<'_>) {
@@ -186,11 +169,8 @@ impl<W: Waiter> Coordinator<W> {
                 if answers.iter().any(|(_, answer)| !matches!(answer, Answer::Silence | Answer::Unsent)) {
                     self.context.detector.heard(from, now.moment);
                 }
-                self.executor.observe_versions(from, &answers, &self.context, now);
-                let mut answers = answers.into_iter();
-                while let Some((ticket, answer)) = answers.next() {
-                    self.executor.prefetch_rounds(answers.as_slice(), &self.context);
-                    self.executor.answered(from, ticket, answer, &mut self.context, now);
+                for (ticket, answer) in answers {
+                    self.scanner.answered(from, ticket, answer, &mut self.context, now.moment);
                     self.handle_events(now);
                 }
             }
@@ -211,14 +191,11 @@ impl<W: Waiter> Coordinator<W> {
             Input::Awaited(nodes) => {
                 nodes.into_iter().for_each(|node| self.context.detector.awaits(node, now.moment))
             }
-            Input::Judged(round, judged) => self.executor.judged(round, judged, &mut self.context, now),
             Input::Ran(workflow, draft) => self.orchestrator.ran(workflow, draft, &mut self.context),
             Input::Provided(need) => self.provided(need, now),
+            Input::Causes(causes) => self.sampler.in_executor = causes.into_iter().collect(),
             Input::Stopping => self.router.stop(),
-            Input::Interrupted => {
-                self.orchestrator.time_out_abandoned(&mut self.context, now.moment);
-                self.executor.time_out_abandoned(&mut self.context, now);
-            }
+            Input::Interrupted => self.orchestrator.time_out_abandoned(&mut self.context, now.moment),
             Input::Tick => self.tick(now),
         }
     }
@@ -227,7 +204,6 @@ impl<W: Waiter> Coordinator<W> {
         let (router, local) = &mut self.split();
         while let Some(event) = local.cx.next_event() {
             match event {
-                Event::RoundEnded(round) => local.executor.conclude(round, local.cx, now),
                 Event::Scanned(id, reply, unconfirmed) => {
                     local.orchestrator.show_page(id, reply, unconfirmed, local.cx)
                 }
@@ -235,9 +211,6 @@ impl<W: Waiter> Coordinator<W> {
                     router.end_once_saved(id, result, expired_at_ms, local, now);
                 }
                 Event::Route(id) => router.route(id, local, now),
-                Event::GiveBack(id, why) => router.give_back(id, why, local, now),
-                Event::AwaitLayout(id) => local.cx.requests[id].place = Place::Router(RouterPlace::Layout),
-                Event::Unlock(id) => router.route_unlock(id, local, now),
                 Event::PutOff(id, next) => router.put_off(id, next, local.cx),
                 Event::Unlocked(id) => router.release_keys(id),
                 Event::MovedAside(id) => router.move_aside(id, local.cx),
@@ -252,12 +225,9 @@ impl<W: Waiter> Coordinator<W> {
             let (router, local) = &mut self.split();
             match local.cx.due.pop_front() {
                 Some(Due::Start(id)) => router.start(id, local, now),
-                Some(Due::Latch(token)) => local.executor.grant_latch(token, local.cx, now),
-                Some(Due::Decided(decision)) => local.executor.decided(*decision, local.cx, now),
                 Some(Due::Workflow(workflow)) => local.orchestrator.advance(workflow, local.cx, now),
                 None => {
                     let has_begun = local.orchestrator.begin_next(local.cx, now)
-                        || local.executor.clean_up(local.cx, now)
                         || router.admit_next(local, now)
                         || router.begin_batch(local, now);
                     if !has_begun {
@@ -271,7 +241,7 @@ impl<W: Waiter> Coordinator<W> {
 
     fn install(&mut self, now: &Now<'_>) {
         self.context.install(now.layout.clone());
-        self.executor.install(&mut self.context, now);
+        self.scanner.install(&mut self.context, now);
         self.handle_events(now);
         for id in self.context.select(|pending| pending.place == Place::Router(RouterPlace::Layout)) {
             let (router, local) = &mut self.split();
@@ -282,15 +252,11 @@ impl<W: Waiter> Coordinator<W> {
 
     fn provided(&mut self, need: Need, now: &Now<'_>) {
         self.context.stall.provided(need);
-        if need == Need::Mark {
-            return self.executor.stamp_waiting(&mut self.context, now);
-        }
         for id in self.context.select(|pending| pending.place.need() == Some(need)) {
             let (router, local) = &mut self.split();
             let pending = &mut local.cx.requests[id];
             pending.has_asked_time |= need == Need::Time;
             match pending.place {
-                Place::Executor(ExecutorPlace::Time) => local.executor.execute(id, local.cx, now),
                 Place::Orchestrator(OrchestratorPlace::Time) | Place::Router(RouterPlace::Time) => {
                     router.route(id, local, now)
                 }
@@ -302,18 +268,15 @@ impl<W: Waiter> Coordinator<W> {
     }
 
     fn tick(&mut self, now: &Now<'_>) {
-        self.sampler.look(&mut self.executor, &self.orchestrator, &mut self.context, now.moment);
+        self.sampler.look(&self.scanner, &self.orchestrator, &mut self.context, now.moment);
         self.router.tick(&mut self.context, now);
-        // Rounds first: at the deadline of a request, its round knows better whether anything was done.
-        self.executor.tick_rounds(&mut self.context, now);
+        self.scanner.tick(&mut self.context, now.moment);
         self.handle_events(now);
         for id in self.router.outdated_waits(&self.context, now) {
             let (router, local) = &mut self.split();
             router.interrupt_wait(id, local, now);
             self.handle_events(now);
         }
-        self.executor.tick_queues(&mut self.context, now);
-        self.handle_events(now);
         for id in self.context.select(|pending| self.is_overdue(pending, now)) {
             // The end of one waiter may have begun the turn of another.
             if !self.context.requests.get(id).is_some_and(|pending| self.is_overdue(pending, now)) {
@@ -322,24 +285,19 @@ impl<W: Waiter> Coordinator<W> {
             let (router, local) = &mut self.split();
             match local.cx.requests[id].place {
                 Place::Router(place) => router.time_out(id, place, local, now),
-                Place::Executor(place) => local.executor.time_out(id, place, local.cx, now),
                 Place::Orchestrator(place) => place.time_out(id, local.cx),
-                Place::Event => {}
+                Place::Scanner | Place::Event => {}
             }
             self.handle_events(now);
         }
-        // The workflows of this node renew their leases before the executor looks for leases that are over.
         self.orchestrator.tick(&mut self.context, now.moment);
-        self.do_what_is_due(now);
-        self.executor.tick_holds(&mut self.context, now);
     }
 
     fn is_overdue(&self, pending: &Pending<W>, now: &Now<'_>) -> bool {
         match pending.place {
             Place::Router(place) => place.is_overdue(pending, &self.orchestrator, &self.context, now),
-            Place::Executor(place) => self.executor.is_overdue(place, pending, &self.context, now.moment),
             Place::Orchestrator(place) => place.is_overdue(pending.deadline, now.moment),
-            Place::Event => false,
+            Place::Scanner | Place::Event => false,
         }
     }
 }

@@ -4,7 +4,6 @@
 
 use super::LEAST_ALLOWANCE;
 use crate::mutants::{Mutant, planted};
-use crate::record::clock::Stamp;
 use crate::record::database::is_internal;
 use crate::record::intent::AttemptId;
 use crate::record::structure::Kind;
@@ -13,7 +12,6 @@ use crate::record::{MAX_VALUE_BYTES, Record, Version, is_reserved};
 use crate::repeat::Window;
 use crate::request::change::{Change, Edit, Unmet};
 use crate::request::judge::{MOST_SENT, Mutation};
-use crate::request::machine::Outcome;
 use crate::request::question::{ScanPage, Stretch, TraceId};
 use crate::request::quorum::Consistency;
 use crate::ring::node::NodeId;
@@ -33,17 +31,14 @@ pub enum Operation {
     /// Read only what this node holds itself, which may be stale.
     GetLocal,
     /// Read its record, also if that is deleted or has expired.
-    GetRecord {
-        /// Whether another owner may try it first, as for a get. That is in vain while the key is being written.
-        optimistic: bool,
-    },
-    /// Read it at its coordinator, which also says how many puts wait for it.
+    GetRecord,
+    /// Read it at its leader, which also says how many puts wait for it.
     GetWithWaiters,
     /// Put, delete, increment or touch it.
     Change(Change),
     /// Run a [program](Mutation::Program) on it.
     Run(Bytes),
-    /// Remove the locks that a conditional write has left, and the intent that a transaction has left.
+    /// Settle the intent that a transaction has left.
     Unlock,
     /// Carry out a transaction. The request has no key.
     Transact(Arc<Transaction>),
@@ -103,7 +98,7 @@ pub enum WaitResult {
     },
     /// A later wait has come with the same ticket, and has taken its position.
     Superseded,
-    /// The node that has its client has ended it early: the client has gone, the key has another coordinator, or the
+    /// The node that has its client has ended it early: the client has gone, the key has another leader, or the
     /// node stops.
     Interrupted,
 }
@@ -192,8 +187,6 @@ pub struct Request {
     pub consistency: Consistency,
     /// Whether one owner is enough if no quorum answers.
     pub fallback_to_one: bool,
-    /// Whether this node should coordinate the request if it owns the key, even if another owner would come first.
-    pub coordinate_here: bool,
     /// Whether its sender doesn't reach the leader, so that the owner which gets it should send it on.
     pub may_relay: bool,
     /// Set if the request is to be followed through the logs.
@@ -218,14 +211,12 @@ impl Request {
     /// The same for a key whose token is known.
     #[inline]
     pub fn with_token(key: Bytes, token: Token, operation: Operation, consistency: Consistency) -> Self {
-        let (fallback_to_one, coordinate_here) = (false, false);
         Request {
             key,
             token,
             operation,
             consistency,
-            fallback_to_one,
-            coordinate_here,
+            fallback_to_one: false,
             may_relay: false,
             trace: None,
             window: None,
@@ -296,14 +287,19 @@ impl Request {
         matches!(self.operation, Operation::Step(..)) && self.lock().is_none()
     }
 
-    /// Whether it needs the lock of its key. A plain write replaces any record.
+    /// Whether it writes an intent or a decision.
+    pub(super) fn is_write_of_attempt(&self) -> bool {
+        matches!(&self.operation, Operation::Step(_, step) if matches!(**step, Step::Propose(_) | Step::Commit(_)))
+    }
+
+    /// Whether it depends on the record of its key. A plain write replaces any record.
     #[inline]
     pub fn is_conditional(&self) -> bool {
         match &self.operation {
             Operation::Change(Change { condition: None, edit: Edit::Put { .. } | Edit::Delete }) => false,
             Operation::Change(_) | Operation::Run(_) | Operation::Unlock => true,
             Operation::Transact(_) | Operation::Step(..) | Operation::Sweep | Operation::Offer(_) => true,
-            Operation::Get | Operation::GetLocal | Operation::GetRecord { .. } => false,
+            Operation::Get | Operation::GetLocal | Operation::GetRecord => false,
             Operation::GetWithWaiters | Operation::Wait => false,
             Operation::Look(_) | Operation::Cancel | Operation::Scan(_) => false,
         }
@@ -330,7 +326,7 @@ impl Request {
         self.bytes() + large.map_or(0, |allowance| MAX_VALUE_BYTES.min(allowance as usize))
     }
 
-    /// What it does under the lock of its key. A read only unlocks it. The output of a program that [is
+    /// What it does under the latch of its key. A read changes nothing. The output of a program that [is
     /// routed](super::Submitted::is_routed) has to fit into a message.
     pub fn mutation(&self, is_routed: bool) -> Mutation {
         match &self.operation {
@@ -338,10 +334,7 @@ impl Request {
             Operation::Run(program) => {
                 Mutation::Program(program.clone(), if is_routed { MOST_SENT } else { usize::MAX })
             }
-            _ => {
-                let condition = self.lock().and_then(|(_, lock)| lock.condition);
-                Mutation::Change(Change { condition, edit: Edit::Nothing })
-            }
+            _ => Mutation::Change(Change { condition: None, edit: Edit::Nothing }),
         }
     }
 }
@@ -367,11 +360,9 @@ pub struct Reply {
     pub now_ms: u64,
     /// The number after an increment; otherwise 0.
     pub sum: i64,
-    /// The size of the value that a step or a write under a lock has read or written, even if the reply leaves it out.
-    /// Writes that share a round divide it.
+    /// The size of the value that a step or a program has read or written, even if the reply leaves it out. Programs
+    /// that share a batch divide it.
     pub value_bytes: usize,
-    /// How many [stamps](LockStep::stamps) a lock has reserved. A coordinator of 0.7.0 reserves one, and says 0.
-    pub stamps: u16,
     /// Whether the program of a transaction had keys that it doesn't declare.
     pub has_undeclared: bool,
     /// How long a put has waited before it began, in milliseconds. Its time to live has started later.
@@ -403,7 +394,6 @@ impl Reply {
             now_ms: 0,
             sum: 0,
             value_bytes: 0,
-            stamps: 0,
             has_undeclared: false,
             waited_ms: 0,
             wait_result: None,
@@ -494,11 +484,9 @@ pub enum Failure {
     LargeCollection(Bytes, Kind),
     /// A transaction was still in progress at its deadline. Has the number of its keys.
     TooSlow(usize),
-    /// The ring's data is from a version without transactions, and its members have not yet voted to turn them on.
-    NoTransactions,
     /// The node has too many requests.
     Overloaded,
-    /// The key's coordinator has reported that of itself.
+    /// The owner to which it was forwarded has reported that of itself.
     CoordinatorOverloaded,
     /// Too many requests wait for the key.
     Crowded,
@@ -510,8 +498,6 @@ pub enum Failure {
     NoOwnerUp,
     /// No owner of the key could be reached before the deadline.
     NoOwnerReached,
-    /// This node's clock has no stamps left.
-    NoStamps,
     /// This node's disk did not answer before the deadline.
     SlowDisk,
     /// The programs for the key had not ended at the deadline.
@@ -519,24 +505,30 @@ pub enum Failure {
     /// Other programs for the key came first, and half of the time has passed. Or a transaction has held the key until
     /// the deadline. A request under backpressure begins again.
     PutOff,
-    /// The owners of the key did not carry it out. Has those that refused it because they are full.
-    Owners(Outcome<()>, Vec<NodeId>),
-    /// The request was never sent to the coordinator.
+    /// Too few owners are up, or have answered.
+    NoQuorum,
+    /// These owners are full.
+    NoSpace(Vec<NodeId>),
+    /// Its leader was deposed before the commit. It may have been done.
+    Uncommitted,
+    /// Too few owners have answered before the deadline. It may have been done.
+    TimedOut,
+    /// The request was never sent to the owner.
     Unsent,
-    /// The coordinator doesn't own the key at its epoch, or the request may be late. Another owner may get it.
+    /// The node doesn't own the key at its epoch, or the request may be late. Another owner may get it.
     PassedBack(Epoch),
-    /// The coordinator doesn't carry it out, for a reason of its own.
+    /// The owner doesn't carry it out, for a reason of its own.
     Declined(Declined),
-    /// A write was repeated, and its outcome is still unknown. Has the failure of the repeat. Without one, the owners'
-    /// notes don't show what has happened.
+    /// A write was repeated, and its outcome is still unknown. Has the failure of the repeat. Without one, the set has
+    /// forgotten its receipt, or has not kept its long output.
     InDoubt(Option<Box<Failure>>),
-    /// A value is stored, but its time to live may have started too early, because a coordinator's time was behind.
+    /// A value is stored, but its time to live may have started too early, because its leader's time was behind.
     ExpiresEarly,
-    /// The connection to the coordinator broke.
+    /// The connection to the owner that has the request broke.
     CoordinatorLost(NodeId),
-    /// The coordinator did not answer before the deadline.
+    /// That owner did not answer before the deadline.
     CoordinatorSilent(NodeId),
-    /// The coordinator has reported this error, which is passed on as it is.
+    /// That owner has reported this error, which is passed on as it is.
     Reported {
         /// Its gRPC code.
         code: i32,
@@ -547,13 +539,11 @@ pub enum Failure {
     },
 }
 
-/// Why a coordinator gives a request back to its sender.
+/// Why an owner gives a request back to its sender.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Declined {
-    /// It waits for its disk or for a layout. Nothing was done.
+    /// It stops, or no longer has the queue of a wait. Nothing was done.
     Stalled,
-    /// Its clock has this stamp, which is above the ceiling of the write's window. Nothing was done.
-    AboveCeiling(Stamp),
     /// It can't heed the write's window, for example because that is too far ahead. Nothing was done.
     Window,
     /// It doesn't lead the key's set. This node does, or reaches the one that does. Nothing was done.
@@ -588,13 +578,13 @@ impl Failure {
     /// Whether other nodes were not asked or have not answered in time, and this request has changed nothing.
     pub(super) fn has_timed_out_undone(&self, request: &Request) -> bool {
         match self {
-            Failure::Owners(Outcome::Unavailable, _) | Failure::NoOwnerReached => true,
-            Failure::Owners(Outcome::TimedOut, _) | Failure::CoordinatorSilent(_) => request.reads(),
+            Failure::NoQuorum | Failure::NoOwnerReached => true,
+            Failure::TimedOut | Failure::CoordinatorSilent(_) => request.reads(),
             _ => false,
         }
     }
 
-    /// Whether the outcome is unknown only because of the coordinator, so that another one can find it out.
+    /// Whether the outcome is unknown only because of one owner, so that another one can find it out.
     pub(super) fn asks_for_repeat(&self) -> bool {
         matches!(self, Failure::CoordinatorLost(_) | Failure::Declined(Declined::Unfinished))
     }
@@ -603,7 +593,8 @@ impl Failure {
     pub fn is_unknown(&self) -> bool {
         matches!(
             self,
-            Failure::Owners(Outcome::Aborted | Outcome::Collected | Outcome::TimedOut, _)
+            Failure::Uncommitted
+                | Failure::TimedOut
                 | Failure::Undecided(..)
                 | Failure::Declined(Declined::Unfinished)
                 | Failure::InDoubt(_)

@@ -6,11 +6,11 @@
 
 use super::RequestId;
 use super::context::{Context, Pending, Place, ReplyTo};
-use super::executor::Executor;
 use super::orchestrator::Orchestrator;
+use super::scanner::Scanner;
 use crate::request::quorum::Owners;
 use crate::ring::node::{Moment, NodeId};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// A request is slow if it takes this long.
@@ -35,7 +35,7 @@ pub enum Cause {
     Queue,
     /// For other requests with the same key.
     Key,
-    /// For this node to save its clock or the ring's time.
+    /// For this node to save the ring's time.
     Disk,
     /// For the answers of these owners, which may include this node.
     Owners(Owners),
@@ -104,13 +104,15 @@ impl Waits {
 #[derive(Debug, Default)]
 pub(super) struct Sampler {
     looked_at: Moment,
+    /// The last [causes](super::Input::Causes) of the executor.
+    pub(super) in_executor: BTreeMap<RequestId, Cause>,
 }
 
 impl Sampler {
     /// Charges each request that has run for a while, if a look is due.
     pub(super) fn look<W>(
         &mut self,
-        executor: &mut Executor,
+        scanner: &Scanner,
         orchestrator: &Orchestrator,
         cx: &mut Context<W>,
         now: Moment,
@@ -126,15 +128,16 @@ impl Sampler {
         let (mut found, mut orchestrated) = (Vec::<(RequestId, Cause)>::new(), Vec::new());
         for (id, pending) in cx.requests.iter().filter(|(_, pending)| needs_look(pending)) {
             let cause = match pending.place {
-                Place::Router(place) => Some(place.cause()),
-                Place::Executor(place) => place.cause(),
+                Place::Router(place) => {
+                    Some(self.in_executor.get(&id).cloned().unwrap_or_else(|| place.cause(pending, cx)))
+                }
+                Place::Scanner => Some(Cause::Owners(scanner.awaited(id))),
                 Place::Orchestrator(place) => Some(place.cause()),
                 Place::Event => None,
             };
             if cause == Some(Cause::Steps) { &mut orchestrated } else { &mut found }
                 .extend(cause.map(|cause| (id, cause)));
         }
-        found.extend(executor.causes(|id| cx.requests.get(*id).is_some_and(|pending| needs_look(pending))));
         // A transaction pays for the first of its steps that is found. Further charges find no time left.
         let mut charged_workflows = BTreeSet::new();
         for (id, cause) in found.into_iter().chain(orchestrated) {
@@ -143,11 +146,7 @@ impl Sampler {
                 ReplyTo::Workflow { workflow, .. } if charged_workflows.insert(workflow) => {
                     orchestrator.requests_of(workflow)
                 }
-                ReplyTo::Workflow { .. }
-                | ReplyTo::Round { .. }
-                | ReplyTo::Queue
-                | ReplyTo::Executor(_)
-                | ReplyTo::Nobody => &[],
+                ReplyTo::Workflow { .. } | ReplyTo::Executor(_) | ReplyTo::Nobody => &[],
             };
             for payer in payers {
                 let pending = &mut cx.requests[*payer];

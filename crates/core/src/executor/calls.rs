@@ -6,6 +6,7 @@ use crate::mutants::{Mutant, planted};
 use crate::record::Version;
 use crate::record::clock::at_ms;
 use crate::repeat::WriteId;
+use crate::request::change::{Change, Edit};
 use crate::request::quorum::Consistency;
 use crate::ring::node::Moment;
 use crate::ring::token::{Epoch, Token};
@@ -28,7 +29,7 @@ pub(super) struct Calls {
 
 #[derive(Debug)]
 pub(super) struct Pending {
-    caller: RequestId,
+    pub(super) caller: RequestId,
     pub(super) request: Arc<Request>,
     /// That of its window. A write without one gets an id of its own, which is never repeated.
     pub(super) attempt: Attempt,
@@ -36,6 +37,7 @@ pub(super) struct Pending {
     pub(super) window_epoch: Option<Epoch>,
     pub(super) allowance: Option<u32>,
     pub(super) is_routed: bool,
+    pub(super) workflow_bytes: usize,
     pub(super) since: Moment,
     pub(super) deadline: Moment,
     pub(super) place: Place,
@@ -94,7 +96,7 @@ impl Calls {
     }
 
     pub(super) fn insert(&mut self, caller: RequestId, call: Call, now: &Now<'_>) -> CallId {
-        let Call { request, window, allowance, is_routed, deadline } = call;
+        let Call { request, window, allowance, is_routed, deadline, workflow_bytes } = call;
         let attempt = match window {
             Some(window) => Attempt { id: window.id, floor: window.floor, is_repeat: window.is_repeat },
             None => {
@@ -105,6 +107,8 @@ impl Calls {
         };
         let need = match &request.operation {
             Operation::Run(_) | Operation::Unlock => Need::Judging,
+            // It rewrites a value of any size. The admission at its origin and the leader have to know that size.
+            Operation::Change(Change { edit: Edit::Touch(_), .. }) => Need::Judging,
             Operation::Step(..) => Need::Holding,
             _ => Need::Nothing,
         };
@@ -115,6 +119,7 @@ impl Calls {
             window_epoch: window.map(|window| window.epoch),
             allowance,
             is_routed,
+            workflow_bytes,
             since: now.moment(),
             deadline,
             place: Place::Parked,
@@ -135,6 +140,10 @@ impl Calls {
 
     pub(super) fn get(&self, id: CallId) -> Option<&Pending> {
         self.pending.get(id)
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Pending> {
+        self.pending.values()
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -165,6 +174,10 @@ impl Pending {
     /// Whether one owner is enough for it, if its set has no majority.
     pub(super) fn may_go_alone(&self) -> bool {
         let request = &self.request;
+        // Its first attempt may still reach the leader, and would then replace writes that came after the reply.
+        if self.attempt.is_repeat && !planted(Mutant::RepeatGoesAlone) {
+            return false;
+        }
         if planted(Mutant::ConditionDeferred) && matches!(request.kind(), RequestKind::Delete) {
             return request.consistency == Consistency::One || request.fallback_to_one;
         }

@@ -13,7 +13,6 @@ use crate::quick::QuickSet;
 use crate::record::Version;
 use crate::record::intent::is_decision;
 use crate::request::change::{Change, Condition, Edit};
-use crate::request::machine;
 use crate::request::quorum::Consistency;
 use crate::ring::layout::Standing;
 use crate::ring::node::{Liveness, Moment};
@@ -90,7 +89,7 @@ impl<S: Store> Executor<S> {
             return true;
         }
         if !has_enough {
-            self.end(id, Err(replies::unavailable()));
+            self.end(id, Err(Failure::NoQuorum));
         }
         has_enough && has_majority
     }
@@ -211,10 +210,7 @@ impl<S: Store> Executor<S> {
             };
         }
         let operation = match &pending.request.operation {
-            Operation::Change(change) => sets::Operation::Defer(
-                change.edit.clone(),
-                pending.attempt.is_repeat.then_some(pending.attempt.floor),
-            ),
+            Operation::Change(change) => sets::Operation::Defer(change.edit.clone()),
             _ => sets::Operation::ReadAlone,
         };
         self.submit_at(id, None, operation, pending.deadline);
@@ -240,6 +236,7 @@ impl<S: Store> Executor<S> {
             keys: vec![Key { name, token, segment, since: *since }],
             operation,
             deadline,
+            commit_deadline: Moment::ZERO,
             patience: self.patience,
             needs_all: pending.request.consistency == Consistency::All,
         };
@@ -300,19 +297,19 @@ impl<S: Store> Executor<S> {
         let outcome = if pending.is_in_doubt { Outcome::Unknown } else { outcome };
         let failure = match outcome {
             Outcome::Moved | Outcome::Conflict | Outcome::Late if has_time => return self.dispatch(id, now),
-            Outcome::Moved | Outcome::Conflict | Outcome::Late => replies::unavailable(),
+            Outcome::Moved | Outcome::Conflict | Outcome::Late => Failure::NoQuorum,
             Outcome::FloorTooLow(floor) if pending.window_epoch.is_none() => {
                 pending.attempt.floor = floor;
                 return self.dispatch(id, now);
             }
             Outcome::FloorTooLow(_) => Failure::Declined(Declined::Window),
             Outcome::Redirect(next) => Failure::Declined(Declined::Redirect(next)),
-            Outcome::Unknown if planted(Mutant::UncommittedWriteUndone) => replies::unavailable(),
+            Outcome::Unknown if planted(Mutant::UncommittedWriteUndone) => Failure::NoQuorum,
             Outcome::Unknown if has_time && pending.window_epoch.is_some() => {
                 Failure::Declined(Declined::Unfinished)
             }
-            Outcome::Unknown if has_time => Failure::Owners(machine::Outcome::Aborted, Vec::new()),
-            Outcome::Unknown => Failure::Owners(machine::Outcome::TimedOut, Vec::new()),
+            Outcome::Unknown if has_time => Failure::Uncommitted,
+            Outcome::Unknown => Failure::TimedOut,
             Outcome::Forgotten => Failure::InDoubt(None),
             Outcome::Damaged => Failure::ValueLost,
             Outcome::OverAllowance(bytes) => Failure::OverAllowance(bytes as u32),
@@ -325,7 +322,7 @@ impl<S: Store> Executor<S> {
     pub(super) fn no_space(&self, id: CallId, now: &Now<'_>) -> Failure {
         let owners = self.home(&self.calls[id]).set.nodes().iter().copied();
         let full = owners.filter(|node| (now.sets.free_space)(*node) != FreeSpace::Plenty);
-        Failure::Owners(machine::Outcome::NoSpace, full.collect())
+        Failure::NoSpace(full.collect())
     }
 
     pub(super) fn home(&self, pending: &Pending) -> &Assignment {
@@ -418,7 +415,7 @@ impl<S: Store> Executor<S> {
             Place::Parked if request.operation == Operation::Wait => {
                 Ok(Reply::of_wait(WaitResult::Interrupted))
             }
-            Place::Parked => Err(replies::unavailable()),
+            Place::Parked => Err(Failure::NoQuorum),
             Place::Latch => Err(self.leave_latch(id)),
             Place::Judging => Err(Failure::SlowProgram),
             Place::Queue => Ok(Reply::of_wait(self.queues.end_wait(&request.key, pending.ticket, now))),

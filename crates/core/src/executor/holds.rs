@@ -7,7 +7,7 @@
 //! - An attempt that still waits for locks gives up a key for which an older transaction waits. So transactions never
 //!   wait in a circle, and each becomes the oldest in the end.
 
-use super::calls::{CallId, Place};
+use super::calls::{CallId, Pending, Place};
 use super::latches::State;
 use super::witness::Start;
 use super::{Executor, Now, Task, replies};
@@ -119,11 +119,12 @@ impl Holds {
     }
 
     /// Counts a further value of an attempt, unless there is no memory for it. Its lease then remembers what it needed.
-    fn admit(&mut self, attempt: AttemptId, bytes: usize, now: &Now<'_>) -> bool {
+    fn admit(&mut self, attempt: AttemptId, step: &Pending, bytes: usize, now: &Now<'_>) -> bool {
         let has_free = self.has_free(bytes, now);
         let lease = self.lease(attempt);
         if !has_free && !now.memory.are_few(lease.bytes + bytes) {
-            lease.needed = lease.needed.max(Some(lease.bytes + bytes));
+            // Its abort also frees the memory of its workflow, which the next attempt takes again.
+            lease.needed = lease.needed.max(Some(lease.bytes + step.workflow_bytes + bytes));
             return false;
         }
         lease.bytes += bytes;
@@ -165,7 +166,7 @@ impl<S: Store> Executor<S> {
             return self.end(id, Err(Failure::ValueLost));
         }
         self.holds.renew(attempt, self.calls[id].since);
-        if !self.holds.admit(attempt, base.as_ref().map_or(0, Record::value_bytes), now) {
+        if !self.holds.admit(attempt, &self.calls[id], base.as_ref().map_or(0, Record::value_bytes), now) {
             return self.end(id, Err(Failure::TooLarge(Excess::Held)));
         }
         let version = self.reserve_stamps(lock.stamps.into(), &basis);
@@ -179,7 +180,7 @@ impl<S: Store> Executor<S> {
         if !latch.waiting.is_empty() {
             self.holds.contest(key);
         }
-        let reply = Reply { stamps: lock.stamps, ..replies::stepped(version, self.sets.placement().epoch()) };
+        let reply = replies::stepped(version, self.sets.placement().epoch());
         let record = base.map(|base| Record::as_read(Some(base), basis.time.now_ms));
         self.end(id, Ok(replies::with_record(reply, record, lock.needs_value)));
     }
@@ -221,7 +222,7 @@ impl<S: Store> Executor<S> {
 
     fn propose(&mut self, id: CallId, attempt: AttemptId, new: &Record, now: &Now<'_>) {
         self.holds.renew(attempt, now.moment());
-        if !self.holds.admit(attempt, new.value_bytes(), now) {
+        if !self.holds.admit(attempt, &self.calls[id], new.value_bytes(), now) {
             return self.end(id, Err(Failure::TooLarge(Excess::Held)));
         }
         let key = &self.calls[id].request.key;
@@ -289,6 +290,9 @@ impl<S: Store> Executor<S> {
 
     /// Whether a transaction waits for a held key, and is older than the one that holds it.
     fn has_older_waiter(&self, key: &[u8]) -> bool {
+        if planted(Mutant::YoungerKeepsKeys) {
+            return false;
+        }
         let hold = &self.holds.by_key[key];
         let mut locks = self.latches.waiting(key).filter_map(|id| self.calls[id].request.lock());
         // A batch keeps its age when its oldest member goes to another one.

@@ -4,7 +4,8 @@
 //! Reads don't wait, unless they have met an [intent](crate::record::intent).
 //!
 //! Whoever finds an intent **settles** it first: it reads the decision, and replaces the intent by what that stands
-//! for. A decision that is missing may have been deleted. But then the key has a newer record, and the replacement fails.
+//! for. A decision that is missing may have been deleted. But then the key has a newer record, and the replacement
+//! fails.
 
 use super::calls::{CallId, Need, Place};
 use super::programs::Batch;
@@ -53,6 +54,10 @@ impl Latches {
         !self.by_key.is_empty() && self.by_key.contains_key(key)
     }
 
+    pub(super) fn is_peeking(&self, key: &[u8]) -> bool {
+        matches!(self.by_key.get(key), Some(Latch { state: State::Peeking, .. }))
+    }
+
     pub(super) fn waiting(&self, key: &[u8]) -> impl Iterator<Item = CallId> {
         self.by_key.get(key).into_iter().flat_map(|latch| &latch.waiting).copied()
     }
@@ -98,7 +103,7 @@ impl<S: Store> Executor<S> {
         let latch = self.latches.get_mut(&request.key);
         latch.waiting.retain(|waiting| *waiting != id);
         match latch.state {
-            State::Peeking => super::replies::unavailable(),
+            State::Peeking => Failure::NoQuorum,
             _ if waits_for_transactions => Failure::PutOff,
             _ => Failure::KeyBusy,
         }

@@ -4,8 +4,8 @@
 //! lead their set. Most calls are one request for the set: reads, puts, deletes and conditional writes. Any number of
 //! these can be in one entry, also for the same key.
 //!
-//! The others need the key's record first: programs, and the locks of transactions. They take the key's **latch**, and
-//! [peek](sets::Operation::Peek) at the leader's record, which costs no message. They then
+//! The others need the key's record first: programs, touches, and the locks of transactions. They take the key's
+//! **latch**, and [peek](sets::Operation::Peek) at the leader's record, which costs no message. They then
 //! [replace](sets::Operation::Replace) it, and release the latch without waiting for the commit.
 //!
 //! **Latches only save work.** They are in this node's memory, and a replacement fails if its key has changed since the
@@ -32,7 +32,7 @@ mod replies;
 mod witness;
 
 use crate::coordinator::{
-    AskId, Call, Failure, GracePeriod, MemoryLimits, Operation, Reply, Request, RequestId, TraceId,
+    AskId, Call, Cause, Failure, GracePeriod, MemoryLimits, Operation, Reply, Request, RequestId, TraceId,
 };
 use crate::log::Term;
 use crate::mutants::{Mutant, planted};
@@ -52,7 +52,7 @@ use crate::sets::{
 };
 use crate::transaction::STEP_TIMEOUT;
 use bytes::Bytes;
-use calls::{CallId, Calls};
+use calls::{CallId, Calls, Pending, Place};
 use holds::Holds;
 use latches::Latches;
 use programs::Batch;
@@ -89,6 +89,8 @@ pub struct Executor<S> {
     clock: Stamp,
     asks: BTreeMap<AskId, Purpose>,
     last_ask: AskId,
+    /// Whether the last tick had any [causes](Outputs::causes).
+    had_causes: bool,
     out: Outputs,
 }
 
@@ -186,6 +188,8 @@ pub struct Outputs {
     pub sync: Option<SyncId>,
     /// See [`sets::Outputs::newer_layout_at`].
     pub newer_layout_at: Option<NodeId>,
+    /// The calls that wait for their keys or their programs, for the slow log. Each list replaces the one before.
+    pub causes: Option<Vec<(RequestId, Cause)>>,
     /// The new calls that are [followed](Request::trace), each with the id that its receipt would have.
     pub traced: Vec<(TraceId, WriteId)>,
 }
@@ -208,6 +212,7 @@ impl<S: Store> Executor<S> {
             clock: 0,
             asks: BTreeMap::new(),
             last_ask: AskId(0),
+            had_causes: false,
             out: Outputs::default(),
         })
     }
@@ -330,9 +335,24 @@ impl<S: Store> Executor<S> {
                 self.tick_holds(now);
                 self.tick_witnesses(now);
                 self.queues.tick(now);
+                self.report_causes();
             }
         }
         Ok(())
+    }
+
+    fn report_causes(&mut self) {
+        let cause = |pending: &Pending| match pending.place {
+            // A peek waits for the set.
+            Place::Latch if self.latches.is_peeking(&pending.request.key) => None,
+            Place::Judging if matches!(pending.request.operation, Operation::Run(_)) => Some(Cause::Program),
+            Place::Latch | Place::Judging | Place::Turn => Some(Cause::Key),
+            _ => None,
+        };
+        let causes = Vec::from_iter(self.calls.iter().filter_map(|call| Some((call.caller, cause(call)?))));
+        if std::mem::replace(&mut self.had_causes, !causes.is_empty()) || self.had_causes {
+            self.out.causes = Some(causes);
+        }
     }
 
     fn step_sets(&mut self, now: &Now<'_>) -> Result<(), StorageError> {
@@ -393,12 +413,16 @@ impl<S: Store> Executor<S> {
 
     /// Makes a request for the set that has this key now.
     fn submit(&mut self, task: Task, key: &Bytes, operation: sets::Operation, deadline: Moment) {
+        let request = self.request(key, operation, deadline);
+        self.inputs.push(sets::Input::Request(task, request));
+    }
+
+    fn request(&self, key: &Bytes, operation: sets::Operation, deadline: Moment) -> sets::Request {
         // A replacement needs only the version of a record.
         let patience =
             if matches!(operation, sets::Operation::Replace(_)) { Moment::ZERO } else { self.patience };
         let request = sets::Request::new(self.sets.placement(), [key.clone()], operation, deadline);
-        let request = sets::Request { patience, ..request.expect("one key is in one set") };
-        self.inputs.push(sets::Input::Request(task, request));
+        sets::Request { patience, ..request.expect("one key is in one set") }
     }
 
     /// The version of the last of so many new stamps for a key that was peeked at.

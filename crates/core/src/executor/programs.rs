@@ -94,9 +94,12 @@ impl<S: Store> Executor<S> {
         } else if let Some(deadline) = batch.calls.iter().map(|id| self.calls[*id].deadline).min() {
             let replacement = self.replacement(&batch, &judged);
             batch.calls.iter().for_each(|id| self.calls[*id].place = Place::Sets);
-            let key = batch.key.clone();
+            let request = self.request(&batch.key, sets::Operation::Replace(replacement.into()), deadline);
+            // The other calls could only be repeated, and no receipt keeps a long output.
+            let commit_deadline =
+                batch.calls.iter().map(|id| self.calls[*id].deadline).fold(deadline, Ord::max);
             let task = Task::Batch(Box::new(Batch { judged: Some(judged), ..batch }));
-            self.submit(task, &key, sets::Operation::Replace(replacement.into()), deadline);
+            self.inputs.push(sets::Input::Request(task, sets::Request { commit_deadline, ..request }));
         }
         self.wait_again(unjudged, now);
     }

@@ -12,6 +12,7 @@
 use super::Now;
 use super::calls::CallId;
 use crate::coordinator::{Failure, Wait, WaitResult};
+use crate::mutants::{Mutant, planted};
 use crate::record::Record;
 use crate::ring::node::Moment;
 use bytes::Bytes;
@@ -108,6 +109,7 @@ impl Occupancy {
 impl Queue {
     /// The ticket with which a call has come, or a new one: the ring's time in microseconds.
     fn ticket(&mut self, given: u64, now: &Now<'_>) -> u64 {
+        let given = if planted(Mutant::TicketIgnored) { 0 } else { given };
         let now_us = now.sets.time.now_ms.saturating_mul(1000);
         let is_valid = given > 0 && given <= self.highest_ticket.max(now_us.saturating_add(MAX_AHEAD_US));
         let ticket = if is_valid { given } else { now_us.max(self.highest_ticket.saturating_add(1)) };
@@ -148,6 +150,7 @@ impl Queue {
         let free_since = *self.free_since.get_or_insert(now.moment());
         // Waiters that never return must not keep the key free, however many of them come.
         let skips = now.moment() >= free_since.max(self.opens_at) + RETURN_WITHIN + now.round_trip;
+        let skips = skips && !planted(Mutant::AbsentWaitersAddUp);
         while let Some(first) = self.waiters.first_entry().filter(|_| now.moment() >= self.opens_at) {
             match *first.get() {
                 State::Present(id) => {
@@ -163,7 +166,9 @@ impl Queue {
 
     /// Does what the key's state and the time allow.
     fn advance(&mut self, key: &Bytes, events: &mut VecDeque<Event>, now: &Now<'_>) {
-        self.turn.take_if(|(_, state)| state.is_overdue(now));
+        if !planted(Mutant::TurnNeverEnds) {
+            self.turn.take_if(|(_, state)| state.is_overdue(now));
+        }
         if self.turn.is_none() && self.occupancy.is_free(now) {
             self.call_next(events, now);
         } else if self.turn.is_none() && !self.waiters.is_empty() && now.moment() >= self.read_at {
@@ -197,7 +202,10 @@ impl Queues {
     /// Lets a call wait for its turn, and returns its ticket.
     pub(super) fn wait(&mut self, key: &Bytes, id: CallId, wait: &Wait, now: &Now<'_>) -> u64 {
         // The waiters of a lost queue return in any order.
-        let opens_at = now.moment() + RETURN_WITHIN.min(wait.time / 2);
+        let mut opens_at = now.moment() + RETURN_WITHIN.min(wait.time / 2);
+        if planted(Mutant::NewQueueOpensAtOnce) {
+            opens_at = now.moment();
+        }
         let queue = self.by_key.entry(key.clone()).or_insert_with(|| Queue { opens_at, ..Queue::default() });
         let ticket = queue.ticket(wait.ticket, now);
         // Its client has asked again. If two clients use one ticket, the first has to begin without it.
@@ -212,7 +220,9 @@ impl Queues {
     pub(super) fn end_wait(&mut self, key: &Bytes, ticket: u64, now: &Now<'_>) -> WaitResult {
         let queue = self.by_key.entry(key.clone()).or_default();
         queue.remove(ticket);
-        queue.waiters.insert(ticket, State::expected(now));
+        if !planted(Mutant::PlaceNotKept) {
+            queue.waiters.insert(ticket, State::expected(now));
+        }
         WaitResult::Queued { ticket, never_expires: queue.occupancy == Occupancy::Forever }
     }
 
@@ -270,6 +280,9 @@ impl Queues {
 
     /// Holds back a put that would take a key before its waiters. Returns whether it does.
     pub(super) fn holds_back(&mut self, key: &Bytes, id: CallId, now: &Now<'_>) -> bool {
+        if planted(Mutant::NewcomerGoesFirst) {
+            return false;
+        }
         self.advance(key, now);
         let queue = self.by_key.get_mut(key).filter(|queue| queue.is_reserved());
         queue.map(|queue| queue.newcomers.push(id)).is_some()

@@ -6,7 +6,6 @@ use crate::coordinator::{Failure, Operation, Reply, Request, RequestKind};
 use crate::record::clock::Stamp;
 use crate::record::{Record, Version};
 use crate::request::judge::Effect;
-use crate::request::machine::Outcome;
 use crate::request::quorum::Consistency;
 use crate::ring::token::Epoch;
 use crate::sets::Verdict;
@@ -17,11 +16,6 @@ use bytes::Bytes;
 const MAX_KEPT_OUTPUT_BYTES: usize = 1 << 10;
 
 type Result = std::result::Result<Box<Reply>, Failure>;
-
-/// The failure of a call that has done nothing, because too few owners are up or have answered.
-pub(super) fn unavailable() -> Failure {
-    Failure::Owners(Outcome::Unavailable, Vec::new())
-}
 
 /// The reply to a step of a transaction.
 pub(super) fn stepped(version: Version, epoch: Epoch) -> Reply {
@@ -54,7 +48,7 @@ pub(super) fn inspected(
         (Operation::Look(needs_value), record) => {
             Ok(with_record(stepped(Version { hlc: floor, node: 0 }, epoch), record, *needs_value))
         }
-        (Operation::GetRecord { .. }, Some(record)) => Ok(Box::new(Reply::of_record(record))),
+        (Operation::GetRecord, Some(record)) => Ok(Box::new(Reply::of_record(record))),
         (operation, Some(record)) if record.value.is_some() => {
             let waiters =
                 (*operation == Operation::GetWithWaiters).then(|| waiters.try_into().unwrap_or(u16::MAX));
@@ -134,6 +128,5 @@ fn whole_verdict(request: &Request, effect: Effect, ttl_start_ms: Option<u64>) -
         }
         (Effect::Unmet(why, version), _) => Verdict::Unmet { at: 0, why, version },
         (Effect::ValueLost, _) => return None,
-        (Effect::Earlier(_), _) => unreachable!("only a replacement looks for receipts"),
     })
 }

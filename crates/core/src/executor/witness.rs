@@ -1,8 +1,8 @@
 //! Witnesses: how a write learns that its time to live has started too early.
 //!
 //! If both clocks of a machine have missed a pause, only the [bounds](crate::record::wall) in the messages of other
-//! members show that. The acknowledgements of an entry bring these. So after the commit, the leader knows when the write
-//! was sent, and compares that with the start of its time to live. A receipt keeps that start for a repeat.
+//! members show that. The acknowledgements of an entry bring these. So after the commit, the leader knows when the
+//! write was sent, and compares that with the start of its time to live. A receipt keeps that start for a repeat.
 //!
 //! A set of one gets no acknowledgements. So its owner first asks another member, the *witness*. If none is up, it
 //! relies on the clocks that it has heard before. If it has heard none since its start, the outcome is unknown.

@@ -1,6 +1,6 @@
 //! A takeover: the candidate collects promises for its term, and adopts the best log among them.
 
-use super::journal::{Journal, Outdated};
+use super::journal::{Journal, Unfit};
 use super::outbox::Outbox;
 use super::state::entry_bytes;
 use super::timer::Timer;
@@ -15,8 +15,8 @@ pub(super) struct Candidate<H: Head> {
     prepare: Prepare,
     /// For each owner, this one included.
     answers: Vec<Answer>,
-    /// The best log of the promises, if that is better than its own.
-    best: Option<(Position, Suffix<H>)>,
+    /// The best log of the promises, with its owner, if that is better than its own.
+    best: Option<(Owner, Position, Suffix<H>)>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -26,8 +26,8 @@ enum Answer {
 }
 
 impl<H: Head> Candidate<H> {
-    /// Begins a takeover, for the term that the replica has just promised. Its own promise waits for the disk like those
-    /// of the others, and at the same time.
+    /// Begins a takeover, for the term that the replica has just promised. Its own promise waits for the disk like
+    /// those of the others, and at the same time.
     pub(super) fn begin(
         config: &Config,
         journal: &Journal<H>,
@@ -60,9 +60,9 @@ impl<H: Head> Candidate<H> {
         }
         self.answers[from] = Answer::Promised { is_damaged: promise.is_damaged };
         if let Some((last, suffix)) = promise.better
-            && self.best.as_ref().is_none_or(|(best, _)| is_better(last, *best))
+            && self.best.as_ref().is_none_or(|(_, best, _)| is_better(last, *best))
         {
-            self.best = Some((last, suffix));
+            self.best = Some((from, last, suffix));
         }
     }
 
@@ -79,19 +79,23 @@ impl<H: Head> Candidate<H> {
         if !config.is_enough(now, has_promised) {
             return false;
         }
-        // Each committed entry must be in one of the logs. If all owners have answered, there is no better one to wait for.
+        // Each committed entry must be in one of the logs. If all owners have answered, there is no better one to wait
+        // for.
         !config.is_quorum(|owner| !is_undamaged(owner)) || (0..config.owners).all(has_promised)
     }
 
-    pub(super) fn adopt_best_log(&mut self, journal: &mut Journal<H>) -> Result<(), Outdated> {
-        if let Some((last, suffix)) = self.best.take() {
-            journal.follow(suffix)?;
+    /// Returns whether its log is now the best one.
+    pub(super) fn adopt_best_log(&mut self, journal: &mut Journal<H>, outbox: &mut Outbox<H>) -> bool {
+        let Some((owner, last, suffix)) = self.best.take() else { return true };
+        match journal.follow(suffix) {
+            Ok(()) if journal.state().last() == last => true,
+            Err(Unfit::Outdated) => false,
             // Only a faulty owner's promise lacks entries.
-            if journal.state().last() != last {
-                return Err(journal.refuse_faulty());
+            Ok(()) | Err(Unfit::Faulty) => {
+                outbox.faulty.push(owner);
+                false
             }
         }
-        Ok(())
     }
 }
 
@@ -116,8 +120,8 @@ fn is_better(last: Position, other: Position) -> bool {
     last > other
 }
 
-/// All of the log after the candidate's commit index. The set serves nothing until that has arrived, so a candidate that
-/// lacks more committed entries than one append may carry skips them.
+/// All of the log after the candidate's commit index. The set serves nothing until that has arrived, so a candidate
+/// that lacks more committed entries than one append may carry skips them.
 fn suffix_after<H: Head>(committed: Index, config: &Config, journal: &Journal<H>) -> Suffix<H> {
     let commit = journal.state().commit().index;
     let missed = commit.saturating_sub(committed) as usize;

@@ -5,8 +5,8 @@
 //! relays the asker's requests. So one broken link starts no duel, and a node that was cut off deposes no leader.
 //!
 //! A leader **hands over** by promising a term that names its successor. That needs no disk, so a stalled leader can do
-//! it. The successor is then in the place of a leader that has restarted: all owners agree to its takeover. A leader that
-//! has time [prepares](Log::prepare_handover) that, so that no write ends with an unknown outcome.
+//! it. The successor is then in the place of a leader that has restarted: all owners agree to its takeover. A leader
+//! that has time [prepares](Log::prepare_handover) that, so that no write ends with an unknown outcome.
 
 use super::candidate::Candidate;
 use super::timer::Timer;
@@ -94,8 +94,8 @@ impl<H: Head> Log<H> {
         }
     }
 
-    /// Asks another owner to take over, if the term names this one. The outcome of uncommitted entries becomes unknown, so
-    /// a caller that has time first waits until the tail is empty.
+    /// Asks another owner to take over, if the term names this one. The outcome of uncommitted entries becomes unknown,
+    /// so a caller that has time first waits until the tail is empty.
     pub fn hand_over(&mut self, successor: Owner) {
         assert!(
             successor != self.config.me && successor < self.config.owners,
@@ -107,8 +107,8 @@ impl<H: Head> Log<H> {
         }
     }
 
-    /// Lets a leader stop appending, so that it can [hand over](Log::finish_handover) with an empty tail. Its successor is
-    /// this owner, or else the one that is fittest. It keeps the lead if that is less healthy than itself.
+    /// Lets a leader stop appending, so that it can [hand over](Log::finish_handover) with an empty tail. Its successor
+    /// is this owner, or else the one that is fittest. It keeps the lead if that is less healthy than itself.
     pub fn prepare_handover(&mut self, successor: Option<Owner>, now: &Now<'_>) {
         let is_ready = self.is_serving() && !self.is_handing_over();
         let (Role::Leader(leader), true) = (&mut self.role, is_ready) else { return };
@@ -187,7 +187,8 @@ impl<H: Head> Log<H> {
         if !self.should_take_over(self.config.me, now) {
             self.election.forget_votes();
         }
-        // A write in the tail may have been acknowledged by a leader that has died since. No request may come to apply it.
+        // A write in the tail may have been acknowledged by a leader that has died since. No request may come to apply
+        // it.
         let has_tail = !self.state().tail().is_empty() && !planted(Mutant::TailWakesNobody);
         let is_waiting = has_tail || self.state().is_damaged();
         let commit = self.state().commit().index;
@@ -199,7 +200,8 @@ impl<H: Head> Log<H> {
         }
     }
 
-    /// Whether this owner should lead, as far as this replica knows. If the term names the asker, the set has no leader.
+    /// Whether this owner should lead, as far as this replica knows. If the term names the asker, the set has no
+    /// leader.
     fn should_take_over(&self, owner: Owner, now: &Now<'_>) -> bool {
         let leader = self.term().leader;
         owner == leader || now.health[owner] > now.health[leader]
@@ -214,8 +216,8 @@ impl<H: Head> Log<H> {
         }
     }
 
-    /// Hands over if the term names this replica, and another owner is healthier. The others may not see a stalled disk.
-    /// The lead moves on in one direction, so two stalled owners can't pass it back and forth.
+    /// Hands over if the term names this replica, and another owner is healthier. The others may not see a stalled
+    /// disk. The lead moves on in one direction, so two stalled owners can't pass it back and forth.
     fn leave_to_healthier(&mut self, now: &Now<'_>) {
         let Config { me, owners, .. } = self.config;
         let first = if planted(Mutant::HandoverToFirstOwner) { 0 } else { me + 1 };

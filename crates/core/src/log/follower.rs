@@ -1,6 +1,6 @@
 //! A follower copies the leader's log, and serves reads when it has caught up with the leader.
 
-use super::journal::Journal;
+use super::journal::{Journal, Unfit};
 use super::outbox::Outbox;
 use super::rounds::{self, Rounds};
 use super::{Append, Body, Config, Head, Now, ReadIndex, SyncPoint};
@@ -54,9 +54,11 @@ impl Follower {
 
 /// Handles an append of the term's leader.
 pub(super) fn append<H: Head>(append: Append<H>, journal: &mut Journal<H>, outbox: &mut Outbox<H>) {
-    if journal.follow(append.suffix).is_err() {
+    match journal.follow(append.suffix) {
+        Ok(()) => {}
         // The owners that have promised the later term will refuse this leader.
-        return;
+        Err(Unfit::Outdated) => return,
+        Err(Unfit::Faulty) => return outbox.faulty.push(journal.state().promised().leader),
     }
     journal.trim(append.committed_by_all);
     if let Some(round) = append.round {

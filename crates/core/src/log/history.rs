@@ -5,8 +5,8 @@ use smallvec::SmallVec;
 
 /// The first position of each term of a log, oldest first. The last term has no end.
 ///
-/// With it, another replica can tell which entries of its own tail are in this log, also when this replica no longer has
-/// them. So it reaches back to the lowest commit index that any owner has on disk.
+/// With it, another replica can tell which entries of its own tail are in this log, also when this replica no longer
+/// has them. So it reaches back to the lowest commit index that any owner has on disk.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct History(SmallVec<Position, 2>);
 

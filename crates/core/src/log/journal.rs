@@ -5,10 +5,16 @@ use super::{CommitProof, Entry, Head, History, Index, Position, State, Suffix, S
 use crate::mutants::{Mutant, planted};
 use std::collections::VecDeque;
 
-/// The other log lacks an entry that this replica has committed, so its term has ended. This replica may not have promised
-/// the later one: a [proof](CommitProof) carries no term, and a crash can keep a commit but lose the promise before it.
-#[derive(Debug)]
-pub(super) struct Outdated;
+/// Why a replica doesn't follow another log.
+#[derive(PartialEq, Eq, Debug)]
+pub(super) enum Unfit {
+    /// That log lacks an entry that this replica has committed, so its term has ended. This replica may not have
+    /// promised the later one: a [proof](CommitProof) carries no term, and a crash can keep a commit but lose the
+    /// promise before it.
+    Outdated,
+    /// No correct owner has such a log.
+    Faulty,
+}
 
 /// The state, and the writes that the caller has yet to take.
 #[derive(Clone, Debug)]
@@ -21,8 +27,6 @@ pub(super) struct Journal<H: Head> {
     max_buffer_bytes: usize,
     writes: Vec<Write<H>>,
     written: SyncPoint,
-    /// See [`Log::faulty_messages`](super::Log::faulty_messages).
-    pub(super) faulty_messages: u64,
 }
 
 impl<H: Head> Journal<H> {
@@ -35,7 +39,6 @@ impl<H: Head> Journal<H> {
             max_buffer_bytes,
             writes: Vec::new(),
             written: SyncPoint::default(),
-            faulty_messages: 0,
         }
     }
 
@@ -80,9 +83,9 @@ impl<H: Head> Journal<H> {
     pub(super) fn follow(
         &mut self,
         Suffix { history, commit, skip, entries }: Suffix<H>,
-    ) -> Result<(), Outdated> {
+    ) -> Result<(), Unfit> {
         if history.contradicts(self.state.commit()) && !planted(Mutant::OutdatedLogFollowed) {
-            return Err(Outdated);
+            return Err(Unfit::Outdated);
         }
         // The history may begin behind the commit index, so it doesn't show every fault.
         let committed = self.state.commit();
@@ -90,7 +93,7 @@ impl<H: Head> Journal<H> {
         let mut positions = skipped.into_iter().chain(entries.iter().map(|entry| entry.position));
         let goes_back = positions.any(|position| position.index > committed.index && position < committed);
         if goes_back || skipped.is_some_and(|position| history.contradicts(position)) {
-            return Err(self.refuse_faulty());
+            return Err(Unfit::Faulty);
         }
         if !planted(Mutant::ContradictedEntriesKept) {
             self.truncate(self.agreed(&history));
@@ -120,12 +123,6 @@ impl<H: Head> Journal<H> {
         }
         self.commit(commit);
         Ok(())
-    }
-
-    /// Notes a message that no correct owner sends. It has no more effect than an outdated one.
-    pub(super) fn refuse_faulty(&mut self) -> Outdated {
-        self.faulty_messages += 1;
-        Outdated
     }
 
     /// Commits the tail as far as the proof confirms it. The sender may be deposed, so the rest of the tail stays.

@@ -1,7 +1,7 @@
 //! A leader sends its entries to the followers, commits them, and confirms reads.
 //!
-//! It sends entries without waiting for the acknowledgement of earlier ones, up to a limit of bytes for each follower. A
-//! slow follower therefore delays no commit: it falls behind the buffer, and skips.
+//! It sends entries without waiting for the acknowledgement of earlier ones, up to a limit of bytes for each follower.
+//! A slow follower therefore delays no commit: it falls behind the buffer, and skips.
 //!
 //! The leader never sends entries again because time has passed, since a narrow link may still carry them. It *probes*
 //! with an empty append instead. The follower acknowledges that, or reports a gap.
@@ -24,7 +24,8 @@ pub(super) struct Leader {
     first: Index,
     /// For each owner, this one included.
     progress: Vec<Progress>,
-    /// The owner to which it is about to hand over, and how long it waits for the followers. It appends nothing meanwhile.
+    /// The owner to which it is about to hand over, and how long it waits for the followers. It appends nothing
+    /// meanwhile.
     pub(super) successor: Option<(Owner, Timer)>,
 }
 
@@ -125,7 +126,8 @@ impl Leader {
         progress.confirmed = progress.confirmed.max(Some(round));
     }
 
-    /// Takes on the reads of a follower. That one had promised no higher term when they arrived, nor has this replica now.
+    /// Takes on the reads of a follower. That one had promised no higher term when they arrived, nor has this replica
+    /// now.
     pub(super) fn queue_read(&mut self, from: Owner, round: Round, config: &Config, rounds: &mut Rounds) {
         let two_suffice = config.majority() <= 2 || planted(Mutant::TwoAreAlwaysMajority);
         let after = (!two_suffice).then(|| rounds.request());
@@ -276,7 +278,8 @@ impl Progress {
         Some(Append { suffix, sent: self.sent, attempt: self.attempt, committed_by_all, needs_ack, round })
     }
 
-    /// The next entries, until the limit of bytes in flight is reached. They follow a skip if the buffer lacks the first.
+    /// The next entries, until the limit of bytes in flight is reached. They follow a skip if the buffer lacks the
+    /// first.
     fn take_entries<H: Head>(&mut self, config: &Config, journal: &Journal<H>) -> Suffix<H> {
         let mut suffix = if self.sent + 1 < journal.first_available() {
             self.sent = journal.state().commit().index;

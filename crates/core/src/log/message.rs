@@ -104,7 +104,8 @@ pub struct ReadIndex {
     pub last: Position,
 }
 
-/// See [`Body::Prepare`]. It describes the candidate's log, so that a promise only carries entries if it has better ones.
+/// See [`Body::Prepare`]. It describes the candidate's log, so that a promise only carries entries if it has better
+/// ones.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Prepare {
     /// The candidate's commit index.

@@ -1,8 +1,8 @@
 //! The replicated log of one replica set: its owners agree on a sequence of commands.
 //!
-//! This is Raft (Ongaro and Ousterhout, 2014) with the view change of Viewstamped Replication. One owner, the **leader**,
-//! appends **entries**. An entry is **committed** when a majority has it on disk, and each replica then applies it. The
-//! log doesn't know what a command means, and uses no other part of the core.
+//! This is Raft (Ongaro and Ousterhout, 2014) with the view change of Viewstamped Replication. One owner, the
+//! **leader**, appends **entries**. An entry is **committed** when a majority has it on disk, and each replica then
+//! applies it. The log doesn't know what a command means, and uses no other part of the core.
 //!
 //! It differs from Raft in three ways:
 //!
@@ -10,16 +10,16 @@
 //!   committed ones. A replica that is further behind **skips** to the present, and counts for the next commit. So any
 //!   majority can go on at once, whatever it has missed. The caller copies the data of the gap later.
 //! - **Any owner can lead.** A candidate doesn't need the best log. It takes that from the promises of a majority.
-//! - **An idle set sends nothing.** There are no heartbeats and no election timers, because a node is in up to 100 sets.
-//!   A request starts a takeover if the node's failure detector says that the leader can't serve it. A set is idle when
-//!   it has no requests, and each reachable replica has an empty tail on a working disk.
+//! - **An idle set sends nothing.** There are no heartbeats and no election timers, because a node is in up to 100
+//!   sets. A request starts a takeover if the node's failure detector says that the leader can't serve it. A set is
+//!   idle when it has no requests, and each reachable replica has an empty tail on a working disk.
 //!
 //! # Terms and takeovers
 //!
 //! A [`Term`] names its leader, so there are no split votes. A replica keeps the highest term that it has seen, and
 //! refuses messages of lower ones. To take over, a candidate asks all owners to **promise** a new term. When a majority
-//! has done that on disk, the candidate follows the log whose last entry has the highest term and index. It then appends
-//! an empty entry, and serves requests once that is committed.
+//! has done that on disk, the candidate follows the log whose last entry has the highest term and index. It then
+//! appends an empty entry, and serves requests once that is committed.
 //!
 //! A committed entry is on a majority, so one of the promises has it. By induction over the terms, the best log has it,
 //! too. As in Raft, a leader commits entries of earlier terms only together with one of its own.
@@ -27,9 +27,9 @@
 //! # Skips
 //!
 //! A replica that skips gets the sender's [`History`], which has the first index of each term. That tells it which
-//! entries of its tail are committed. It applies those before it jumps, so **each committed entry stays on a majority**,
-//! in a tail or applied. A replica with a gap can therefore ask a majority for any data. It sends a [`CommitProof`] with
-//! its request, so that the others first [apply](Log::learn) their tails as far as it has.
+//! entries of its tail are committed. It applies those before it jumps, so **each committed entry stays on a
+//! majority**, in a tail or applied. A replica with a gap can therefore ask a majority for any data. It sends a
+//! [`CommitProof`] with its request, so that the others first [apply](Log::learn) their tails as far as it has.
 //!
 //! Some state must be exact on each replica, also after a skip. That is the [`Head`], which a skip carries.
 //!
@@ -40,7 +40,8 @@
 //! leader's log. With up to three owners, those two are the majority. A follower that is behind passes its reads on.
 //!
 //! The caller then reads its data, and looks at the [tail](Log::tail). If an entry there changes the result, the reply
-//! waits until that is committed. Otherwise a write with an unknown outcome could take effect after a read has missed it.
+//! waits until that is committed. Otherwise a write with an unknown outcome could take effect after a read has missed
+//! it.
 //!
 //! # Damage
 //!
@@ -67,7 +68,8 @@
 //! 3. It calls [`flush`](Log::flush), and carries out the [`Outputs`].
 //! 4. It replies to the requests whose [`Status`] is no longer pending.
 //!
-//! Messages may be lost, late, reordered or duplicated. Times and the failure detector affect only progress, never safety.
+//! Messages may be lost, late, reordered or duplicated. Times and the failure detector affect only progress, never
+//! safety.
 //!
 //! | file | contents |
 //! | --- | --- |
@@ -106,7 +108,7 @@ use crate::ring::node::{Generation, Moment};
 use candidate::Candidate;
 use election::Election;
 use follower::Follower;
-use journal::{Journal, Outdated};
+use journal::Journal;
 use leader::Leader;
 use outbox::Outbox;
 use rounds::Rounds;
@@ -126,8 +128,8 @@ pub struct Log<H: Head> {
 /// What a replica does in its present term.
 #[derive(Clone, Debug)]
 enum Role<H: Head> {
-    /// It follows the term's leader. If the term names this replica, the set has no leader: the replica has restarted, or
-    /// has been asked to take over.
+    /// It follows the term's leader. If the term names this replica, the set has no leader: the replica has restarted,
+    /// or has been asked to take over.
     Follower(Follower),
     Candidate(Candidate<H>),
     Leader(Leader),
@@ -152,6 +154,8 @@ pub struct Config {
     pub max_buffer_bytes: usize,
     /// See [`Log::set_tie_breaker`].
     pub tie_breaker: Option<Owner>,
+    /// See [`Log::avoid_ties`].
+    pub avoids_ties: bool,
 }
 
 impl Config {
@@ -171,6 +175,7 @@ impl Config {
     fn quorum(&self, now: &Now<'_>) -> Quorum {
         let reaches = |owner| now.reaches(owner);
         let is_tie = self.tie_breaker.is_some()
+            && !self.avoids_ties
             && 2 * (0..self.owners).filter(|owner| reaches(*owner)).count() == self.owners;
         if is_tie && self.is_quorum(reaches) { Quorum::AllReachable } else { Quorum::Majority }
     }
@@ -218,8 +223,8 @@ impl Now<'_> {
 pub enum Health {
     /// It doesn't answer this node.
     Unreachable,
-    /// Its disk hangs, or falls behind. The followers of such a leader go on committing, so only its handover bounds the
-    /// writes that wait for its disk.
+    /// Its disk hangs, or falls behind. The followers of such a leader go on committing, so only its handover bounds
+    /// the writes that wait for its disk.
     Stalled,
     /// It is [full](Health::Full), and has hardly any space left.
     Exhausted,
@@ -242,6 +247,8 @@ pub struct Outputs<H: Head> {
     pub sync: Option<SyncPoint>,
     /// The messages with their receivers. They don't wait for `writes`.
     pub messages: Vec<(Owner, Message<H>)>,
+    /// The sender of each message that was dropped because no correct owner sends it. The caller tells an operator.
+    pub faulty: Vec<Owner>,
 }
 
 /// The number of writes since the log was opened.
@@ -299,7 +306,13 @@ impl<H: Head> Log<H> {
         if planted(Mutant::LossKeepsTerm) {
             return;
         }
-        // The leader may count on lost acknowledgements. It can stay the leader, but has to take over again.
+        self.revoke_acknowledgements();
+    }
+
+    /// Makes the leader take over again, because it may count on entries that this replica has lost. Unlike after
+    /// [`Log::report_loss`], the rest of the log still counts in takeovers. So committed entries may be lost.
+    pub fn revoke_acknowledgements(&mut self) {
+        let term = self.term();
         self.enter(term.next(term.leader));
     }
 
@@ -307,6 +320,11 @@ impl<H: Head> Log<H> {
     /// replica that has none yet must get no message from one that has.
     pub fn set_tie_breaker(&mut self, owner: Option<Owner>) {
         self.config.tie_breaker = owner;
+    }
+
+    /// Lets this replica wait for a real majority, although its set has a tie-breaker. That is always safe.
+    pub fn avoid_ties(&mut self, avoids: bool) {
+        self.config.avoids_ties = avoids;
     }
 
     /// Changes [`Config::max_tail_bytes`]. A leader with an empty tail takes a command in any case.
@@ -319,11 +337,6 @@ impl<H: Head> Log<H> {
         self.journal.shrink_buffer(bytes);
     }
 
-    /// How many messages it has dropped because no correct owner sends them.
-    pub fn faulty_messages(&self) -> u64 {
-        self.journal.faulty_messages
-    }
-
     /// The size of the entries in the tail.
     pub fn tail_bytes(&self) -> usize {
         self.journal.tail_bytes()
@@ -334,13 +347,12 @@ impl<H: Head> Log<H> {
         self.journal.buffer_bytes()
     }
 
-    /// Handles a message of another owner. The caller has checked that its terms name owners of this set. A message that
-    /// doesn't fit this log is from a faulty owner, and is dropped.
+    /// Handles a message of another owner. The caller has checked that its terms name owners of this set. A message
+    /// that doesn't fit this log is dropped, and its sender is [reported](Outputs::faulty).
     pub fn step(&mut self, from: Owner, Message { term, body }: Message<H>, now: &Now<'_>) {
         let is_of_leader = matches!(body, Body::Append(_) | Body::Prepare(_));
         if is_of_leader && from != term.leader {
-            self.journal.refuse_faulty();
-            return;
+            return self.outbox.faulty.push(from);
         }
         if term > self.term() {
             self.enter(term);
@@ -393,8 +405,9 @@ impl<H: Head> Log<H> {
     }
 
     /// Begins a read, at the leader or at a follower that reaches it. When its [status](Log::read_status) is done, this
-    /// replica has applied or skipped every entry that was committed before this call. Every other entry that was proposed
-    /// before is committed here, is in the [tail](Log::tail), or will never be committed. The caller checks for gaps only then.
+    /// replica has applied or skipped every entry that was committed before this call. Every other entry that was
+    /// proposed before is committed here, is in the [tail](Log::tail), or will never be committed. The caller checks
+    /// for gaps only then.
     pub fn read(&mut self) -> ReadId {
         ReadId { term: self.term(), round: self.rounds.request() }
     }
@@ -424,6 +437,7 @@ impl<H: Head> Log<H> {
             writes: journal.take_writes(),
             sync: outbox.request_sync(),
             messages: outbox.take_messages(),
+            faulty: std::mem::take(&mut outbox.faulty),
         }
     }
 
@@ -487,9 +501,10 @@ impl<H: Head> Log<H> {
         if let Role::Candidate(candidate) = &mut self.role
             && candidate.has_won(&self.config, now)
         {
-            self.role = match candidate.adopt_best_log(&mut self.journal) {
-                Ok(()) => Role::Leader(Leader::begin(&self.config, &mut self.journal)),
-                Err(Outdated) => Role::Follower(Follower::default()),
+            self.role = if candidate.adopt_best_log(&mut self.journal, &mut self.outbox) {
+                Role::Leader(Leader::begin(&self.config, &mut self.journal))
+            } else {
+                Role::Follower(Follower::default())
             };
         }
     }
@@ -502,7 +517,7 @@ impl<H: Head> Log<H> {
             (Body::Ack { last, .. } | Body::Gap { last, .. }, Role::Leader(_))
                 if last > journal.state().last().index && !planted(Mutant::AckBeyondLogTrusted) =>
             {
-                journal.refuse_faulty();
+                outbox.faulty.push(from);
             }
 
             (Body::Append(append), Role::Follower(_)) => follower::append(append, journal, outbox),

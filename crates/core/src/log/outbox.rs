@@ -1,4 +1,4 @@
-//! The messages that a replica has yet to send.
+//! The messages that a replica has yet to send, and the faulty owners that it has yet to report.
 
 use super::{Body, Head, Message, Owner, SyncPoint, Term};
 use std::collections::VecDeque;
@@ -7,10 +7,13 @@ use std::collections::VecDeque;
 pub(super) struct Outbox<H: Head> {
     term: Term,
     messages: Vec<(Owner, Message<H>)>,
-    /// Messages for the term's leader, which may be this replica. Each waits for its sync, and outdates the earlier ones.
+    /// Messages for the term's leader, which may be this replica. Each waits for its sync, and outdates the earlier
+    /// ones.
     unsynced: VecDeque<(SyncPoint, Body<H>)>,
     requested: SyncPoint,
     synced: SyncPoint,
+    /// See [`Outputs::faulty`](super::Outputs::faulty).
+    pub(super) faulty: Vec<Owner>,
 }
 
 impl<H: Head> Outbox<H> {
@@ -21,6 +24,7 @@ impl<H: Head> Outbox<H> {
             unsynced: VecDeque::new(),
             requested: SyncPoint::default(),
             synced: SyncPoint::default(),
+            faulty: Vec::new(),
         }
     }
 

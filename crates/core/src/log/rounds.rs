@@ -96,8 +96,8 @@ impl Rounds {
     }
 }
 
-/// Adds a follower's round to those that wait. In a full queue it replaces the last one, which its answer confirms, too.
-/// The first one is never replaced, so a stream of new reads can't starve the old ones.
+/// Adds a follower's round to those that wait. In a full queue it replaces the last one, which its answer confirms,
+/// too. The first one is never replaced, so a stream of new reads can't starve the old ones.
 pub(super) fn enqueue<T>(waiting: &mut VecDeque<T>, round: T) {
     waiting.truncate(MAX_WAITING_ROUNDS - 1);
     waiting.push_back(round);

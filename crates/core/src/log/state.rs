@@ -1,7 +1,7 @@
 //! What a replica keeps on disk.
 //!
-//! The state changes only by [`Write`]s. A running replica and a recovery [apply](State::apply) them with the same code,
-//! so a crash returns a replica to a log that it has had before. Its promise may be an earlier or a later one.
+//! The state changes only by [`Write`]s. A running replica and a recovery [apply](State::apply) them with the same
+//! code, so a crash returns a replica to a log that it has had before. Its promise may be an earlier or a later one.
 
 use super::{History, Index, Position, Term};
 use std::collections::VecDeque;
@@ -48,8 +48,8 @@ pub struct Checkpoint<H> {
 /// A change of the [`State`]. A crash may lose the latest writes, but never an earlier one without the later ones.
 #[derive(Clone, Debug)]
 pub enum Write<H: Head> {
-    /// The replica refuses lower terms from now on. This write has to survive damage to the journal, so the caller keeps
-    /// it in another place. It needs no order with the other writes.
+    /// The replica refuses lower terms from now on. This write has to survive damage to the journal, so the caller
+    /// keeps it in another place. It needs no order with the other writes.
     Promise(Term),
     /// The journal has lost its end, so the replica may lack entries up to this term.
     Loss(Term),
@@ -59,8 +59,8 @@ pub enum Write<H: Head> {
     Truncate(Index),
     /// The first entry of the tail is committed. The caller applies its command. Its journal only needs the index.
     Commit(Entry<H::Command>),
-    /// The replica jumps over committed entries, and takes the history of their log. Its tail is empty. From now on, the
-    /// caller's data is incomplete.
+    /// The replica jumps over committed entries, and takes the history of their log. Its tail is empty. From now on,
+    /// the caller's data is incomplete.
     Skip(Checkpoint<H>, History),
     /// All owners have committed this index on disk, so the history of earlier entries is dropped.
     Trim(Index),

@@ -3,13 +3,10 @@
 //!
 //! A stamp has 48 bits of milliseconds since 1970 and 16 bits of counter.
 //!
-//! The node also stores a *mark* on disk, which is ahead of the clock. After a restart the clock starts at the mark, so
-//! it never repeats a stamp. This module says when a new mark is due, and the driver writes it.
-//!
-//! A node that stops in order lowers the mark to its clock. Otherwise it would start ahead of the ring. Until the ring
-//! had caught up, its [notes](crate::repeat::notes) could not show what came of a write.
+//! The head of each [replica set](crate::sets) has such a clock, from which its leader takes the stamps. A node's own
+//! [`Clock`] only follows the stamps that it sees. The node stores a *mark* on disk, which is ahead of that. So it knows
+//! how far the stamps had got, even if it loses its logs.
 
-use crate::mutants::{Mutant, planted};
 use std::time::Duration;
 
 /// A stamp of the hybrid logical clock.
@@ -25,8 +22,7 @@ pub fn wall_ms(stamp: Stamp) -> u64 {
     stamp >> 16
 }
 
-/// How far the mark is ahead of the clock, in milliseconds. One durable write is enough for this much time, and a
-/// restart skips at most this many stamps.
+/// How far the mark is ahead of the clock, in milliseconds. The node writes it again after half of this time.
 pub const MARK_AHEAD_MS: u64 = 10_000;
 
 /// How far ahead of this node's time another node's stamp may be by default: a hundred years. A node that accepts a
@@ -48,30 +44,17 @@ pub fn latest_accepted(now_ms: u64, ahead: Duration, resumed_at: Stamp) -> Stamp
     at_ms(now_ms.saturating_add(ahead_ms)).max(resumed_at.saturating_add(at_ms(YEAR_SECONDS * 1_000)))
 }
 
-/// One node's clock.
+/// The highest stamp that a node has seen.
 #[derive(Debug, Clone)]
 pub struct Clock {
     last: Stamp,
     mark: Stamp,
-    /// How far a new mark is ahead of the clock.
-    ahead: Stamp,
 }
 
 impl Clock {
-    /// A clock that starts above every stamp that it returned or saw before the restart. `mark` is the last durable
-    /// mark, 0 for a new node.
+    /// A clock that starts at the last durable mark, which is 0 for a new node.
     pub fn resume(mark: Stamp) -> Self {
-        Clock {
-            last: if planted(Mutant::ClockFromZero) { 0 } else { mark },
-            mark,
-            ahead: at_ms(MARK_AHEAD_MS),
-        }
-    }
-
-    /// A new stamp, above all that this clock has returned or seen. `None` if all stamps are used up.
-    pub fn tick(&mut self, now_ms: u64) -> Option<Stamp> {
-        self.last = self.last.checked_add(1)?.max(at_ms(now_ms));
-        Some(self.last)
+        Clock { last: mark, mark }
     }
 
     /// Raises the clock to another node's stamp, which must not be later than [`latest_accepted`].
@@ -79,32 +62,15 @@ impl Clock {
         self.last = self.last.max(stamp);
     }
 
-    /// The highest stamp that this clock has returned or seen.
+    /// The highest stamp that this clock has seen.
     pub fn last(&self) -> Stamp {
         self.last
     }
 
-    /// The mark that must be durable before the node sends any of its current stamps. `None` if the durable mark still
-    /// covers them.
-    pub fn mark_due(&self) -> Option<Stamp> {
-        (self.last > self.mark).then(|| self.last.saturating_add(self.ahead))
-    }
-
-    /// A new mark, if half of the distance to the last one is used up. Writing it now avoids that requests have to wait
-    /// for it later.
+    /// A new mark, if half of the distance to the last one is used up.
     pub fn mark_soon(&self) -> Option<Stamp> {
-        (self.last.saturating_add(self.ahead / 2) > self.mark).then(|| self.last.saturating_add(self.ahead))
-    }
-
-    /// Lowers the mark to the last stamp, and returns it for saving. Any later stamp makes a new mark due, so this is
-    /// safe whether the save succeeds or not. No other save may be in progress.
-    ///
-    /// Later marks are not ahead either, because writes of other nodes arrive until the process ends.
-    pub fn lower_mark(&mut self) -> Stamp {
-        if !planted(Mutant::MarkKeptAtStop) {
-            (self.mark, self.ahead) = (self.mark.min(self.last), 0);
-        }
-        self.mark
+        let ahead = at_ms(MARK_AHEAD_MS);
+        (self.last.saturating_add(ahead / 2) > self.mark).then(|| self.last.saturating_add(ahead))
     }
 
     /// `mark` is durable now.
@@ -116,45 +82,6 @@ impl Clock {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_marks_of_a_node_that_stops_cover_its_stamps_and_no_more() {
-        let mut clock = Clock::resume(0);
-        clock.observe(at_ms(1_000));
-        clock.marked(clock.mark_due().unwrap());
-        assert_eq!((clock.lower_mark(), clock.mark_soon()), (at_ms(1_000), None));
-        clock.observe(at_ms(1_001));
-        assert_eq!([clock.mark_due(), clock.mark_soon()], [Some(at_ms(1_001)); 2]);
-    }
-
-    #[test]
-    fn stamps_grow_even_if_the_wall_clock_is_set_back() {
-        let mut clock = Clock::resume(0);
-        let mut last = 0;
-        for now in [5_000, 5_000, 4_000, 0, 6_000, 5_999] {
-            let stamp = clock.tick(now).unwrap();
-            assert!(stamp > last);
-            last = stamp;
-        }
-        assert_eq!(wall_ms(last), 6_000);
-    }
-
-    #[test]
-    fn a_restarted_clock_starts_above_all_earlier_stamps() {
-        let mut clock = Clock::resume(0);
-        clock.observe(at_ms(90_000));
-        let mark = clock.mark_due().unwrap();
-        clock.marked(mark);
-        assert_eq!(clock.mark_due(), None);
-        let before = clock.tick(1);
-        assert!(before.is_some() && Clock::resume(mark).tick(0) > before);
-    }
-
-    #[test]
-    fn no_stamp_is_repeated_at_the_end_of_the_range() {
-        let mut clock = Clock::resume(Stamp::MAX - 1);
-        assert_eq!([clock.tick(5), clock.tick(5)], [Some(Stamp::MAX), None]);
-    }
 
     #[test]
     fn stamps_of_other_nodes_are_accepted_up_to_the_limit() {
@@ -170,15 +97,13 @@ mod tests {
     }
 
     #[test]
-    fn a_mark_covers_some_time_and_is_due_after_it() {
+    fn a_mark_is_renewed_before_the_stamps_reach_it() {
         let mut clock = Clock::resume(0);
-        clock.tick(1_000);
-        clock.marked(clock.mark_due().unwrap());
-        clock.tick(1_000 + MARK_AHEAD_MS / 4);
-        assert_eq!((clock.mark_due(), clock.mark_soon()), (None, None));
-        clock.tick(1_000 + MARK_AHEAD_MS * 3 / 4);
-        assert!(clock.mark_due().is_none() && clock.mark_soon().is_some());
-        clock.tick(1_001 + MARK_AHEAD_MS);
-        assert!(clock.mark_due().is_some());
+        clock.observe(at_ms(1_000));
+        clock.marked(clock.mark_soon().unwrap());
+        clock.observe(at_ms(1_000 + MARK_AHEAD_MS / 4));
+        assert_eq!(clock.mark_soon(), None);
+        clock.observe(at_ms(1_000 + MARK_AHEAD_MS * 3 / 4));
+        assert_eq!(clock.mark_soon(), Some(clock.last() + at_ms(MARK_AHEAD_MS)));
     }
 }

@@ -24,11 +24,6 @@ const CONTENT_TYPE: &str = "x-thrifty-e6015909b65650bfe1dc58a7/intent";
 pub struct AttemptId(pub u128);
 
 impl AttemptId {
-    /// The [id](crate::repeat::WriteId) of the write that commits it.
-    pub(crate) fn commit(self) -> u64 {
-        self.0 as u64
-    }
-
     /// The key of its decision.
     pub fn decision(self) -> Bytes {
         format!("{RESERVED_KEY}decision/{:032x}", self.0).into()

@@ -1,6 +1,6 @@
 //! Which segments of a replica are *empty* for a prefix: they have no record with it. Scans and watches skip those.
 //!
-//! Tombstones, locks, intents and lost values count as records, and so does all in the tail of a log. A segment that the
+//! Tombstones, intents and lost values count as records, and so does all in the tail of a log. A segment that the
 //! replica doesn't have whole is never empty.
 //!
 //! Finding the empty segments costs a seek in each. So the replica keeps a bitmap of them for the prefixes that were
@@ -13,7 +13,7 @@
 //!
 //! No segment ever returns to a bitmap. Instead, bitmaps expire, and the next listing builds them again.
 
-use super::engine::{Engine, Entry, Sender};
+use super::engine::{Engine, Entry};
 use super::{Refusal, Replica};
 use crate::mutants::{Mutant, planted};
 use crate::ring::layout::{Layout, Phase};
@@ -62,8 +62,8 @@ impl Bitmap {
 impl Bitmaps {
     /// Notes entries that are about to be merged. Each costs one binary search, however many prefixes there are.
     pub(super) fn note<'a>(&self, entries: impl IntoIterator<Item = &'a Entry>) {
-        for Entry { key, slot, sender, .. } in entries {
-            if planted(Mutant::BitmapMissesCopies) && *sender == Sender::Owner {
+        for Entry { key, slot, .. } in entries {
+            if planted(Mutant::BitmapMissesCopies) {
                 continue;
             }
             self.note_key(slot.segment, key);

@@ -12,7 +12,7 @@ use crate::sets::{Deferred, deferred_slot};
 impl<E: Engine> Replica<E> {
     /// Whether this node may have deferred writes for a segment.
     pub(super) fn has_deferred(&self, segment: Segment) -> bool {
-        self.logs.get().is_some_and(|logs| logs.deferred().contains(&segment))
+        self.logs.deferred().contains(&segment)
     }
 
     /// The first deferred writes of a stretch; `None` if its segment has none.

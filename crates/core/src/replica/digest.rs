@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 pub struct Held {
     /// The record's version.
     pub version: Version,
-    /// The version of the conditional write for which it is locked.
+    /// Its [lock](Record::promised).
     pub promised: Option<Version>,
 }
 
@@ -113,13 +113,16 @@ impl PartSet {
 }
 
 /// A short hash of a key at a version, for long lists. Two different ones collide with a probability of 2^-64. A record
-/// that collides is not repaired until it is written again.
+/// that collides is not copied.
 pub fn fingerprint(key: Token, held: impl Into<Held>) -> u64 {
     let hash = hash(key, held.into());
     // Only the high word depends on the version's node, and two nodes may write with the same stamp. So both words
     // count.
     (hash >> 64) as u64 ^ hash as u64
 }
+
+/// The most segments that are compared in one request: the answer takes a kilobyte for each that differs.
+pub const MAX_COMPARED: usize = 1024;
 
 /// The most fingerprints in one request, 8 bytes each.
 pub const MAX_FINGERPRINTS: usize = 256 << 10;
@@ -129,17 +132,12 @@ pub const MAX_FINGERPRINTS: usize = 256 << 10;
 pub struct Fingerprints {
     by_part: BTreeMap<usize, Vec<u64>>,
     after: Option<Bytes>,
-    /// The records among them whose values are [lost](Record::lost). A good copy has the same fingerprint.
-    pub lost: Vec<(Bytes, Version)>,
 }
 
 impl Fingerprints {
     /// An empty list for these parts.
     pub fn of(parts: PartSet) -> Self {
-        Fingerprints {
-            by_part: parts.iter().map(|part| (part, Vec::new())).collect(),
-            ..Fingerprints::default()
-        }
+        Fingerprints { by_part: parts.iter().map(|part| (part, Vec::new())).collect(), after: None }
     }
 
     /// The last key so far.
@@ -153,7 +151,6 @@ impl Fingerprints {
             let token = Token::of(key);
             if let Some(list) = self.by_part.get_mut(&part_of(token)) {
                 list.push(fingerprint(token, record));
-                self.lost.extend(record.is_lost().then(|| (key.clone(), record.version)));
             }
         }
         self.after = records.last().map(|(key, _)| key.clone()).or(self.after.take());
@@ -179,7 +176,6 @@ impl Fingerprints {
 
 /// A lock counts like a version of its own. Its bits are inverted, so that it differs from a record of that version.
 fn hash(key: Token, Held { version, promised }: Held) -> u128 {
-    let promised = promised.filter(|_| !planted(Mutant::LocksNotCompared));
     let lock = promised.map(|Version { hlc, node }| Version { hlc: !hlc, node: !node });
     hash_version(key, version).wrapping_add(lock.map_or(0, |lock| hash_version(key, lock)))
 }
@@ -251,7 +247,7 @@ mod tests {
     #[test]
     fn many_fingerprints_are_sent_in_several_requests() {
         let by_part = BTreeMap::from([(0, vec![1; 1000]), (3, vec![2; MAX_FINGERPRINTS + 1]), (5, vec![3])]);
-        let batches = Fingerprints { by_part, ..Fingerprints::default() }.into_batches(MAX_FINGERPRINTS);
+        let batches = Fingerprints { by_part, after: None }.into_batches(MAX_FINGERPRINTS);
         let sizes: Vec<_> = batches.iter().map(|(parts, list)| (parts.0, list.len())).collect();
         assert_eq!(sizes, [(1, 1000), (1 << 3, MAX_FINGERPRINTS), (1 << 5, 1)]);
     }

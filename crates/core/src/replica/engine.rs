@@ -4,8 +4,8 @@
 //! winner of the stored and the new record. So writes may arrive twice, late and in any order. Replicas that receive
 //! the same writes hold the same records.
 //!
-//! An engine also keeps the [`SlotStats`] of each slot up to date with every write. Replicas compare digests all the
-//! time, so this must not need a scan.
+//! An engine also keeps the [`SlotStats`] of each slot up to date with every write. Counts, copies and backups compare
+//! digests, so this must not need a scan.
 //!
 //! The `conformance` suite checks these invariants for every engine:
 //!
@@ -18,7 +18,6 @@
 //! Left out on purpose: an engine knows neither the time nor who owns a slot. Nor does it decide when a tombstone may
 //! be [forgotten](Engine::forget): too early, this would bring deleted values back.
 
-use crate::mutants::{Mutant, planted};
 use crate::prefetch::prefetch;
 use crate::record::clock::Stamp;
 use crate::record::database::is_tree_part;
@@ -45,18 +44,16 @@ pub mod table;
 
 pub use error::{Batches, StorageError};
 
-/// Who sent a record. This decides how an engine merges locks.
+/// Who sent a record. This decides how an engine merges the [locks](Record::promised) of earlier programs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Sender {
-    /// A coordinator. Records and locks that are older than the stored lock are refused.
-    Coordinator,
-    /// Another owner, from which the record was copied. The newer record and the newer lock win, each by itself.
+    /// An owner of its key, which may be this node. The newer record and the newer lock win, each by itself.
     Owner,
     /// An [upgrade](crate::ring::upgrade). It replaces the stored record of the same version, and so removes its lock.
     Upgrade,
 }
 
-/// One write: `record` under `key` in `slot`. A coordinator's [lock](Record::lock) changes no record.
+/// One write: `record` under `key` in `slot`.
 #[derive(Clone, Debug)]
 pub struct Entry {
     /// The slot.
@@ -87,12 +84,7 @@ impl Entry {
 
     /// Whether the entry is stored as it is, whatever the key holds, if no record or lock has a stamp above `newest`.
     pub fn wins_over_all(&self, newest: Stamp) -> bool {
-        self.record.version.hlc > newest && self.prepares().is_none()
-    }
-
-    /// The version for which a coordinator only locks the key.
-    pub fn prepares(&self) -> Option<Version> {
-        self.record.promised.filter(|_| self.sender == Sender::Coordinator)
+        self.record.version.hlc > newest
     }
 }
 
@@ -105,14 +97,14 @@ pub struct Dead {
     pub token: Token,
     /// The key.
     pub key: Bytes,
-    /// Only this version is removed, and only if it is not locked.
+    /// Only this version is removed.
     pub version: Version,
 }
 
 impl Dead {
-    /// Whether the stored record is the one to remove. A locked one stays, because its lock would be lost with it.
+    /// Whether the stored record is the one to remove.
     pub fn is(&self, stored: codec::Head) -> bool {
-        stored.version == self.version && (stored.promised.is_none() || planted(Mutant::LockedCollected))
+        stored.version == self.version
     }
 }
 
@@ -121,14 +113,11 @@ impl Dead {
 pub enum Merged {
     /// The entry was stored, because its record or lock wins over the one that was there.
     Newer,
-    /// The same record or lock was there already. Its value may have expired since, so that its memory can be
-    /// [freed](crate::replica::Replica::free_expired).
+    /// The same record or lock was there already. Its value may have expired since, and may have been freed.
     Equal,
     /// The entry was not stored, because the record that is there wins. Has the version of that record. It is newer, or
     /// the same in a tie, which should never happen.
     Older(Version),
-    /// The entry was not stored, because the key is locked for this newer version.
-    Promised(Version),
 }
 
 impl From<codec::Head> for Held {
@@ -217,23 +206,8 @@ pub trait Engine: Send + Sync + 'static {
     /// also in a [`scan`](Engine::scan).
     fn get(&self, slot: Slot, key: &[u8]) -> Result<Option<Record>, StorageError>;
 
-    /// Like [`get`](Engine::get), unless the value has more than `most` bytes. The default reads it all the same.
-    fn get_within(
-        &self,
-        slot: Slot,
-        key: &[u8],
-        most: usize,
-    ) -> Result<Within<Option<Record>>, StorageError> {
-        let record = self.get(slot, key)?;
-        let bytes = record.as_ref().map_or(0, Record::value_bytes);
-        Ok(if bytes > most { Err(bytes) } else { Ok(record) })
-    }
-
     /// The versions of a key's record, which are cheaper to read.
     fn head(&self, slot: Slot, key: &[u8]) -> Result<Option<codec::Head>, StorageError>;
-
-    /// Says that these keys are read next. The engine may [fetch their memory](table::Table::warm) together.
-    fn warm(&self, _keys: &[(Slot, &[u8])]) {}
 
     /// Stores each record that wins over the one that is there, see [`decide`]. Entries are merged in order, so later
     /// ones see earlier ones for the same key. The result is visible on return, and durable after
@@ -357,8 +331,8 @@ pub trait Engine: Send + Sync + 'static {
         Ok(())
     }
 
-    /// The keys whose values are [lost](Record::lost), as far as reads have found out. A key stays listed until an
-    /// [owner's](Sender::Owner) copy or a write replaces it, even if it can be read again.
+    /// The keys whose values are [lost](Record::lost), as far as reads have found out. A key stays listed until a
+    /// copy or a write replaces it, even if it can be read again.
     fn damaged(&self) -> Vec<(Slot, Bytes)> {
         Vec::new()
     }
@@ -463,9 +437,7 @@ impl<E: Engine + ?Sized> Engine for Arc<E> {
     forward! {
         as_ref:
         get(slot: Slot, key: &[u8]) -> Result<Option<Record>, StorageError>;
-        get_within(slot: Slot, key: &[u8], most: usize) -> Result<Within<Option<Record>>, StorageError>;
         head(slot: Slot, key: &[u8]) -> Result<Option<codec::Head>, StorageError>;
-        warm(keys: &[(Slot, &[u8])]) -> ();
         merge(entries: &[Entry]) -> Result<Vec<Merged>, StorageError>;
         sync() -> Result<(), StorageError>;
         batches() -> Batches;
@@ -534,13 +506,10 @@ pub fn decide<'a>(
     }
     // Only locks and ties need the whole record. So its value is copied only in these rare cases.
     let stored = stored.to_record()?;
-    let merged = match entry.prepares() {
-        Some(version) => stored.clone().with_lock(Some(version)),
-        None => stored.clone().merge(entry.record.clone()),
-    };
+    let merged = stored.clone().merge(entry.record.clone());
     Ok(match merged == stored {
         false => (Merged::Newer, Some(NewRecord::Owned(merged.into()))),
-        true if entry.prepares().is_some() || entry.record == stored => (Merged::Equal, None),
+        true if entry.record == stored => (Merged::Equal, None),
         true => (Merged::Older(stored.version), None),
     })
 }
@@ -551,20 +520,7 @@ pub fn decide_by_head(stored: codec::Head, entry: &Entry) -> Option<(Merged, Opt
     if entry.sender == Sender::Upgrade && entry.record.version == stored.version {
         return Some((Merged::Newer, Some(NewRecord::Borrowed(&entry.record))));
     }
-    if entry.sender == Sender::Coordinator {
-        let version = entry.prepares().unwrap_or(entry.record.version);
-        let heeds = match entry.prepares() {
-            Some(_) => !planted(Mutant::OlderLockGranted),
-            None => !planted(Mutant::WritesIgnoreLocks),
-        };
-        if let Some(promised) = stored.promised.filter(|promised| *promised > version && heeds) {
-            return Some((Merged::Promised(promised), None));
-        }
-        // The stamp itself must be newer, not only the version: locks use it as their fencing token.
-        if entry.prepares().is_some() {
-            return (stored.version.hlc >= version.hlc).then_some((Merged::Older(stored.version), None));
-        }
-    } else if stored.promised.is_some() || entry.record.promised.is_some() {
+    if stored.promised.is_some() || entry.record.promised.is_some() {
         return None;
     }
     match entry.record.version.cmp(&stored.version) {

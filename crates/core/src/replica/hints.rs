@@ -7,7 +7,6 @@ use crate::record::Version;
 use crate::replica::engine::Engine;
 use crate::request::question::{Direction, Stretch};
 use crate::ring::segment_set::SegmentSet;
-use crate::ring::token::Token;
 use crate::watch::hint::{Extent, Hint, HintKind, Hints, Listed, Poll, RingKey, Scope};
 use bytes::Bytes;
 use std::sync::{MutexGuard, PoisonError};
@@ -45,15 +44,9 @@ impl<E: Engine> Replica<E> {
             // A write in progress may be in the listing, and not yet in the log.
             drop(self.writing.write());
         }
-        // A watch doesn't read a key whose tombstone all owners list. So one that may still be lost counts as a change.
-        let is_unsynced = |hint: &&Hint| {
-            hint.kind == HintKind::Tombstone && self.unsynced().keys.contains_key(&Token::of(&hint.key))
-        };
-        let unsynced = Vec::from_iter(listed.iter().flat_map(|it| &it.hints).filter(is_unsynced).cloned());
         let epoch = self.layout().epoch;
         Ok(self.change_log().as_ref().map(|log| {
             let (mut changed, next, extent) = log.read(&poll.scope, from, max_bytes);
-            changed.extend(unsynced);
             changed.extend(uncommitted);
             Hints { epoch, changed, next, extent, listed: listed.filter(|_| extent == Extent::All) }
         }))

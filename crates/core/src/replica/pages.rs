@@ -1,19 +1,41 @@
-//! How a replica reads many records at once: pages for scans, for nodes that copy a segment, and for comparisons.
+//! How a replica reads many records at once: pages for scans, and for the merge of an upgrade.
 
-use super::{Handled, Refusal, Replica, SnapshotPage};
+use super::{Refusal, Replica, SnapshotPage};
 use crate::mutants::{Mutant, planted};
 use crate::record::{Record, Version};
-use crate::replica::digest::Fingerprints;
+use crate::replica::digest::{Digest, Fingerprints, PartSet, fingerprint};
 use crate::replica::engine::{Engine, StorageError, codec};
-use crate::replica::handoff::Wanted;
 use crate::request::question::{Answer, ScanPage, Stretch};
-use crate::ring::layout::{Layout, Phase};
+use crate::ring::layout::Layout;
 use crate::ring::token::{Epoch, Segment, Slot, Token};
 use bytes::Bytes;
+use std::collections::BTreeSet;
 use std::ops::Bound;
 
 /// A sample has the size of a page divided by this. It shows whether another node lacks most of the next records.
 const SAMPLE: usize = 128;
+
+/// What a node asks another one to send of a segment.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Wanted {
+    /// Which segment.
+    pub segment: Segment,
+    /// The digest of what the asking node holds. If the other node holds the same, it sends nothing.
+    pub digest: Digest,
+    /// If set, only the records in these parts of the segment are wanted, except those with these fingerprints, which
+    /// the asking node holds.
+    pub missing: Option<(PartSet, BTreeSet<u64>)>,
+}
+
+impl Wanted {
+    /// Whether a record has to be sent.
+    fn includes(&self, key: &[u8], record: &Record) -> bool {
+        self.missing.as_ref().is_none_or(|(parts, held)| {
+            let token = Token::of(key);
+            parts.holds(token) && !held.contains(&fingerprint(token, record))
+        })
+    }
+}
 
 /// An uncommitted record as a page shows it. A scan at ONE lists it like any other. The lock makes a scan at QUORUM read
 /// its key through the log.
@@ -44,7 +66,7 @@ impl<E: Engine> Replica<E> {
         slot: Slot,
         stretch: &Stretch,
         allowance: usize,
-    ) -> Result<Handled, StorageError> {
+    ) -> Result<Answer, StorageError> {
         let in_tails = self.records_in_tails(stretch).into_page(stretch);
         let mut pages = Vec::from_iter(self.deferred_page(stretch)?.into_iter().chain(in_tails));
         let page = match self.engine.page_within(slot, stretch, allowance)? {
@@ -55,23 +77,10 @@ impl<E: Engine> Replica<E> {
             }
             Err(size) => Err(size),
         };
-        let page = match page {
-            Ok(page) => page,
-            Err(size) => return Ok(Handled::Now(Answer::OverAllowance(size as u32))),
-        };
-        let durable = {
-            let unsynced = self.unsynced();
-            let is_unsynced = |(key, _): &(Bytes, Record)| unsynced.keys.contains_key(&Token::of(key));
-            unsynced.keys.is_empty()
-                || planted(Mutant::UnsyncedReported)
-                || !page.records.iter().any(is_unsynced)
-        };
-        let answer = Answer::Page(page);
-        Ok(if durable { Handled::Now(answer) } else { Handled::AfterSync(answer) })
+        Ok(page.map_or_else(|size| Answer::OverAllowance(size as u32), Answer::Page))
     }
 
-    /// Reads a page of the committed records, whatever its size, and whether or not they are durable. The keys that have
-    /// a record in a tail are locked in it.
+    /// Reads a page of the committed records, whatever its size. The keys that have a record in a tail are locked in it.
     pub(super) fn scan_page(&self, slot: Slot, stretch: &Stretch) -> Result<ScanPage, StorageError> {
         let in_tails = self.records_in_tails(stretch);
         Ok(in_tails.mark(self.for_scan(slot, stretch, self.engine.page(slot, stretch)?)?, stretch))
@@ -86,7 +95,6 @@ impl<E: Engine> Replica<E> {
                 let whole = self.engine.get(slot, key)?;
                 *record = whole.map_or(Record::tombstone(Version::ABSENT), Record::without_value);
             }
-            record.promised = None;
             // A listing of keys needs no values, so it shows a lost one like any other.
             if stretch.keys_only && record.is_lost() {
                 record.content_type.clear();
@@ -95,8 +103,7 @@ impl<E: Engine> Replica<E> {
         Ok(ScanPage { records, last })
     }
 
-    /// A page of a segment, for a node that pulls it. It contains at least every write that was accepted before this
-    /// node installed `epoch`. It may contain later writes, and records that aren't durable yet.
+    /// A page of the engine's records of a segment.
     pub fn snapshot(
         &self,
         epoch: Epoch,
@@ -158,26 +165,6 @@ impl<E: Engine> Replica<E> {
     /// A [snapshot](Replica::snapshot) page without the records that the other node holds already. It may be empty
     /// without being the last one.
     pub fn page_for(
-        &self,
-        epoch: Epoch,
-        wanted: &Wanted,
-        after: Option<&[u8]>,
-        max_bytes: usize,
-    ) -> Result<SnapshotPage, Refusal> {
-        let (page, segment) = (self.wanted_page(epoch, wanted, after, max_bytes)?, wanted.segment);
-        // After the handoff, this node would delete a value that may be whole. That value needn't be in the page: a read
-        // may have written it back to the other node as a lost one.
-        let layout = self.layout();
-        let gives = layout.phase == Phase::Dual && layout.next_owners(segment).all(|id| id != self.me);
-        let is_damaged = || self.engine.damaged().iter().any(|(slot, _)| slot.segment == segment);
-        if gives && self.engine.may_recover() && is_damaged() {
-            let what = format!("the disk fails to read a value of segment {segment}, which may still pass");
-            return Err(StorageError::DamagedValue { what }.into());
-        }
-        Ok(page)
-    }
-
-    fn wanted_page(
         &self,
         epoch: Epoch,
         wanted: &Wanted,

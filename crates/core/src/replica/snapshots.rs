@@ -1,10 +1,8 @@
 //! A replica's part in a [backup](crate::backup): it takes a snapshot behind a barrier, and serves it to the tool.
 //!
-//! While a barrier is raised, the replica's driver holds writes back, see [`Replica::barrier_until`]. No promise depends
-//! on that: the replica counts all changes of its records and its layout, and drops the snapshot if there was one before
-//! the barrier is lifted. So a driver that is late or forgets a kind of write only makes an attempt fail.
-//!
-//! With [replica sets](crate::sets), the tails of the logs have to drain first. `draining` has that part.
+//! While a barrier is raised, the node holds writes back, and the tails of its logs drain. `draining` has that part. No
+//! promise depends on it: a snapshot doesn't count for the segments that change before the barrier is lifted, and not at
+//! all after another layout. So a driver that is late or forgets a kind of write only makes an attempt fail.
 //!
 //! A barrier delays the writes of all clients, and a snapshot takes space. So those of users have a lower [`Priority`]:
 //! their rate is limited, they never replace an administrator's, and they are dropped first when space is short.
@@ -33,10 +31,6 @@ use std::time::Duration;
 /// The longest time for which a barrier holds writes back, beyond two round trips of the ring. The request to lift it
 /// needs one. It is far below the timeouts of requests and locks.
 pub const BARRIER: Duration = Duration::from_millis(50);
-
-/// How much longer a barrier holds back the pages of handoff and repair. No client waits for these, and a node that
-/// copies is often too busy to lift its barrier in time.
-const COPIES_WAIT: Duration = Duration::from_secs(1);
 
 /// A snapshot is dropped if its tool has not used it for this long, because the tool may be gone.
 pub const KEPT_FOR: Duration = Duration::from_secs(600);
@@ -79,10 +73,10 @@ pub struct SnapshotId(pub u64);
 pub enum SnapshotAsk {
     /// Only answer.
     Ping,
-    /// Raise a barrier and take a snapshot, if this layout is installed. A replica with logs answers
-    /// [`SnapshotAnswer::Done`] until its tails have drained, and has to be asked again with the same id.
+    /// Raise a barrier and take a snapshot, if this layout is installed. The replica answers [`SnapshotAnswer::Done`]
+    /// until its tails have drained, and has to be asked again with the same id.
     Raise(RingId, Epoch, Priority),
-    /// Lift the barrier. If anything has changed behind it, this fails and drops the snapshot.
+    /// Lift the barrier. If the layout has changed behind it, this fails and drops the snapshot.
     Lift(SnapshotId),
     /// Return the digests of the snapshot. A segment without any record with this prefix may count as empty.
     Digests(SnapshotId, Bytes),
@@ -101,20 +95,20 @@ pub enum SnapshotAnswer {
     Raised(SnapshotId),
     /// The digests of all segments that the node had, apart from those that are lost or spoiled.
     Digests(Vec<(Segment, Digest)>),
-    /// The records, without their locks.
+    /// The records.
     Page(ScanPage),
 }
 
 /// The snapshots of a replica.
 #[derive(Default)]
 pub(super) struct Shelf {
-    /// How often writes or layouts have passed the replica's lock.
+    /// How often a layout was installed, or the logs were opened.
     changes: AtomicU64,
     /// When the barrier runs out, in microseconds of the steady clock; 0 if there is none.
     barrier_until: AtomicU64,
     /// The snapshot behind the last barrier, and the number of changes before it. Locked while one is taken.
     raised: Mutex<Option<(Kept, u64)>>,
-    /// What has happened behind the last barrier, in a replica with logs. Locked after `raised`, and never for long.
+    /// What has happened behind the last barrier. Locked after `raised`, and never for long.
     drain: Mutex<Option<Drain>>,
     kept: Mutex<Vec<Kept>>,
     /// When users will have their whole burst of barriers again, in microseconds of the steady clock.
@@ -214,7 +208,7 @@ impl Shelf {
         let has_lasted = self.changes.load(Ordering::SeqCst) == changes;
         self.barrier_until.store(0, Ordering::SeqCst);
         if !has_lasted && !planted(Mutant::BrokenBarrierCounted) {
-            return Err(no_snapshot("the nodes answer each other too slowly, so it had to go on writing"));
+            return Err(no_snapshot("the ring has just changed"));
         }
         let mut all = self.kept();
         let _freed_without_the_lock = next_replaced(&all, kept.priority).map(|at| all.remove(at));
@@ -271,13 +265,8 @@ impl<E: Engine> Replica<E> {
     ) -> Result<SnapshotAnswer, Refusal> {
         match ask {
             SnapshotAsk::Ping => Ok(SnapshotAnswer::Done),
-            SnapshotAsk::Raise(ring, epoch, priority) if self.has_logs() => {
-                self.drain((*ring, *epoch), fresh, *priority, round_trip, now)
-            }
             SnapshotAsk::Raise(ring, epoch, priority) => {
-                let until = now + BARRIER + 2 * round_trip;
-                self.raise((*ring, *epoch), fresh, *priority, now, until)?;
-                Ok(SnapshotAnswer::Raised(fresh))
+                self.drain((*ring, *epoch), fresh, *priority, round_trip, now)
             }
             SnapshotAsk::Lift(id) => self.shelf.lift(*id, now).map(|()| SnapshotAnswer::Done),
             SnapshotAsk::Digests(id, prefix) => {
@@ -293,15 +282,10 @@ impl<E: Engine> Replica<E> {
         }
     }
 
-    /// Until when the driver should hold back all that changes records, unless the barrier is lifted before.
-    pub fn barrier_until(&self) -> Option<Moment> {
+    /// When the barrier runs out, unless it is lifted before.
+    fn barrier_until(&self) -> Option<Moment> {
         let micros = self.shelf.barrier_until.load(Ordering::SeqCst);
         (micros > 0).then(|| Moment::from_micros(micros))
-    }
-
-    /// Until when the driver should hold back each page that it would [absorb](Replica::absorb), if that is after `now`.
-    pub fn copies_wait_until(&self, now: Moment) -> Option<Moment> {
-        self.barrier_until().map(|until| until + COPIES_WAIT).filter(|until| now < *until)
     }
 
     /// Drops the snapshots whose tools seem to be gone. To be called now and then.
@@ -336,24 +320,6 @@ impl<E: Engine> Replica<E> {
             }
         }
         false
-    }
-
-    fn raise(
-        &self,
-        at: (RingId, Epoch),
-        id: SnapshotId,
-        priority: Priority,
-        now: Moment,
-        until: Moment,
-    ) -> Result<(), Refusal> {
-        let mut raised = self.shelf.raised()?;
-        self.admit_barrier(priority, raised.as_ref().map(|(kept, _)| kept), now)?;
-        self.shelf.barrier_until.store(until.as_micros() as u64, Ordering::SeqCst);
-        let no_writes = self.writing.write().unwrap_or_else(PoisonError::into_inner);
-        let taken = self.take_snapshot(at, id, priority, now);
-        drop(no_writes);
-        *raised = Some(taken.inspect_err(|_| self.shelf.barrier_until.store(0, Ordering::SeqCst))?);
-        Ok(())
     }
 
     /// Fails if a new barrier has to wait. The caller has locked `raised`, which is the `unlifted` snapshot.
@@ -396,12 +362,11 @@ impl<E: Engine> Replica<E> {
         let Stretch { segment, prefix, after, max_bytes, .. } = stretch;
         let slot = kept.slot(self.me, *segment).ok_or(Refusal::NotHeld(*segment))?;
         let from = if after < prefix { Bound::Included(&prefix[..]) } else { Bound::Excluded(&after[..]) };
-        let mut page = match planted(Mutant::LiveRecordsSaved) {
+        let page = match planted(Mutant::LiveRecordsSaved) {
             true => self.engine.snapshot()?.page(slot, prefix, from, *max_bytes)?,
             false => kept.snapshot.page(slot, prefix, from, *max_bytes)?,
         };
-        for (key, record) in &mut page.records {
-            record.promised = None;
+        for (key, record) in &page.records {
             if record.is_lost() {
                 // The engine lists the damage that its own reads find, and the node then mends it.
                 self.engine.get(slot, key)?;
@@ -418,7 +383,6 @@ mod tests {
     use crate::record::{Record, Version};
     use crate::replica::SnapshotPage;
     use crate::replica::engine::memory::MemoryEngine;
-    use crate::request::question::{Ask, Question};
     use crate::ring::layout::Layout;
     use crate::ring::node::NodeId;
     use crate::testing::ring_of;
@@ -437,7 +401,9 @@ mod tests {
 
     /// The id of its snapshot is the time in milliseconds.
     fn raises_for(replica: &Tested, priority: Priority, now: Moment) -> bool {
-        does(replica, SnapshotAsk::Raise(replica.layout().ring, replica.layout().epoch, priority), now)
+        let raise = SnapshotAsk::Raise(replica.layout().ring, replica.layout().epoch, priority);
+        // The second request finds that the tails have stayed empty.
+        does(replica, raise.clone(), now) && does(replica, raise, now)
     }
 
     fn raises(replica: &Tested, now: Moment) -> bool {
@@ -454,31 +420,29 @@ mod tests {
     }
 
     fn write(replica: &Tested) {
-        let ask = Ask::Write(Record::value(Version { hlc: 1, node: 1 }, "v").into());
-        replica.handle(&[Question::new(replica.layout().epoch, "k", ask)]).unwrap();
+        let records = vec![("k".into(), Record::value(Version { hlc: 1, node: 1 }, "v"))];
+        let page = SnapshotPage { records, next: None, clock: 0 };
+        replica.absorb(replica.layout().epoch, replica.layout().slots(NodeId(1))[0], page).unwrap();
     }
 
     #[test]
-    fn a_barrier_lasts_until_anything_changes() {
-        let lasts = |meanwhile: fn(&Tested)| {
+    fn a_write_behind_a_barrier_spoils_its_segment_and_a_layout_the_snapshot() {
+        let counted_segments = |meanwhile: fn(&Tested)| {
             let replica = replica();
             assert!(raises(&replica, T0));
             meanwhile(&replica);
             let has_lasted = does(&replica, SnapshotAsk::Lift(SnapshotId(0)), T0 + 10 * BARRIER);
             assert_eq!(replica.barrier_until(), None);
-            assert_eq!(does(&replica, SnapshotAsk::Digests(SnapshotId(0), Bytes::new()), T0), has_lasted);
-            has_lasted
+            let kept = replica.shelf.used(SnapshotId(0), T0).ok();
+            assert_eq!(kept.is_some(), has_lasted);
+            kept.map(|kept| kept.digests(NodeId(1), b"").unwrap().len())
         };
-        assert!(lasts(|_| ()));
-        assert!(!lasts(write));
-        assert!(!lasts(|replica| {
-            let (layout, page) =
-                (replica.layout(), SnapshotPage { records: Vec::new(), next: None, clock: 0 });
-            replica.absorb(layout.epoch, layout.slots(NodeId(1))[0], page).unwrap();
-        }));
-        assert!(!lasts(|replica| {
+        assert_eq!(counted_segments(|_| ()), Some(1));
+        assert_eq!(counted_segments(write), Some(0));
+        let install = |replica: &Tested| {
             replica.install(Arc::new(Layout { epoch: replica.layout().epoch + 1, ..ring_of(1, 1, 1) }));
-        }));
+        };
+        assert_eq!(counted_segments(install), None);
     }
 
     #[test]

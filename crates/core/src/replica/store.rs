@@ -37,6 +37,7 @@ use super::tails::{TailChange, Tails};
 use crate::mutants::{Mutant, planted};
 use crate::record::Record;
 use crate::record::clock::Stamp;
+use crate::record::database::is_tree_part;
 use crate::request::question::{ScanPage, Stretch};
 use crate::ring::token::{Segment, Slot};
 use crate::sets::{
@@ -47,6 +48,7 @@ use crate::watch::hint::{Hint, HintKind};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, Range};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// See the module's documentation.
@@ -73,6 +75,8 @@ pub(super) struct Logs {
     deferred: Mutex<BTreeSet<Segment>>,
     /// The slots of the copies that are [lost](Coverage::Lost).
     lost: Mutex<BTreeMap<Segment, Slot>>,
+    /// See [`Replica::copied_keys`].
+    copied_keys: AtomicU64,
 }
 
 /// What one write changes, apart from the engine.
@@ -126,9 +130,10 @@ impl<E: BatchEngine> Store for ReplicaStore<E> {
     fn write(&mut self, changes: Vec<Change>) -> Result<(), StorageError> {
         let effects = Effects::of(&changes);
         let replica = &self.engine.0;
+        let _writing = replica.writing.read().unwrap_or_else(PoisonError::into_inner);
         match &mut self.medium {
             Medium::Durable(store) => store.write_with(changes, |_, batch| {
-                replica.write_for_sets(effects, &batch.entries, || replica.engine.write(batch)).map(drop)
+                replica.note_write(effects, &batch.entries, || replica.engine.write(batch)).map(drop)
             }),
             Medium::Memory(stored) => {
                 let mut entries = Vec::new();
@@ -139,7 +144,7 @@ impl<E: BatchEngine> Store for ReplicaStore<E> {
                         change => stored.apply(&change),
                     }
                 }
-                replica.write_for_sets(effects, &entries, || replica.engine.merge(&entries)).map(drop)
+                replica.note_write(effects, &entries, || replica.engine.merge(&entries)).map(drop)
             }
         }
     }
@@ -191,22 +196,23 @@ impl Logs {
         }
         match coverage {
             Coverage::Lost(slot) => self.lost().insert(segment, slot) != Some(slot),
-            Coverage::Complete | Coverage::Incomplete => self.lost().remove(&segment).is_some(),
+            Coverage::Complete | Coverage::Incomplete | Coverage::Salvaged => {
+                self.lost().remove(&segment).is_some()
+            }
         }
     }
 }
 
 impl<E: Engine> Replica<E> {
-    /// Whether replica sets make its changes.
-    pub(super) fn has_logs(&self) -> bool {
-        self.logs.get().is_some()
+    /// How many keys it has lacked and got from other owners since its start. Deletes don't count.
+    pub fn copied_keys(&self) -> u64 {
+        self.logs.copied_keys.load(Ordering::Relaxed)
     }
 
     /// Finds out which slots are lost: those that the engine names, and those that the sets have yet to heal.
     pub(super) fn update_lost(&self) {
-        let Some(logs) = self.logs.get() else { return self.lost.store(Arc::new(self.engine.lost())) };
         // The lock keeps an older result from replacing a newer one.
-        let of_sets = logs.lost();
+        let of_sets = self.logs.lost();
         let layout = self.layout();
         let mut lost = self.engine.lost();
         lost.slots.extend(of_sets.values());
@@ -218,10 +224,10 @@ impl<E: Engine> Replica<E> {
     /// that holds for all. The caller does this after each sync of the sets. Blocks.
     pub fn note_healed(&self) -> Result<(), StorageError> {
         let mut slots = Vec::from_iter(self.engine.lost().slots);
-        let Some(logs) = self.logs.get().filter(|_| !slots.is_empty()) else { return Ok(()) };
         let layout = self.layout();
         let is_lost = |slot: &Slot| {
-            logs.lost().get(&slot.segment) == Some(slot) && layout.slot(self.me, slot.segment) == Some(*slot)
+            self.logs.lost().get(&slot.segment) == Some(slot)
+                && layout.slot(self.me, slot.segment) == Some(*slot)
         };
         if !planted(Mutant::HealedAtFirstSync) {
             slots.retain(|slot| !is_lost(slot));
@@ -231,7 +237,7 @@ impl<E: Engine> Replica<E> {
 
     fn open_logs(&self, stored: &Stored) {
         let _no_writes = self.writing.write().unwrap_or_else(PoisonError::into_inner);
-        let logs = self.logs.get_or_init(Logs::default);
+        let logs = &self.logs;
         *logs.tails() = Tails::of(stored);
         let slots = self.engine.estimates().into_iter().map(|(slot, _)| slot);
         *logs.deferred() = slots.filter(|slot| is_deferred_slot(*slot)).map(|slot| slot.segment).collect();
@@ -247,17 +253,23 @@ impl<E: Engine> Replica<E> {
         self.change_log().iter_mut().for_each(ChangeLog::skip);
     }
 
-    /// Notes one write of the sets. `write` gives its `entries` to the engine.
-    fn write_for_sets(
+    /// Merges records that are in no log. The caller holds the lock of writes.
+    pub(super) fn merge_copies(&self, entries: &[Entry]) -> Result<Vec<Merged>, StorageError> {
+        let mut effects = Effects::default();
+        effects.copied.push(0..entries.len());
+        self.note_write(effects, entries, || self.engine.merge(entries))
+    }
+
+    /// Notes one write. `write` gives its `entries` to the engine. The caller holds the lock of writes.
+    fn note_write(
         &self,
         effects: Effects,
         entries: &[Entry],
         write: impl FnOnce() -> Result<Vec<Merged>, StorageError>,
     ) -> Result<Vec<Merged>, StorageError> {
-        let logs = self.logs.get().expect("the store has opened them");
-        let _writing = self.writing.read().unwrap_or_else(PoisonError::into_inner);
+        let logs = &self.logs;
         let of_segments = || entries.iter().filter(|entry| is_segment_slot(entry.slot));
-        self.note_before_write(logs, &effects, entries);
+        self.note_before_write(&effects, entries);
 
         let noting = self.noting.read().unwrap_or_else(PoisonError::into_inner);
         let merged = write();
@@ -282,7 +294,7 @@ impl<E: Engine> Replica<E> {
     }
 
     /// Does what has to be done before a reader can see the records of a write.
-    fn note_before_write(&self, logs: &Logs, effects: &Effects, entries: &[Entry]) {
+    fn note_before_write(&self, effects: &Effects, entries: &[Entry]) {
         let segments = self.installed.load().segments;
         let stored = entries.iter().map(|entry| &entry.record);
         let records = stored.chain(effects.appended().map(|written| &written.record));
@@ -295,7 +307,7 @@ impl<E: Engine> Replica<E> {
 
         let deferred = entries.iter().filter(|entry| is_deferred_slot(entry.slot));
         for entry in deferred.clone() {
-            logs.deferred().insert(entry.slot.segment);
+            self.logs.deferred().insert(entry.slot.segment);
         }
         let bitmaps = self.bitmaps();
         bitmaps.note(of_segments.chain(deferred));
@@ -307,12 +319,15 @@ impl<E: Engine> Replica<E> {
         }
     }
 
-    /// Logs the records that a write has appended or copied.
+    /// Logs the records that a write has appended or copied, and counts the copies.
     fn log_write(&self, effects: &Effects, entries: &[Entry], merged: &[Merged]) {
         let appended = effects.appended().map(|written| Hint::of(written.key.clone(), &written.record));
         let is_new = |at: &usize| merged[*at] == Merged::Newer && is_segment_slot(entries[*at].slot);
         let copied = effects.copied.iter().cloned().flatten().filter(is_new);
-        let copied = copied.map(|at| Hint::of(entries[at].key.clone(), &entries[at].record));
+        let copied = copied.map(|at| &entries[at]);
+        let keys = copied.clone().filter(|entry| entry.record.value.is_some() && !is_tree_part(&entry.key));
+        self.logs.copied_keys.fetch_add(keys.count() as u64, Ordering::Relaxed);
+        let copied = copied.map(|entry| Hint::of(entry.key.clone(), &entry.record));
         if planted(Mutant::AppendGivesNoHint) {
             return self.log(copied);
         }
@@ -332,9 +347,8 @@ impl<E> ReplicaEngine<E> {
 #[deny(clippy::missing_trait_methods)]
 impl<E: Engine> Engine for ReplicaEngine<E> {
     fn merge(&self, entries: &[Entry]) -> Result<Vec<Merged>, StorageError> {
-        let mut effects = Effects::default();
-        effects.copied.push(0..entries.len());
-        self.0.write_for_sets(effects, entries, || self.inner().merge(entries))
+        let _writing = self.0.writing.read().unwrap_or_else(PoisonError::into_inner);
+        self.0.merge_copies(entries)
     }
 
     /// This spoils no snapshot, so a purge can go on behind a barrier. All owners have stored a tombstone before any
@@ -344,7 +358,7 @@ impl<E: Engine> Engine for ReplicaEngine<E> {
         self.inner().forget(dead)?;
         for Dead { slot, .. } in dead.iter().filter(|dead| is_deferred_slot(dead.slot)) {
             if self.inner().outline(*slot, Bound::Unbounded, 0)?.is_empty() {
-                self.0.logs.get().expect("the store has opened them").deferred().remove(&slot.segment);
+                self.0.logs.deferred().remove(&slot.segment);
             }
         }
         if planted(Mutant::PurgeGivesNoHint) {
@@ -367,9 +381,7 @@ impl<E: Engine> Engine for ReplicaEngine<E> {
         inner:
         drop_slot(slot: Slot) -> Result<(), StorageError>;
         get(slot: Slot, key: &[u8]) -> Result<Option<Record>, StorageError>;
-        get_within(slot: Slot, key: &[u8], most: usize) -> Result<Within<Option<Record>>, StorageError>;
         head(slot: Slot, key: &[u8]) -> Result<Option<codec::Head>, StorageError>;
-        warm(keys: &[(Slot, &[u8])]) -> ();
         sync() -> Result<(), StorageError>;
         batches() -> Batches;
         scan(slot: Slot, from: Bound<&[u8]>, bytes: usize) -> Result<Vec<(Bytes, Record)>, StorageError>;

@@ -67,8 +67,7 @@ impl<E: Engine> Replica<E> {
 
     /// The commands of all tails. The caller reads them without the lock, which each write needs.
     fn uncommitted(&self) -> Vec<Arc<Command>> {
-        let Some(logs) = self.logs.get() else { return Vec::new() };
-        logs.tails().0.values().flatten().map(|(_, command)| command.clone()).collect()
+        self.logs.tails().0.values().flatten().map(|(_, command)| command.clone()).collect()
     }
 }
 

@@ -45,7 +45,7 @@ impl<E: Engine> Replica<E> {
     pub(super) fn note_roots<'a>(&self, merged: impl Iterator<Item = (&'a Entry, &'a Merged)>) {
         let mut roots = self.roots();
         for (Entry { key, token, record, .. }, merged) in merged {
-            // A lock or an intent doesn't say yet what becomes of the key.
+            // An intent doesn't say yet what becomes of the key.
             if *merged == Merged::Newer && record.version != Version::ABSENT && !record.is_intent() {
                 roots.stored(key, *token, record);
             }

@@ -41,21 +41,15 @@ impl<E: BatchEngine + Clone> Replica<E> {
         let page = self.engine.outline(slot, after.map_or(Bound::Unbounded, Bound::Excluded), page_bytes)?;
         for (key, outlined) in &page {
             let token = Token::of(key);
-            if outlined.is_locked()
+            if outlined.version == Version::ABSENT {
+                // The key has only a lock.
+                self.engine.forget(&[Dead { slot, token, key: key.clone(), version: Version::ABSENT }])?;
+            } else if outlined.is_locked()
                 && let Some(record) = self.engine.get(slot, key)?
             {
                 let record = record.with_lock(None);
-                self.engine.merge(&[Entry {
-                    slot,
-                    token,
-                    key: key.clone(),
-                    record,
-                    sender: Sender::Upgrade,
-                }])?;
-            }
-            // The key had only a lock.
-            if outlined.version == Version::ABSENT {
-                self.engine.forget(&[Dead { slot, token, key: key.clone(), version: Version::ABSENT }])?;
+                let entry = Entry { slot, token, key: key.clone(), record, sender: Sender::Upgrade };
+                self.engine.merge(&[entry])?;
             }
         }
         Ok(page.last().map(|(key, _)| key.clone()))

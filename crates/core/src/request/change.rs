@@ -1,5 +1,5 @@
 //! What a conditional write does with a key: its condition, and its edit. Both only depend on the record that the key
-//! has. [`Update`](super::update::Update) finds that record and writes the new one.
+//! has. The leader of its [set](crate::sets) finds that record and writes the new one.
 
 use crate::record::structure::Kind;
 use crate::record::ttl::Ttl;
@@ -83,12 +83,6 @@ impl Change {
             Edit::Increment { by, .. } => sum(there, by).err(),
             _ => None,
         }
-    }
-
-    /// The time to live of a put without a condition, if that starts at the time of its coordinator.
-    pub(crate) fn started_ttl(&self) -> Option<Ttl> {
-        let Change { condition: None, edit: Edit::Put { ttl, .. } } = self else { return None };
-        ttl.filter(|ttl| ttl.ends_at_ms().is_none())
     }
 
     /// The record that replaces this one.

@@ -1,10 +1,10 @@
 //! Judging: what the changes that waited for a key make of its record.
 //!
-//! The coordinator has locked the key, and has read the ring's time once. It applies the changes in order, each to the
+//! The leader has latched the key, and has read the ring's time once. It applies the changes in order, each to the
 //! result of the one before. Only the last result is written, so any number of changes costs one write.
 //!
 //! Each change has a stamp of its own. So two replies never name one version for different values, and two holders of
-//! a lock never get the same token. The last change that is made gets the version for which the key is locked.
+//! a lock never get the same token. The last change that is made gets the last of the reserved stamps.
 
 use crate::mutants::{Mutant, planted};
 use crate::record::intent::{aborted, is_decision};
@@ -25,8 +25,6 @@ pub enum Mutation {
     /// Commands or a script of Redis. The core doesn't look into it: the caller of [`Judging::judge`] runs it. If it
     /// returns more than this many bytes, it changes nothing and its output is empty.
     Program(Bytes, usize),
-    /// A [repeat](crate::repeat) that must not be judged, see [`Effect::Earlier`].
-    Earlier(Option<Box<Effect>>),
 }
 
 /// What a program has returned, and how it changes the key.
@@ -43,11 +41,9 @@ pub enum Effect {
     Unmet(Unmet, Option<Version>),
     /// It needs the key's value, which is [lost](Record::lost).
     ValueLost,
-    /// It is a repeat that has changed nothing now. Has what came of an earlier attempt, unless that is unknown.
-    Earlier(Option<Box<Effect>>),
 }
 
-/// The mutations of a locked key, with all that they are judged by.
+/// The mutations of a latched key, with all that they are judged by.
 #[derive(Clone, Debug)]
 pub struct Judging {
     /// The key.
@@ -56,9 +52,9 @@ pub struct Judging {
     pub mutations: Vec<Mutation>,
     /// The record that the key has.
     pub base: Option<Record>,
-    /// The version for which the key is locked. Each mutation has one of the stamps up to this one.
+    /// The version with the last reserved stamp. Each mutation has one of the stamps up to this one.
     pub version: Version,
-    /// The ring's time after the key was locked.
+    /// The ring's time after the key was latched.
     pub time: Time,
 }
 
@@ -74,15 +70,6 @@ pub struct Judged {
 }
 
 impl Mutation {
-    /// What comes of it, if it certainly can't be made to this record.
-    pub(crate) fn unmet(&self, record: Option<&Record>, now_ms: u64) -> Option<Effect> {
-        if self.lacks_value(record, now_ms) {
-            return Some(Effect::ValueLost);
-        }
-        let Mutation::Change(change) = self else { return None };
-        change.unmet(record, now_ms).map(|why| Effect::unmet(why, record, now_ms))
-    }
-
     /// Whether it needs a value that is lost. Conditions need only the version, and a program decides itself.
     fn lacks_value(&self, record: Option<&Record>, now_ms: u64) -> bool {
         let needs_value =
@@ -117,12 +104,12 @@ impl Judging {
     pub fn programs(&self) -> impl Iterator<Item = &Bytes> {
         self.mutations.iter().filter_map(|mutation| match mutation {
             Mutation::Program(program, _) => Some(program),
-            Mutation::Change(_) | Mutation::Earlier(_) => None,
+            Mutation::Change(_) => None,
         })
     }
 
     /// Applies the mutations. `run` gets each program, and the record if the key has a value, which may be lost. If it
-    /// returns `None`, judging ends before that program, and the mutations from there on wait for the next round.
+    /// returns `None`, judging ends before that program, and the mutations from there on wait for the next batch.
     pub fn judge(&self, mut run: impl FnMut(&Bytes, Option<&Record>) -> Option<Ran>) -> Judged {
         let (mut record, now_ms) = (self.base.clone(), self.time.now_ms);
         let mut effects = Vec::with_capacity(self.mutations.len());
@@ -132,7 +119,6 @@ impl Judging {
             effects.push(match mutation {
                 _ if mutation.lacks_value(record.as_ref(), now_ms) => Effect::ValueLost,
                 Mutation::Change(change) => self.apply(change, version, &mut record, None),
-                Mutation::Earlier(effect) => Effect::Earlier(effect.clone()),
                 Mutation::Program(program, most_bytes) => {
                     let there = record.as_ref().filter(|record| record.visible(now_ms).is_some());
                     let Some(ran) = run(program, there) else { break };

@@ -1,25 +1,28 @@
-//! Whom a request asks, and when it has ended.
+//! What a write makes of a record, and whom a scan asks.
 //!
-//! The coordinator of a request runs a state machine: [`read`], [`mod@write`], [`scan`], or [`update`] for a
-//! [`change`] that depends on the value, which [`judge`] applies. [`machine`] has what all of them have in common.
-//! [`question`] says what they ask, `answers` collects what comes back, and [`quorum`] says how many answers they need.
-//! [`latency`] measures them, and [`sketch`] finds the most frequent ones. [`ordered`] merges the scans of all
-//! segments, [`survey`] finds those that a scan can skip, and [`sources`] says whose replicas it needs. [`deadline`]
-//! keeps a write from beginning after its sender has given up.
+//! | module | contents |
+//! | --- | --- |
+//! | [`change`], [`judge`] | a write with its condition, and several of them in a row |
+//! | [`deadline`] | why a write doesn't begin after its sender has given up |
+//! | [`question`] | what a node asks the replica of another one |
+//! | [`quorum`], [`sources`] | how many owners a reader of many keys needs, and which |
+//! | [`scan`], [`ordered`], [`survey`] | one step of a scan, the merge of all segments, and those that it can skip |
+//! | [`latency`], [`sketch`] | how long requests take, and which are the most frequent ones |
 
-mod answers;
 pub mod change;
 pub mod deadline;
 pub mod judge;
 pub mod latency;
-pub mod machine;
 pub mod ordered;
 pub mod question;
 pub mod quorum;
-pub mod read;
 pub mod scan;
 pub mod sketch;
 pub mod sources;
 pub mod survey;
-pub mod update;
-pub mod write;
+
+use std::time::Duration;
+
+/// How long a read waits for the owners that it asked first, before it asks the others too. This is a few times what a
+/// healthy replica takes on the same machine or in the same data centre. Slow links add two round trips.
+pub const HEDGE: Duration = Duration::from_millis(30);

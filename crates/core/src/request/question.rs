@@ -1,7 +1,7 @@
 //! The questions of a coordinator to a replica, and the replica's answers.
 //!
-//! Every question contains the sender's epoch, and a replica answers only those of its own epoch. So all answers to one
-//! request are about the same table.
+//! Keys are read and written through the [replica sets](crate::sets). A coordinator only pings a replica, and asks it
+//! for the pages of scans. A replica gives pages only at its own epoch, so all pages of a scan are of the same table.
 
 use crate::record::{RESERVED_KEY, Record, Version, is_reserved};
 use crate::ring::token::{Epoch, Segment};
@@ -9,10 +9,49 @@ use bytes::Bytes;
 use std::cmp::Ordering;
 use std::num::NonZeroU128;
 use std::ops::Bound;
-use std::sync::Arc;
 
 /// The id of a request that is followed through the logs of all nodes.
 pub type TraceId = NonZeroU128;
+
+/// A question to a replica.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Question {
+    /// Whether its node can serve requests.
+    Ping,
+    /// The first records of a stretch.
+    Page {
+        /// The sender's epoch.
+        epoch: Epoch,
+        /// What to read.
+        stretch: Stretch,
+        /// The [size](ScanPage::bytes) of the largest page that the sender has memory for; `None` if it takes any.
+        allowance: Option<u32>,
+    },
+}
+
+/// The answer to a [`Question`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Answer {
+    /// The answer to [`Question::Ping`].
+    Pong,
+    /// The answer to [`Question::Page`].
+    Page(ScanPage),
+    /// The page has this size, which exceeds the question's allowance.
+    OverAllowance(u32),
+    /// The replica has this epoch, which is newer than that of the question.
+    Stale(Epoch),
+    /// No answer came, or the replica can't give one now.
+    Silence,
+    /// The question was never sent.
+    Unsent,
+}
+
+impl Answer {
+    /// The size of the page in it.
+    pub fn bytes(&self) -> usize {
+        if let Answer::Page(page) = self { page.bytes() } else { 0 }
+    }
+}
 
 /// The direction in which keys are read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -117,111 +156,5 @@ impl ScanPage {
         (self.last || !self.records.is_empty())
             && self.records.iter().all(|(key, _)| begins(key))
             && self.records.is_sorted_by(|(a, _), (b, _)| stretch.direction.compare(a, b).is_lt())
-    }
-}
-
-/// What a question asks, about one key or about a part of a segment.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Ask {
-    /// Store this record, unless a newer one is there.
-    Write(Arc<Record>),
-    /// The same, for a read that has to make sure that a quorum holds this record. Another owner holds it already, so a
-    /// replica accepts it even when its disk is too full for new values.
-    WriteBack(Arc<Record>),
-    /// Lock the key for a conditional write of this version, and return the record. From then on the replica refuses
-    /// everything older.
-    Prepare(Version),
-    /// Return the record.
-    Read,
-    /// Return the version of the record.
-    Version,
-    /// Return the records in this part of a segment.
-    Page(Stretch),
-}
-
-impl Ask {
-    /// The record to store, if any.
-    pub fn record(&self) -> Option<&Record> {
-        match self {
-            Ask::Write(record) | Ask::WriteBack(record) => Some(record),
-            Ask::Prepare(_) | Ask::Read | Ask::Version | Ask::Page(_) => None,
-        }
-    }
-
-    /// Whether it changes what the replica stores.
-    pub fn writes(&self) -> bool {
-        matches!(self, Ask::Write(_) | Ask::WriteBack(_) | Ask::Prepare(_))
-    }
-}
-
-/// A question to a replica.
-#[derive(Clone, Debug)]
-pub struct Question {
-    /// The sender's epoch.
-    pub epoch: Epoch,
-    /// The key; ignored for [`Ask::Page`].
-    pub key: Bytes,
-    /// What to do.
-    pub ask: Ask,
-    /// What older replicas may ignore; may be empty. A record has its [label](crate::repeat::label) here.
-    /// [`Ask::Prepare`] has a stamp (8 bytes) if it asks for the [notes](crate::repeat) above that. The other questions
-    /// may have an allowance (4 bytes): the size of the largest value or page that the answer may have.
-    pub annex: Bytes,
-}
-
-impl Question {
-    /// A question without an annex.
-    pub fn new(epoch: Epoch, key: impl Into<Bytes>, ask: Ask) -> Self {
-        Question { epoch, key: key.into(), ask, annex: Bytes::new() }
-    }
-}
-
-/// The answer to an [`Ask`]. A replica only returns versions and records that are durable there.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Answer {
-    /// The record of this version is stored durably.
-    Accepted(Version),
-    /// A newer version is there. Nothing was changed.
-    Superseded(Version),
-    /// The key is locked durably for the first version. Has the record of the key.
-    Granted(Version, Option<Box<Record>>),
-    /// The same, with the [excerpt](crate::repeat::notes::Excerpt) of the notes that the question has asked for.
-    GrantedWithNotes(Version, Box<(Option<Box<Record>>, Bytes)>),
-    /// The key is locked for this newer version of another request. Nothing was changed. It says nothing about the
-    /// record.
-    Promised(Version),
-    /// The answer to [`Ask::Read`]. If the record is [locked](Record::is_locked), it also answers [`Ask::Version`].
-    Record(Option<Box<Record>>),
-    /// The answer to [`Ask::Version`]; `ABSENT` if there is no record.
-    Version(Version),
-    /// The answer to [`Ask::Page`].
-    Page(ScanPage),
-    /// The value or the page has this size, which exceeds the question's [allowance](Question::annex). The answer has no
-    /// part of a record, so nothing can store it, or let an older copy win.
-    OverAllowance(u32),
-    /// The replica has a newer epoch than the question, which is this one. Nothing was done.
-    Stale(Epoch),
-    /// The replica's disk is full. Nothing was done.
-    NoSpace,
-    /// No answer came. The replica may have carried out the question, or not.
-    Silence,
-    /// The question was never sent. Nothing was done.
-    Unsent,
-}
-
-impl Answer {
-    /// The size of the values or the page in it.
-    #[inline]
-    pub fn bytes(&self) -> usize {
-        match self {
-            Answer::Record(Some(record)) | Answer::Granted(_, Some(record)) => {
-                record.value.as_ref().map_or(0, Bytes::len)
-            }
-            Answer::GrantedWithNotes(_, grant) => {
-                grant.0.as_deref().map_or(0, Record::value_bytes) + grant.1.len()
-            }
-            Answer::Page(page) => page.bytes(),
-            _ => 0,
-        }
     }
 }

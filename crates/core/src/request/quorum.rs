@@ -1,7 +1,7 @@
-//! Quorums: whether enough owners have accepted a request.
+//! Quorums: how many owners have to answer.
 //!
-//! During a transition there are two sets of owners, the current and the next ones, and a quorum is a majority of
-//! *each*.
+//! During a transition there are two sets of owners, the current and the next ones. A reader of their replicas
+//! [may need](super::sources) a majority of *each*.
 
 use crate::ring::node::NodeId;
 use smallvec::SmallVec;
@@ -87,17 +87,6 @@ pub fn everyone(sets: &[OwnerSet]) -> Owners {
 /// Whether each set has enough owners that fulfil `holds`.
 pub fn all_meet(sets: &[OwnerSet], consistency: Consistency, holds: impl Fn(NodeId) -> bool) -> bool {
     sets.iter().all(|set| set.meets(consistency, &holds))
-}
-
-/// Whether a request has its quorum.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Verdict {
-    /// More answers are needed and still possible.
-    Pending,
-    /// Enough owners of each set accepted.
-    Met,
-    /// Too many owners refused, so a quorum is impossible.
-    Lost,
 }
 
 #[cfg(test)]

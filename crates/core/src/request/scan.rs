@@ -12,30 +12,89 @@
 //! the coordinator asks the other owners as well. It [names](Scan::unconfirmed) the records that no quorum of the read
 //! set has even then, and their keys are read like any other.
 //!
-//! With [replica sets](crate::sets), an acknowledged write may be only in the tails of the logs. So an owner also shows
-//! its uncommitted records, each [locked](Record::is_locked). Unless another owner has a newer one, their keys are
-//! unconfirmed, too. A committed record still needs a quorum, because another owner may have forgotten its tombstone
-//! since. [`sources`] says whom the scan asks.
+//! An acknowledged write may be only in the tails of the [logs](crate::log). So an owner also shows its uncommitted
+//! records, each [locked](Record::is_locked). Unless another owner has a newer one, their keys are unconfirmed, too. A
+//! committed record still needs a quorum, because another owner may have forgotten its tombstone since. [`sources`]
+//! says whom the scan asks.
 //!
 //! Writes that were acknowledged before the scan are always included. The read set alone would be enough for that, if
 //! there were no forced removals. The members that a forced removal drops may still have a majority and continue up to
 //! a ReadNew. Reads fail there, because they need owners that have moved to the other ring. Scans have to fail there
 //! too, and they do because they ask a quorum of each owner set.
 
+mod answers;
+
 use crate::mutants::{Mutant, planted};
 use crate::record::{Record, Version};
-use crate::request::answers::{Of, Owner, OwnerAnswers, Whom};
-use crate::request::machine::{Action, Machine, Outcome, Terms};
-use crate::request::question::{Answer, Ask, Direction, ScanPage, Stretch};
-use crate::request::quorum::Consistency;
-use crate::request::quorum::Owners;
-use crate::request::sources;
+use crate::request::question::{Answer, Direction, ScanPage, Stretch};
+use crate::request::quorum::{Consistency, Owners};
+use crate::request::{HEDGE, sources};
 use crate::ring::layout::Layout;
 use crate::ring::node::{Liveness, Moment, NodeId};
 use crate::ring::token::Epoch;
+use answers::{Of, Owner, OwnerAnswers, Whom};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
+
+/// Once the pages differ, the other owners have this long to answer, beyond a round trip. A healthy one needs far less.
+const LAST_ANSWERS: Duration = Duration::from_millis(100);
+
+/// What the driver has to do for a scan.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Action {
+    /// Ask this owner for its page of the stretch, at this epoch.
+    Ask(NodeId, Epoch),
+    /// Fetch a layout of at least this epoch from this node, install it, and pass it to [`Scan::installed`].
+    Fetch(NodeId, Epoch),
+}
+
+/// The conditions of a scan.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Terms {
+    /// How many owners must answer.
+    pub consistency: Consistency,
+    /// Whether one owner is enough if no quorum is up or answers in time.
+    pub fallback_to_one: bool,
+    /// When the scan times out.
+    pub deadline: Moment,
+    /// From this moment on one owner is enough, if `fallback_to_one`. The scan then no longer waits for silent owners
+    /// that may have a good copy of a lost value.
+    pub patience: Moment,
+    /// How long this node needs to hear from a quorum; zero unless the links are slow.
+    pub round_trip: Duration,
+}
+
+impl Terms {
+    /// The terms of a scan that starts `now`. The fallback applies after half of the time until the deadline.
+    pub fn new(consistency: Consistency, fallback_to_one: bool, now: Moment, deadline: Moment) -> Self {
+        let patience = now + deadline.saturating_sub(now) / 2;
+        Terms { consistency, fallback_to_one, deadline, patience, round_trip: Duration::ZERO }
+    }
+
+    /// The consistency for which enough owners are up: the requested one, or `One` if these terms allow it.
+    fn achievable(&self, are_enough_up: impl Fn(Consistency) -> bool) -> Option<Consistency> {
+        if are_enough_up(self.consistency) {
+            Some(self.consistency)
+        } else {
+            (self.fallback_to_one && are_enough_up(Consistency::One)).then_some(Consistency::One)
+        }
+    }
+}
+
+/// How a step of a scan has ended.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Outcome {
+    /// It has read this page, at the requested consistency or at `One` after a fallback.
+    Done(ScanPage, Consistency),
+    /// Too few owners are up.
+    Unavailable,
+    /// The deadline has passed.
+    TimedOut,
+    /// An owner has a page of this size, which exceeds the allowance.
+    OverAllowance(u32),
+}
 
 /// See the module's documentation.
 #[derive(Debug)]
@@ -46,11 +105,11 @@ pub struct Scan {
     local: bool,
     terms: Terms,
     consistency: Consistency,
-    pages: OwnerAnswers<ScanPage>,
+    pages: OwnerAnswers,
     /// When the pages were first found to differ.
     differ_since: Option<Moment>,
     unconfirmed: Vec<usize>,
-    outcome: Option<Outcome<ScanPage>>,
+    outcome: Option<Outcome>,
 }
 
 impl Scan {
@@ -112,13 +171,72 @@ impl Scan {
 
     /// The outcome; `None` while the scan is in progress. The page includes deleted and expired records, so that the
     /// next stretch can start after its last key. An empty page means the end of the segment.
-    pub fn outcome(&self) -> Option<&Outcome<ScanPage>> {
+    pub fn outcome(&self) -> Option<&Outcome> {
         self.outcome.as_ref()
     }
 
     /// The positions of the records in that page that may never take effect, in order.
     pub fn unconfirmed(&self) -> &[usize] {
         &self.unconfirmed
+    }
+
+    /// What it reads.
+    pub fn stretch(&self) -> &Stretch {
+        &self.stretch
+    }
+
+    /// The epoch at which owners are being asked.
+    pub fn epoch(&self) -> Epoch {
+        self.pages.epoch()
+    }
+
+    /// The owners that it has asked, and that have not answered.
+    pub fn awaited(&self) -> Owners {
+        self.pages.awaited()
+    }
+
+    /// Takes an owner's answer to a question of this epoch.
+    pub fn answered(
+        &mut self,
+        from: NodeId,
+        epoch: Epoch,
+        answer: Answer,
+        now: Moment,
+        out: &mut Vec<Action>,
+    ) {
+        match answer {
+            _ if self.outcome.is_some() => return,
+            Answer::Stale(newer) => {
+                return out.extend((newer > self.epoch()).then_some(Action::Fetch(from, newer)));
+            }
+            _ if epoch != self.epoch() => return,
+            Answer::Page(page) if page.is_of(&self.stretch) => self.pages.set(from, page),
+            Answer::OverAllowance(size) => self.outcome = Some(Outcome::OverAllowance(size)),
+            _ if self.pages.of(from).is_none() => self.pages.no_answer(from, now),
+            _ => {}
+        }
+        self.tick(now, out);
+    }
+
+    /// Takes a layout that this node has installed.
+    pub fn installed(
+        &mut self,
+        layout: Arc<Layout>,
+        now: Moment,
+        liveness: &dyn Fn(NodeId) -> Liveness,
+        out: &mut Vec<Action>,
+    ) {
+        if self.outcome.is_none() && layout.epoch > self.epoch() {
+            self.begin(layout, now, liveness, out);
+        }
+    }
+
+    /// Asks the owners that are due, and checks the deadline. To be called regularly.
+    pub fn tick(&mut self, now: Moment, out: &mut Vec<Action>) {
+        self.conclude(now);
+        if self.outcome.is_none() {
+            self.pages.due(now).into_iter().for_each(|id| self.pages.ask(id, out));
+        }
     }
 
     /// Asks just enough owners of each set.
@@ -134,19 +252,15 @@ impl Scan {
             Consistency::One => Whom::Readers,
             Consistency::Quorum | Consistency::All => quorum_owners(&layout),
         };
-        let keeps = |_: &_| planted(Mutant::PagesOfTwoEpochs);
-        self.pages.begin_again(layout, (self.stretch.segment, whom), self.terms.hedge_at(now), keeps);
+        let hedge_at = now + HEDGE + 2 * self.terms.round_trip;
+        self.pages.begin_again(layout, self.stretch.segment, whom, hedge_at);
         self.pages.observe(liveness);
         for id in self.pages.enough(self.consistency, Of::EachSet, self.me) {
             if self.pages.of(id).is_none() {
-                self.ask(id, out);
+                self.pages.ask(id, out);
             }
         }
         self.conclude(now);
-    }
-
-    fn ask(&mut self, id: NodeId, out: &mut Vec<Action>) {
-        self.pages.ask(id, Ask::Page(self.stretch.clone()), out);
     }
 
     fn conclude(&mut self, now: Moment) {
@@ -178,7 +292,7 @@ impl Scan {
     /// has missed.
     fn awaits_others(&mut self, now: Moment) -> bool {
         let since = *self.differ_since.get_or_insert(now);
-        let until = self.terms.patience.min(since + self.terms.last_answers());
+        let until = self.terms.patience.min(since + LAST_ANSWERS + self.terms.round_trip);
         now < until && self.pages.missing().any(|owner| owner.is_up() && owner.answers_reads())
     }
 
@@ -203,7 +317,7 @@ impl Scan {
             if newest.is_lost() || copies.all(|copy| copy.value.is_none()) {
                 return false;
             }
-            let has_newest = |owner: &Owner<ScanPage>| {
+            let has_newest = |owner: &Owner| {
                 let copy = owner.answer().and_then(|page| page.find(key, direction));
                 copy.is_some_and(|copy| copy.version == newest.version)
             };
@@ -276,52 +390,6 @@ impl ScanPage {
             Direction::Backward => newest.into_iter().rev().collect(),
         };
         ScanPage { records, last }
-    }
-}
-
-impl Machine for Scan {
-    fn has_ended(&self) -> bool {
-        self.outcome.is_some()
-    }
-
-    fn epoch(&self) -> Epoch {
-        self.pages.epoch()
-    }
-
-    fn awaited(&self) -> Owners {
-        self.pages.awaited()
-    }
-
-    fn answered(&mut self, from: NodeId, epoch: Epoch, answer: Answer, now: Moment, out: &mut Vec<Action>) {
-        if self.outcome.is_some() || !self.pages.counts(from, epoch, &answer, out) {
-            return;
-        }
-        match answer {
-            Answer::Page(page) if page.is_of(&self.stretch) => self.pages.set(from, page),
-            Answer::OverAllowance(size) => self.outcome = Some(Outcome::OverAllowance(size)),
-            _ if self.pages.of(from).is_none() => self.pages.no_answer(from, now),
-            _ => {}
-        }
-        self.tick(now, out);
-    }
-
-    fn installed(
-        &mut self,
-        layout: Arc<Layout>,
-        now: Moment,
-        liveness: &dyn Fn(NodeId) -> Liveness,
-        out: &mut Vec<Action>,
-    ) {
-        if self.outcome.is_none() && layout.epoch > self.epoch() {
-            self.begin(layout, now, liveness, out);
-        }
-    }
-
-    fn tick(&mut self, now: Moment, out: &mut Vec<Action>) {
-        self.conclude(now);
-        if self.outcome.is_none() {
-            self.pages.due(now).into_iter().for_each(|id| self.ask(id, out));
-        }
     }
 }
 

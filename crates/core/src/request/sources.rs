@@ -1,6 +1,6 @@
 //! Which owners a reader of many keys needs, if it reads their replicas directly: a scan, a count or a backup.
 //!
-//! With [replica sets](crate::sets), an acknowledged write is on a majority of only *one* set, in tails or in engines.
+//! An acknowledged write is on a majority of only *one* [replica set](crate::sets), in tails or in engines.
 //! That is the old set until its release, and then the new one.
 //!
 //! - In a Dual, no write goes to the next owners. A release needs a majority of the current owners at a later epoch. So
@@ -27,7 +27,7 @@ pub fn sets(layout: &Layout, segment: Segment) -> OwnerSets {
 /// Whether the current owners are enough, although the layout has a next table.
 pub(super) fn are_current_owners(layout: &Layout) -> bool {
     if planted(Mutant::ScanOfOneSet) {
-        return layout.has_logs();
+        return true;
     }
-    layout.has_logs() && layout.phase == Phase::Dual
+    layout.phase == Phase::Dual
 }

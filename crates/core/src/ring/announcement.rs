@@ -1,7 +1,6 @@
 //! Announcements: the address of a member's own service, its labels, and its addresses for clients of Redis.
 //!
-//! An announcement is no part of the layout. Nodes of 0.7.0 would drop it from the layouts that
-//! they propose. It also needs no vote, because only its member decides on it.
+//! An announcement is no part of the layout. It needs no vote, because only its member decides on it.
 //!
 //! A member's announcement is fixed while its process runs. Each node asks each member for it, and asks again when
 //! gossip reports another generation of that member, as it does after a restart. [`Announcements`] has the answers, and

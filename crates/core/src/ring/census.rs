@@ -4,8 +4,8 @@
 //! segment. A [`Census`] has these facts about all members, and [`Census::copies`] is the one place that counts. The
 //! status, the metrics, readiness, leaves, removals and scrubs all use it.
 //!
-//! The copy of a full owner is *readable*, but not good. It misses new values, and may refuse the write-back with which
-//! a read repairs that. It still has all that it has acknowledged, so new owners can copy from it.
+//! The copy of a full owner is *readable*, but not good. It misses new values. It still has all that it has
+//! acknowledged, so new owners can copy from it.
 //!
 //! In a [partial partition](super::reachability), the owners of a segment reach different copies. Requests go to the
 //! coordinator that reaches the best ones, so its view says whether the keys work. The worst view says what may fail.
@@ -19,7 +19,6 @@ mod reroutes;
 mod topology;
 
 pub use reroutes::Reroutes;
-pub(crate) use topology::Ranking;
 pub use topology::Topology;
 
 use crate::request::quorum::{everyone, majority};
@@ -41,7 +40,7 @@ pub struct Vitals {
     pub is_stuck: bool,
     /// Whether its disk hangs or has failed.
     pub disk_hangs: bool,
-    /// Whether garbage that waits for a member [threatens to fill it](crate::replica::collection::threatens_to_fill).
+    /// Whether garbage that waits for a member [threatens to fill it](crate::upkeep::collection::threatens_to_fill).
     pub needs_collection: bool,
     /// Grows while it copies, sends, checks or heals segments.
     pub steps: u64,
@@ -133,7 +132,7 @@ impl Copies {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Service {
     NoQuorum,
-    /// An owner is missing, and a quorum needs full ones. Even a read fails if it has to repair them.
+    /// An owner is missing, and a quorum needs full ones. New values fail.
     FullQuorum,
     /// No owner is missing, but too many are full to take new values.
     NoRoom,
@@ -384,7 +383,14 @@ impl Census {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::ring::layout::{Cell, Table};
     use crate::testing::{in_zones, member, ring_of};
+
+    /// A ring in which each segment has the owners 1, 2 and 3, in this order.
+    pub(super) fn ring_in_order() -> Layout {
+        let row = Vec::from_iter((0..3).map(|member| Cell { member, acquired: 1 }));
+        Layout { current: Table::new(vec![row; 8]), ..ring_of(3, 3, 8) }
+    }
 
     fn down(ids: &[u128]) -> Census {
         Census::default().without(ids.iter().copied().map(NodeId))
@@ -453,11 +459,10 @@ mod tests {
     #[test]
     fn coordinators_that_reach_a_quorum_come_first() {
         let ranked = |census: Census| {
-            let mut all = [1, 2, 3].map(NodeId);
-            if let Some(topology) = Topology::of(census) {
-                topology.ranking(&ring_of(3, 3, 8), Segment(0)).sort(&mut all, |_| true);
-            }
-            all.map(|id| id.0)
+            let ring = ring_in_order();
+            let owners =
+                Topology::of(census).map_or(ring.coordinators(Segment(0)), |it| it.ranked(&ring, Segment(0)));
+            [0, 1, 2].map(|at| owners[at].0)
         };
         assert_eq!([cut(down(&[])), full(&[1]), cut(healing(&[(1, &[5])]))].map(ranked), [[1, 2, 3]; 3]);
         assert_eq!([full(&[1]), healing(&[(1, &[0])])].map(cut).map(ranked), [[2, 3, 1]; 2]);

@@ -9,11 +9,14 @@
 //! The table is stored, not computed from the members. So a client in any language finds a key's owners with an MD5
 //! and an array index, and a better placement algorithm does not move existing data.
 //!
-//! | phase | a write needs a majority of | a read asks a majority of |
+//! | phase | who serves | what the others do |
 //! | --- | --- | --- |
-//! | Stable | current | current |
-//! | Dual | current and of next | current |
-//! | ReadNew | current and of next | next |
+//! | Stable | the current owners | |
+//! | Dual | the current owners | The next owners copy their segments. The change can still be aborted |
+//! | ReadNew | the next owners | The current owners keep their copies until the next ones need them no more |
+//!
+//! In a store, the [replica sets](crate::sets) move a segment at the start of the ReadNew. A program that keeps data of
+//! its own in a ring of the location service writes to a majority of [both tables](Layout::owner_sets) instead.
 //!
 //! A ring may [keep no data](Layout::keeps_data). It takes the same steps, but none of them needs an old owner.
 //!
@@ -100,9 +103,9 @@ impl Kind {
 pub enum Phase {
     /// One table.
     Stable,
-    /// Two tables. Writes go to the owners in both, reads to those in the current one. New owners copy their segments.
+    /// Two tables. The owners in the current one serve, and new owners copy their segments.
     Dual,
-    /// Two tables. Writes go to the owners in both, reads to those in the next one.
+    /// Two tables. The owners in the next one serve, and the old owners still keep their copies.
     ReadNew,
 }
 
@@ -225,8 +228,8 @@ pub struct Layout {
     pub current: Table,
     /// The table after the change; present unless Stable.
     pub next: Option<Table>,
-    /// The newest epoch at which tombstones were collected; 0 = never. A coordinator must not retry a write at or after
-    /// this epoch if the write began before it.
+    /// The newest epoch at which version 0.8.0 or older has collected tombstones. This program only passes it on,
+    /// because it votes with that version until the [upgrade](crate::ring::upgrade) begins.
     pub collected: Epoch,
     /// Whether the owners of a segment may have data for it. It is `false` only if all members have said that they keep
     /// none. A node that joins has to say so before the Dual ends.
@@ -284,7 +287,7 @@ impl Layout {
             stays: None,
             upgrade: None,
         };
-        if crate::USES_LOG && kind == Kind::Store { first.beginning_logs() } else { first }
+        if kind == Kind::Store { first.beginning_logs() } else { first }
     }
 
     /// Whether a segment can change its owners only while enough of the old ones are up.
@@ -357,17 +360,17 @@ impl Layout {
 
     /// Whether the owners of the next table answer reads.
     pub(crate) fn reads_next(&self) -> bool {
-        self.phase == Phase::ReadNew || (self.phase == Phase::Dual && planted(Mutant::DualReadsNextOwners))
+        self.phase == Phase::ReadNew
     }
 
     pub(crate) fn readable(&self, segment: Segment) -> impl Iterator<Item = NodeId> {
         self.nodes(self.next.as_ref().filter(|_| self.reads_next()).unwrap_or(&self.current), segment)
     }
 
-    /// The sets of owners for a write, which needs a majority of each. The current owners come first.
+    /// The owners in each table, the current ones first. A change of the ring needs a majority of each.
     pub fn owner_sets(&self, segment: Segment) -> OwnerSets {
         let mut sets = OwnerSets::from([OwnerSet::new(self.current_owners(segment).collect())]);
-        if self.next.is_some() && !planted(Mutant::DualWritesOldSetOnly) {
+        if self.next.is_some() {
             sets.push(OwnerSet::new(self.next_owners(segment).collect()));
         }
         sets
@@ -375,8 +378,7 @@ impl Layout {
 
     /// Whether a node may coordinate requests for a segment. Only the owners that answer reads may.
     ///
-    /// A new owner that still gathers the segment may not. The others may have collected tombstones that it has never
-    /// seen, and its clock may still be behind them.
+    /// A new owner that still gathers the segment may not, because its copy lacks records.
     #[inline]
     pub fn may_coordinate(&self, node: NodeId, segment: Segment) -> bool {
         self.readable(segment).any(|id| id == node)
@@ -411,10 +413,8 @@ impl Layout {
     #[inline]
     fn slot_of(&self, member: u16, segment: Segment) -> Option<Slot> {
         let find = |table: &Table| table.row(segment).iter().find(|cell| cell.member == member).copied();
-        let epochs = u64::from(!planted(Mutant::LeftoversMerged));
-        find(&self.current)
-            .or_else(|| find(self.next.as_ref()?))
-            .map(|cell| Slot { segment, acquired: cell.acquired * epochs })
+        let cell = find(&self.current).or_else(|| find(self.next.as_ref()?))?;
+        Some(Slot { segment, acquired: cell.acquired })
     }
 
     /// All slots that a node keeps at this epoch, in order of segments.
@@ -460,7 +460,7 @@ impl Layout {
         let kept = new.len() - newcomers.len();
         // The worst case: a write is on a bare majority of the old owners, and all the owners without it stay.
         let surely_there = (majority(old.len()) + kept + newcomers.len()).saturating_sub(old.len());
-        let enough = surely_there >= majority(new.len()) || planted(Mutant::NewcomersAlwaysSuffice);
+        let enough = surely_there >= majority(new.len());
         if enough || !self.keeps_data { newcomers } else { new }
     }
 
@@ -480,6 +480,18 @@ impl Layout {
         self.segments.all().flat_map(|segment| self.pullers(segment)).collect()
     }
 
+    /// Whether the ring waits until this node has done its part in this layout: in a Dual, for its
+    /// [arrivals](Layout::arrivals) in a ReadNew, or in the [merge](Layout::merge) of an upgrade.
+    pub fn awaits_gathering(&self, me: NodeId) -> bool {
+        let is_leaving = self.member(me).is_some_and(|member| member.standing == Standing::Leaving);
+        let gives = || is_leaving || self.offers_any(me);
+        match self.phase {
+            Phase::Stable => self.is_participant(me),
+            Phase::Dual => gives() || self.checks(me).next().is_some() || self.all_pullers().contains(&me),
+            Phase::ReadNew => self.arrivals(me).next().is_some(),
+        }
+    }
+
     /// What one node must gather in this Dual. Leaving owners come first among the sources, so that records that only
     /// they hold are not lost.
     pub fn pulls(&self, me: NodeId) -> Vec<Pull> {
@@ -493,7 +505,7 @@ impl Layout {
             let slot = self.slot(me, segment)?;
             let old: Vec<_> = self.current_owners(segment).collect();
             // So many old owners include one of every majority. If this node is an old owner, it is one of them.
-            let all = old.len() - majority(old.len()) + usize::from(!planted(Mutant::OneSourceTooFew));
+            let all = old.len() - majority(old.len()) + 1;
             let need = all - usize::from(old.contains(&me));
             let mut sources: Vec<_> = old.into_iter().filter(|id| *id != me).collect();
             sources.sort_by_key(|id| self.member(*id).is_some_and(|m| m.standing != Standing::Leaving));
@@ -508,7 +520,7 @@ impl Layout {
         let over = |segment| {
             let old: Vec<_> = self.current_owners(segment).collect();
             let there = old.iter().filter(|id| installed.contains(id)).count();
-            there + usize::from(planted(Mutant::ReadNewLeftEarly)) > old.len() - majority(old.len())
+            there > old.len() - majority(old.len())
         };
         !self.needs_old_owners() || self.segments.all().all(over)
     }

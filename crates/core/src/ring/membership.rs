@@ -14,14 +14,13 @@
 //! This module does not decide which members are alive. Each call gets that as a function, which asks gossip.
 
 use crate::mutants::{Mutant, planted};
-use crate::replica::collection::Found;
 use crate::ring::ballot::{Ballot, Mandate, Proposal, Vote};
 use crate::ring::census::Vitals;
 use crate::ring::joins::{Call, Join};
 use crate::ring::layout::{Layout, Member, Phase, Replicas};
 use crate::ring::leave;
 use crate::ring::node::{Liveness, Moment, NodeId};
-use crate::ring::protocol::{Protocols, TRANSACTIONS};
+use crate::ring::protocol::Protocols;
 use crate::ring::readiness::Lag;
 use crate::ring::token::Epoch;
 use crate::ring::transition::{ChangePlanner, KEEPS_NO_DATA, MAX_REMOVALS, Patience, Report, RingChange};
@@ -45,10 +44,6 @@ const MOST_DOUBLINGS: u32 = 5;
 
 /// After this many attempts at one change, which take a few seconds, the node logs that no majority answers.
 const WARN_AFTER: u32 = 5;
-
-/// After a promise to another node, a voter doesn't propose transactions for this long. Otherwise the members of a large
-/// ring that start together would keep outbidding each other.
-const YIELD_TO_PROPOSER: Duration = Duration::from_secs(3);
 
 /// The messages between nodes about layouts.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -148,8 +143,6 @@ pub struct Membership {
     doublings: u32,
     /// Whether an answer to a timed-out attempt has arrived since the current attempt began.
     late_answer: bool,
-    /// When this node last promised the ballot of another node, at this epoch.
-    promised_other_at: Option<Moment>,
     report: Report,
     /// The last report, when it was sent, and to which claimant.
     reported: Option<(Moment, Option<NodeId>, Report)>,
@@ -161,8 +154,6 @@ pub struct Membership {
     users: Option<(Arc<Users>, Moment)>,
     /// The change for which an operator asked this node at this epoch, and when that operator no longer waits.
     asked: Option<(RingChange, Moment)>,
-    /// See [`Membership::needs_layout`].
-    needed: Option<(Epoch, RingChange)>,
     lag: Lag,
     /// Whether this node was asked to leave. Its report says so only while it may.
     wants_to_leave: bool,
@@ -189,14 +180,12 @@ impl Membership {
             highest_round,
             doublings: 0,
             late_answer: false,
-            promised_other_at: None,
             report,
             reported: None,
             claims: false,
             wanted_seat: None,
             users: None,
             asked: None,
-            needed: None,
             lag: Lag::default(),
             wants_to_leave: false,
             keeps_on_disk: false,
@@ -324,11 +313,6 @@ impl Membership {
         }
     }
 
-    /// Whether this node has found records to collect at the installed epoch.
-    pub fn found(&mut self, found: Found) {
-        self.report.found = found;
-    }
-
     /// Sets whether this node has no space left for more segments.
     pub fn full(&mut self, full: bool) {
         self.report.full = full;
@@ -337,14 +321,6 @@ impl Membership {
     /// Sets what a member, which may be this node, has last said about its copies.
     pub fn hear_vitals(&mut self, from: NodeId, vitals: Option<Vitals>) {
         self.planner.hear_vitals(from, vitals);
-    }
-
-    /// Sets the change that this node needs until it has a layout after some epoch. It proposes that change even if it
-    /// is not the claimant.
-    pub fn needs_layout(&mut self, needed: Option<(Epoch, RingChange)>) {
-        // A replica set trusts no copy of an aborted Dual.
-        let is_useless = self.layout.has_logs() && matches!(needed, Some((_, RingChange::Resume(..))));
-        self.needed = if is_useless { None } else { needed };
     }
 
     /// An operator asks to remove a member. This node reports the wish until the member is removed or is up again.
@@ -366,7 +342,6 @@ impl Membership {
     pub fn installed(&mut self, layout: Arc<Layout>, now: Moment) {
         self.planner.installed(&self.layout, &layout, now);
         self.report.installed = layout.epoch;
-        self.report.found = Found::Nothing;
         self.report.upgrade.take_if(|_| layout.has_logs());
         self.users.take_if(|(users, _)| users.revision <= layout.users.revision);
         self.asked = None;
@@ -375,7 +350,6 @@ impl Membership {
         self.vote = Vote::default();
         self.attempt = None;
         self.highest_round = 0;
-        self.promised_other_at = None;
         self.doublings = self.doublings.saturating_sub(1);
         self.reported = None;
         self.check_disks();
@@ -474,22 +448,8 @@ impl Membership {
         if !self.is_member() || self.awaits_upgrade() {
             return None;
         }
-        if let Some((epoch, change)) = &self.needed
-            && self.layout.epoch <= *epoch
-        {
-            return Some(change.clone());
-        }
-        if let Some((change, until)) = &self.asked
-            && now < *until
-        {
-            return Some(change.clone());
-        }
-        // A claimant of 0.7.0 doesn't propose this, so each voter does.
-        let yields = self.promised_other_at.is_some_and(|promised| now < promised + YIELD_TO_PROPOSER);
-        if self.layout.lacks_transactions() && self.votes() && !yields {
-            return Some(RingChange::Speak(TRANSACTIONS));
-        }
-        None
+        let (change, until) = self.asked.as_ref()?;
+        (now < *until).then(|| change.clone())
     }
 
     fn send_report(&mut self, now: Moment, view: View, out: &mut Vec<Output>) {
@@ -587,7 +547,7 @@ impl Membership {
             self.late_answer = true;
         }
         match message {
-            Message::Prepare { target, ballot } => self.on_prepare(from, target, ballot, now, view, &mut out),
+            Message::Prepare { target, ballot } => self.on_prepare(from, target, ballot, view, &mut out),
             Message::Accept { ballot, layout } => self.on_accept(from, ballot, layout, &mut out),
             Message::Promise { target, ballot, accepted, down } => {
                 if target == self.target()
@@ -647,24 +607,13 @@ impl Membership {
     }
 
     /// A proposer asks for this node's promise.
-    fn on_prepare(
-        &mut self,
-        from: NodeId,
-        target: Epoch,
-        ballot: Ballot,
-        now: Moment,
-        view: View,
-        out: &mut Vec<Output>,
-    ) {
+    fn on_prepare(&mut self, from: NodeId, target: Epoch, ballot: Ballot, view: View, out: &mut Vec<Output>) {
         if !self.may_vote(from, target, out) {
             return;
         }
         let answer = match self.vote.prepare(ballot) {
             Ok(accepted) => {
                 out.push(Output::Persist);
-                if from != self.me {
-                    self.promised_other_at = Some(now);
-                }
                 let down = self.layout.ids().filter(|id| *id != self.me && view(*id) == Liveness::Down);
                 Message::Promise { target, ballot, accepted, down: down.collect() }
             }

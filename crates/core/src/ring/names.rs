@@ -3,9 +3,9 @@
 //! A name outlasts a data directory, which an id doesn't. By it, a new node finds the member that it
 //! [replaces](super::replacement). Nothing else depends on names, and nothing keeps two members from having the same.
 //!
-//! Names are no part of the layout, because nodes of 0.7.0 would drop them from the layouts that they propose. A member
-//! sends its name with its [announcement](super::announcement), and the others save it. With the same answer, it says
-//! which members have the name of the node that asks. So a new node learns that even of members that are down.
+//! Names need no vote, so they are no part of the layout. A member sends its name with its
+//! [announcement](super::announcement), and the others save it. With the same answer, it says which members have the
+//! name of the node that asks. So a new node learns that even of members that are down.
 
 use super::layout::Layout;
 use super::node::NodeId;

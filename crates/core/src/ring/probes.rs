@@ -59,6 +59,10 @@ const DISK: Duration = Duration::from_millis(20);
 /// A link lags if its records have done so for most of this time.
 const LAG_WINDOW: Duration = Duration::from_secs(2);
 
+/// For this long after most links have lagged, an overflow doesn't count. Their queues don't drain at the same time: a
+/// new leader sends one follower much more than another.
+const AFTER_LOAD: Duration = Duration::from_secs(5);
+
 /// The most slow links that a node lists. Each of its gossip messages has the list.
 pub const MOST_SLOW: usize = 256;
 
@@ -86,6 +90,8 @@ pub struct Prober {
     links: BTreeMap<NodeId, Link>,
     reachability: Reachability,
     ticked_at: Moment,
+    /// See [`AFTER_LOAD`].
+    drains_until: Moment,
     next_turn: Moment,
     next_probe: Moment,
     report: LinkReport,
@@ -139,10 +145,17 @@ impl Prober {
         self.links.iter_mut().for_each(|(id, link)| link.records_took(records_take(*id), passed));
         let lagging = live.iter().filter(|id| self.links[id].lag > LAG_WINDOW / 2).count();
         let is_loaded = 2 * lagging > live.len() && !planted(Mutant::LoadBreaksLinks);
+        if is_loaded {
+            self.drains_until = now + AFTER_LOAD;
+        }
+        let mut may_be_load = now < self.drains_until;
+        if planted(Mutant::LoadForgottenAtOnce) {
+            may_be_load = is_loaded;
+        }
         let mut failed = Vec::new();
         for (&to, link) in &mut self.links {
             link.longer_since.take_if(|_| is_loaded);
-            let overflows = std::mem::take(&mut link.has_overflowed) && !is_loaded;
+            let overflows = std::mem::take(&mut link.has_overflowed) && !may_be_load;
             if overflows && !planted(Mutant::OverflowIgnored) {
                 link.overflows_until = now + AFTER_OVERFLOW;
             }
@@ -253,6 +266,7 @@ pub(crate) fn is_far_longer(one: Duration, other: Duration) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::mutants::plant;
     use crate::testing::ring_of;
 
     const FAR: NodeId = NodeId(3);
@@ -371,6 +385,21 @@ mod tests {
             it.run(5, 0, Liveness::Up);
             assert_eq!(Vec::from_iter(it.report().broken), broken);
         }
+    }
+
+    #[test]
+    fn a_queue_that_was_filled_under_load_has_time_to_drain() {
+        let broken_after = |seconds| {
+            let mut probing = Probing { overflowing: vec![NodeId(2), FAR], ..Probing::new() };
+            probing.run(5, 0, Liveness::Up);
+            probing.overflowing = vec![FAR];
+            probing.run(seconds, 0, Liveness::Up);
+            probing.report().broken
+        };
+        assert_eq!([6, 12].map(broken_after), [[].into(), [FAR].into()]);
+        plant(Some(Mutant::LoadForgottenAtOnce));
+        assert_eq!(broken_after(6), [FAR].into());
+        plant(None);
     }
 
     #[test]

@@ -1,21 +1,21 @@
 //! Versions of the protocol between nodes. They let old and new nodes form one ring, so that a ring can be upgraded one
 //! node after the other.
 //!
-//! Each member says in the layout which versions it speaks. A node uses a newer message or a newer format on disk only
-//! if [all members](Layout::speaks) speak that version. A restarted member that speaks other versions than before asks
-//! for a new layout, as it does for a new zone or weight.
+//! The layout lists the versions that the ring uses. A node uses a newer message or a newer format on disk only if
+//! [all members](Layout::speaks) are listed with that version. Until then, an older program can take over from it.
 //!
-//! Older programs refuse a ring that uses a version which they don't speak. A new ring uses the newest version. An older
-//! store gets it by votes that its members start by themselves: [one layout](Layout::speaking) lists the version for all
-//! members. No later layout lists less, because a node has to [speak it](Layout::understands) to be listed.
+//! A new ring uses the newest version. An older ring gets it by a vote, once each member
+//! [reports](crate::ring::transition::Report::newest_protocol) that its program speaks it:
+//! [one layout](Layout::speaking) lists the version for all members. No later layout lists less, because a node has to
+//! [speak it](Layout::understands) to be listed. Older programs refuse such a ring.
 //!
-//! The vote for [`TRANSACTIONS`] needs only a majority, because all programs since [`OLDEST_RELEASE`] speak it. The one
-//! for [`COLLECTIONS`] waits until each member [reports](crate::ring::transition::Report::newest_protocol) that its
-//! program speaks it.
+//! [`LOGS`] is the one version that a store can't get node by node, see [`upgrade`](crate::ring::upgrade). A ring of
+//! the location service doesn't need it, and keeps the version that it has.
 
-use crate::ring::layout::{Kind, Layout};
+use crate::ring::layout::Layout;
 
-/// The oldest release of thrifty whose nodes can be in one ring with this program.
+/// The oldest release of thrifty with whose nodes this program gossips and votes. A store serves beside none that lacks
+/// [`LOGS`].
 pub const OLDEST_RELEASE: &str = "0.7.0";
 
 /// Whether a version of thrifty, such as `0.6.0`, is before [`OLDEST_RELEASE`]. A text that is no version is not.
@@ -38,23 +38,10 @@ pub struct Protocols {
 
 impl Protocols {
     /// What this program speaks. It reads the stored layouts of all versions.
-    pub const OWN: Protocols =
-        Protocols { oldest: 0, newest: if crate::USES_LOG { LOGS } else { COLLECTIONS } };
+    pub const OWN: Protocols = Protocols { oldest: 0, newest: LOGS };
 }
 
-/// From this version on, nodes lock keys for conditional writes.
-pub const CONDITIONAL_WRITES: u32 = 1;
-
-/// From this version on, layouts have [users](crate::ring::users).
-pub const USERS: u32 = 2;
-
-/// From this version on, keys may have intents of transactions.
-pub const TRANSACTIONS: u32 = 3;
-
-/// From this version on, values may be the roots of [trees](crate::tree).
-pub const COLLECTIONS: u32 = 4;
-
-/// From this version on, a store has [replica sets](crate::sets), or [gets them](crate::ring::upgrade) before it serves.
+/// From this version on, a store has [replica sets](crate::sets), or [gets them](crate::ring::upgrade) first.
 pub const LOGS: u32 = 5;
 
 impl Layout {
@@ -63,16 +50,6 @@ impl Layout {
         self.members
             .iter()
             .all(|member| (member.protocols.oldest..=member.protocols.newest).contains(&version))
-    }
-
-    /// Whether this is a store whose members still have to vote for transactions.
-    pub fn lacks_transactions(&self) -> bool {
-        self.kind == Kind::Store && !self.speaks(TRANSACTIONS)
-    }
-
-    /// Whether this is a store whose members still have to vote for large collections.
-    pub fn lacks_collections(&self) -> bool {
-        self.kind == Kind::Store && !self.speaks(COLLECTIONS)
     }
 
     /// The next layout, in which all members speak this version. Nothing else changes, so this works in every phase.
@@ -88,13 +65,12 @@ impl Layout {
     /// The versions in the entry of a member that speaks `spoken`. Versions that the ring does not use yet are left
     /// out, so that an older program can take over from a newer one.
     pub fn lists(&self, spoken: Protocols) -> Protocols {
-        Protocols { newest: spoken.newest.min(self.newest().max(CONDITIONAL_WRITES)), ..spoken }
+        Protocols { newest: spoken.newest.min(self.newest()), ..spoken }
     }
 
     /// The newest version that the ring uses.
     fn newest(&self) -> u32 {
-        let common = self.members.iter().map(|member| member.protocols.newest).min().unwrap_or(0);
-        if self.users.revision > 0 { common.max(USERS) } else { common }
+        self.members.iter().map(|member| member.protocols.newest).min().unwrap_or(0)
     }
 
     /// Whether a node with these versions may join: it has to speak the newest version that all members speak, because
@@ -107,17 +83,14 @@ impl Layout {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ring::layout::{Member, Replicas};
+    use crate::ring::layout::{Kind, Member, Replicas};
     use crate::ring::node::{NodeId, RingId};
     use crate::ring::token::SegmentCount;
-    use crate::testing::{member, ring_of};
+    use crate::testing::{EARLIER_PROTOCOLS, member, of_earlier_release, ring_of};
     use std::collections::BTreeSet;
 
-    /// What 0.1.0 and 0.2.0 speak.
-    const BEFORE_TRANSACTIONS: Protocols = Protocols { oldest: 0, newest: USERS };
-
-    /// What 0.3.0 to 0.7.0 speak.
-    const BEFORE_COLLECTIONS: Protocols = Protocols { oldest: 0, newest: TRANSACTIONS };
+    /// What a later release might speak.
+    const LATER_PROTOCOLS: Protocols = Protocols { oldest: 0, newest: LOGS + 1 };
 
     fn ids<const N: usize>(ids: [u128; N]) -> BTreeSet<NodeId> {
         ids.map(NodeId).into()
@@ -134,25 +107,26 @@ mod tests {
             let founder = Member { protocols: Protocols::OWN, ..member(1) };
             let ring =
                 Layout::first(RingId(1), "new".into(), kind, Replicas::All, SegmentCount::DEFAULT, founder);
-            assert!(ring.speaks(COLLECTIONS) && !ring.understands(BEFORE_COLLECTIONS));
+            assert!(ring.speaks(LOGS) && !ring.understands(EARLIER_PROTOCOLS));
         }
     }
 
     #[test]
     fn an_older_program_can_take_over_from_each_member_until_the_vote() {
-        let ring = ring_of(3, 3, 8).speaking(TRANSACTIONS);
-        assert_eq!(ring.lists(Protocols::OWN), BEFORE_COLLECTIONS);
-        assert!(ring.lacks_collections() && ring.understands(BEFORE_COLLECTIONS));
-        let voted = ring.speaking(COLLECTIONS);
-        assert!(!voted.lacks_collections() && !voted.understands(BEFORE_COLLECTIONS));
+        let ring = ring_of(3, 3, 8);
+        assert!(ring.understands(LATER_PROTOCOLS));
+        assert_eq!(ring.lists(LATER_PROTOCOLS), Protocols::OWN);
+        let voted = ring.speaking(LATER_PROTOCOLS.newest);
+        assert_eq!(voted.lists(LATER_PROTOCOLS), LATER_PROTOCOLS);
+        assert!(!voted.understands(Protocols::OWN));
     }
 
     #[test]
     fn no_change_of_the_ring_takes_a_version_back() {
-        let ring = ring_of(3, 3, 8);
-        let dual = ring.dual(&[member(4)], &ids([3])).unwrap();
-        let (stable, read_new) = (ring.speaking(TRANSACTIONS), dual.read_new().speaking(TRANSACTIONS));
-        let dual = dual.speaking(TRANSACTIONS);
+        let ring = of_earlier_release(ring_of(3, 3, 8));
+        let dual = ring.dual(&[listed(&ring, 4)], &ids([3])).unwrap();
+        let (stable, read_new) = (ring.speaking(LOGS), dual.read_new().speaking(LOGS));
+        let dual = dual.speaking(LOGS);
         for later in [
             dual.aborted(),
             dual.read_new().settled(),
@@ -160,9 +134,9 @@ mod tests {
             read_new.settled(),
             stable.dual(&[listed(&stable, 1), listed(&stable, 5)], &ids([2])).unwrap(),
             stable.forced(RingId(2), &ids([1, 2])).unwrap(),
-            stable.speaking(USERS),
+            stable.speaking(EARLIER_PROTOCOLS.newest),
         ] {
-            assert!(later.speaks(TRANSACTIONS) && !later.understands(BEFORE_TRANSACTIONS), "{later:?}");
+            assert!(later.speaks(LOGS) && !later.understands(EARLIER_PROTOCOLS), "{later:?}");
         }
     }
 
@@ -179,11 +153,11 @@ mod tests {
     #[test]
     fn a_version_is_used_if_all_members_speak_it() {
         let mut ring = ring_of(3, 3, 1);
-        assert!(ring.speaks(CONDITIONAL_WRITES));
+        assert!(ring.speaks(1));
         ring.members[1].protocols = Protocols { oldest: 0, newest: 0 };
-        assert!(ring.speaks(0) && !ring.speaks(CONDITIONAL_WRITES));
+        assert!(ring.speaks(0) && !ring.speaks(1));
         ring.members[1].protocols = Protocols { oldest: 2, newest: 3 };
-        assert!(!ring.speaks(CONDITIONAL_WRITES));
+        assert!(!ring.speaks(1));
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Keeps the ring from repeating a change that has filled a node.
 //!
 //! A node that runs out of space while it gathers segments refuses the writes of clients, and the ring aborts the change.
-//! A member then deletes what it has copied, and has space again. So whether a node is full says nothing about the next
+//! The node then deletes what it has copied, and has space again. So whether a node is full says nothing about the next
 //! attempt.
 //!
 //! Nobody knows in advance how much space a change takes, because engines compress and segments differ. So each node has
@@ -50,7 +50,7 @@ pub fn size_of(keys: u64, bytes: u64) -> u64 {
 /// How much a node can gather, after a change has filled it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Limit {
-    /// The room that it has now. For a joining node, that includes the space of its leftovers.
+    /// The room that it has now.
     pub room: u64,
     /// The room that it needs for each 1000 bytes of size. It is 0 if the change was not what filled the node. Then any
     /// room is enough for another attempt.
@@ -130,21 +130,18 @@ struct Attempt {
     epoch: Epoch,
     /// The segments that it gains.
     segments: u64,
-    is_join: bool,
-    /// Its room and the size of its records when the Dual began. Leftovers count as room.
+    /// Its room and the size of its records when the Dual began.
     room: u64,
     held: u64,
     has_filled: bool,
 }
 
 /// What a node has learned from the attempts that filled it.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug)]
 struct Filled {
     times: i32,
     /// See [`Limit::cost`].
     cost: u64,
-    /// The room that the leftovers of its join take.
-    leftovers: u64,
 }
 
 impl Gauge {
@@ -170,12 +167,11 @@ impl Gauge {
             Phase::ReadNew => _ = self.filled.take_if(|_| before.is_some_and(|it| it.segments > 0)),
             Phase::Dual => {
                 let mut attempt = before.filter(|it| it.epoch == layout.epoch).unwrap_or_else(|| {
-                    let is_join = member.standing == Standing::Joining;
-                    let (segments, room, held) = match is_join {
-                        true => (layout.share_of(member), room.saturating_add(self.leftovers()), 0),
-                        false => (layout.gain(me), room, held()),
+                    let (segments, held) = match member.standing {
+                        Standing::Joining => (layout.share_of(member), 0),
+                        Standing::Staying | Standing::Leaving => (layout.gain(me), held()),
                     };
-                    Attempt { epoch: layout.epoch, segments, is_join, room, held, has_filled: false }
+                    Attempt { epoch: layout.epoch, segments, room, held, has_filled: false }
                 });
                 if room == 0 && attempt.segments > 0 && !std::mem::replace(&mut attempt.has_filled, true) {
                     self.learn(attempt, held().saturating_sub(attempt.held), census().segment_size());
@@ -190,28 +186,19 @@ impl Gauge {
         let times = self.filled.map_or(0, |filled| filled.times);
         let needed = segment_size.map_or(gathered, |size| size.saturating_mul(attempt.segments)).max(1);
         let (room, gathered, needed) = (attempt.room as f64, gathered as f64, needed as f64);
-        let mut filled =
-            Filled { times: times.saturating_add((attempt.room > 0).into()), ..Filled::default() };
+        let mut filled = Filled { times: times.saturating_add((attempt.room > 0).into()), cost: 0 };
         if attempt.room > 0 && gathered * MOST_OVERHEAD * 2f64.powi(times.min(MOST_DOUBLINGS)) >= room {
             let to_be_retried = room / (needed * RETRY_BELOW.powi(filled.times));
             // Records take at least their size, unless this attempt shows that they compress.
             let to_fit = (room / gathered).min(1.0);
             filled.cost = (to_be_retried.max(to_fit) * PER_MILLE as f64).ceil() as u64;
-            filled.leftovers = if attempt.is_join { attempt.room } else { 0 };
         }
         self.filled = Some(filled);
     }
 
-    fn leftovers(&self) -> u64 {
-        self.filled.map_or(0, |filled| filled.leftovers)
-    }
-
     /// The node's vitals, with what this gauge knows.
     pub fn complete(&self, vitals: Vitals) -> Vitals {
-        let limit = self.filled.zip(vitals.room).map(|(Filled { cost, leftovers, .. }, room)| Limit {
-            room: room.saturating_add(leftovers),
-            cost,
-        });
+        let limit = self.filled.zip(vitals.room).map(|(filled, room)| Limit { room, cost: filled.cost });
         Vitals { segment_size: self.segment_size.map(|(size, _)| size), limit, ..vitals }
     }
 }
@@ -292,9 +279,9 @@ mod tests {
         let lacks = |ring: &Layout, room, segment_size| {
             census(segment_size).lacks_room_to_join(ring, &joiner, limit(&gauge, room).unwrap())
         };
-        assert_eq!(lacks(&ring, 0, 1000), Some(2000));
+        assert_eq!(lacks(&ring, 4000, 1000), Some(2000));
         assert_eq!(
-            [lacks(&ring, 2000, 1000), lacks(&ring, 0, 600), lacks(&ring_of(5, 3, 8), 0, 1000)],
+            [lacks(&ring, 6000, 1000), lacks(&ring, 4000, 600), lacks(&ring_of(5, 3, 8), 4000, 1000)],
             [None; 3]
         );
     }

@@ -69,8 +69,7 @@ impl fmt::Debug for Segment {
 pub type Epoch = u64;
 
 /// The place where a node keeps its copy of a segment. A node that loses a segment and gains it again later uses a new
-/// slot with the new epoch, so old records that were not deleted yet never reappear. Only a joining node gets old slots
-/// again, after it has compared its [leftovers](crate::replica::leftovers).
+/// slot with the new epoch, so old records that were not deleted yet never reappear.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Slot {
     /// The segment.

@@ -21,13 +21,11 @@
 //! | phase | event | next phase |
 //! | --- | --- | --- |
 //! | Stable | A wish can be fulfilled, or the table is out of balance. | Dual |
-//! | Stable | Neither, but there are tombstones to collect, and the last collection is long enough ago. | Stable |
 //! | Dual | All pullers have synced *this* epoch. | ReadNew |
 //! | Dual | A puller or a leaving node has failed or makes no progress, or a puller is down. | Stable, with the old table |
-//! | ReadNew | No read at the old table can succeed, as enough of its owners have installed this layout. | Stable |
-//! | ReadNew, with [logs](Layout::has_logs) | Instead: a majority of each new set has synced *this* epoch. | Stable |
+//! | ReadNew, in a store | A majority of each new set has synced *this* epoch. | Stable |
+//! | ReadNew, in other rings | No read at the old table can succeed any more. | Stable |
 //! | any | An operator asks for other [users](crate::ring::users). | the same |
-//! | any | All members of a store report that they speak [`protocol::COLLECTIONS`], and the layout doesn't list it. | the same |
 //! | Stable | All members report that they [keep no data](Layout::keeps_data). | Stable |
 //! | any | The ring keeps no data, but a member reports that it does. | the same |
 //!
@@ -55,12 +53,10 @@ mod copies;
 mod upgrade;
 
 use crate::mutants::{Mutant, planted};
-use crate::replica::collection::Found;
 use crate::ring::census::{Census, Vitals};
 use crate::ring::joins::Joins;
 use crate::ring::layout::{Kind, Layout, Member, Phase, Replicas, Standing};
 use crate::ring::node::{Liveness, Moment, NodeId};
-use crate::ring::protocol;
 use crate::ring::token::Epoch;
 use crate::ring::upgrade::{Merge, UpgradeReport};
 use crate::ring::users::Users;
@@ -87,14 +83,6 @@ const UNOBSERVED: Duration = Duration::from_secs(2);
 /// doesn't leave. Doubles with each failure, up to [`BACK_OFF_MOST`].
 const BACK_OFF: Duration = Duration::from_secs(2);
 const BACK_OFF_MOST: Duration = Duration::from_secs(60);
-
-/// The most collections per [`Patience::collect_every`]. There is more than one only if a node can't wait, see
-/// [`Found::Full`]. There must not be many, because each one ends the writes that are under way.
-pub const COLLECTIONS: u32 = 60;
-
-/// The first collection after a node's start comes after [`Patience::collect_every`] divided by this. Otherwise a node
-/// that restarts often would never collect, and neither would its ring while that node is the claimant.
-pub const FIRST_COLLECTION: u32 = 10;
 
 /// How often the claimant checks whether the end of a ReadNew was chosen already, while too few old owners report. They
 /// may have left the ring when it ended.
@@ -130,8 +118,8 @@ pub struct Patience {
     /// or for five seconds while the ring [keeps no data](Layout::keeps_data). Any other value counts in both cases.
     /// A store keeps a member with a disk for longer, until others can take its copies.
     pub remove_after: Duration,
-    /// The time between two collections of deleted and expired records. They come sooner if there are more records than
-    /// fit one list. After a node's start, the first one comes after a tenth of this.
+    /// The time between two collections of deleted and expired records. They come sooner if a node needs the space.
+    /// After a node's start, the first one comes after a tenth of this.
     pub collect_every: Duration,
 }
 
@@ -173,11 +161,9 @@ pub struct Report {
     pub leaving: bool,
     /// Members that an operator asked it to remove.
     pub removals: BTreeSet<NodeId>,
-    /// Whether it has found records to collect at the installed epoch.
-    pub found: Found,
     /// It has no space left for more segments.
     pub full: bool,
-    /// The newest version of the [`protocol`] that its program speaks. Those up to 0.7.0 don't say it, which reads as 0.
+    /// The newest version of the [protocol](crate::ring::protocol) that its program speaks.
     pub newest_protocol: u32,
     /// Set while the node waits for an [upgrade](crate::ring::upgrade).
     pub upgrade: Option<UpgradeReport>,
@@ -292,13 +278,6 @@ pub enum RingChange {
     ReadNew,
     /// The next table becomes the only one.
     Settle,
-    /// The same table, in a layout at which nodes drop old tombstones.
-    Collect,
-    /// Only the next epoch, for a node that [heals](crate::replica::healing). That node proposes it itself.
-    Renew,
-    /// This joining node gets the slots of this epoch, which have its [leftovers](crate::replica::leftovers). That node
-    /// proposes it itself.
-    Resume(NodeId, Epoch),
     /// Other users. Everything else stays as it is.
     Users(Arc<Users>),
     /// All members [speak](Layout::speaking) this version of the protocol from now on.
@@ -329,17 +308,12 @@ impl RingChange {
             (RingChange::Users(users), _) => Some(layout.with_users(users)),
             (RingChange::Speak(version), _) => Some(layout.speaking(*version)),
             (RingChange::Replicas(replicas), _) => Some(layout.with_replicas(*replicas)),
-            (RingChange::Renew, _) => Some(Layout { epoch: layout.epoch + 1, ..layout.clone() }),
             (RingChange::KeepsData(keeps), _) => {
                 Some(Layout { epoch: layout.epoch + 1, keeps_data: *keeps, ..layout.clone() })
-            }
-            (RingChange::Resume(joiner, acquired), Phase::Dual) => {
-                Some(layout.with_slots(*joiner, *acquired))
             }
             (RingChange::Merge(merge), _) => Some(layout.merging(merge.clone())),
             (RingChange::BeginLogs, Phase::Stable) => Some(layout.upgraded()),
             (RingChange::ReadNew, Phase::Dual) => Some(layout.read_new()),
-            (RingChange::Collect, Phase::Stable) => down.is_empty().then(|| layout.collecting()),
             (RingChange::Settle, Phase::ReadNew) => Some(layout.settled()),
             (RingChange::Abort { .. }, Phase::Dual) => Some(layout.aborted()),
             _ => None,
@@ -384,8 +358,6 @@ pub struct ChangePlanner {
     phase_since: Moment,
     /// When this node last proposed [`RingChange::Learn`].
     learned: Moment,
-    /// When this node installed the last collecting layout, if it has installed one.
-    collected: Option<Moment>,
 }
 
 impl ChangePlanner {
@@ -406,7 +378,6 @@ impl ChangePlanner {
             uneven: None,
             phase_since: Moment::ZERO,
             learned: Moment::ZERO,
-            collected: None,
         }
     }
 
@@ -491,9 +462,6 @@ impl ChangePlanner {
         self.reports.retain(|id, _| layout.is_member(*id));
         self.vitals.retain(|id, _| layout.is_member(*id));
         self.down_since.retain(|id, _| layout.is_member(*id));
-        if layout.collected > before.collected {
-            self.collected = Some(now);
-        }
         if before.phase == Phase::ReadNew && layout.phase == Phase::Stable {
             self.back_off.retain(|_, back_off| now < back_off.until);
         }
@@ -542,9 +510,6 @@ impl ChangePlanner {
         if self.listens(layout, now, liveness) {
             return None;
         }
-        if layout.lacks_collections() && self.all_speak(protocol::COLLECTIONS, layout, now, liveness) {
-            return Some(RingChange::Speak(protocol::COLLECTIONS));
-        }
         if layout.keeps_data {
             if self.all_keep_no_data(layout, now) {
                 return Some(RingChange::KeepsData(false));
@@ -577,19 +542,6 @@ impl ChangePlanner {
         }
         let has_installed = |id: &NodeId| report(*id).is_some_and(|said| said.installed == layout.epoch);
         layout.old_reads_are_over(&layout.ids().filter(has_installed).collect())
-    }
-
-    /// Whether the programs of all members speak this version now, also of those that join or leave. A member that is
-    /// down or silent may come back with an older program, which would stop.
-    fn all_speak(
-        &self,
-        version: u32,
-        layout: &Layout,
-        now: Moment,
-        liveness: &dyn Fn(NodeId) -> Liveness,
-    ) -> bool {
-        let speaks = |id| self.report(id, now).is_some_and(|report| report.newest_protocol >= version);
-        layout.ids().all(|id| liveness(id) == Liveness::Up && speaks(id))
     }
 
     /// Whether all members have said that they keep no data, and the layout can record that now.
@@ -667,7 +619,7 @@ impl ChangePlanner {
         wishes.frozen.extend(layout.ids().filter(|id| backs_off(*id)));
         if wishes.is_empty() && expired.is_empty() && !self.is_uneven(layout, &wishes) {
             self.wished_since = None;
-            return self.collects(layout, now, liveness).then_some(RingChange::Collect);
+            return None;
         }
         if now.saturating_sub(*self.wished_since.get_or_insert(now)) < SETTLE {
             return None;
@@ -679,8 +631,7 @@ impl ChangePlanner {
         wishes.respect_limits(layout, &census);
         if wishes.dual(layout, &wishes.down).is_none() {
             self.put_off(now);
-            // The wishes may wait for the space that a collection frees.
-            return self.collects(layout, now, liveness).then_some(RingChange::Collect);
+            return None;
         }
         Some(RingChange::Dual(wishes))
     }
@@ -696,26 +647,6 @@ impl ChangePlanner {
                 uneven
             }
         }
-    }
-
-    /// Whether to collect now: there are tombstones to collect, the last collection is long enough ago, and all members
-    /// are up. A collection has to wait for every member.
-    fn collects(&self, layout: &Layout, now: Moment, liveness: &dyn Fn(NodeId) -> Liveness) -> bool {
-        // Logs forget their tombstones without a layout.
-        if layout.has_logs() {
-            return false;
-        }
-        let report = |id| self.report(id, now).filter(|report| report.installed == layout.epoch);
-        let found = |what| layout.ids().any(|id| report(id).is_some_and(|report| report.found == what));
-        let every = self.patience.collect_every;
-        let (since, wait) = match self.collected {
-            Some(collected) => (collected, every),
-            None => (Moment::ZERO, every / FIRST_COLLECTION),
-        };
-        let elapsed = now.saturating_sub(since);
-        let due =
-            elapsed >= wait && found(Found::All) || elapsed >= every / COLLECTIONS && found(Found::Full);
-        due && layout.ids().all(|id| liveness(id) == Liveness::Up && report(id).is_some())
     }
 
     fn next_of_dual(
@@ -773,7 +704,7 @@ impl ChangePlanner {
             };
             return Some(self.abort(id, why, now));
         }
-        // With logs, a ReadNew would wait for ever if these members never returned.
+        // In a store, a ReadNew would wait for ever if these members never returned.
         let down: BTreeSet<_> = layout.ids().filter(|id| liveness(*id) == Liveness::Down).collect();
         if let Some(&id) = down.first()
             && layout.has_logs()

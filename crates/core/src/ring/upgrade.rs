@@ -120,7 +120,7 @@ impl Wait {
 impl Layout {
     /// Whether this program serves no keys at this layout, because the ring's data has an earlier format.
     pub fn awaits_upgrade(&self) -> bool {
-        crate::USES_LOG && self.kind == Kind::Store && !self.has_logs()
+        self.kind == Kind::Store && !self.has_logs()
     }
 
     /// The merge that is under way.
@@ -188,14 +188,14 @@ impl Upgrade {
 mod tests {
     use super::*;
     use crate::ring::census::Vitals;
-    use crate::testing::ring_of;
+    use crate::testing::{of_earlier_release, ring_of};
 
     fn ids(numbers: &[u128]) -> BTreeSet<NodeId> {
         numbers.iter().copied().map(NodeId).collect()
     }
 
     fn old_ring(members: u128) -> Layout {
-        Layout { stays: None, ..ring_of(members, 3, 64) }
+        of_earlier_release(ring_of(members, 3, 64))
     }
 
     fn merging(ring: &Layout, participants: &[u128]) -> Layout {

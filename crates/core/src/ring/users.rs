@@ -6,7 +6,6 @@
 use crate::record::database::Database;
 use crate::record::is_reserved;
 use crate::ring::layout::Layout;
-use crate::ring::protocol::USERS;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -204,22 +203,14 @@ impl Users {
 
 impl Layout {
     /// The layout that follows when the ring gets other users. Nothing else changes, so this works in every phase.
-    ///
-    /// A program that does not know of users would drop them from the layouts that it proposes. So first there is a
-    /// layout in which all members speak [`USERS`], and which other programs refuse. Then the same wish brings the
-    /// users.
     pub fn with_users(&self, users: &Arc<Users>) -> Layout {
-        match self.speaks(USERS) {
-            true => Layout { epoch: self.epoch + 1, users: users.clone(), ..self.clone() },
-            false => self.speaking(USERS),
-        }
+        Layout { epoch: self.epoch + 1, users: users.clone(), ..self.clone() }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::ring_of;
 
     fn right(level: Level, prefix: &'static str) -> Right {
         Right { level, prefix: prefix.into() }
@@ -261,18 +252,6 @@ mod tests {
             Users { revision: 1, all: (0..count).map(user).collect() }
         };
         assert!(many(MAX_BYTES / 68).is_valid() && !many(MAX_BYTES / 68 + 1).is_valid());
-    }
-
-    #[test]
-    fn members_that_would_lose_the_users_have_to_refuse_an_earlier_layout() {
-        let (ring, users) = (ring_of(3, 3, 8), Arc::new(Users { revision: 1, ..Users::default() }));
-        assert!(!ring.speaks(USERS), "an older program can still take over from a member");
-        let raised = ring.with_users(&users);
-        assert!(raised.speaks(USERS) && raised.users.revision == 0);
-        let older = crate::ring::protocol::Protocols { oldest: 0, newest: USERS - 1 };
-        assert!(ring.understands(older) && !raised.understands(older));
-        let next = raised.with_users(&users);
-        assert_eq!((next.epoch, &next.users), (ring.epoch + 2, &users));
     }
 
     #[test]

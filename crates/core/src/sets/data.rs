@@ -32,6 +32,8 @@ pub(super) struct Data<S> {
     holdings: BTreeMap<Partition, Holding>,
     /// For incomplete partitions.
     fetched: BTreeMap<Partition, FetchedKeys>,
+    /// The keys that are being fetched, and of which no owner that is up has a good copy.
+    pub(super) lost_keys: BTreeSet<Bytes>,
     /// The partitions whose holdings have changed since the last look.
     changed: BTreeSet<Partition>,
     /// What the store has yet to get. One write takes the changes of many sets.
@@ -63,6 +65,7 @@ impl<S: Store> Data<S> {
             slots,
             holdings,
             fetched: BTreeMap::new(),
+            lost_keys: BTreeSet::new(),
             changed: BTreeSet::new(),
             unwritten: Vec::new(),
             unused: Vec::new(),

@@ -28,14 +28,16 @@
 //! | Stable | The old owners delete their copies. All ignore what the old log still brings. | |
 //!
 //! A set of two or four can release its segments without an owner that the ring removes: it gets a
-//! [tie-breaker](Placement::tie_breaker). A ReadNew that has lost any other quorum for good needs a forced removal.
-//! That ends all logs, and the new sets *recover* their segments from all that the survivors have.
+//! [tie-breaker](Placement::tie_breaker). A ReadNew that has lost any other quorum for good needs a forced removal. So
+//! does one in which damage takes the copy of an owner that has committed alone. A forced removal ends all logs, and
+//! the new sets *recover* their segments from all that the survivors have.
 //!
 //! # Damage
 //!
 //! The copies that [damage](Damage) has taken are *lost*: they count in no fetch until they are complete again. A
 //! single damaged value is fetched when a request meets it. Damaged receipts count as dropped. Before a segment gets
-//! fewer copies, the owners that stay [check](Input::Check) theirs.
+//! fewer copies, the owners that stay [check](Input::Check) theirs. If a set can't heal, an operator asks for a
+//! [`Salvage`].
 //!
 //! # The caller's loop
 //!
@@ -92,8 +94,8 @@ pub use serving::request::{
 };
 pub use signals::{Counts, Signals};
 pub use space::FreeSpace;
-pub use store::is_segment_slot;
 pub use store::{Change, Coverage, DurableStore, Holding, Partition, Store, Stored, founding};
+pub use store::{Metadata, Salvage, is_segment_slot};
 pub(crate) use store::{deferred_slot, is_deferred_slot};
 
 use crate::log::{Health, Term};

@@ -7,7 +7,7 @@
 use super::data::Data;
 use super::outbox::Outbox;
 use super::replica::Replica;
-use super::{Action, Adopted, Body, Command, Head, Now, Placement, Set, SetId, Store};
+use super::{Action, Adopted, Body, Command, Head, Now, Partition, Placement, Set, SetId, Store};
 use crate::log::{CommitProof, Health, Term};
 use crate::mutants::{Mutant, planted};
 use crate::ring::node::{Moment, NodeId};
@@ -108,6 +108,21 @@ impl Moves {
             );
         }
     }
+}
+
+/// Gives a replica the tie-breaker of its set. It breaks no tie while it has lost a segment that the set releases: the
+/// other owner of two could have to skip those entries, and then no copy would be complete.
+pub(super) fn update_tie<S: Store>(replica: &mut Replica, data: &Data<S>) {
+    let tie_breaker = data.placement().tie_breaker(&replica.set);
+    replica.log.set_tie_breaker(tie_breaker);
+    if tie_breaker.is_none() || planted(Mutant::LostCopyBreaksTie) {
+        return;
+    }
+    // A copy also counts as lost until its recovery, which needs a leader.
+    let is_damaged = |segment| data.is_lost(Partition::Segment(segment)) && !data.awaits_recovery(segment);
+    let mut released = data.placement().moves().filter(|(_, from, _)| from.set.id() == replica.set.id());
+    let has_lost_any = released.any(|(segment, ..)| is_damaged(segment));
+    replica.log.avoid_ties(has_lost_any && replica.set.nodes().len() == 2);
 }
 
 fn has_released_all(set: &Set, head: &Head, placement: &Placement) -> bool {

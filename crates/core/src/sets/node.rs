@@ -8,7 +8,7 @@ use super::catch_up::source;
 use super::data::Data;
 use super::floors::{self, Gc, Purger};
 use super::leaders::{self, Balancer};
-use super::moves::Moves;
+use super::moves::{self, Moves};
 use super::outbox::Outbox;
 use super::recovery::{self, Recoveries};
 use super::replica::Replica;
@@ -16,8 +16,8 @@ use super::serving::deferred::Backlog;
 use super::serving::queue::Queue;
 use super::space::{self, Reclaim};
 use super::{
-    Body, Config, Damage, Head, Input, Message, Now, Operation, Outcome, Outputs, Partition, Placement,
-    Recovered, Request, Set, SetId, Store,
+    Body, Config, Coverage, Damage, Head, Input, Message, Now, Operation, Outcome, Outputs, Partition,
+    Placement, Recovered, Request, Set, SetId, Store,
 };
 use crate::log::{Log, Route, State, Write};
 use crate::mutants::{Mutant, planted};
@@ -105,11 +105,20 @@ impl<S: Store, T> Sets<S, T> {
         }
         sets.data.drop_receipts_without(sets.replicas.keys().copied())?;
         sets.follow_placement()?;
+        for (id, replica) in &mut sets.replicas {
+            // This repeats at each start until the receipts are copied. The new term is on disk by then.
+            if sets.data.holding(Partition::Receipts(*id)).coverage == Coverage::Salvaged {
+                replica.log.revoke_acknowledgements();
+            }
+        }
         if let Some(damage) = damage {
             for replica in sets.replicas.values_mut().filter(|_| damage == Damage::Journal) {
                 replica.log.report_loss();
             }
             sets.data.lose(&damage, sets.replicas.keys().copied());
+            for replica in sets.replicas.values_mut() {
+                moves::update_tie(replica, &sets.data);
+            }
             sets.outbox.request_sync();
         }
         Ok(sets)
@@ -154,8 +163,8 @@ impl<S: Store, T> Sets<S, T> {
         self.data.placement()
     }
 
-    /// The node to which this one [redirects](Outcome::Redirect) the writes for one of its sets, if any. The call counts
-    /// as a request for the set, so a step has to follow.
+    /// The node to which this one [redirects](Outcome::Redirect) the writes for one of its sets, if any. The call
+    /// counts as a request for the set, so a step has to follow.
     pub fn redirect(&mut self, set: &Arc<Set>, now: &Now<'_>) -> Option<NodeId> {
         self.activate(set);
         let replica = self.replicas.get_mut(&set.id())?;
@@ -209,7 +218,8 @@ impl<S: Store, T> Sets<S, T> {
         self.replicas.values().any(|replica| replica.log.is_handing_over())
     }
 
-    /// Whether it has yet to delete segments that it has given up, or the receipts of sets that are gone. Each tick deletes some.
+    /// Whether it has yet to delete segments that it has given up, or the receipts of sets that are gone. Each tick
+    /// deletes some.
     pub fn has_unused_slots(&self) -> bool {
         self.data.has_unused()
     }
@@ -280,7 +290,7 @@ impl<S: Store, T> Sets<S, T> {
             Outcome::Redirect(self.config.me)
         } else if !self.activate(&request.set) {
             request.outcome_without_set()
-        } else if matches!(request.operation, Operation::ReadAlone | Operation::Defer(..)) {
+        } else if matches!(request.operation, Operation::ReadAlone | Operation::Defer(_)) {
             return self.serve_alone(caller, request, now);
         } else {
             let queue = self.queues.entry(request.set.id()).or_insert_with(|| Queue::new(self.config));
@@ -298,9 +308,9 @@ impl<S: Store, T> Sets<S, T> {
         let outcome = match &request.operation {
             _ if request.is_outdated(data.placement()) => Outcome::Moved,
             _ if now.moment >= request.deadline => Outcome::Late,
-            Operation::Defer(edit, _) if !(now.free_space)(config.me).allows(edit, None) => Outcome::NoSpace,
-            Operation::Defer(edit, floor) => {
-                let version = backlog.defer(key, edit, *floor, replicas, data, now)?;
+            Operation::Defer(edit) if !(now.free_space)(config.me).allows(edit, None) => Outcome::NoSpace,
+            Operation::Defer(edit) => {
+                let version = backlog.defer(key, edit, replicas, data, now)?;
                 backlog.reply_after_sync(caller, version, request.deadline, outbox);
                 return Ok(());
             }
@@ -312,6 +322,7 @@ impl<S: Store, T> Sets<S, T> {
 
     fn tick(&mut self, now: &Now<'_>) -> Result<(), StorageError> {
         for (id, replica) in &mut self.replicas {
+            moves::update_tie(replica, &self.data);
             replica.with_log(now, Log::tick);
             if self.copies.unadopted().contains(id) && !planted(Mutant::NewSetSleeps) {
                 replica.wake(now);
@@ -434,6 +445,7 @@ impl<S: Store, T> Sets<S, T> {
             let replica = replicas.get_mut(&id).expect("an active set is open");
             tails.lend(replica);
             self.recoveries.lead(replica, &fetches.down, data, outbox, now);
+            self.recoveries.adopt_after_damage(replica, data, outbox, now);
             moves.lead(replica, data, outbox, now);
             if self.gcs.get_mut(&id).is_some_and(|gc| gc.advance(replica, config, data, outbox, now)) {
                 self.gcs.remove(&id);
@@ -473,7 +485,8 @@ impl<S: Store, T> Sets<S, T> {
         self.follow_placement()
     }
 
-    /// Opens the sets that serve segments, closes those that are gone for good, and begins to delete the unused records.
+    /// Opens the sets that serve segments, closes those that are gone for good, and begins to delete the unused
+    /// records.
     fn follow_placement(&mut self) -> Result<(), StorageError> {
         let placement = self.data.placement().clone();
         for (id, replica) in self.replicas.extract_if(.., |_, replica| !placement.is_possible(&replica.set)) {
@@ -489,7 +502,7 @@ impl<S: Store, T> Sets<S, T> {
             }
         }
         for replica in self.replicas.values_mut() {
-            replica.log.set_tie_breaker(placement.tie_breaker(&replica.set));
+            moves::update_tie(replica, &self.data);
         }
         self.active = self.replicas.keys().copied().collect();
         for segment in placement.layout().segments.all() {

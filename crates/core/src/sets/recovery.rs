@@ -16,6 +16,9 @@
 //!
 //! A new set has all survivors of the former sets of its segments. So all new sets find the same best log. Only an
 //! owner that is down, and that the ring is removing, is left out.
+//!
+//! A log also begins again if *all* its owners have lost their journals. Its leader then adopts the segments at once. All
+//! copies stay lost, until an operator [salvages](super::Salvage) one.
 
 use super::catch_up::copies::Copies;
 use super::data::Data;
@@ -27,7 +30,7 @@ use super::{
 };
 use crate::log::{CommitProof, History, State, Term};
 use crate::mutants::{Mutant, planted};
-use crate::record::clock::Stamp;
+use crate::record::clock::{Stamp, at_ms};
 use crate::replica::digest::Digest;
 use crate::replica::engine::{Engine, StorageError};
 use crate::ring::node::{Moment, NodeId};
@@ -45,6 +48,8 @@ pub(super) struct Recoveries {
     led: BTreeMap<SetId, Progress>,
     /// The sets that it has led, and that have nothing to recover.
     done: BTreeSet<SetId>,
+    /// The sets that it has led, and whose logs have their segments after damage.
+    whole: BTreeSet<SetId>,
 }
 
 /// How far a leader has got.
@@ -69,6 +74,7 @@ impl Recoveries {
             former: BTreeMap::new(),
             led: BTreeMap::new(),
             done: BTreeSet::new(),
+            whole: BTreeSet::new(),
         }
     }
 
@@ -133,6 +139,44 @@ impl Recoveries {
                 outbox.send(*node, &replica.set, Body::Recover(progress.step.clone()));
             }
         }
+    }
+
+    /// Lets a leader adopt the segments that its set has had until all owners lost their logs.
+    pub(super) fn adopt_after_damage<S: Store>(
+        &mut self,
+        replica: &mut Replica,
+        data: &mut Data<S>,
+        outbox: &mut Outbox,
+        now: &Now<'_>,
+    ) {
+        let id = replica.set.id();
+        if !replica.log.is_serving() || self.whole.contains(&id) {
+            return;
+        }
+        let mut stays = Vec::new();
+        for segment in data.placement().layout().segments.all() {
+            let current = data.placement().current(segment);
+            let is_missing = current.set.id() == id && !replica.tip.has_adopted(segment, current.since);
+            if is_missing && !data.placement().is_forced(segment) {
+                let coverage = data.holding(Partition::Segment(segment)).coverage;
+                if matches!(coverage, Coverage::Lost(_) | Coverage::Salvaged) {
+                    stays.push((segment, current.since));
+                }
+            }
+        }
+        if stays.is_empty() {
+            // An adoption in the tail may still be lost.
+            if replica.tip.tenures.len() == replica.committed.tenures.len() {
+                self.whole.insert(id);
+            }
+            return;
+        }
+        let mut command = adoption(replica, &stays);
+        // No owner knows the set's clock any more, and any receipt may be missing.
+        let time = replica.tip.time(now);
+        command.clock = command.clock.max(at_ms(time.date_ms(time.now_ms)));
+        command.horizon = command.clock;
+        replica.propose(command, data, outbox, now);
     }
 
     /// Notes the answer of an owner to a recovery that this node leads.
@@ -284,21 +328,25 @@ impl Progress {
     }
 
     fn adopt(&self, replica: &Replica, stays: &[(Segment, Epoch)]) -> Command {
-        let adopted = |&(segment, since): &(Segment, Epoch)| Adopted {
-            segment,
-            released_since: stay_before(since),
-            since,
-            floor: Floor::default(),
-        };
-        let release = Arc::new(CommitProof { index: 0, history: History::default() });
-        let mut command =
-            replica.command(Action::Adopt { release, segments: stays.iter().map(adopted).collect() });
+        let mut command = adoption(replica, stays);
         if !planted(Mutant::RecoveredWithoutClock) {
             command.clock = command.clock.max(self.clock);
             command.time_ms = command.time_ms.max(self.time_ms);
         }
         command
     }
+}
+
+/// The command that begins these stays, although no set has released their segments.
+fn adoption(replica: &Replica, stays: &[(Segment, Epoch)]) -> Command {
+    let adopted = |&(segment, since): &(Segment, Epoch)| Adopted {
+        segment,
+        released_since: stay_before(since),
+        since,
+        floor: Floor::default(),
+    };
+    let release = Arc::new(CommitProof { index: 0, history: History::default() });
+    replica.command(Action::Adopt { release, segments: stays.iter().map(adopted).collect() })
 }
 
 /// Marks the copies as lost that have yet to be recovered.

@@ -48,6 +48,7 @@ impl Replica {
             max_in_flight_bytes: config.max_in_flight_bytes,
             max_buffer_bytes: config.max_buffer_bytes,
             tie_breaker: placement.tie_breaker(&set),
+            avoids_ties: false,
         };
         let mut replica = Replica {
             me,
@@ -133,7 +134,7 @@ impl Replica {
 
     /// Carries out what the log has decided. The heads and the tail are up to date only after this.
     pub(super) fn flush<S: Store>(&mut self, data: &mut Data<S>, outbox: &mut Outbox, now: &Now<'_>) {
-        let log::Outputs { writes, sync, messages } = self.with_log(now, Log::flush);
+        let log::Outputs { writes, sync, messages, faulty } = self.with_log(now, Log::flush);
         let mut has_lost_entries = false;
         for write in writes {
             if let Write::Promise(term) = write {
@@ -163,6 +164,9 @@ impl Replica {
         }
         for (owner, message) in messages {
             outbox.send(self.set.nodes()[owner], &self.set, Body::Log(message));
+        }
+        for owner in faulty {
+            outbox.meter.note_faulty(self.set.nodes()[owner]);
         }
     }
 

@@ -38,6 +38,8 @@ pub struct Counts {
     pub commits: [u64; BUCKETS],
     /// The sum of these times.
     pub commit_time: Duration,
+    /// How many messages of each node its logs have dropped, because no correct owner sends them.
+    pub faulty_messages: BTreeMap<NodeId, u64>,
 }
 
 /// Keeps the [`Counts`].
@@ -68,7 +70,7 @@ impl Signals {
             }
             let is_incomplete = match data.holding(Partition::Segment(segment)).coverage {
                 Coverage::Complete => data.serving_set(segment).is_none(),
-                Coverage::Incomplete => true,
+                Coverage::Incomplete | Coverage::Salvaged => true,
                 Coverage::Lost(_) => false,
             };
             signals.incomplete_segments += usize::from(is_incomplete);
@@ -83,7 +85,13 @@ impl Signals {
 
 impl Default for Counts {
     fn default() -> Self {
-        Counts { takeovers: 0, skips: 0, commits: [0; BUCKETS], commit_time: Duration::ZERO }
+        Counts {
+            takeovers: 0,
+            skips: 0,
+            commits: [0; BUCKETS],
+            commit_time: Duration::ZERO,
+            faulty_messages: BTreeMap::new(),
+        }
     }
 }
 
@@ -113,6 +121,10 @@ impl Meter {
             Write::Skip(..) => self.counts.skips += 1,
             Write::Append(_) | Write::Promise(_) | Write::Loss(_) | Write::Trim(_) => {}
         }
+    }
+
+    pub(super) fn note_faulty(&mut self, sender: NodeId) {
+        *self.counts.faulty_messages.entry(sender).or_default() += 1;
     }
 
     /// Forgets the entries of a set, because this node will commit none of them as their leader.

@@ -1,27 +1,24 @@
 //! Transactions: conditions, reads and writes of any keys, which take effect at one moment or not at all.
 //!
-//! The node that has the client *orchestrates* the transaction. It asks the coordinator of each key for [steps](Step).
-//! These need only what a conditional write needs, so the owners know nothing of transactions. An *attempt* has three
-//! rounds:
+//! The node that has the client *orchestrates* the transaction. It asks the leader of each key for [steps](Step). The
+//! logs know nothing of transactions. An *attempt* has four rounds:
 //!
-//! 1. *Lock* all keys, and the key of the attempt's [decision](crate::record::intent). Each coordinator then *holds*
-//!    its key, so other requests wait. The orchestrator reads the ring's time, and judges the transaction.
-//! 2. *Write* under these locks: an intent for each key that changes, and the old content for each other key. If a
-//!    write fails, another coordinator may have taken the lock. The attempt is then aborted, and nothing was done.
-//! 3. *Commit*: write the decision under its lock, and reply.
+//! 1. *Lock* all keys, and the key of the attempt's [decision](crate::record::intent). Each leader then *holds* its key
+//!    in its memory, so other writes wait. The orchestrator reads the ring's time, and judges the transaction.
+//! 2. *Write* an intent for each key that changes. That fails if the key has changed since its lock. The attempt is then
+//!    aborted, and nothing was done.
+//! 3. *Confirm* that each key is still as the attempt has found or left it. A single intent needs no confirmation.
+//! 4. *Commit*: write the decision, and reply.
 //!
-//! The transaction takes effect between its last lock and its first write. After the reply, the coordinators replace
-//! the intents by their new contents. The orchestrator deletes the decision when a quorum of each key is rid of its
-//! intent.
+//! The transaction takes effect between its last intent and its first confirmation. After the reply, the leaders replace
+//! the intents by their new contents. The orchestrator then deletes the decision.
 //!
-//! A read at ONE and a scan show what a single owner has. So even a single change needs an intent: an owner may store
-//! the record of an attempt that never commits. Only an [internal](Transaction::is_internal) transaction that changes
-//! one key goes without, and the write of that key is its commit.
+//! Reads don't see locks. So even a single change needs an intent, which keeps them out until the commit.
 //!
-//! A request that finds an intent *settles* the key: it locks it, reads the decision, and writes what the intent stands
-//! for. A read of a decision takes over its lock, so an attempt that has not committed by then never will. A decision
-//! may also be missing because it was deleted. But then the key has a newer record, and the write fails. A plain write
-//! replaces an intent without looking, and counts as coming after the transaction.
+//! A request that finds an intent *settles* the key: it reads the decision, and writes what the intent stands for. A
+//! read of a missing decision stores that it is aborted, so an attempt that has not committed by then never will. A
+//! decision may also be missing because it was deleted. But then the key has a newer record, and the write fails. A plain
+//! write replaces an intent without looking, and counts as coming after the transaction.
 //!
 //! Transactions that wait at one node for the same key run as a *batch*: one attempt locks the keys of all its *members*,
 //! judges them in order, and commits once. Any other transaction is a batch of one.
@@ -30,7 +27,7 @@
 //! locks those keys, too, and judges again.
 //!
 //! This module has what a transaction consists of. In the [coordinator](crate::coordinator), the `orchestrator` drives
-//! it, and the `executor` of each key holds that key for it.
+//! it, and the [executor](crate::executor) of each key holds that key for it.
 
 mod number;
 mod step;
@@ -119,8 +116,6 @@ pub struct Key {
     pub undeclared: Option<Usage>,
     /// Whether all its items are conditions on its value.
     pub is_only_compared: bool,
-    /// The first item for this key and its position, if that is a condition. It can fail without a lock.
-    pub(crate) condition: Option<(usize, Condition)>,
 }
 
 /// A request for several keys.
@@ -167,14 +162,7 @@ pub struct Ran {
 impl Key {
     fn unused(key: Bytes) -> Self {
         let token = Token::of(&key);
-        Key {
-            key,
-            token,
-            usage: Usage::default(),
-            undeclared: None,
-            is_only_compared: false,
-            condition: None,
-        }
+        Key { key, token, usage: Usage::default(), undeclared: None, is_only_compared: false }
     }
 }
 
@@ -226,22 +214,20 @@ impl Transaction {
         other_keys: impl IntoIterator<Item = (Bytes, Usage)>,
     ) -> Self {
         let (mut keys, mut numbers) = (Vec::<Key>::new(), BTreeMap::new());
-        let mut add = |key: Bytes, usage: Usage, condition, is_only_compared| {
+        let mut add = |key: Bytes, usage: Usage, is_only_compared| {
             let number = *numbers.entry(key.clone()).or_insert_with(|| {
-                keys.push(Key { is_only_compared, condition, ..Key::unused(key) });
+                keys.push(Key { is_only_compared, ..Key::unused(key) });
                 keys.len() - 1
             });
             keys[number].usage = keys[number].usage.with(usage);
             keys[number].is_only_compared &= is_only_compared;
             number
         };
-        let numbered = |(position, (key, item)): (usize, (Bytes, Item))| {
-            let condition =
-                if let Item::Require(condition) = item { Some((position, condition)) } else { None };
-            (add(key, item.usage(), condition, matches!(item, Item::RequireValue(_))), item)
+        let numbered = |(key, item): (Bytes, Item)| {
+            (add(key, item.usage(), matches!(item, Item::RequireValue(_))), item)
         };
-        let items: Vec<_> = items.into_iter().enumerate().map(numbered).collect();
-        other_keys.into_iter().for_each(|(key, usage)| _ = add(key, usage, None, false));
+        let items: Vec<_> = items.into_iter().map(numbered).collect();
+        other_keys.into_iter().for_each(|(key, usage)| _ = add(key, usage, false));
         let sizes = keys.iter().map(|key| key.key.len()).chain(items.iter().map(|(_, item)| item.bytes()));
         let bytes = sizes.chain(program.as_ref().map(Bytes::len)).sum();
         let is_internal = keys.iter().all(|key| is_internal(&key.key));

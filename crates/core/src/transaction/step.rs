@@ -1,11 +1,9 @@
-//! What the orchestrator of a transaction asks of the coordinator of a key.
+//! What the orchestrator of a transaction asks of the leader of a key.
 
 use crate::record::{Record, Version};
-use crate::request::change::Condition;
 use std::time::Duration;
 
-/// How long a silent orchestrator keeps the keys for which other requests wait. A read waits longer for the lock of a
-/// dead coordinator.
+/// How long a silent orchestrator keeps the keys for which other requests wait.
 pub(crate) const LEASE: Duration = Duration::from_millis(150);
 
 /// The timeout of a step or a write that no client's deadline limits.
@@ -19,12 +17,11 @@ pub(crate) const HAS_WAITED: &[u8] = &[1];
 pub enum Step {
     /// Lock the key, and hold it. The reply has the version of the lock, and the key's record.
     Lock(LockStep),
-    /// Confirm that the lock of this version has lasted, and stop holding the key unless it has an intent. Without
-    /// [a log](crate::USES_LOG), that writes the key's content again.
+    /// Confirm that the lock of this version has lasted, and stop holding the key unless it has an intent.
     Release(Version),
     /// Write an intent for this record, which has the version of the lock.
     Propose(Record),
-    /// Write this record, which has the version of the lock, and stop holding the key.
+    /// Write this decision, which has the version of the lock, and stop holding its key.
     Commit(Record),
     /// The attempt has committed: replace the intent, and stop holding the key.
     Finish,
@@ -52,8 +49,6 @@ pub struct LockStep {
     pub stamps: u16,
     /// Whether the reply needs the value.
     pub needs_value: bool,
-    /// If this doesn't hold, the step may fail without a lock.
-    pub condition: Option<Condition>,
 }
 
 impl Step {

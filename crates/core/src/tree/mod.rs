@@ -2,7 +2,7 @@
 //! [value](crate::record::structure).
 //!
 //! The *root* of a tree is the value of the user's key, and has its version and its expiry. Its *pages* are ordinary
-//! values under internal keys, spread over the ring. So handoff and repair know nothing of trees.
+//! values under internal keys, spread over the ring. So the replica sets know nothing of trees.
 //!
 //! It is a B<sup>ε</sup>-tree with counts. The root and each inner page have a *buffer* of changes that have not gone
 //! down yet, and each pointer has the number of entries below it. So most commands write only the root, and a rank takes

@@ -121,7 +121,7 @@ pub struct Extent {
 pub struct Pace {
     /// From finding garbage to deleting it. It should be longer than any read.
     pub grace: u64,
-    /// From a new anchor to the look whether its root was ever written. By then, the coordinator of its key should have
+    /// From a new anchor to the look whether its root was ever written. By then, the leader of its key should have
     /// swept a tree that has died at once.
     pub new_tree: u64,
     /// Longer than any change holds its locks. It is also the least time between two rebuilds or two searches, and the

@@ -1,4 +1,4 @@
-//! Which failures of a handoff are worth a line in the log.
+//! Which failures of a merge are worth a line in the log.
 //!
 //! Owners fail for different reasons at the same time, and only one of these may tell the operator what to do. So each
 //! reason gets its line, once.
@@ -10,7 +10,7 @@ use std::time::Duration;
 /// Failures for a shorter time are normal while the owners install the layout.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// The most lines for one handoff. The text of a reason may come from another node.
+/// The most lines for one merge. The text of a reason may come from another node.
 const MOST_REASONS: usize = 10;
 
 /// The owners that fail to send segments, and the reasons that the log has.

@@ -8,16 +8,21 @@
 //! finds damage asks for a new merge.
 
 use super::obstacles::Obstacles;
-use super::pull::{Transfer, differing, pull_all};
-use super::{Driver, Event, Progress, Setback, keep_pulled, sleep};
+use super::pull::{Transfer, differing};
+use super::{Driver, Event, Progress, Setback, sleep};
 use crate::mutants::{Mutant, planted};
+use crate::replica::digest::PartSet;
+use crate::replica::engine::Engine;
 use crate::replica::engine::batch::BatchEngine;
-use crate::replica::handoff::{Puller, SEGMENTS_PER_REQUEST};
-use crate::ring::layout::{Layout, Pull};
+use crate::request::quorum::majority;
+use crate::ring::layout::Layout;
 use crate::ring::node::NodeId;
 use crate::ring::token::{Segment, Slot};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
+
+/// The most segments in one request.
+const SEGMENTS_PER_REQUEST: usize = 64;
 
 /// Does this node's part in the merge of a layout, and makes it durable. Returns `false` if it needs a new merge.
 /// After any other failure it tries again.
@@ -25,7 +30,7 @@ pub async fn merge<D>(node: &D, layout: &Layout, progress: &Progress) -> bool
 where
     D: Driver<Engine: BatchEngine + Clone>,
 {
-    let lost = node.replica().lost();
+    let lost = node.replica().engine().lost();
     if !lost.slots.is_empty() && lost.epoch >= layout.epoch && !planted(Mutant::MergeOutlivesDamage) {
         return false;
     }
@@ -36,26 +41,78 @@ where
     if is_done && !planted(Mutant::MergeRepeatedAfterRestart) {
         return true;
     }
-    heal(node, layout, progress).await;
+    heal(node, layout, progress, &mut obstacles).await;
     copy_all(node, layout, progress, &mut obstacles).await;
     retry(node, node.replica().id(), &mut obstacles, || finish(node, layout, progress)).await;
     true
 }
 
 /// Copies the slots that this node has lost. The others read them only then.
-async fn heal(node: &impl Driver, layout: &Layout, progress: &Progress) {
+///
+/// Each write that the node has acknowledged is also on the other owners of its quorum. So it reads enough others to meet
+/// every quorum. It asks them in turn, because one may be healing, too.
+async fn heal(node: &impl Driver, layout: &Layout, progress: &Progress, obstacles: &mut Obstacles) {
     let me = node.replica().id();
-    let pull = |slot: &Slot| {
-        let mut pull = layout.pull_again(me, *slot);
-        pull.sources.retain(|id| layout.is_participant(*id));
-        // The end of a transition has taken this slot from the node.
-        if layout.slot(me, slot.segment) != Some(*slot) { Pull { need: 0, ..pull } } else { pull }
+    // For each slot, the owners that have sent it.
+    let mut lost = BTreeMap::<Slot, BTreeSet<NodeId>>::new();
+    lost.extend(node.replica().engine().lost().slots.into_iter().map(|slot| (slot, BTreeSet::new())));
+    let has_healed = |slot: &Slot, senders: &mut BTreeSet<NodeId>| {
+        let owners = layout.current_owners(slot.segment).count();
+        let needed = owners + 1 - majority(owners);
+        if planted(Mutant::HealedFromTooFew) && !senders.is_empty() {
+            return true;
+        }
+        // The end of a transition may have taken this slot from the node.
+        senders.len() >= needed || layout.slot(me, slot.segment) != Some(*slot)
     };
-    while !node.replica().lost().slots.is_empty() {
-        let pulls = node.replica().lost().slots.iter().map(pull).collect();
-        pull_all(node, layout, &mut Puller::new(pulls, node.settings().retry_after), progress).await;
-        sleep(node, node.settings().retry_after).await;
+    let sources = Vec::from_iter(layout.ids().filter(|id| *id != me && layout.is_participant(*id)));
+    while !lost.is_empty() {
+        for &source in &sources {
+            match copy_lost(node, layout, source, &mut lost, progress).await {
+                Ok(()) => obstacles.succeeded(source),
+                Err(setback) => report(node, source, obstacles, &setback),
+            }
+        }
+        let healed = Vec::from_iter(lost.extract_if(.., has_healed).map(|(slot, _)| slot));
+        if healed.is_empty() {
+            sleep(node, node.settings().retry_after).await;
+            continue;
+        }
+        let serve_again = || {
+            let healed = healed.clone();
+            node.with_replica(move |replica| Ok(replica.healed(&healed)?))
+        };
+        retry(node, me, obstacles, serve_again).await;
     }
+}
+
+/// Copies the lost slots that an owner has yet to send, and adds it to their senders.
+async fn copy_lost(
+    node: &impl Driver,
+    layout: &Layout,
+    source: NodeId,
+    lost: &mut BTreeMap<Slot, BTreeSet<NodeId>>,
+    progress: &Progress,
+) -> Result<(), Setback> {
+    let mut wanted = Vec::new();
+    for (slot, senders) in &*lost {
+        let is_shared = layout.slot(node.replica().id(), slot.segment) == Some(*slot)
+            && layout.current_owners(slot.segment).any(|id| id == source);
+        if is_shared && !senders.contains(&source) {
+            wanted.push(slot.segment);
+        }
+    }
+    let mut transfer = Transfer::new(node, layout, source, progress);
+    let mut result = Ok(());
+    for some in wanted.chunks(SEGMENTS_PER_REQUEST) {
+        result = result.and(transfer.copy(some.to_vec(), PartSet::ALL).await);
+    }
+    for (slot, senders) in lost {
+        if transfer.received.contains(&slot.segment) {
+            senders.insert(source);
+        }
+    }
+    result
 }
 
 /// Copies what this node lacks from all other participants.
@@ -117,7 +174,7 @@ where
     if planted(Mutant::MergeReportedUnsynced) {
         return Ok(());
     }
-    keep_pulled(node).await
+    node.sync().await
 }
 
 /// Repeats a step until it succeeds. It needs the member `source`, which may be this node.
@@ -135,10 +192,15 @@ async fn retry<T, F: Future<Output = Result<T, Setback>>>(
             }
             Err(setback) => setback,
         };
-        node.report(Event::Failed("merging the copies for the upgrade", &setback));
-        if obstacles.failed(source, setback.to_string(), node.now()) {
-            node.report(Event::Hindered(Some(source).filter(|id| *id != node.replica().id()), &setback));
-        }
+        report(node, source, obstacles, &setback);
         sleep(node, node.settings().retry_after).await;
+    }
+}
+
+/// Reports a step that has failed at the member `source`.
+fn report(node: &impl Driver, source: NodeId, obstacles: &mut Obstacles, setback: &Setback) {
+    node.report(Event::Failed("merging the copies for the upgrade", setback));
+    if obstacles.failed(source, setback.to_string(), node.now()) {
+        node.report(Event::Hindered(Some(source).filter(|id| *id != node.replica().id()), setback));
     }
 }

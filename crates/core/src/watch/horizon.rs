@@ -1,7 +1,7 @@
 //! How a watch reports each removal once, also that of a key whose value it has never read.
 //!
 //! A tombstone or an expired value doesn't say whether the client has heard of it. Owners name it again whenever they
-//! repair or list their records. So the watch remembers the removals that it has read, and its *horizon* limits that
+//! copy or list their records. So the watch remembers the removals that it has read, and its *horizon* limits that
 //! memory: a record up to this version counts as old, unless the client has a value of its key.
 //!
 //! The horizon follows the hints, not the clock. It passes a time only after enough owners have named all that they had

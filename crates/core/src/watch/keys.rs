@@ -19,10 +19,10 @@ const FIRST_PAUSE: Duration = Duration::from_millis(10);
 /// See [`FIRST_PAUSE`].
 const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 
-/// A hint is given up if no read has returned its version for this long. Repair would have spread the record by then.
+/// A hint is given up if no read has returned its version for this long. Its entry was probably never committed.
 const HINT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A key is read this long after its value has expired here, because the clock of its coordinator may be behind.
+/// A key is read this long after its value has expired here, because the clock of its leader may be behind.
 const AFTER_EXPIRY: Duration = Duration::from_millis(20);
 
 /// The memory for a key besides its bytes, in trees whose nodes are half full.

@@ -8,7 +8,7 @@
 //! reported, or a newer one. An acknowledged write is on a majority of its owners. So any majority of each segment is
 //! *enough*: one of them has a hint of that write.
 //!
-//! With [replica sets](crate::sets), an owner names a record when it appends or copies it, and the read waits until
+//! An owner names a record when it [appends or copies](crate::sets) it, and the read waits until
 //! that is committed. A write reaches only one set, and the new owners of a segment may have yet to copy it. So in a
 //! ReadNew, the watch needs a majority of the old owners, too. An owner that skips entries has not acknowledged them.
 //! No tombstone is forgotten before all owners have stored it, and so have named it.
@@ -128,9 +128,6 @@ pub enum WatchAction {
         number: u64,
         /// The keys.
         keys: Vec<Bytes>,
-        /// Listed keys are seldom being written, so any owner can read them. A changed key goes to its coordinator,
-        /// where the read waits until the write has ended that caused the hint.
-        optimistic: bool,
     },
 }
 
@@ -230,10 +227,9 @@ impl Watch {
         self.move_horizon(now, time.clock_ms());
         let next_poll = self.poll(now, out);
         self.number += 1;
-        let optimistic = self.keys.queued(Reason::Change) == 0;
         let keys = self.keys.take_due(self.number, reads, now);
         let next_read = self.keys.next_read().filter(|_| keys.len() < reads);
-        out.extend((!keys.is_empty()).then_some(WatchAction::Read { number: self.number, keys, optimistic }));
+        out.extend((!keys.is_empty()).then_some(WatchAction::Read { number: self.number, keys }));
         let is_blind =
             self.feeds.values().any(Feed::is_failing) && !self.are_enough(|feed| !feed.is_failing());
         self.polls_fail = is_blind.then(|| self.polls_fail.unwrap_or(now));
@@ -545,10 +541,10 @@ impl Watch {
 }
 
 /// The read sets of a scope's segments. Also all their owners, old and new, each with the last epoch at which it
-/// acquired one of them. With logs, the old owners remain a read set until the layout is Stable.
+/// acquired one of them. The old owners remain a read set until the layout is Stable.
 fn owners(scope: &Scope, layout: &Layout) -> (BTreeSet<Owners>, BTreeMap<NodeId, Epoch>) {
     let readable = layout.next.as_ref().filter(|_| layout.reads_next()).unwrap_or(&layout.current);
-    let mut old = (layout.has_logs() && layout.reads_next()).then_some(&layout.current);
+    let mut old = layout.reads_next().then_some(&layout.current);
     if planted(Mutant::WatchIgnoresOldSet) {
         old = None;
     }

@@ -274,17 +274,16 @@ fn key_that_one_owner_has_deleted_is_read() {
 }
 
 #[test]
-fn with_logs_a_watch_needs_the_old_owners_until_the_move_has_ended() {
+fn a_watch_needs_the_old_owners_until_the_move_has_ended() {
     let growing = |layout: Layout| layout.dual(&[2, 3].map(member), &BTreeSet::new()).unwrap();
     let sizes = |layout: &Layout| {
         let (read_sets, _) = owners(&Scope::Prefix("".into()), layout);
         Vec::from_iter(read_sets.iter().map(|owners| owners.len()))
     };
-    let dual = growing(ring_of(1, 3, 1).beginning_logs());
+    let dual = growing(ring_of(1, 3, 1));
     assert_eq!(sizes(&dual), [1]);
     assert_eq!(sizes(&dual.read_new()), [1, 3]);
     assert_eq!(sizes(&dual.read_new().settled()), [3]);
-    assert_eq!(sizes(&growing(Layout { stays: None, ..ring_of(1, 3, 1) }).read_new()), [3]);
     crate::mutants::plant(Some(Mutant::WatchIgnoresOldSet));
     assert_eq!(sizes(&dual.read_new()), [3], "this test would not notice the mistake");
 }

@@ -6,8 +6,8 @@
 //! alphabetical order, the end of the lease, and when to advance again. A grant is `SHARD:TOKEN:REVOKED`. A renewal
 //! ends with the shards that are held, those that have failed, and that of the last error.
 //!
-//! `testdata/writer_traces.txt` has the same for a [`Writer`]. A line has the time, and the beginning of a transaction or
-//! the end of an attempt. After `=>` come what follows, and the sequence of the transaction.
+//! `testdata/writer_traces.txt` has the same for a [`Writer`]. A line has the time, and the beginning of a transaction
+//! or the end of an attempt. After `=>` come what follows, and the sequence of the transaction.
 
 use crate::calls::Call;
 use crate::faults;

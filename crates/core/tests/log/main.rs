@@ -1,8 +1,8 @@
 //! The simulator and the model of the replicated log. They drive the real replicas of one set, in one thread.
 //!
-//! Nodes crash and lose the ends of their journals, and disks hang. Messages are lost, late or duplicated, links break in
-//! one direction or both, and failure detectors are wrong. The commands mean nothing, so the checks are about the log
-//! itself. The failure detector is a stand-in with fixed times.
+//! Nodes crash and lose the ends of their journals, and disks hang. Messages are lost, late or duplicated, links break
+//! in one direction or both, and failure detectors are wrong. The commands mean nothing, so the checks are about the
+//! log itself. The failure detector is a stand-in with fixed times.
 //!
 //! `just simulate-log` runs more seeds. `just simulate-log 1 17` repeats the seed 17.
 //!

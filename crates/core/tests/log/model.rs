@@ -1,13 +1,13 @@
 //! Every schedule of a few terms in a set of three.
 //!
 //! Any owner begins each term. Its messages and their answers are then delivered in every order that keeps the order on
-//! each link, and the leader may append a command at any point. After any step, the term may end: all messages are lost,
-//! and all nodes restart. The limits are the smallest ones. So each append has one entry, and a replica that lacks a
-//! committed entry has to skip.
+//! each link, and the leader may append a command at any point. After any step, the term may end: all messages are
+//! lost, and all nodes restart. The limits are the smallest ones. So each append has one entry, and a replica that
+//! lacks a committed entry has to skip.
 //!
-//! Beside the usual checks, the best log of each majority must have all committed entries in every state. That shows the
-//! loss of an entry one term before it happens. Syncs end at once. Crashes before a sync, proofs, reads, and messages of
-//! earlier terms are left to the simulator.
+//! Beside the usual checks, the best log of each majority must have all committed entries in every state. That shows
+//! the loss of an entry one term before it happens. Syncs end at once. Crashes before a sync, proofs, reads, and
+//! messages of earlier terms are left to the simulator.
 
 use crate::world::{Event, ROOMY, World};
 use crate::{failure_with, setting};
@@ -105,7 +105,8 @@ fn check_takeovers(world: &World) {
     }
 }
 
-/// The world after all nodes have stopped and started. All know the highest term, so that the next takeover can succeed.
+/// The world after all nodes have stopped and started. All know the highest term, so that the next takeover can
+/// succeed.
 fn restarted(world: &World) -> World {
     let mut world = world.clone();
     for node in world.owners() {

@@ -1,4 +1,5 @@
-//! Scripted runs. The first ones state what the log costs, and who leads. The last ones hold a message at the worst point.
+//! Scripted runs. The first ones state what the log costs, and who leads. The last ones hold a message at the worst
+//! point.
 
 use crate::cluster::{Cluster, DETECTION_MS, Kind, REPEAT_MS, WRITE};
 use crate::world::{Event, Packet, RESEND_MS, ROOMY, World};

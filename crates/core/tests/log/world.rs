@@ -19,6 +19,7 @@ pub(crate) const ROOMY: Config = Config {
     max_in_flight_bytes: 1 << 20,
     max_buffer_bytes: 1 << 20,
     tie_breaker: None,
+    avoids_ties: false,
 };
 
 /// The number of a client's request. Each attempt has the same one.
@@ -267,8 +268,8 @@ impl World {
 
     /// Carries out the outputs of a running replica, and checks them.
     pub(crate) fn flush(&mut self, node: Owner) {
-        let Outputs { writes, sync, messages } = self.with(node, |log, now| log.flush(now));
-        assert_eq!(self.with(node, |log, _| log.faulty_messages()), 0, "a correct owner seems faulty");
+        let Outputs { writes, sync, messages, faulty } = self.with(node, |log, now| log.flush(now));
+        assert_eq!(faulty, [], "a correct owner seems faulty");
         self.count_outputs(node, &writes, &messages);
         for write in &writes {
             if let Write::Commit(entry) = write

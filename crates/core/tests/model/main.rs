@@ -1,174 +1,315 @@
-//! An exhaustive check of changes of the ring: one segment, one key, and a few requests at the same time.
+//! Every order of events in which members learn each other's clocks, while one of them shows anything.
 //!
-//! The simulator samples long schedules in which everything happens at once. This explorer goes through *all* schedules
-//! of a small scenario. It drives the real layouts, claimant, coordinators and replicas, breadth first, through every
-//! order of requests, replies, installs, snapshots and pages. Versions are arbitrary: of two nodes, the one with the
-//! lower version may write first or last. In some scenarios a tombstone is collected. There, each version is above what
-//! its coordinator's clock has seen.
+//! A lock has one holder at a time if no node considers a value expired before its time to live has passed. That
+//! follows from two rules, which are checked in every state, for every node:
 //!
-//! Checked in every state:
+//! - The time by which values have expired is not ahead of the right time, except for a moment.
+//! - The time at which a time to live starts is not behind it.
 //!
-//! - A read at `QUORUM` that starts now can't miss an acknowledged or returned write. This holds for every quorum of
-//!   the newest layout, and even if all nodes lose their unsynced writes.
-//! - A read returns a version at least as new as any that was known when it began. An acknowledged write has a newer
-//!   one. As versions are totally ordered, this is linearizability.
-//! - Each write is acknowledged with a version of its own, also if it has shared a round.
-//! - A read at `ONE` finds what all owners held before the ring began to change.
-//! - No other write takes effect between a conditional write and the record that it replaces.
-//! - A deleted key whose tombstone was collected reads as absent, and no owner keeps anything older.
-//! - No node drops data before it installs a Stable layout.
+//! And the time by which values have expired never goes back, not even when the node restarts. Nor does it fall
+//! behind while the node is down, as long as another node keeps running.
 //!
-//! These rules keep the number of states small:
-//!
-//! - A ballot is one step, taken as soon as the claimant wants it. Nodes then install layouts in any order, and may
-//!   skip some. Lost messages, endless delays, slow nodes and dead nodes are all the same: something that is never
-//!   delivered. So a removed node may be dead from any moment on.
-//! - A reply arrives at once or never, unless [`Bounds::late`] is set. A late reply at the same epoch would say nothing
-//!   else, and at another epoch it is ignored.
-//! - A coordinator's request to its own replica is handled at once, unless [`Bounds::own_late`] is set.
-//! - States whose differences can never matter are merged, see `settle`.
-//!
-//! `THRIFTY_MODEL_DEPTH=2` adds scenarios that take minutes. With 3, replies may be late in all scenarios. Each planted
-//! bug must be found, and the shortest schedule that shows it is printed.
-//!
-//! | file | contents |
-//! | --- | --- |
-//! | `scenario`, `scenarios` | what is explored, and how far |
-//! | `parts`, `coordinators`, `rank` | the real code as automata whose states can be compared |
-//! | `ring`, `world`, `nodes`, `steps` | the ring, what can happen in it, what must hold |
-//! | `collection` | the collection of a tombstone |
-//! | `order` | which write a conditional write must follow |
-//! | `settle` | which states are merged |
-//! | `clocks` | a model of its own, of members' clocks and the expiry of values |
-//! | `transactions` | a model of its own, of a transaction with two keys |
-//! | `explore` | the search, and the schedule of a failure |
-//!
-//! Votes, writes at `ONE`, requests at `ALL`, timeouts, broken links, sequences, second attempts of conditional writes,
-//! expiring records and writes of several keys are left out on purpose. `transactions` has its own bounds.
+//! A second model suspends all machines, which is a step of all clocks. The ring's time must not take it, not even when
+//! a node restarts. A time to live still starts at the right date, and the wrong clock doesn't prolong it.
 
-mod clocks;
-mod collection;
-mod coordinators;
-mod explore;
-mod nodes;
-mod order;
-mod parts;
-mod rank;
-mod ring;
-mod scenario;
-mod scenarios;
-mod settle;
-mod steps;
-mod transactions;
-mod world;
+use std::collections::{HashSet, VecDeque};
+use thrifty_core::mutants::{Mutant, planted};
+use thrifty_core::record::wall::{Sent, Time, WallClock};
+use thrifty_core::ring::node::{Moment, NodeId};
 
-use explore::{Explored, explore};
-use scenario::{Bounds, Scenario};
-use scenarios::scenarios;
-use std::time::Instant;
-use thrifty_core::mutants::{Mutant, plant};
+const MINUTE_MS: i64 = 60_000;
 
-fn setting(name: &str, default: usize) -> usize {
-    std::env::var(name).ok().map_or(default, |text| text.parse().expect("a number"))
+/// The right time at the start, in milliseconds since 1970.
+const START_MS: u64 = 1_800_000_000_000;
+
+/// A node's own clock may be so far ahead before it is noticed.
+const TOLERANCE_MS: u64 = 100;
+
+/// How many events follow one another.
+const MOST_EVENTS: usize = 5;
+
+#[derive(Clone, Copy, Debug)]
+enum Event {
+    /// This much time passes.
+    Pass(Moment),
+    /// The clock of the first member is set ahead by so many milliseconds.
+    Set(i64),
+    /// A member sends its clock to another one.
+    Tell(usize, usize),
+    /// The same, but the message is late.
+    Send(usize, usize),
+    /// The late message arrives.
+    Arrive,
+    /// A member restarts, and exchanges clocks with the others.
+    Restart(usize),
+    /// One of the first two members restarts after a while, just when the third one dies.
+    Return(usize),
+    /// All machines wake from a suspension, which their steady clocks have missed. The numbers are its length, and how
+    /// far the wall clock of the first member is then ahead, in milliseconds.
+    Wake(u64, i64),
 }
 
-fn depth() -> usize {
-    setting("THRIFTY_MODEL_DEPTH", 1)
+/// Which events happen, besides messages.
+#[derive(Clone, Copy, PartialEq, Debug)]
+enum Model {
+    Restarts,
+    Suspensions,
 }
 
-fn bounds(scenario: &Scenario) -> Bounds {
-    let late = depth() > 2;
-    let states = setting("THRIFTY_MODEL_STATES", 50_000_000);
-    Bounds { doubles: 1, late, own_late: scenario.own_late || late, check_drops: true, states }
+#[derive(Clone, Debug)]
+struct Node {
+    clock: WallClock,
+    /// The latest time by which it has said that values have expired.
+    expired_ms: u64,
+}
+
+#[derive(Clone, Debug)]
+struct Ring {
+    model: Model,
+    now: Moment,
+    /// The time that the steady clocks have missed.
+    missed_ms: u64,
+    /// How far the first member's clock is ahead.
+    off_ms: i64,
+    members: usize,
+    /// Whether a node has restarted. That doesn't know at once which clock is fast, so it may prolong a time to live.
+    has_restarted: bool,
+    /// The members that are alive.
+    nodes: Vec<Node>,
+    /// A late message: its sender, its receiver, and the clock that it carries.
+    late: Option<(usize, usize, Sent)>,
+}
+
+fn id(node: usize) -> NodeId {
+    NodeId(node as u128 + 1)
+}
+
+impl Ring {
+    fn new(model: Model, count: usize) -> Self {
+        let node = Node { clock: WallClock::new(START_MS, Moment::ZERO, 0, 0), expired_ms: 0 };
+        let mut ring = Ring {
+            model,
+            now: Moment::ZERO,
+            missed_ms: 0,
+            off_ms: 0,
+            members: count,
+            has_restarted: false,
+            nodes: vec![node; count],
+            late: None,
+        };
+        (0..count).for_each(|node| ring.exchange(node));
+        ring
+    }
+
+    fn right_ms(&self) -> u64 {
+        START_MS + self.missed_ms + self.now.as_millis() as u64
+    }
+
+    fn wall_ms(&self, node: usize) -> u64 {
+        self.right_ms().saturating_add_signed(if node == 0 { self.off_ms } else { 0 })
+    }
+
+    fn others(&self, node: usize) -> Vec<usize> {
+        (0..self.nodes.len()).filter(|other| *other != node).collect()
+    }
+
+    fn exchange(&mut self, node: usize) {
+        for other in self.others(node) {
+            self.tell(other, node);
+            self.tell(node, other);
+        }
+    }
+
+    fn tell(&mut self, from: usize, to: usize) {
+        let sent = self.send(from);
+        self.hear(from, to, sent);
+    }
+
+    fn send(&mut self, from: usize) -> Sent {
+        let wall_ms = self.wall_ms(from);
+        self.nodes[from].clock.to_send(wall_ms, self.now, false)
+    }
+
+    fn hear(&mut self, from: usize, to: usize, sent: Sent) {
+        let wall_ms = self.wall_ms(to);
+        let Some(Node { clock, .. }) = self.nodes.get_mut(to) else { return };
+        clock.heard(id(from), sent, wall_ms, self.now);
+    }
+
+    /// The time by which a node starts a time to live. If it doesn't know the time, it asks first, and these members
+    /// answer.
+    fn start_time(&self, node: usize, answering: impl Iterator<Item = usize>) -> Time {
+        let mut ring = self.clone();
+        for other in answering {
+            if !ring.nodes[node].clock.knows_time() {
+                let sent = ring.send(other);
+                ring.hear(other, node, Sent { asked: Some(self.now), ..sent });
+            }
+        }
+        let clock = &mut ring.nodes[node].clock;
+        clock.stopped_asking(self.now);
+        clock.time(self.wall_ms(node), self.now, false)
+    }
+
+    fn events(&self) -> Vec<Event> {
+        let mut events = [1, 11].map(|seconds| Event::Pass(Moment::from_secs(seconds))).to_vec();
+        let offs_ms = [-2 * 1_440 * MINUTE_MS, -5 * MINUTE_MS, 0, 5 * MINUTE_MS];
+        events.extend(offs_ms.map(Event::Set));
+        events.extend(self.late.map(|_| Event::Arrive));
+        match self.model {
+            Model::Restarts => {
+                events.extend([0, 1].map(Event::Return));
+                events.extend((0..self.nodes.len()).map(Event::Restart));
+            }
+            Model::Suspensions if self.missed_ms > 0 => events.push(Event::Restart(1)),
+            Model::Suspensions => {
+                for length_ms in [10 * MINUTE_MS, 480 * MINUTE_MS] {
+                    // The last clock has missed the suspension.
+                    let offs_ms = [self.off_ms, self.off_ms - 5 * MINUTE_MS, self.off_ms - length_ms];
+                    events.extend(offs_ms.map(|off_ms| Event::Wake(length_ms.unsigned_abs(), off_ms)));
+                }
+            }
+        }
+        for node in 0..self.nodes.len() {
+            for other in self.others(node) {
+                events.push(Event::Tell(node, other));
+                events.extend(self.late.is_none().then_some(Event::Send(node, other)));
+            }
+        }
+        events
+    }
+
+    fn happens(&mut self, event: Event) {
+        match event {
+            Event::Pass(time) => self.now += time,
+            Event::Set(off_ms) => self.off_ms = off_ms,
+            Event::Tell(from, to) => self.tell(from, to),
+            Event::Send(from, to) => self.late = Some((from, to, self.send(from))),
+            Event::Arrive => {
+                if let Some((from, to, sent)) = self.late.take() {
+                    self.hear(from, to, sent);
+                }
+            }
+            Event::Restart(node) => {
+                let saved_ms =
+                    if planted(Mutant::ExpiryNotDurable) { 0 } else { self.nodes[node].expired_ms };
+                let last_ms = self.right_ms();
+                self.has_restarted = true;
+                self.nodes[node].clock = WallClock::new(self.wall_ms(node), self.now, last_ms, saved_ms);
+                // Its connections are new.
+                self.late = self.late.filter(|(_, to, _)| *to != node);
+                self.exchange(node);
+            }
+            Event::Return(node) => {
+                self.now += Moment::from_secs(11);
+                self.nodes.truncate(2);
+                self.happens(Event::Restart(node));
+            }
+            Event::Wake(length_ms, off_ms) => {
+                let before_ms = self.wall_ms(0);
+                (self.missed_ms, self.off_ms) = (length_ms, off_ms);
+                // A node whose clocks both have missed the suspension can learn of it only from the others.
+                if self.wall_ms(0) <= before_ms {
+                    self.others(0).into_iter().for_each(|other| self.tell(other, 0));
+                }
+            }
+        }
+    }
+
+    /// The rule that the nodes' present times break, if any.
+    fn judge(&mut self) -> Option<String> {
+        let right_ms = self.right_ms();
+        for node in 0..self.nodes.len() {
+            let wall_ms = self.wall_ms(node);
+            let others: Vec<NodeId> = (0..self.members).filter(|other| *other != node).map(id).collect();
+            let Node { clock, expired_ms } = &mut self.nodes[node];
+            clock.review(wall_ms, self.now, right_ms, &others);
+            let time = clock.time(wall_ms, self.now, false);
+            // The steady clocks say how long a time to live has lasted.
+            let steady_ms = right_ms - self.missed_ms;
+            if time.now_ms > steady_ms + TOLERANCE_MS {
+                return Some(format!("values expire {} ms early at {node}", time.now_ms - steady_ms));
+            }
+            if time.now_ms + TOLERANCE_MS < steady_ms {
+                return Some(format!("values expire {} ms late at {node}", steady_ms - time.now_ms));
+            }
+            if time.now_ms < *expired_ms {
+                return Some(format!("what has expired returns at {node}"));
+            }
+            *expired_ms = time.now_ms;
+            let others = || self.others(node).into_iter();
+            let starts = match self.model {
+                // Without a suspension, the time is right even before the node has asked.
+                Model::Restarts => [time, self.start_time(node, others())],
+                Model::Suspensions => {
+                    [self.start_time(node, others()), self.start_time(node, others().rev())]
+                }
+            };
+            for start in starts {
+                let start_ms = start.date_ms(start.latest_ms);
+                if start_ms < right_ms {
+                    return Some(format!("a time to live starts {} ms early at {node}", right_ms - start_ms));
+                }
+                if self.model == Model::Suspensions
+                    && !self.has_restarted
+                    && start_ms > right_ms + TOLERANCE_MS
+                {
+                    return Some(format!("a time to live starts {} ms late at {node}", start_ms - right_ms));
+                }
+            }
+        }
+        None
+    }
+}
+
+/// Goes through all orders of events in a ring of `count` members. Returns the number of states, and the shortest order
+/// that breaks a rule.
+fn explore(model: Model, count: usize) -> (usize, Option<String>) {
+    let (mut open, mut seen) = (VecDeque::from([(Ring::new(model, count), Vec::new())]), HashSet::new());
+    while let Some((mut ring, events)) = open.pop_front() {
+        if let Some(why) = ring.judge() {
+            return (seen.len(), Some(format!("{why} after {events:?}")));
+        }
+        if events.len() < MOST_EVENTS && seen.insert(format!("{ring:?}")) {
+            for event in ring.events() {
+                let (mut next, mut events) = (ring.clone(), events.clone());
+                next.happens(event);
+                events.push(event);
+                open.push_back((next, events));
+            }
+        }
+    }
+    (seen.len(), None)
 }
 
 #[test]
-fn no_schedule_loses_a_write() {
-    let only = std::env::var("THRIFTY_MODEL_ONLY").unwrap_or_default();
-    for scenario in scenarios(depth()) {
-        if !scenario.name.contains(&only) {
-            continue;
-        }
-        let begun = Instant::now();
-        let Explored { states, steps, depth, ends, whole, failure } = explore(&scenario, bounds(&scenario));
-        let seconds = begun.elapsed().as_secs_f64();
+fn one_clock_neither_ends_a_lock_early_nor_brings_back_what_has_expired() {
+    for count in [2, 3] {
+        let (states, failure) = explore(Model::Restarts, count);
+        eprintln!("{count} clocks: {states} states");
+        assert_eq!(failure, None);
+    }
+}
+
+#[test]
+fn time_to_live_starts_at_the_right_time_after_a_suspension() {
+    let (states, failure) = explore(Model::Suspensions, 3);
+    eprintln!("{states} states");
+    assert_eq!(failure, None);
+}
+
+#[test]
+fn mistakes_with_clocks_are_found() {
+    use thrifty_core::mutants::plant;
+    let of_clocks = Mutant::CLOCKS.map(|mutant| (mutant, Model::Restarts));
+    for (mutant, model) in of_clocks.into_iter().chain(Mutant::SUSPENSIONS.map(|it| (it, Model::Suspensions)))
+    {
+        plant(Some(mutant));
+        let (states, failure) = explore(model, 3);
+        plant(None);
         eprintln!(
-            "{:<55} {states:>8} states, {steps:>9} steps, {ends:>4} ends, depth {depth:>2}, {seconds:.1} s",
-            scenario.name
+            "{mutant:?}, after {states} states: {}",
+            failure.unwrap_or_else(|| panic!("{mutant:?} is not found"))
         );
-        if let Some(story) = failure {
-            panic!("{}: {story}", scenario.name);
-        }
-        assert!(whole, "{}: the limit of states was reached", scenario.name);
     }
-}
-
-/// Plants a bug, and explores the scenario of this name until a check fails.
-fn explore_with(mutant: Mutant, name: &str) -> Explored {
-    plant(Some(mutant));
-    let scenario = scenarios(1).into_iter().find(|scenario| scenario.name == name).expect("a scenario");
-    // Data that is dropped too early must be found by its consequences.
-    let explored = explore(&scenario, Bounds { check_drops: false, ..bounds(&scenario) });
-    plant(None);
-    explored
-}
-
-fn finds(mutant: Mutant, name: &str) {
-    let explored = explore_with(mutant, name);
-    let story = explored.failure.unwrap_or_else(|| panic!("{mutant:?} is not found"));
-    eprintln!("{mutant:?}, after {} states of {name}: {story}", explored.states);
-}
-
-/// A bug that consists of two mistakes is found, but neither mistake alone, because each guard makes up for the other.
-fn finds_only_together(mutant: Mutant, name: &str) {
-    finds(mutant, name);
-    for part in mutant.parts() {
-        let Explored { whole, failure, .. } = explore_with(*part, name);
-        assert!(whole && failure.is_none(), "{part:?} alone is found: {}", failure.unwrap_or_default());
-    }
-}
-
-macro_rules! mutants {
-    ($($test:ident: $finds:ident $mutant:ident in $scenario:literal,)*) => {
-        mod mutants {
-            $(#[test]
-            fn $test() {
-                super::$finds(super::Mutant::$mutant, $scenario);
-            })*
-        }
-    };
-}
-
-mutants! {
-    unfenced_writes: finds UnfencedWrites in "{A,B,C} to {A,B,D}, two writes",
-    unfenced_reads: finds UnfencedReads in "{A,B,C} to {A,B,D}, a write and a read",
-    snapshot_before_install: finds SnapshotBeforeInstall in "{A,B,C} to {A,B,D}, two writes",
-    dual_writes_old_set_only: finds DualWritesOldSetOnly in "{A,B,C} to {A,B,D}, two writes",
-    read_new_before_synced: finds ReadNewBeforeSynced in "{A,B,C} to {A,B,D}, two writes",
-    dropped_before_stable: finds DroppedBeforeStable in "{A,B,C} to {A,B}, C slow or dead",
-    read_without_write_back: finds ReadWithoutWriteBack in "{A,B} to {A,B,C}, aborted once",
-    superseded_counts_as_accepted: finds SupersededCountsAsAccepted in "{A} to {A,B}, aborted once",
-    accepts_added_across_epochs: finds AcceptsAddedAcrossEpochs in "{A,B} to {A,B,C}, aborted once",
-    unsynced_reported: finds UnsyncedReported in "{A} to {A,B}, a crash",
-    newer_epochs_served: finds NewerEpochsServed in "a segment is lost and regained, a write",
-    read_knowledge_kept: finds ReadKnowledgeKept in "a segment is lost and regained, a read",
-    gathered_unsynced: finds GatheredUnsynced in "{A,B,C} to {A,B,D}, a write, a crash",
-    dual_reads_next_owners: finds DualReadsNextOwners in "{A,B,C} to {A,B,D}, aborted once, reads at ONE",
-    read_new_left_early_and_absent_by_read_set: finds_only_together ReadNewLeftEarlyAndAbsentByReadSet in "{A,B,C} to {A,B,D}, B writes, A reads",
-    dual_reads_next_owners_and_absent_by_read_set: finds_only_together DualReadsNextOwnersAndAbsentByReadSet in "{A,B,C} to {A,B,D}, a write and a read",
-    newcomers_always_suffice: finds NewcomersAlwaysSuffice in "three replicas to one, aborted once",
-    equal_answered_unsynced: finds EqualAnsweredUnsynced in "{A,B,C} to {A,B,D}, a write, a crash",
-    leftovers_merged: finds LeftoversMerged in "{A} to {A,B}, aborted, a delete, collected",
-    late_pages_merged: finds LatePagesMerged in "{A,B,C}, a late write and a delete, collected",
-    late_after_collection: finds LateAfterCollection in "{A,B,C}, a late write and a delete, collected",
-    collected_unconfirmed: finds CollectedUnconfirmed in "{A,B,C}, a late write and a delete, collected",
-    collected_before_all_installed: finds_only_together CollectedBeforeAllInstalled in "{A,B,C}, a late write and a delete, collected",
-    confirmed_unsynced: finds ConfirmedUnsynced in "{A,B,C}, a delete, a crash, collected",
-    writes_ignore_locks: finds WritesIgnoreLocks in "{A,B,C}, a write and a conditional one",
-    older_lock_granted: finds OlderLockGranted in "{A,B,C}, two conditional writes and a read",
-    lock_of_one: finds LockOfOne in "{A,B,C}, a write and a conditional one",
-    judged_by_first_grant: finds JudgedByFirstGrant in "{A,B,C}, a write and a conditional delete",
-    locked_collected: finds LockedCollected in "{A,B,C}, a delete, collected, a conditional write",
-    stamp_shared: finds StampShared in "{A,B,C}, a write and a shared round",
-    senders_clock_ignored: finds SendersClockIgnored in "{A,B,C} to {A,C,D}, a delete, collected, D writes",
 }

@@ -269,8 +269,8 @@ impl Checker {
         self.raise_horizon(set, Stamp::MAX);
     }
 
-    /// Notes the records with which a set begins after a forced removal, unless that is known. If the segment `is_whole`,
-    /// they have all committed writes. They may also have some whose outcome was open.
+    /// Notes the records with which a set begins after a forced removal, unless that is known. If the segment
+    /// `is_whole`, they have all committed writes. They may also have some whose outcome was open.
     pub(crate) fn recover(
         &mut self,
         adopted: &Adopted,

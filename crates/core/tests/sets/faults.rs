@@ -1,7 +1,7 @@
 //! A run with random faults. It has three parts:
 //!
-//! 1. **A storm**, in which everything fails and the ring keeps changing. Each seed has its own ring, faults and limits. Some
-//!    have forced removals.
+//! 1. **A storm**, in which everything fails and the ring keeps changing. Each seed has its own ring, faults and
+//!    limits. Some have forced removals.
 //! 2. **A calm**, in which a minority of each set is down. All calls must end soon, and so must a transition.
 //! 3. **A recovery**, in which all members run. All copies must become complete, and keep nothing that is deleted.
 
@@ -139,8 +139,8 @@ fn any_key(cluster: &mut Cluster) -> Bytes {
     cluster.keys[cluster.rng.below(cluster.keys.len() as u64) as usize].clone()
 }
 
-/// Whether each segment has several owners, by the last placement and by that of this node. A tie-breaker may be the only
-/// one that has an entry.
+/// Whether each segment has several owners, by the last placement and by that of this node. A tie-breaker may be the
+/// only one that has an entry.
 fn has_several_owners(cluster: &Cluster, node: NodeId) -> bool {
     [cluster.placement(), &cluster.nodes[&node].placement].into_iter().all(|placement| {
         let segments = placement.layout().segments.all();
@@ -314,7 +314,7 @@ fn make_calls(cluster: &mut Cluster, rates: &Rates) {
     if cluster.rng.chance(rates.deferred_writes) {
         let (node, key) = (any_member(cluster), any_key(cluster));
         let operation = match any_change(cluster, &key).edit {
-            edit @ (Edit::Put { .. } | Edit::Delete) => Operation::Defer(edit, None),
+            edit @ (Edit::Put { .. } | Edit::Delete) => Operation::Defer(edit),
             _ => Operation::ReadAlone,
         };
         cluster.call(node, vec![key], operation);
@@ -403,7 +403,9 @@ fn keeps_majorities_without(cluster: &Cluster, node: NodeId) -> bool {
         |assignment| {
             let nodes = assignment.set.nodes();
             let is_up = |other: &NodeId| *other != node && cluster.nodes[other].is_up();
-            let breaks_tie = placement.tie_breaker(&assignment.set).is_some_and(|owner| is_up(&nodes[owner]));
+            let tie_breaker = placement.tie_breaker(&assignment.set).map(|owner| nodes[owner]);
+            let breaks_tie =
+                tie_breaker.is_some_and(|other| is_up(&other) && !cluster.nodes[&other].is_damaged());
             2 * nodes.iter().filter(|other| is_up(other)).count() + usize::from(breaks_tie) > nodes.len()
         },
     )

@@ -5,10 +5,9 @@ use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use thrifty_core::record::Record;
-use thrifty_core::request::machine::{Action, Machine, Outcome, Terms};
 use thrifty_core::request::question::{Answer, Direction, Question, Stretch};
 use thrifty_core::request::quorum::Consistency;
-use thrifty_core::request::scan::Scan;
+use thrifty_core::request::scan::{Action, Outcome, Scan, Terms};
 use thrifty_core::ring::node::{Liveness, Moment, NodeId};
 use thrifty_core::ring::token::Segment;
 
@@ -96,10 +95,9 @@ impl Cluster {
         let mut scan =
             Scan::start(nodes[0], layout, stretch.clone(), terms, Moment::ZERO, &liveness, &mut actions);
         while let Some(action) = actions.pop() {
-            let Action::Ask(node, epoch, ask) = action else { continue };
-            let question = [Question::new(epoch, Bytes::new(), ask)];
-            let answer = replica(node)
-                .map_or(Answer::Silence, |replica| replica.handle(&question).unwrap().remove(0).into());
+            let Action::Ask(node, epoch) = action else { continue };
+            let question = Question::Page { epoch, stretch: stretch.clone(), allowance: None };
+            let answer = replica(node).map_or(Answer::Silence, |replica| replica.answer(&question).unwrap());
             scan.answered(node, epoch, answer, Moment::ZERO, &mut actions);
         }
         scan

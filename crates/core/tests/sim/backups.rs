@@ -3,18 +3,19 @@
 //! The moment of a backup is that of its first request to lift a barrier. The simulator notes what the checkers know
 //! then, as if the power were cut. Each state of a folder that a restore would accept must be possible after that cut:
 //!
-//! 1. A plain key has a record that was written before, and none older than what was acknowledged or read.
+//! 1. A plain key has a record that was written before, and none older than what was committed.
 //! 2. The deals until then have [one order](crate::serial) that ends with the accounts of the backup.
 //!
-//! In half of the runs, the clocks are days ahead during some backups, and a second ring takes the address of the tool's
-//! node now and then. Neither may leave a trace in later backups. After the run, some backups are [restored](restores).
+//! In half of the runs, the clocks are days ahead during some backups, and a second ring takes the address of the
+//! tool's node now and then. Neither may leave a trace in later backups. After the run, some backups are
+//! [restored](restores).
 //!
 //! A forced removal may lose acknowledged writes, so the backups of such a run are not checked.
 
 mod restores;
 
 use crate::counts::Kind;
-use crate::env::{Env, Index, MS, Packet, SECOND, Timer};
+use crate::env::{Env, Index, MS, Packet, SECOND};
 use crate::node::Process;
 use crate::serial::{self, KEYS};
 use crate::transactions::{account, check_order, value};
@@ -23,7 +24,7 @@ use bytes::Bytes;
 use check::rng::Rng;
 use futures_channel::oneshot;
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use thrifty_core::backup::restore::Origin;
 use thrifty_core::backup::{self, Fallback, Refused, Snapshots, Source, Summary};
@@ -31,7 +32,7 @@ use thrifty_core::record::Record;
 use thrifty_core::record::clock::Clock;
 use thrifty_core::replica::engine::StorageError;
 use thrifty_core::replica::engine::memory::MemoryEngine;
-use thrifty_core::replica::snapshots::{BARRIER, Priority, SnapshotAnswer, SnapshotAsk, SnapshotId};
+use thrifty_core::replica::snapshots::{Priority, SnapshotAnswer, SnapshotAsk, SnapshotId};
 use thrifty_core::replica::{Refusal, Replica};
 use thrifty_core::ring::layout::{Layout, Phase};
 use thrifty_core::ring::node::{Moment, NodeId, RingId};
@@ -86,7 +87,8 @@ pub(crate) struct Backups {
     /// The last moment of each node's tool.
     moments: BTreeMap<Index, Known>,
     published: Vec<Published>,
-    /// The source of [`Mishaps`], and whether this run has any. It is separate, so that runs without them stay the same.
+    /// The source of [`Mishaps`], and whether this run has any. It is separate, so that runs without them stay the
+    /// same.
     luck: Option<(Rng, bool)>,
 }
 
@@ -173,6 +175,8 @@ struct Tool {
     folder: Arc<Mutex<Folder>>,
     /// Whether the next request to lift a barrier is the first one of its attempt.
     awaits_moment: AtomicBool,
+    /// The id for the snapshots of its present attempt.
+    attempt: AtomicU64,
     mishaps: Mishaps,
     /// Whether the second ring answers the next request for snapshots.
     meets_second_ring: AtomicBool,
@@ -193,14 +197,15 @@ pub(crate) async fn run(shell: Arc<Shell>, folder: Arc<Mutex<Folder>>) {
             let longest = env.rng.pick(&[20 * MS, 300 * MS, 4 * SECOND]);
             // A ring that lives for days would have too many.
             let pause = env.rng.below(longest).max(env.plan.duration / 500);
-            let _dropped = done.send((!env.healed).then(|| (pause, Mishaps::draw(env))));
+            let _dropped = done.send((!env.healed).then(|| (pause, env.fresh(), Mishaps::draw(env))));
         });
-        let Ok(Some((pause, mishaps))) = chosen.await else { return };
+        let Ok(Some((pause, number, mishaps))) = chosen.await else { return };
         shell.sleep_until(shell.now() + Moment::from_micros(pause)).await;
         let tool = Tool {
             shell: shell.clone(),
             folder: folder.clone(),
             awaits_moment: AtomicBool::new(false),
+            attempt: AtomicU64::new(number << 32),
             mishaps,
             unchanged: Mutex::default(),
             meets_second_ring: AtomicBool::new(mishaps.meets_second_ring),
@@ -258,7 +263,9 @@ impl backup::Driver for Tool {
         if matches!(ask, SnapshotAsk::Lift(_)) && self.awaits_moment.swap(false, Ordering::Relaxed) {
             self.shell.queue(Process::note_moment);
         }
-        match self.shell.call(node, |ask_id| Packet::Snapshot { ask_id, ask }).await {
+        // Each attempt begins with pings.
+        let fresh = SnapshotId(self.attempt.fetch_add((ask == SnapshotAsk::Ping).into(), Ordering::Relaxed));
+        match self.shell.call(node, move |ask_id| Packet::Snapshot { ask_id, ask, fresh }).await {
             Ok(Packet::OfSnapshot { answer, .. }) => answer,
             _ => Err(Refused::ForNow("no reply".into())),
         }
@@ -354,36 +361,28 @@ impl Process {
     }
 
     /// Answers a backup.
-    pub(crate) fn serve_backup(&mut self, from: Index, ask_id: u64, ask: &SnapshotAsk, env: &mut Env) {
+    pub(crate) fn serve_backup(
+        &mut self,
+        from: Index,
+        ask_id: u64,
+        ask: &SnapshotAsk,
+        fresh: SnapshotId,
+        env: &mut Env,
+    ) {
         if self.replica.is_full() {
             self.replica.drop_large_snapshots();
         }
         let round_trip = self.topology.as_ref().map(|it| it.round_trip()).unwrap_or_default();
-        let answer = self.replica.answer_backup(ask, SnapshotId(env.fresh()), round_trip, env.moment());
+        let answer = self.replica.answer_backup(ask, fresh, round_trip, env.moment());
         let is_read = matches!(ask, SnapshotAsk::Digests(..) | SnapshotAsk::Page(..));
         let answer = answer.map_err(|why| match why {
             Refusal::Storage(StorageError::NoSnapshot { .. }) if is_read => Refused::ForGood(why.to_string()),
             _ => Refused::ForNow(why.to_string()),
         });
         env.note(|| format!("{} answers {from} #{ask_id}: {answer:?}", self.index));
-        if let Ok(SnapshotAnswer::Raised(_)) = answer {
-            self.wake_after((BARRIER + 2 * round_trip).as_micros() as u64, Timer::Barrier, env);
-        }
         env.send(self.index, from, Packet::OfSnapshot { ask_id, answer });
-        self.serve_barred(env);
-    }
-
-    /// Whether a write has to wait. In a server, one that is already on its way to the engine passes.
-    pub(crate) fn holds_back(&self, env: &mut Env) -> bool {
-        self.replica.barrier_until().is_some_and(|until| env.moment() < until) && env.rng.chance(980)
-    }
-
-    /// Serves the writes that have waited, unless the barrier still stands.
-    pub(crate) fn serve_barred(&mut self, env: &mut Env) {
-        if self.replica.barrier_until().is_none_or(|until| until <= env.moment()) {
-            for (from, ask_id, question) in std::mem::take(&mut self.barred) {
-                self.serve(from, ask_id, question, env);
-            }
+        if self.replica.pauses_writes(env.moment()) {
+            env.count(Kind::Barrier);
         }
     }
 }

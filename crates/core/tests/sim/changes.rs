@@ -1,4 +1,4 @@
-//! Changes of a calm ring with logs: how long they hold up a request, and that they end although members are dead.
+//! Changes of a calm ring: how long they hold up a request, and that they end although members are dead.
 
 use crate::client::{Command, Reply, Wish};
 use crate::cluster::Cluster;
@@ -30,11 +30,10 @@ fn rings(nodes: usize, replicas: u16) -> impl Iterator<Item = Cluster> {
         segments: 16,
         delay: MS,
         sync_delay: 2 * MS,
-        repeats: Repeats { notes: 1_000, breaks: 0, by_clients: 0 },
+        repeats: Repeats { breaks: 0, by_clients: 0 },
         ..plan
     };
-    let is_traced = crate::setting("THRIFTY_SIM_TRACE", 0) > 0;
-    let clusters = (0..).map(move |seed| Cluster::with_plan(&calm(seed), is_traced, sized));
+    let clusters = (0..).map(move |seed| Cluster::with_plan(&calm(seed), false, sized));
     clusters.filter(|cluster| cluster.env.plan.theme != Theme::Veterans).take(crate::seeds() as usize)
 }
 
@@ -106,14 +105,12 @@ impl Cluster {
 fn check(nodes: usize, replicas: u16, story: impl Fn(&mut Cluster) -> Result<(), String>) {
     for mut cluster in rings(nodes, replicas) {
         if let Err(why) = cluster.write_all_keys().and_then(|()| story(&mut cluster)) {
-            cluster.env.trace.tail.iter().for_each(|line| eprintln!("{line}"));
             panic!("{nodes} nodes, seed {}: {why}", cluster.schedule.seed);
         }
     }
 }
 
 #[test]
-#[cfg_attr(not(feature = "log"), ignore = "no test, but with the feature `log`")]
 fn a_join_and_a_leave_hold_up_no_request_for_long() {
     for nodes in [3, 5] {
         check(nodes, 3, |cluster| {
@@ -128,7 +125,6 @@ fn a_join_and_a_leave_hold_up_no_request_for_long() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "log"), ignore = "no test, but with the feature `log`")]
 fn the_dead_half_of_an_even_set_is_removed_without_force() {
     for (nodes, replicas) in [(3, 2), (5, 4)] {
         check(nodes, replicas, |cluster| {
@@ -139,7 +135,6 @@ fn the_dead_half_of_an_even_set_is_removed_without_force() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "log"), ignore = "no test, but with the feature `log`")]
 fn a_read_new_whose_new_set_has_no_majority_ends_by_force() {
     check(3, 2, |cluster| {
         cluster.join();

@@ -1,6 +1,6 @@
 //! The workload: a few clients, each of which sends one request after the other, or several for one key at once.
 //!
-//! A client sends a request to a random live node, which is rarely the coordinator, and waits for the reply or its
+//! A client sends a request to a random live node, which is rarely the leader, and waits for the reply or its
 //! timeout. It never retries, but some clients [repeat](crate::repeats) their writes.
 
 use crate::coordinator::Outcome;
@@ -30,8 +30,6 @@ pub(crate) enum Wish {
     Increment,
     /// A [program](crate::programs).
     Run,
-    /// Unlocks the key. Only the collector does this.
-    Unlock,
 }
 
 /// One request of a client.
@@ -57,7 +55,6 @@ impl Command {
         let edit = match wish {
             Wish::Get | Wish::Scan => return Operation::Get,
             Wish::Run => return Operation::Run(self.number.to_string().into()),
-            Wish::Unlock => return Operation::Unlock,
             Wish::Put | Wish::PutIf | Wish::Lock => {
                 Edit::Put { value: self.number.to_string().into(), content_type: String::new(), ttl }
             }
@@ -145,8 +142,8 @@ fn command(env: &mut Env, key: Option<usize>) -> Command {
         0..5 => Wish::Put,
         _ => Wish::Get,
     };
-    // After the faults, most requests are reads. Writes would replace every key, and no difference would be left to
-    // repair.
+    // After the faults, most requests are reads. Writes would replace every key, and no owner would have to
+    // catch up.
     let wish = if env.healed && env.rng.chance(950) { Wish::Get } else { wish };
     let scans = wish == Wish::Get && env.plan.scans > 0 && env.rng.chance(env.plan.scans);
     let wish = if scans { Wish::Scan } else { wish };

@@ -38,18 +38,8 @@ const MOST_EVENTS: u64 = 3_000_000;
 
 /// The owners of a key, in the order in which they get its requests until one of them fails.
 pub(crate) fn owners_in_order(layout: &Arc<Layout>, key: &[u8]) -> Vec<Index> {
-    let segment = layout.segment(key);
-    if layout.has_logs() {
-        return Placement::new(layout.clone())
-            .home(segment)
-            .set
-            .nodes()
-            .iter()
-            .copied()
-            .map(index_of)
-            .collect();
-    }
-    layout.coordinators(segment).into_iter().map(index_of).collect()
+    let placement = Placement::new(layout.clone());
+    placement.home(layout.segment(key)).set.nodes().iter().copied().map(index_of).collect()
 }
 
 /// A place for a node, and what remains of it while no process runs.
@@ -228,10 +218,10 @@ impl Cluster {
         self.env.gossip.turned(index, false, self.env.now);
     }
 
-    /// Ends a process that has the time to save its clock.
+    /// Ends a process that first hands over the sets that it leads.
     pub(crate) fn stop(&mut self, index: Index) {
         if let Some(process) = &mut self.seats[index].process {
-            process.disk.mark = process.replica.clock().lower_mark();
+            process.hand_over(&mut self.env);
         }
         self.crash(index);
     }
@@ -268,7 +258,7 @@ impl Cluster {
             }
             Ended::AllStop => {
                 self.env.count(Kind::AllStop);
-                process.sync(&mut self.env);
+                process.sync();
                 seat.disk = Some(process.disk);
                 seat.wants_out = false;
                 self.restart_later(index, 2 * SECOND);
@@ -522,25 +512,23 @@ impl Cluster {
             // A client may give up long before the coordinator does.
             self.env.after(command.patience.min(LONGEST_WAIT), Event::GivenUp(command.number));
         }
-        let rival = self.rival(node, burst.commands[0]);
-        let node = rival.unwrap_or(node);
+        let node = self.direct_owner(node, burst.commands[0]).unwrap_or(node);
         let seat = &mut self.seats[node];
         // A request to a paused node is lost: its client does not wait that long.
         if let Some(process) = seat.process.as_mut().filter(|_| seat.paused_until <= self.env.now) {
-            process.submit(burst, rival.is_some(), &mut self.env);
+            process.submit(burst, &mut self.env);
             process.drain(&mut self.env);
             self.handle_end(node);
         }
     }
 
-    /// Now and then any owner of the key, which then coordinates the request. So two owners may write a key at once, as
-    /// they do when nodes disagree about liveness.
-    fn rival(&mut self, node: Index, command: Command) -> Option<Index> {
+    /// Now and then any owner of the key, as a client that knows the layout would choose.
+    fn direct_owner(&mut self, node: Index, command: Command) -> Option<Index> {
         let (env, layout) = (&mut self.env, self.seats[node].process.as_ref()?.layout());
-        if env.healed || command.wish == Wish::Scan || !env.rng.chance(env.plan.raced) {
+        if env.healed || command.wish == Wish::Scan || !env.rng.chance(env.plan.direct) {
             return None;
         }
-        env.count(Kind::Raced);
+        env.count(Kind::Direct);
         let owners = layout.coordinators(layout.segment(&env.plan.keys[command.key]));
         Some(index_of(env.rng.pick(&owners)))
     }

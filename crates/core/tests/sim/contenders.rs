@@ -1,6 +1,7 @@
 //! Clients that want one lock, and what must always hold for them: the lock has one holder, and tokens grow.
 //!
-//! They don't renew the lock. A holder counts its time to live from its request, plus the time that the node has waited.
+//! They don't renew the lock. A holder counts its time to live from its request, plus the time that the node has
+//! waited.
 
 use crate::client::choose;
 use crate::cluster::Cluster;

@@ -6,11 +6,10 @@
 use crate::client::{Burst, Command, Reply, Wish};
 use crate::counts::Kind;
 use crate::env::{Env, Event, Index, MS, Micros, Packet, Timer, index_of};
+use crate::executor::{Driver, memory_without};
 use crate::node::Process;
-use crate::programs;
 use crate::queues;
 use crate::repeats;
-use crate::rounds::Rounds;
 use crate::scans::Scan;
 use crate::stragglers::Straggler;
 use crate::transactions;
@@ -21,25 +20,21 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
-use thrifty_core::USES_LOG;
 use thrifty_core::coordinator::{
-    self, Client, Coordinator, Declined, Draft, Ended, Failure, Frame, Input, Limit, MemoryLimits, Need, Now,
-    Operation, Request, RequestId, RoundId, Submitted, Ticket, TraceId, Waiter, WorkflowId,
+    self, Client, Coordinator, Draft, Ended, Failure, Frame, Input, Limit, Need, Now, Operation, Request,
+    RequestId, Submitted, Ticket, TraceId, Waiter, WorkflowId,
 };
 use thrifty_core::mutants::{Mutant, planted};
+use thrifty_core::record::Record;
 use thrifty_core::record::clock::wall_ms;
-use thrifty_core::record::{Record, Version};
-use thrifty_core::repeat::label::Labelled;
 use thrifty_core::request::deadline::time_left;
-use thrifty_core::request::judge::Judging;
-use thrifty_core::request::question::{Answer, Ask, Question};
+use thrifty_core::request::question::Answer;
 use thrifty_core::request::quorum::Consistency;
-use thrifty_core::request::update::Writing;
 use thrifty_core::ring::layout::Layout;
 use thrifty_core::ring::node::{Liveness, Moment, NodeId};
 
-/// How long a node tries to unlock a key for the collector.
-const UNLOCKED_WITHIN: Micros = 500 * MS;
+/// How long a node looks for a good copy of a damaged value.
+const LOOK_UP_TIMEOUT: Micros = 500 * MS;
 
 /// More than any clock that nodes follow can be off, in milliseconds.
 const DAY_MS: u64 = 86_400_000;
@@ -98,12 +93,10 @@ impl Waiter for Caller {
     }
 }
 
-/// A request on its way to a coordinator.
+/// A request on its way to an owner.
 #[derive(Clone, Debug)]
 pub(crate) struct Forward {
     ask_id: u64,
-    /// `None` if the checker doesn't follow its rounds.
-    command: Option<Command>,
     pub(crate) request: Arc<Request>,
     timeout: Duration,
     /// All steady clocks are the same here, so this is the latest deadline that a real sender could name.
@@ -131,22 +124,19 @@ pub(crate) struct Requests {
     /// What the node is busy providing.
     needs: Vec<Need>,
     /// The programs that it is busy running.
-    judgings: BTreeMap<RoundId, Judging>,
     drafts: BTreeMap<WorkflowId, Box<Draft>>,
-    rounds: Rounds,
     stepped_at: Micros,
 }
 
 impl Requests {
-    pub(crate) fn new(me: NodeId, life: u32, layout: Arc<Layout>, memory: MemoryLimits) -> Self {
-        let (inputs, asked, forwarded, needs, judgings, drafts, rounds, stepped_at) = Default::default();
-        let mut coordinator = Coordinator::new(me, layout, life.into());
-        coordinator.limit_memory(memory);
-        Requests { coordinator, inputs, asked, forwarded, needs, judgings, drafts, rounds, stepped_at }
+    pub(crate) fn new(me: NodeId, life: u32, layout: Arc<Layout>) -> Self {
+        let (inputs, asked, forwarded, needs, drafts, stepped_at) = Default::default();
+        let coordinator = Coordinator::new(me, layout, life.into());
+        Requests { coordinator, inputs, asked, forwarded, needs, drafts, stepped_at }
     }
 
     pub(crate) fn is_idle(&self) -> bool {
-        self.coordinator.in_flight() == 0 && self.coordinator.is_idle() && self.rounds.is_empty()
+        self.coordinator.is_idle()
     }
 
     /// Queues the answer to a question. It is handled at the end of the current event.
@@ -159,13 +149,6 @@ impl Requests {
     pub(crate) fn forward_ended(&mut self, ask_id: u64, result: Outcome) {
         let Some(Awaited { id, to, .. }) = self.forwarded.remove(&ask_id) else { return };
         self.inputs.push(Input::Results(to, vec![(id, result.map(Box::new))]));
-    }
-
-    /// The programs of a round have run.
-    pub(crate) fn judged(&mut self, round: RoundId) {
-        let Some(judging) = self.judgings.remove(&round) else { return };
-        let judge = if queues::is_queue(&judging.key) { queues::judge } else { programs::run };
-        self.inputs.push(Input::Judged(round, judge(&judging)));
     }
 
     /// The programs of a batch have run.
@@ -197,27 +180,21 @@ impl Requests {
         self.inputs.push(Input::Tick);
     }
 
-    /// Queues a request that the checker doesn't follow.
+    /// Queues a request that the history doesn't follow.
     pub(crate) fn submit(&mut self, submitted: Submitted<Caller>) {
         self.inputs.push(Input::Requests(vec![submitted]));
     }
 
-    /// Queues a request under a trace id of its own, by which the checker follows its rounds on this node.
-    pub(crate) fn follow(&mut self, command: Command, mut submitted: Submitted<Caller>, env: &mut Env) {
-        if USES_LOG {
-            Arc::make_mut(&mut submitted.request).trace = TraceId::new(command.number.into());
-            return self.submit(submitted);
-        }
-        let trace = TraceId::new(env.fresh().into()).expect("numbers start at 1");
-        Arc::make_mut(&mut submitted.request).trace = Some(trace);
-        self.rounds.follow(trace, command, submitted.limit);
+    /// Queues a request whose trace id is its number. The history finds its receipt by that.
+    pub(crate) fn follow(&mut self, command: Command, mut submitted: Submitted<Caller>) {
+        Arc::make_mut(&mut submitted.request).trace = TraceId::new(command.number.into());
         self.submit(submitted);
     }
 }
 
 impl Process {
     /// Takes the requests of a client.
-    pub(crate) fn submit(&mut self, burst: &Burst, coordinate_here: bool, env: &mut Env) {
+    pub(crate) fn submit(&mut self, burst: &Burst, env: &mut Env) {
         let sequence = burst.is_sequence.then_some(burst.commands[0].number);
         let mut follows = None;
         for &command in &burst.commands {
@@ -228,18 +205,15 @@ impl Process {
                 continue;
             }
             let account = env.checker.account(self.layout().ring, command.key);
-            let operation = match env.watched.get(&command.number) {
-                Some(&(optimistic, _)) => Operation::GetRecord { optimistic },
-                None => command.operation(env.checker.newest_of(account)),
+            let operation = if env.watched.contains_key(&command.number) {
+                Operation::GetRecord
+            } else {
+                command.operation(env.checker.newest_of(account))
             };
-            match USES_LOG {
-                true => env.history.submitted(command, operation.clone(), follows, env.checker.time()),
-                false => env.results.submitted(command.number, operation.clone(), follows),
-            }
+            env.history.submitted(command, operation.clone(), follows, env.checker.time());
             follows = sequence.and(Some(command.number));
-            let request = Request { coordinate_here, ..command.request(operation, env) };
-            let is_origin =
-                !burst.is_sequence && !coordinate_here && env.rng.chance(env.plan.repeats.by_clients);
+            let request = command.request(operation, env);
+            let is_origin = !burst.is_sequence && env.rng.chance(env.plan.repeats.by_clients);
             if is_origin
                 && !request.reads()
                 && command.consistency == Consistency::Quorum
@@ -250,46 +224,27 @@ impl Process {
             }
             let submitted = Caller::Client(command).submits(request, env.moment() + timeout);
             let limit = if burst.is_sequence { Limit::Backpressure(timeout) } else { submitted.limit };
-            self.requests.follow(command, Submitted { sequence, limit, ..submitted }, env);
+            self.requests.follow(command, Submitted { sequence, limit, ..submitted });
         }
     }
 
     /// Takes a request that another node has forwarded, unless it is a write that comes too late.
     pub(crate) fn forwarded(&mut self, from: Index, forward: Forward, env: &mut Env) {
-        let Forward { ask_id, command, request, timeout, deadline } = forward;
+        let Forward { ask_id, request, timeout, deadline } = forward;
         let left = if request.reads() { Some(timeout) } else { time_left(timeout, deadline, env.moment()) };
         let Some(left) = left else {
             env.count(Kind::ForwardedLate);
             let result = Err(Failure::PassedBack(self.layout().epoch));
             return env.send(self.index, from, Packet::Done { ask_id, result });
         };
-        let submitted = Caller::Node(from, ask_id).submits(request, env.moment() + left);
-        match command {
-            Some(command) => self.requests.follow(command, submitted, env),
-            None => self.requests.submit(submitted),
-        }
+        self.requests.submit(Caller::Node(from, ask_id).submits(request, env.moment() + left));
     }
 
-    /// Unlocks or sweeps a key that upkeep has found.
-    pub(crate) fn clean_up(
-        &mut self,
-        key: Bytes,
-        operation: Operation,
-        done: oneshot::Sender<()>,
-        env: &mut Env,
-    ) {
-        let Some(key) = env.plan.keys.iter().position(|known| *known == key) else {
-            let deadline = env.moment() + Duration::from_micros(UNLOCKED_WITHIN);
-            let request = Request::new(key, operation, Consistency::Quorum);
-            return self.requests.submit(Caller::Upkeep(done).submits(request, deadline));
-        };
-        let (consistency, patience) = (Consistency::Quorum, UNLOCKED_WITHIN);
-        let (number, wish) = (env.fresh(), Wish::Unlock);
-        let command = Command { number, key, wish, ttl: None, consistency, fallback: false, patience };
-        let request = command.request(command.operation(None), env);
-        let deadline = env.moment() + Duration::from_micros(patience);
-        env.results.submitted(number, request.operation.clone(), None);
-        self.requests.follow(command, Caller::Upkeep(done).submits(request, deadline), env);
+    /// Reads a key for upkeep. The sets then fetch its value if that is damaged.
+    pub(crate) fn look_up(&mut self, key: Bytes, done: oneshot::Sender<()>, env: &Env) {
+        let deadline = env.moment() + Duration::from_micros(LOOK_UP_TIMEOUT);
+        let request = Request::new(key, Operation::Look(false), Consistency::Quorum);
+        self.requests.submit(Caller::Upkeep(done).submits(request, deadline));
     }
 
     /// The time by which values have expired. It is durable before this node shows that one has.
@@ -311,7 +266,6 @@ impl Process {
         match need {
             Need::Time => self.wall.stopped_asking(self.steady(env)),
             Need::SavedTime => _ = self.expired_ms(env),
-            Need::Mark => self.keep_mark(),
         }
         self.requests.needs.retain(|other| *other != need);
         self.requests.inputs.push(Input::Provided(need));
@@ -348,9 +302,10 @@ impl Process {
                 let links = env.links.as_ref().filter(|_| view.of(id) == Liveness::Up)?;
                 links.is_moving(self.index, index_of(id), env.now).then(|| env.moment())
             },
-            clock: &|| self.replica.clock(),
+            newest_stamp: &|| self.replica.clock().last(),
         };
-        let Requests { coordinator, inputs, rounds, stepped_at, .. } = &mut self.requests;
+        let Requests { coordinator, inputs, stepped_at, .. } = &mut self.requests;
+        coordinator.limit_memory(memory_without(self.executor.as_ref().map_or(0, Driver::held_bytes), env));
         if env.plan.tick > BEAT {
             let beats = (1..=LAST_BEATS).rev().map(|beats| beats * BEAT);
             for ago in beats.filter(|ago| *stepped_at + ago < env.now) {
@@ -368,27 +323,12 @@ impl Process {
             env.checker
                 .fail(format!("{} has the stamp {stamp:x}, which is far ahead of the time", self.index));
         }
-        for ended in &out.ended {
-            if let Caller::Client(command) = ended.waiter {
-                env.results.ends(command);
-            }
-        }
-        rounds.stepped(self.index, layout.ring, time.now_ms, out.traced, env);
+        env.checker.judges_by(self.index, time.now_ms);
         self.executor
             .iter_mut()
             .for_each(|executor| executor.take(out.calls.drain(..), out.answers.drain(..)));
         out.frames.into_iter().for_each(|frame| self.carry(frame, env));
         out.ended.into_iter().for_each(|ended| self.reply(ended, env));
-        for (round, judging) in out.judgings {
-            if let Some(trees) = env.trees.as_ref().filter(|_| !env.plan.keys.contains(&judging.key)) {
-                self.upkeep.spawn(|shell| trees.judge(shell, Some(round), judging));
-                continue;
-            }
-            self.requests.judgings.insert(round, judging);
-            let longest = env.rng.pick(&[MS, MS, MS, 20 * MS, 300 * MS]);
-            let delay = env.program_time(longest);
-            self.wake_after(delay, Timer::Judged(round), env);
-        }
         for (workflow, mut draft) in out.drafts {
             if let Some(trees) = &env.trees {
                 self.upkeep.spawn(|shell| trees.run(shell, workflow, draft));
@@ -423,16 +363,7 @@ impl Process {
         let is_unsent = !is_up && env.rng.chance(100);
         env.counts.add(Kind::Unsent, is_unsent.into());
         // The network treats each question by itself, which covers all that can happen to a batch.
-        let batches = questions.into_batches();
-        for (item, &id) in batches.iter().flat_map(|(batch, tickets)| batch.items().zip(tickets)) {
-            let (question, trace) = (item.question().expect("a valid question"), item.trace);
-            if matches!(question.ask, Ask::WriteBack(_)) && self.requests.rounds.is_read(trace) {
-                env.count(Kind::WriteBack);
-            }
-            question.ask.record().into_iter().for_each(|record| env.deals.sent(&question.key, record));
-            if trace.is_none() {
-                self.report_unlock(&question, env);
-            }
+        for (id, question) in questions {
             let ask_id = env.fresh();
             let on_link = env.links.as_ref().map_or(0, |links| links.round_trip(self.index, index_of(to)));
             let until = env.now + env.plan.ask_timeout + on_link;
@@ -448,62 +379,36 @@ impl Process {
         }
         for forwarded in forwards {
             let (id, request, timeout) = (forwarded.id, Arc::new(forwarded.arrived()), forwarded.left);
-            let (ask_id, command) =
-                (env.fresh(), self.requests.rounds.command(request.trace.filter(|_| !USES_LOG)));
+            let ask_id = env.fresh();
             env.counts.add(Kind::RepeatForwarded, request.window.is_some_and(|it| it.is_repeat).into());
             // Some links break while they wait for the result.
             let breaks = !env.healed && env.rng.chance(env.plan.repeats.breaks);
-            let patience = command.map_or(timeout.as_micros() as Micros, |command| command.patience);
-            let until = env.now + if breaks { env.plan.ask_timeout } else { 2 * patience };
-            if command.is_none() {
-                env.note(|| format!("{} forwards to {} #{ask_id}: {request:?}", self.index, index_of(to)));
-            }
+            let until =
+                env.now + if breaks { env.plan.ask_timeout } else { 2 * timeout.as_micros() as Micros };
+            env.note(|| format!("{} forwards to {} #{ask_id}: {request:?}", self.index, index_of(to)));
             self.requests.forwarded.insert(ask_id, Awaited { id, to, until });
             if is_unsent {
                 self.requests.forward_ended(ask_id, Err(Failure::Unsent));
             } else {
-                let forward = Forward { ask_id, command, request, timeout, deadline: env.moment() + timeout };
+                let forward = Forward { ask_id, request, timeout, deadline: env.moment() + timeout };
                 env.send(self.index, index_of(to), Packet::Forward(forward));
             }
         }
     }
 
-    /// Tells the checker of the record with which a scan's read unlocks a key. It doesn't follow the rounds of those.
-    fn report_unlock(&mut self, question: &Question, env: &mut Env) {
-        let Ask::WriteBack(record) = &question.ask else { return };
-        let Some(key) = env.plan.keys.iter().position(|known| *known == question.key) else { return };
-        let account = env.checker.account(self.layout().ring, key);
-        let label = Labelled::read(question.annex.clone(), record.version);
-        let Some(label) = label.filter(|_| env.checker.written(account, record.version).is_none()) else {
-            return;
-        };
-        let base = label.base.unwrap_or(Version::ABSENT);
-        let writing = Writing { record, base, renews: true, now_ms: self.time(env).now_ms };
-        let begun = env.checker.time();
-        env.checker.updates(account, begun, writing, 0);
-    }
-
     fn reply(&mut self, Ended { request, waiter, result, .. }: Ended<Caller>, env: &mut Env) {
         let result = result.map(|reply| *reply);
-        if let Some(trace) = request.trace.filter(|_| !USES_LOG) {
-            self.requests.rounds.request_ended(self.index, trace, &result, env);
-        }
         match waiter {
             Caller::Client(command) => {
-                env.hears(command, &result);
+                env.check_reply(command, &result);
                 let reply = Reply::of(&result);
-                if let Some((_, found)) =
-                    env.watched.get_mut(&command.number).filter(|_| reply == Reply::Done)
-                {
+                if let Some(found) = env.watched.get_mut(&command.number).filter(|_| reply == Reply::Done) {
                     *found = Some(result.map_or(Record::as_read(None, 0), coordinator::Reply::into_record));
                 }
                 env.after(0, Event::Replied { command: command.number, reply });
             }
             Caller::Origin(command, is_repeat) => repeats::hears(command, is_repeat, &result, env),
             Caller::Node(from, ask_id) => {
-                env.counts.add(Kind::Stalled, (result == Err(Failure::Declined(Declined::Stalled))).into());
-                let is_too_narrow = matches!(result, Err(Failure::Declined(Declined::AboveCeiling(_))));
-                env.counts.add(Kind::AboveCeiling, is_too_narrow.into());
                 env.counts.add(Kind::PassedBack, matches!(result, Err(Failure::PassedBack(_))).into());
                 env.send(self.index, from, Packet::Done { ask_id, result });
             }
@@ -512,10 +417,7 @@ impl Process {
             Caller::Queue(id, _) => self.queue_request_ended(id, result, env),
             Caller::Tree(done) => _ = done.send(result),
             Caller::Deal(id) => transactions::hears(id, &request, &result, env),
-            Caller::Upkeep(done) => {
-                drop(done);
-                env.counts.add(Kind::Swept, (request.operation == Operation::Sweep && result.is_ok()).into());
-            }
+            Caller::Upkeep(done) => drop(done),
         }
     }
 }

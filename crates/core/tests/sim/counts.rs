@@ -5,7 +5,6 @@
 //! zero.
 
 use std::fmt;
-use thrifty_core::USES_LOG;
 
 macro_rules! kinds {
     ($($name:ident = $text:literal,)*) => {
@@ -30,7 +29,6 @@ kinds! {
     Upgrade = "rolling upgrades",
     Killed = "nodes killed for good",
     OperationsLost = "unsynced operations lost",
-    AnswersLost = "unsent replies lost",
     Lost = "messages lost by chance",
     Late = "messages late",
     Doubled = "messages duplicated",
@@ -40,28 +38,23 @@ kinds! {
     Paused = "nodes paused",
     Waited = "events that waited for a paused node",
     Deaf = "messages about layouts withheld from a node",
-    Numb = "requests of coordinators withheld from a node",
+    Numb = "questions and messages of the sets withheld from a node",
     Mistake = "live nodes taken for dead by one",
     Doubt = "live nodes taken for dead by all",
     ClockJump = "wall clocks set",
-    ClockLeap = "wall clocks set by more than the mark covers",
+    ClockLeap = "wall clocks set by minutes or centuries",
     DiskFull = "writes refused by a full disk",
     DiskSlow = "disks slow",
     SlowSync = "syncs on a slow disk",
     DiskHung = "disks hung",
-    Stalled = "requests passed back by a node that waits for its disk or a layout",
-    AboveCeiling = "writes passed back because their window was too narrow",
     LostOnLink = "messages that a narrow or broken link dropped",
     PassedOver = "ticks at which a node passed over a first owner",
     RepeatForwarded = "repeats sent to another node",
-    Repeated = "writes judged again, after their change was sent",
-    Recalled = "writes whose repeat found that they were done",
     InDoubt = "writes whose repeat found no certain fate",
     DiskFailed = "disks failed while in use",
     Wiped = "disks wiped, their nodes back under new ids",
     Rotted = "disks that lost their records",
     ValueLost = "requests that found no good copy of a value",
-    Healed = "lost segments copied again",
     Mended = "damaged values replaced by a good copy",
     Join = "joins requested",
     Leave = "leaves requested",
@@ -84,37 +77,26 @@ kinds! {
     Aborted = "transitions aborted",
     PullBegun = "handoffs begun",
     PullDone = "handoffs done",
-    Resumed = "joins that kept what an earlier attempt had copied",
     PullAgain = "handoffs begun again after a crash",
-    UpkeepLate = "requests of upkeep that timed out",
-    Offered = "records offered by a leaving node",
-    Compared = "comparisons of a segment with another owner",
-    Differing = "comparisons that found a difference",
-    CaughtUp = "records copied by repair",
+    BackupLate = "requests of backups that timed out",
     NoRoom = "times that a puller had no disk space",
-    Stale = "requests with an older epoch",
-    Behind = "requests with a newer epoch",
-    PassedBack = "requests passed back by their coordinator",
-    ForwardedLate = "writes that reached their coordinator too late",
+    Stale = "questions with an older epoch",
+    Behind = "questions with a newer epoch",
+    PassedBack = "requests passed back by an owner",
+    ForwardedLate = "writes that reached an owner too late",
     Unsent = "frames that were never sent",
     Sequence = "sequences of requests",
     Ran = "programs run",
-    Shared = "rounds shared by several writes",
-    Raced = "requests not sent to the first coordinator",
-    WriteBack = "write-backs",
+    Shared = "entries shared by several writes",
+    Direct = "requests sent straight to an owner",
     Deleted = "deletes acknowledged",
-    FoundDeleted = "reads that found a deleted key",
-    FoundExpired = "reads that found an expired record",
-    FoundForgotten = "reads that found nothing after a collection",
-    Collecting = "collecting layouts",
     Users = "changes of the users",
     MoreReplicas = "transitions to more replicas",
     FewerReplicas = "transitions to fewer replicas",
     ReplicasInDual = "changes of the number of replicas while segments move",
     UsersInDual = "changes of the users while segments move",
-    Forgot = "tombstones collected by an owner",
-    ForgotExpired = "expired records collected by an owner",
-    FreedExpired = "expired values freed by an owner",
+    Forgot = "tombstones that a floor covers",
+    ForgotExpired = "expired records that a floor covers",
     AllForgotten = "rings that collected all tombstones in the end",
     Searched = "keys whose history was searched for an order",
     Acked = "writes acknowledged",
@@ -130,12 +112,6 @@ kinds! {
     Unknown = "writes with an unknown outcome",
     Updated = "conditional writes acknowledged",
     Unmet = "conditional writes whose condition did not hold",
-    UpdateWritten = "conditional writes that sent a record",
-    UpdateUnknown = "conditional writes with an unknown outcome",
-    Renewed = "records written again without a change",
-    Unlocked = "reads that had to unlock a key",
-    LeaverUnlocked = "keys unlocked by a leaving node",
-    CollectorUnlocked = "keys unlocked by the collector",
     WatchedChange = "changes reported by watches",
     WatchedExpiry = "expiries reported by watches",
     WatchReset = "watches that began with the current values",
@@ -149,7 +125,7 @@ kinds! {
     TransactionUnmet = "transactions whose condition did not hold",
     Undone = "transactions that failed, nothing done",
     Undecided = "transactions with an unknown outcome",
-    Swept = "decisions swept",
+    Swept = "sweeps of decisions",
     TreeChanged = "changes of collections",
     TreeRenamed = "collections renamed",
     TreeRead = "collections read whole",
@@ -167,7 +143,7 @@ kinds! {
     FolderRefused = "backups refused, because their folder or a peer was of another ring",
     PartReused = "parts of backups that were not read again",
     BackupBegunAgain = "backups that lost their snapshots, and began again",
-    HeldBack = "writes held back by a barrier",
+    Barrier = "requests of backups answered behind a barrier",
     Tried = "tries of consumers",
     Popped = "elements that reached a consumer",
     StreamRead = "reads of streams that found entries",
@@ -194,58 +170,6 @@ kinds! {
 }
 
 impl Kind {
-    /// The events that need logs.
-    const OF_LOGS: [Kind; 9] = [
-        Kind::Entry,
-        Kind::Takeover,
-        Kind::Skip,
-        Kind::Truncated,
-        Kind::Adopted,
-        Kind::Redirected,
-        Kind::Relayed,
-        Kind::Deferred,
-        Kind::OfferTaken,
-    ];
-
-    /// The events that a ring with logs doesn't have.
-    const WITHOUT_LOGS: &[Kind] = &[
-        // Rounds, repair and collection of the per-key executor.
-        Kind::AnswersLost,
-        Kind::DiskFull,
-        Kind::Stalled,
-        Kind::AboveCeiling,
-        Kind::Repeated,
-        Kind::Recalled,
-        Kind::Healed,
-        Kind::Mended,
-        Kind::Resumed,
-        Kind::UpkeepLate,
-        Kind::Offered,
-        Kind::Compared,
-        Kind::Differing,
-        Kind::CaughtUp,
-        Kind::WriteBack,
-        Kind::FoundDeleted,
-        Kind::FoundExpired,
-        Kind::FoundForgotten,
-        Kind::Collecting,
-        Kind::FreedExpired,
-        Kind::UpdateWritten,
-        Kind::UpdateUnknown,
-        Kind::Renewed,
-        Kind::Unlocked,
-        Kind::LeaverUnlocked,
-        Kind::CollectorUnlocked,
-        Kind::Swept,
-        Kind::HeldBack,
-    ];
-
-    /// Whether it can happen with the executor of this build.
-    pub(crate) fn is_possible(self) -> bool {
-        let impossible = if USES_LOG { Kind::WITHOUT_LOGS } else { &Kind::OF_LOGS };
-        !impossible.contains(&self)
-    }
-
     /// The events of the runs with a watch.
     pub(crate) const OF_WATCHES: [Kind; 5] = [
         Kind::WatchedChange,
@@ -303,7 +227,8 @@ impl Kind {
     ];
 
     /// The events that need backups.
-    pub(crate) const OF_BACKUPS: [Kind; 9] = [
+    pub(crate) const OF_BACKUPS: [Kind; 10] = [
+        Kind::BackupLate,
         Kind::BackedUp,
         Kind::BackedUpInTransition,
         Kind::BackedUpWithoutAll,
@@ -312,18 +237,17 @@ impl Kind {
         Kind::FolderRefused,
         Kind::PartReused,
         Kind::BackupBegunAgain,
-        Kind::HeldBack,
+        Kind::Barrier,
     ];
 
     /// The events that are expected where most writes are repeated.
-    pub(crate) const OF_REPEATS: [Kind; 6] =
-        [Kind::DiskHung, Kind::Stalled, Kind::AboveCeiling, Kind::Repeated, Kind::Recalled, Kind::InDoubt];
+    pub(crate) const OF_REPEATS: [Kind; 2] = [Kind::DiskHung, Kind::InDoubt];
 
     /// The events that need operators who change the number of replicas.
     pub(crate) const OF_RESIZING: [Kind; 3] = [Kind::MoreReplicas, Kind::FewerReplicas, Kind::ReplicasInDual];
 
     /// The events that need disks that rot.
-    pub(crate) const OF_ROT: [Kind; 4] = [Kind::Rotted, Kind::ValueLost, Kind::Healed, Kind::Mended];
+    pub(crate) const OF_ROT: [Kind; 3] = [Kind::Rotted, Kind::ValueLost, Kind::Mended];
 
     /// The events that need a ring without data.
     pub(crate) const WITHOUT_DATA: [Kind; 3] = [Kind::WithoutOldOwners, Kind::DataAgain, Kind::BeyondRepair];
@@ -341,11 +265,10 @@ impl Kind {
             | Kind::Dropped
             | Kind::ForcedWrongly
             | Kind::NotFollowed
-            | Kind::ForgotExpired
-            | Kind::FreedExpired => 350,
+            | Kind::ForgotExpired => 350,
             Kind::TreeReadAgain | Kind::RootsListed => 350,
             Kind::DataAgain | Kind::Wiped | Kind::ForcedTwice | Kind::NoRoom | Kind::Followed => 500,
-            Kind::Upgrade | Kind::LeaverUnlocked | Kind::LostUnknown => 4_000,
+            Kind::Upgrade | Kind::LostUnknown => 4_000,
             _ => 200,
         }
     }

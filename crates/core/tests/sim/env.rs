@@ -17,7 +17,6 @@ use crate::links::Links;
 use crate::newcomer::Setup;
 use crate::queues::{self, QueueTimer};
 use crate::redis::{RedisPacket, RedisTimer};
-use crate::results::Results;
 use crate::schedule::{Schedule, Strike};
 use crate::transactions::Deals;
 use crate::trees::Trees;
@@ -28,14 +27,10 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
 use std::fmt::Write as _;
 use std::sync::Arc;
 use thrifty_core::backup::Refused;
-use thrifty_core::coordinator::{MemoryLimits, Need, Request, RoundId, WorkflowId};
+use thrifty_core::coordinator::{MemoryLimits, Need, Request, WorkflowId};
 use thrifty_core::record::wall::Sent;
 use thrifty_core::record::{Record, Version};
-use thrifty_core::replica::SnapshotPage;
-use thrifty_core::replica::collection::DeadKeys;
-use thrifty_core::replica::digest::{Digest, Parts};
-use thrifty_core::replica::handoff::Wanted;
-use thrifty_core::replica::snapshots::{SnapshotAnswer, SnapshotAsk};
+use thrifty_core::replica::snapshots::{SnapshotAnswer, SnapshotAsk, SnapshotId};
 use thrifty_core::request::question::{Answer, Question};
 use thrifty_core::ring::census::Vitals;
 use thrifty_core::ring::joins::Join;
@@ -43,7 +38,7 @@ use thrifty_core::ring::layout::Layout;
 use thrifty_core::ring::membership::Message;
 use thrifty_core::ring::node::{Moment, NodeId, RingId};
 use thrifty_core::ring::segment_set::SegmentSet;
-use thrifty_core::ring::token::{Epoch, Segment};
+use thrifty_core::ring::token::Epoch;
 use thrifty_core::sets;
 use thrifty_core::watch::hint::{Hints, Poll};
 
@@ -89,22 +84,8 @@ pub(crate) enum Packet {
     Ask { ask_id: u64, question: Question },
     /// Its reply.
     Answer { ask_id: u64, answer: Answer },
-    /// Asks for the records of a segment after a key.
-    GetPage { ask_id: u64, epoch: Epoch, wanted: Wanted, after: Option<Bytes> },
-    /// The reply to `GetPage`; `None` for a refusal.
-    Page { ask_id: u64, page: Option<SnapshotPage> },
-    /// Asks which of these segments differ from the receiver's.
-    Compare { ask_id: u64, epoch: Epoch, segments: Vec<(Segment, Digest)> },
-    /// The segments that differ, with the digests of their parts.
-    Compared { ask_id: u64, differing: Vec<(Segment, Parts)> },
-    /// Asks which of these dead records the receiver holds.
-    Confirm { ask_id: u64, epoch: Epoch, garbage: (Segment, DeadKeys) },
-    /// Asks it to remove them, or only whether it has installed the collecting layout.
-    Forget { ask_id: u64, epoch: Epoch, garbage: Option<(Segment, DeadKeys)> },
-    /// The reply to both; `None` for a refusal.
-    Collected { ask_id: u64, held: Option<Vec<bool>> },
     /// A backup asks about a snapshot.
-    Snapshot { ask_id: u64, ask: SnapshotAsk },
+    Snapshot { ask_id: u64, ask: SnapshotAsk, fresh: SnapshotId },
     /// Its reply.
     OfSnapshot { ask_id: u64, answer: Result<SnapshotAnswer, Refused> },
     /// A scan asks an owner for its empty segments.
@@ -136,20 +117,16 @@ pub(crate) enum Timer {
     Tick,
     /// Writes are made durable.
     Sync,
-    /// Segments that other nodes own are dropped.
-    Tidy,
+    /// In a ring that only divides work, the node has pulled its data for the Dual of this epoch.
+    Pulled(Epoch),
     /// Requests and upkeep check their deadlines.
     Deadlines,
     /// The round of a survey with this id times out.
     Survey(u64),
     /// The probe with this id times out.
     Probe(u64),
-    /// A barrier runs out.
-    Barrier,
     /// The node has got what requests wait for.
     Provide(Need),
-    /// The programs of a round have run.
-    Judged(RoundId),
     /// The programs of a batch have run.
     Ran(WorkflowId),
     /// A timer of the executor.
@@ -248,6 +225,8 @@ impl Ord for Scheduled {
 #[derive(Default)]
 pub(crate) struct Trace {
     pub(crate) on: bool,
+    /// Whether each line is printed at once.
+    prints: bool,
     /// The last lines, and how many are kept.
     pub(crate) tail: VecDeque<String>,
     most: usize,
@@ -262,6 +241,9 @@ impl Trace {
         for byte in text.bytes() {
             self.hash = (self.hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
         }
+        if self.prints {
+            eprintln!("{text}");
+        }
         if self.tail.len() >= self.most {
             self.tail.pop_front();
         }
@@ -274,8 +256,7 @@ pub(crate) struct Env {
     pub(crate) now: Micros,
     /// How long all machines were suspended. Their wall clocks show that time, and their steady clocks have missed it.
     pub(crate) suspended_ms: u64,
-    /// Whether replies have their sender's bound of the ring's time. Only the runs that pause machines need it,
-    /// and the seeds in `first_seed_of` were found without it.
+    /// Whether replies have their sender's bound of the ring's time. Only the runs that pause machines need it.
     pub(crate) replies_have_time: bool,
     /// The random numbers of the network, the disks and the nodes.
     pub(crate) rng: Rng,
@@ -289,7 +270,6 @@ pub(crate) struct Env {
     /// `None` in a run without an [operator](crate::operator).
     pub(crate) setup: Option<Setup>,
     pub(crate) checker: Checker,
-    pub(crate) results: Results,
     pub(crate) history: History,
     pub(crate) deals: Deals,
     /// `None` in a run without trees.
@@ -311,16 +291,14 @@ pub(crate) struct Env {
     pub(crate) vitals: BTreeMap<NodeId, Vitals>,
     /// The writes that were acknowledged at `ONE`. Perhaps only one owner has each of them.
     pub(crate) one_has: BTreeSet<Version>,
-    /// The running reads of a watch, whether they are optimistic, and what they have found.
-    pub(crate) watched: BTreeMap<u64, (bool, Option<Record>)>,
+    /// The running reads of a watch, and what they have found.
+    pub(crate) watched: BTreeMap<u64, Option<Record>>,
     /// The results that [contenders](crate::contenders) have not seen yet, by the numbers of their calls.
     pub(crate) lock_answers: BTreeMap<u64, Outcome>,
     pub(crate) counts: Counts,
     pub(crate) trace: Trace,
     /// Set when the healing phase begins. No faults happen from then on.
     pub(crate) healed: bool,
-    /// Whether all upkeep gives way to clients, as in an overload.
-    pub(crate) is_busy: bool,
     queue: BinaryHeap<Reverse<Scheduled>>,
     numbers: u64,
     events: u64,
@@ -369,6 +347,7 @@ impl Env {
             rng = Rng::new(rng.next() ^ schedule.salt);
         }
         let links = schedule.slow_links.then(|| Links::for_values_of(rng.pick(&[10, 10, 3_000, 50_000])));
+        let prints = crate::setting("THRIFTY_SIM_TRACE", 0) > 0;
         Env {
             links,
             setup: None,
@@ -376,8 +355,7 @@ impl Env {
             suspended_ms: 0,
             replies_have_time: false,
             gossip: Gossip::new(plan.detect, plan.suspicion),
-            checker: Checker::new(plan.keys.len(), plan.lasting),
-            results: Results::default(),
+            checker: Checker::new(plan.keys.len()),
             history: History::default(),
             deals: Deals::default(),
             trees: schedule.trees.then(|| Trees::new(schedule.seed)),
@@ -397,12 +375,12 @@ impl Env {
             lock_answers: BTreeMap::new(),
             counts: Counts::default(),
             trace: Trace {
-                on: traced,
+                on: traced || prints,
+                prints,
                 most: crate::setting("THRIFTY_SIM_TAIL", 150) as usize,
                 ..Trace::default()
             },
             healed: false,
-            is_busy: schedule.seed % 16 == 9,
             queue: BinaryHeap::new(),
             numbers: 0,
             events: 0,
@@ -425,7 +403,7 @@ impl Env {
         self.numbers
     }
 
-    /// How long the programs of a round or a batch take, if that is less than `longest`.
+    /// How long the programs of a key or a batch take, if that is less than `longest`.
     pub(crate) fn program_time(&mut self, longest: Micros) -> Micros {
         if self.queues.as_ref().is_some_and(|ledger| ledger.is_scripted) {
             return 0;
@@ -507,8 +485,7 @@ impl Env {
             None if !self.can_call(from, to) && !packet.is_reply() => Some(Kind::Cut),
             cut => cut,
         };
-        let writes = matches!(&packet, Packet::Ask { question, .. } if question.ask.record().is_some())
-            || matches!(&packet, Packet::Sets(message) if executor::has_commands(message));
+        let writes = matches!(&packet, Packet::Sets(message) if executor::has_commands(message));
         let brings =
             matches!(packet, Packet::Membership(Message::Install(_)) | Packet::Layout(_) | Packet::Forced(_));
         let lost = match () {
@@ -535,7 +512,8 @@ impl Env {
             };
             delay += on_link;
         }
-        if !self.healed && self.plan.page_delay > 0 && matches!(packet, Packet::Page { .. }) {
+        let is_page = matches!(&packet, Packet::Sets(message) if executor::is_page(message));
+        if !self.healed && self.plan.page_delay > 0 && is_page {
             delay += self.rng.below(self.plan.page_delay);
         }
         let ring = self.gossip.ring(from);

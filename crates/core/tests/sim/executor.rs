@@ -1,4 +1,4 @@
-//! The shell around the core's [`Executor`] in a ring with logs: it carries calls, messages and syncs, and ticks.
+//! The shell around the core's [`Executor`]: it carries calls, messages and syncs, and ticks.
 //!
 //! The executor writes to the node's real store. Each write of a log also goes to the [history](crate::history).
 
@@ -16,9 +16,12 @@ use std::mem::take;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
-use thrifty_core::coordinator::{self, AskId, Call, Declined, Failure, Operation, Reply, Request, RequestId};
+use thrifty_core::coordinator::{
+    self, AskId, Call, Declined, Failure, MemoryLimits, Operation, Reply, Request, RequestId,
+};
 use thrifty_core::executor::{Executor, Input, Now, Outputs};
 use thrifty_core::log::{self, Health, Term};
+use thrifty_core::record::Record;
 use thrifty_core::replica::Replica;
 use thrifty_core::replica::engine::{Engine, StorageError};
 use thrifty_core::replica::store::{ReplicaEngine, ReplicaStore};
@@ -28,10 +31,10 @@ use thrifty_core::ring::layout::{Layout, Phase, Standing};
 use thrifty_core::ring::node::{Liveness, NodeId};
 use thrifty_core::ring::token::Epoch;
 use thrifty_core::sets::{
-    self, Action, Body, Change, Config, Coverage, Damage, DurableStore, FreeSpace, Message, Placement,
-    Recovered, Set, Store, Stored, SyncId, founding,
+    self, Action, Body, Change, Config, Coverage, Damage, DurableStore, FreeSpace, Message, Placement, Reach,
+    Recovered, Set, Signals, Store, Stored, SyncId, founding,
 };
-use thrifty_core::upkeep::{Driver as _, handoff};
+use thrifty_core::upkeep::{Driver as _, mend};
 
 /// How often a busy executor gets a tick.
 const TICK: Micros = 10 * MS;
@@ -54,7 +57,7 @@ pub(crate) struct Limits {
     tail_bytes: usize,
     in_flight_bytes: usize,
     buffer_bytes: usize,
-    page_bytes: usize,
+    pub(crate) page_bytes: usize,
     receipt_age: Duration,
     receipt_bytes: usize,
     /// How far the floors stay behind the time.
@@ -242,6 +245,16 @@ impl Driver {
         save(self.promises.into_iter().take(kept), disk);
     }
 
+    pub(crate) fn held_bytes(&self) -> usize {
+        self.executor.held_bytes()
+    }
+
+    pub(crate) fn describe(&self) -> String {
+        let (has, gets) = self.executor.gathered();
+        let Signals { led_sets, incomplete_segments, .. } = self.executor.sets().signals();
+        format!("(leads {led_sets} sets, has gathered {has} of {gets} segments, lacks {incomplete_segments})")
+    }
+
     /// Whether a sync takes too long.
     pub(crate) fn is_stalled(&self, now: Micros) -> bool {
         self.sync.is_some_and(|(_, since)| now > since + STALL)
@@ -250,6 +263,11 @@ impl Driver {
     pub(crate) fn has_deferred_writes(&self) -> bool {
         self.executor.has_deferred_writes()
     }
+}
+
+/// The limits of a node's coordinator or executor, while the other one has these bytes.
+pub(crate) fn memory_without(bytes: usize, env: &Env) -> MemoryLimits {
+    MemoryLimits { total: env.plan.memory.total.saturating_sub(bytes), ..env.plan.memory }
 }
 
 fn save(promises: impl Iterator<Item = (Arc<Set>, Term)>, disk: &mut Disk) {
@@ -301,6 +319,14 @@ impl Process {
                 self.upkeep.spawn(|shell| scrub_and_check(shell, layout).boxed());
             }
             self.report_gathering(env);
+        }
+    }
+
+    /// Lets other owners lead its sets, as far as they have all entries.
+    pub(crate) fn hand_over(&mut self, env: &mut Env) {
+        if let Some(driver) = &mut self.executor {
+            driver.inputs.push(Input::Stop);
+            self.step_executor(env);
         }
     }
 
@@ -400,7 +426,7 @@ impl Process {
             },
             liveness: &|node| view.of(node),
             round_trip: self.topology.as_ref().map_or(Duration::ZERO, Topology::round_trip),
-            memory: env.plan.memory,
+            memory: memory_without(self.requests.coordinator.bytes(), env),
             pauses_writes: self.replica.pauses_writes(env.moment()),
         };
         let has_work = driver.inputs.iter().any(|input| !matches!(input, Input::Tick));
@@ -417,6 +443,7 @@ impl Process {
         for change in take(&mut driver.seen.borrow_mut().writes) {
             env.note_write(self.index, change);
         }
+        self.look_at_disk();
         match result {
             Ok(out) => self.carry_out_step(out, env),
             Err(StorageError::NoSpace { .. }) => self.ended = Some(Ended::DiskFailed),
@@ -439,6 +466,7 @@ impl Process {
         for (id, result) in &out.results {
             result.iter().flat_map(|reply| &reply.record).for_each(|record| env.note_shown(record));
             env.note(|| format!("{} has executed {id:?}: {result:?}", self.index));
+            env.counts.add(Kind::DiskFull, matches!(result, Err(Failure::NoSpace(_))).into());
             env.counts.add(
                 Kind::Redirected,
                 matches!(result, Err(Failure::Declined(Declined::Redirect(_)))).into(),
@@ -448,6 +476,7 @@ impl Process {
             self.requests.hand_back(coordinator::Input::Results(self.id, out.results));
         }
         for (id, mut request, deadline) in out.asks {
+            env.counts.add(Kind::Swept, (request.operation == Operation::Sweep).into());
             if let Operation::Offer(write) = &request.operation {
                 let number = env.fresh();
                 request.trace = env.history.offered(number, write, &env.plan.keys);
@@ -469,7 +498,7 @@ impl Process {
 
     fn begin_judging(&mut self, judging: Judging, env: &mut Env) {
         if let Some(trees) = env.trees.as_ref().filter(|_| !env.plan.keys.contains(&judging.key)) {
-            return self.upkeep.spawn(|shell| trees.judge(shell, None, judging));
+            return self.upkeep.spawn(|shell| trees.judge(shell, judging));
         }
         let number = env.fresh();
         self.driver().judgings.push((number, judging));
@@ -515,7 +544,7 @@ impl Process {
 async fn scrub_and_check(shell: Arc<Shell>, dual: Arc<Layout>) {
     // A thread for it takes a moment to begin.
     shell.sleep_until(shell.now() + RESEND_INTERVAL).await;
-    if handoff::scrub_kept_copies(&*shell, &dual, &Arc::default()).await {
+    if mend::scrub_kept_copies(&*shell, &dual, &Arc::default()).await {
         shell.queue(move |process, env| {
             process.driver().hand_back(Input::Check(dual.epoch));
             process.drain_executor(env);
@@ -551,9 +580,19 @@ pub(crate) fn values(message: &Message) -> u64 {
         return fetched.records.iter().filter(|(key, record)| is_of_key(key) && record.value.is_some()).count()
             as u64;
     }
-    let records = commands(message).flat_map(|command| match &command.action {
+    records(message).filter(|record| record.value.is_some()).count() as u64
+}
+
+/// The records that a message brings to a follower.
+pub(crate) fn records(message: &Message) -> impl Iterator<Item = &Record> {
+    let writes = commands(message).flat_map(|command| match &command.action {
         Action::Write(writes) => &writes.records[..],
         _ => &[],
     });
-    records.filter(|written| written.record.value.is_some()).count() as u64
+    writes.map(|written| &written.record)
+}
+
+/// Whether a message has a page of a copy, and more are to come.
+pub(crate) fn is_page(message: &Message) -> bool {
+    matches!(&message.body, Body::Fetched(fetched) if fetched.reach != Reach::End)
 }

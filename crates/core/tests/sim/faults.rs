@@ -34,7 +34,7 @@ pub(crate) enum Fault {
     Pause,
     /// Some nodes receive no layouts for a while, and keep serving at their old epoch.
     Deaf,
-    /// Some nodes receive no requests from coordinators for a while, but everything else.
+    /// Some nodes receive no questions and no messages of the sets for a while, but everything else.
     Numb,
     Mistake,
     /// All nodes take one node for dead, if possible one that is pulling segments.
@@ -115,10 +115,10 @@ pub(crate) const CALMED: &[&str] = &[
     "lost-writes",
     "lost-layouts",
     "doubled",
-    "raced",
+    "direct",
     "suspicion",
     "skew",
-    "repair",
+    "slow-pages",
     "scans",
     "conditional",
     "collect",
@@ -185,10 +185,6 @@ pub(crate) struct Plan {
     pub(crate) conditional: u64,
     /// Whether tombstones and expired records are collected.
     pub(crate) collects: bool,
-    /// Whether owners that collect also free the space of expired values by themselves, as if they had no room.
-    pub(crate) frees: bool,
-    /// The longest time until a node drops segments that others own; 0 for at once.
-    pub(crate) tidies_within: Micros,
     /// Whether clients also send transactions.
     pub(crate) transacts: bool,
     pub(crate) memory: MemoryLimits,
@@ -210,7 +206,7 @@ pub(crate) struct Plan {
     pub(crate) lateness: Micros,
     /// How many packets in a thousand are lost.
     pub(crate) lost: u64,
-    /// How many write requests to replicas in a thousand are lost in addition, so that replicas differ.
+    /// How many messages with entries in a thousand are lost in addition, so that replicas differ.
     pub(crate) lost_writes: u64,
     /// The same for packets that carry a layout, so that nodes are at different epochs.
     pub(crate) lost_layouts: u64,
@@ -220,11 +216,13 @@ pub(crate) struct Plan {
     /// The time from a write to the next sync.
     pub(crate) sync_delay: Micros,
     pub(crate) ask_timeout: Micros,
-    pub(crate) page_timeout: Micros,
+    /// How long a backup waits for an answer.
+    pub(crate) backup_timeout: Micros,
+    /// The size of a page of a scan or a backup.
     pub(crate) page_bytes: usize,
     /// The usual time between two ticks of a node.
     pub(crate) tick: Micros,
-    /// How much longer than other packets those with a page of a segment take at most, until the faults end.
+    /// How much longer than other packets those with a page of a copy take at most, until the faults end.
     pub(crate) page_delay: Micros,
     /// How long it takes to notice that a node died.
     pub(crate) detect: Micros,
@@ -237,14 +235,12 @@ pub(crate) struct Plan {
     pub(crate) bursts: bool,
     /// How many of the conditional puts in a thousand are programs then.
     pub(crate) programs: u64,
-    /// How many requests in a thousand go to another owner than the first.
-    pub(crate) raced: u64,
+    /// How many requests in a thousand go straight to an owner of their key.
+    pub(crate) direct: u64,
     pub(crate) repeats: Repeats,
     pub(crate) limits: Limits,
 
     pub(crate) theme: Theme,
-    /// How often owners compare their segments while faults strike; 0 for never.
-    pub(crate) repair_every: Micros,
     /// The time between two faults.
     pub(crate) fault_every: Micros,
     /// The time between two joins or leaves, in addition to those that are faults; 0 for none.
@@ -302,8 +298,6 @@ impl Plan {
             surveys: false,
             conditional: Rng::new(rng.clone().next() ^ 7).pick(&[0, 0, 300, 800]),
             collects: false,
-            frees: true,
-            tidies_within: 0,
             transacts: false,
             memory: MemoryLimits::default(),
             clients: rng.range(2, 10) as usize,
@@ -320,20 +314,19 @@ impl Plan {
             doubled: rng.pick(&[0, 0, 10, 50]),
             sync_delay: rng.pick(&[MS, 3 * MS, 10 * MS, 30 * MS]),
             ask_timeout: rng.range(60 * MS, 250 * MS),
-            page_timeout: rng.range(60 * MS, 250 * MS),
+            backup_timeout: rng.range(120 * MS, 500 * MS),
             page_bytes: rng.pick(&[1, 100, 10_000]),
             tick: 100 * MS,
-            page_delay: 0,
             detect: rng.range(100 * MS, 800 * MS),
             patience: Patience { pull_timeout, remove_after, ..Patience::default() },
             skew_ms: rng.pick(&[0, 5, 500, 20_000]),
             down: rng.pick(&[100 * MS, 500 * MS, SECOND, 3 * SECOND]),
             bursts: rng.chance(500),
             programs: 300,
-            raced: rng.pick(&[0, 50, 300, 700]),
+            direct: rng.pick(&[0, 50, 300, 700]),
             repeats: Repeats::random(&mut Rng::new(rng.clone().next() ^ 11)),
             limits: Limits::random(&mut Rng::new(rng.clone().next() ^ 12)),
-            repair_every: rng.pick(&[0, 0, 0, SECOND, 3 * SECOND]),
+            page_delay: rng.pick(&[0, 0, 0, 30 * MS, 300 * MS]),
             fault_every: rng.range(100 * MS, 900 * MS),
             churn_every: rng.pick(&[0, 500 * MS, 1_000 * MS, 2_000 * MS]),
             ambushes: AMBUSHES,
@@ -431,28 +424,23 @@ impl Plan {
         self.conditional = if self.conditional == 800 { 800 } else { 0 };
         self.detect = 100 * MS;
         self.skew_ms = rng.pick(&[0, 20_000]);
-        // A value that one owner has freed may be collected, whatever the clocks of the others show.
-        self.frees = Rng::new(rng.clone().next()).chance(500);
         self.lost = rng.pick(&[0, 5]);
         self.lost_writes = rng.pick(&[0, 800, 800]);
         self.late = rng.pick(&[30, 100, 300]);
         self.lateness = rng.range(500 * MS, 4 * SECOND);
-        self.repair_every = 100 * MS;
-        self.tidies_within = 10 * SECOND;
         self.deadlines = &[5_000 * MS];
-        self.raced = rng.pick(&[0, 300, 700]);
+        self.direct = rng.pick(&[0, 300, 700]);
         self.fault_every = 1_500 * MS;
         self.churn_every = rng.pick(&[0, 1_000 * MS, 2_000 * MS]);
         self.down = 100 * MS;
         self.ambush = rng.pick(&[0, 300]);
         if rng.chance(300) {
-            // Nothing disturbs the ring, except that segments move back and forth between owners that are slow to drop
-            // them.
+            // Nothing disturbs the ring, except that segments move back and forth between owners.
             (self.nodes, self.replicas, self.segments) = (3, Replicas::Count(2), 8);
             (self.late, self.lost, self.lost_writes, self.lost_layouts, self.ambush) = (0, 0, 0, 0, 0);
             (self.deletes, self.think, self.clients) = (3, 200 * MS, 4);
             // New nodes with slow clocks soon write keys that were deleted and collected.
-            (self.skew_ms, self.raced) = (20_000, 700);
+            (self.skew_ms, self.direct) = (20_000, 700);
             self.churn_every = 1_800 * MS;
             self.weights = vec![(Fault::Leave, 1), (Fault::Join, 1)];
         }
@@ -471,9 +459,8 @@ impl Plan {
         self.lost_writes = rng.pick(&[200, 400]);
         self.lost_layouts = rng.pick(&[300, 600, 800]);
         self.sync_delay = MS;
-        // A leaving node sends its records again until an owner has them.
         self.ask_timeout = 60 * MS;
-        self.raced = 700;
+        self.direct = 700;
         self.suspicion = rng.pick(&[100, 400]);
         self.churn_every = 500 * MS;
         self.ambush = 0;
@@ -481,7 +468,7 @@ impl Plan {
         self.weights = vec![(Fault::Deaf, 8), (Fault::Join, 2), (Fault::Wipe, rng.pick(&[0, 0, 1]))];
     }
 
-    /// A theme: all owners of a segment are replaced. New owners with slow clocks coordinate, and the old owners don't
+    /// A theme: all owners of a segment are replaced. New owners with slow clocks lead, and the old owners don't
     /// answer them.
     fn of_newcomers(&mut self, rng: &mut Rng) {
         self.theme = Theme::Newcomers;
@@ -492,12 +479,11 @@ impl Plan {
         self.skew_ms = 20_000;
         self.lost_writes = rng.pick(&[0, 300, 600]);
         self.lost_layouts = rng.pick(&[0, 300, 600]);
-        self.raced = 700;
+        self.direct = 700;
         self.sync_delay = MS;
         self.churn_every = 500 * MS;
         self.clients = rng.range(5, 9) as usize;
         self.lost = rng.pick(&[20, 100]);
-        self.page_timeout = 250 * MS;
         self.deadlines = &[1_000 * MS, 5_000 * MS];
         self.ambush = rng.pick(&[0, 700]);
         self.ambushes = &[Fault::Numb, Fault::Numb, Fault::Deaf];
@@ -528,7 +514,7 @@ impl Plan {
         }
     }
 
-    /// A theme: the power fails after a write was sent again at a new epoch, and before it was synced at the old one.
+    /// A theme: disks are slow, and the power fails while segments move.
     fn of_blackouts(&mut self, rng: &mut Rng) {
         self.theme = Theme::Blackouts;
         self.lasting = self.keys.len();
@@ -551,10 +537,10 @@ impl Plan {
         self.weights = vec![(Fault::Join, 1), (Fault::Crash, 1)];
     }
 
-    /// A theme: replicas differ, and the ring shrinks and grows again before a read or a repair makes them equal.
+    /// A theme: replicas differ, and the ring shrinks and grows again before they have caught up.
     fn of_shrinkers(&mut self, rng: &mut Rng) {
         self.theme = Theme::Shrinkers;
-        // So many keys that each is seldom read, because a read would repair it.
+        // So many keys that few are fetched for a request.
         self.keys = (0..30).map(|key| Bytes::from(format!("k{key}"))).collect();
         self.lasting = self.keys.len();
         self.nodes = rng.pick(&[3, 3, 5]);
@@ -565,7 +551,6 @@ impl Plan {
         self.delay = 1_000;
         (self.lost, self.late, self.lost_layouts, self.suspicion, self.scans) = (0, 0, 0, 0, 0);
         self.lost_writes = 400;
-        self.repair_every = 0;
         self.ambush = 0;
         self.fault_every = 2 * SECOND;
         self.churn_every = rng.pick(&[300 * MS, 600 * MS]);
@@ -588,11 +573,10 @@ impl Plan {
         self.think = 600 * SECOND;
         self.deadlines = &[1_000 * MS];
         (self.late, self.lost, self.lost_writes, self.lost_layouts, self.doubled) = (0, 0, 0, 0, 0);
-        (self.suspicion, self.repair_every, self.scans) = (0, 600 * SECOND, 0);
+        (self.suspicion, self.scans) = (0, 0);
         self.detect = 2 * SECOND;
-        self.page_bytes = 1;
+        self.limits.page_bytes = 100;
         self.page_delay = 4 * SECOND;
-        self.page_timeout = 5 * SECOND;
         self.down = rng.pick(&[60 * SECOND, 280 * SECOND, 280 * SECOND, 900 * SECOND]);
         self.fault_every = rng.pick(&[600 * SECOND, HOUR, 4 * HOUR]);
         self.churn_every = rng.pick(&[0, 8 * HOUR]);
@@ -612,7 +596,6 @@ impl Plan {
         self.clients = 2;
         self.delay = rng.pick(&[10 * MS, 30 * MS]);
         self.ask_timeout = 250 * MS;
-        self.page_timeout = 250 * MS;
         self.lost = rng.pick(&[0, 100]);
         self.late = 300;
         self.lateness = SECOND;
@@ -648,10 +631,10 @@ impl Plan {
                 "lost-writes" => self.lost_writes = 0,
                 "lost-layouts" => self.lost_layouts = 0,
                 "doubled" => self.doubled = 0,
-                "raced" => self.raced = 0,
+                "direct" => self.direct = 0,
                 "suspicion" => self.suspicion = 0,
                 "skew" => self.skew_ms = 0,
-                "repair" => self.repair_every = 0,
+                "slow-pages" => self.page_delay = 0,
                 "scans" => self.scans = 0,
                 "conditional" => self.conditional = 0,
                 "collect" => self.collects = false,

@@ -79,7 +79,7 @@ pub(crate) struct Gossip {
     mistakes: Vec<(Index, Index, Micros)>,
     /// Nodes that receive no layouts, one bit for each, and until when.
     deaf: Vec<(u32, Micros)>,
-    /// Nodes that receive nothing from coordinators, and until when.
+    /// Nodes that receive no questions and no messages of the sets, and until when.
     numb: (u32, Micros),
     /// How many nodes in a thousand are suspected without a reason. Which ones changes all the time.
     suspicion: u64,
@@ -232,7 +232,7 @@ impl Gossip {
         self.deaf.iter().any(|(nodes, until)| now < *until && nodes >> node & 1 != 0)
     }
 
-    /// Keeps requests of coordinators from these nodes for a while.
+    /// Keeps questions and the messages of the sets from these nodes for a while.
     pub(crate) fn numb(&mut self, nodes: u32, until: Micros) {
         self.numb = (nodes, until);
     }

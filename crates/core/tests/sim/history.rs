@@ -1,4 +1,4 @@
-//! What must hold in a ring with logs: the committed entries are one order of all requests, and it explains each reply.
+//! What must hold for requests: the committed entries are one order of them all, and it explains each reply.
 //!
 //! The history runs the committed writes of each key on a plain model, in the order of their receipts. That gives the
 //! *states* of the key. An entry counts from the moment at which the first replica commits it.
@@ -10,9 +10,13 @@
 //! 5. Any other result fits a state that the key had between the request and the reply. So a value is absent only once
 //!    an entry has the time of its expiry, and then it stays absent.
 //! 6. A request of a sequence begins only after the one before it has ended.
-//! 7. A write that one owner has taken alone never replaces one that began after its acknowledgement.
+//! 7. A write that one owner has taken alone never replaces one that began after its acknowledgement, neither
+//!    by its offer nor by another attempt. If it was in a tail before, it may take effect in both ways.
 //!
 //! The first five rules make each key linearizable. A read at `ONE` must only return something that was written.
+//!
+//! These rules trust the receipts and the versions. So the keys that never expire are checked again after the run, only
+//! by the values that clients have sent and heard, see [`linear`].
 //!
 //! After a forced removal, two rings may serve a key, and only the first rule is checked. Scans still have to find the
 //! earlier writes that it promises to keep. The simulator of the sets checks all rules for a single ring.
@@ -22,10 +26,11 @@
 
 use crate::client::{Command, Reply as Heard, Wish};
 use crate::coordinator::Outcome;
-use crate::counts::Kind;
+use crate::counts::{Counts, Kind};
 use crate::env::{Env, Index};
 use crate::programs::Program;
 use bytes::Bytes;
+use check::linear::{self, What};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use thrifty_core::coordinator::{Failure, Operation, Reply, TraceId};
@@ -36,6 +41,9 @@ use thrifty_core::request::change::{Condition, Edit};
 use thrifty_core::request::quorum::Consistency;
 use thrifty_core::ring::token::Segment;
 use thrifty_core::sets::{self, Action, Change, Deferred, SetId, Verdict, Writes, receipts};
+
+/// The limit of the search for an order.
+const MAX_STEPS: usize = 1_000_000;
 
 /// All values are numbers. `None` is absence.
 type Value = Option<i64>;
@@ -53,11 +61,14 @@ pub(crate) struct History {
     numbers: BTreeMap<WriteId, u64>,
     /// When each deferred write of each key was acknowledged, on the checker's clock.
     deferred: BTreeMap<(usize, Version), u64>,
+    /// The key and the value of each offer that was taken. Its write may also have had an attempt in the log.
+    taken_offers: Vec<(usize, Value)>,
     /// The states that a later write of the same entry has replaced, with their keys.
     replaced: BTreeMap<Version, (usize, State)>,
     /// Whether an operator has forced a removal.
     pub(crate) is_forced: bool,
-    /// The versions that executors have shown since then. The model no longer tells which were in the middle of an entry.
+    /// The versions that executors have shown since then. The model no longer tells which were in the middle of an
+    /// entry.
     pub(crate) shown_after_force: BTreeSet<Version>,
 }
 
@@ -97,6 +108,10 @@ struct Request {
     /// The receipt of its change, once that is committed.
     change: Option<Verdict>,
     has_ended: bool,
+    /// When its client first heard that a majority has confirmed it, and the value that the reply has.
+    confirmed: Option<(u64, Value)>,
+    /// When its client heard that one owner has taken it alone.
+    deferred_at: Option<u64>,
     /// Whether its client has heard that it has changed nothing.
     is_undone: bool,
 }
@@ -202,6 +217,32 @@ impl Request {
     fn may_be_deferred(&self) -> bool {
         self.may_go_alone() && matches!(self.command.wish, Wish::Put | Wish::Delete)
     }
+
+    /// What its client knows of it. `None` if it says nothing about the key's values.
+    fn as_seen(&self) -> Option<linear::Operation> {
+        let unsigned = |value: Value| value.map(i64::cast_unsigned);
+        let heard = self.confirmed.map(|(_, value)| value);
+        let what = match &self.operation {
+            Operation::Get | Operation::GetRecord => What::Read(unsigned(heard?)),
+            _ if self.is_undone => return None,
+            Operation::Run(text) if matches!(Program::of(text), Program::Look) => return None,
+            Operation::Change(change) => match change.edit {
+                Edit::Increment { by, .. } => {
+                    // Without a reply, only the receipt has the sum.
+                    let Some(Verdict::Written { sums, .. }) = &self.change else { return None };
+                    let sum = heard.flatten().unwrap_or(sums[0]);
+                    What::Update(unsigned(Some(sum - by).filter(|before| *before != 0)), unsigned(Some(sum)))
+                }
+                Edit::Delete => What::Write(None),
+                _ if change.condition == Some(Condition::Absent) => {
+                    What::Update(None, Some(self.command.number))
+                }
+                _ => What::Write(Some(self.command.number)),
+            },
+            _ => What::Write(Some(self.command.number)),
+        };
+        Some(linear::Operation { begun: self.begun, ended: self.confirmed.map(|(time, _)| time), what })
+    }
 }
 
 /// Whether a reply says what a receipt says.
@@ -235,6 +276,8 @@ impl History {
             first_state,
             change: None,
             has_ended: false,
+            confirmed: None,
+            deferred_at: None,
             is_undone: false,
         };
         self.requests.insert(command.number, request);
@@ -279,6 +322,11 @@ impl History {
         if request.is_undone {
             return Err(format!("request {number} takes effect after its client has heard that it has not"));
         }
+        if request.deferred_at.is_some_and(|acknowledged| acknowledged < found.begun) {
+            return Err(format!(
+                "request {number} was taken alone, and an attempt replaces the later {found:?}"
+            ));
+        }
         if request.change.replace(verdict).is_some() {
             return Err(format!("request {number} takes effect twice"));
         }
@@ -302,6 +350,7 @@ impl History {
         if let Some(writer) = writer.filter(|writer| writer.is_undone || !writer.may_be_deferred()) {
             return Err(format!("an offer has the value of {writer:?}"));
         }
+        self.taken_offers.push((at, value(record)));
         key.states.push(State {
             value: record.visible(time_ms).and_then(|it| number(it)),
             version,
@@ -324,6 +373,14 @@ impl History {
         if self.is_forced {
             return Ok(());
         }
+        let heard = match result {
+            _ if is_alone => None,
+            Ok(reply) if writes => Some(Some(reply.sum)),
+            Ok(reply) => Some(value(&reply.clone().into_record())),
+            Err(Failure::NotFound) if !writes => Some(None),
+            Err(_) => None,
+        };
+        request.confirmed = request.confirmed.or(heard.map(|value| (time, value)));
         let is_right = match result {
             Ok(reply) if reply.content_type == LOST_CONTENT_TYPE => false,
             Ok(_) if is_alone && !request.may_go_alone() => false,
@@ -331,6 +388,7 @@ impl History {
                 let is_logged = request.change.as_ref().is_some_and(|verdict| tells(reply, verdict));
                 if !is_logged {
                     self.deferred.insert((command.key, reply.version), time);
+                    request.deferred_at = Some(time);
                 }
                 is_logged || is_alone && request.may_be_deferred()
             }
@@ -356,6 +414,32 @@ impl History {
         }
     }
 
+    /// After the run: searches for an order that explains what the clients have heard of each of the first keys.
+    pub(crate) fn search(&self, keys: usize, counts: &mut Counts) -> Result<(), String> {
+        if self.is_forced {
+            return Ok(());
+        }
+        for key in 0..keys {
+            counts.add(Kind::Searched, 1);
+            let requests = self.requests.values().filter(|request| request.command.key == key);
+            let mut operations = Vec::from_iter(requests.filter_map(Request::as_seen));
+            for (_, value) in self.taken_offers.iter().filter(|(of, _)| *of == key) {
+                let what = What::Write(value.map(i64::cast_unsigned));
+                operations.push(linear::Operation { begun: 0, ended: None, what });
+            }
+            match linear::check(&operations, MAX_STEPS) {
+                linear::Verdict::Linearizable => {}
+                linear::Verdict::Not => {
+                    return Err(format!("key {key}: no order of its requests explains them"));
+                }
+                linear::Verdict::Undecided => {
+                    return Err(format!("key {key}: no order in {MAX_STEPS} steps"));
+                }
+            }
+        }
+        Ok(())
+    }
+
     /// Checks that a read at one owner has returned a value that some log has had, or one that may be deferred.
     pub(crate) fn check_stale_read(&self, key: usize, version: Version, value: &[u8]) -> Result<(), String> {
         let found = number(value);
@@ -379,6 +463,7 @@ impl Env {
         self.checker.verify(self.history.hears(command, result, time));
         self.counts.add(Kind::Deferred, (self.history.deferred.len() - deferred) as u64);
 
+        self.counts.add(Kind::InDoubt, matches!(result, Err(Failure::InDoubt(..))).into());
         self.counts.add(Kind::ValueLost, (*result == Err(Failure::ValueLost)).into());
         let operation = &self.history.requests[&command.number].operation;
         let reads = !matches!(operation, Operation::Change(_) | Operation::Run(_));

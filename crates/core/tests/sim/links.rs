@@ -1,15 +1,15 @@
 //! Links that are slow, narrow or half broken, and the probes with which nodes find that out.
 //!
-//! Each pair of nodes has a link of its own, which may change during a run. Like a real node, it has one lane for small
-//! messages and one for large ones. A small message waits behind large ones for as long as a router's buffer lasts, and
-//! a probe behind both.
+//! Each pair of nodes has a link of its own, which may change during a run. Like a real node, it has [lanes](Lane) that
+//! each keep their order. A small message waits behind those of the other lanes for as long as a router's buffer lasts,
+//! and a probe behind all.
 //! Gossip is not affected: it calls a node up whatever its links are like.
 
 use crate::env::{Env, Event, Index, MS, Micros, Packet, SECOND, Timer, index_of};
 use crate::executor;
 use crate::node::Process;
 use check::rng::Rng;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 use thrifty_core::coordinator::Operation;
 use thrifty_core::request::question::Answer;
@@ -17,6 +17,7 @@ use thrifty_core::ring::membership::Message;
 use thrifty_core::ring::node::NodeId;
 use thrifty_core::ring::probes::{LONGEST, LinkReport, PROBE_BYTES, PROBE_TIMEOUT, Probe, Prober};
 use thrifty_core::ring::token::Epoch;
+use thrifty_core::sets::Body;
 
 /// The size of a message without a value.
 const SMALL_BYTES: u64 = 100;
@@ -27,7 +28,7 @@ const PACKET_BYTES: u64 = 1_400;
 /// The size of a message with a layout.
 const LAYOUT_BYTES: u64 = 8 << 10;
 
-/// A larger message takes the other lane.
+/// A larger message takes the lane for large ones, unless it belongs to a log.
 const LARGE_BYTES: u64 = 32 << 10;
 
 /// How long a router's full buffer delays a small message.
@@ -61,17 +62,40 @@ impl Link {
     }
 }
 
+/// A connection of a link.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum Lane {
+    Small,
+    Large,
+    /// All messages of the sets, apart from large pages. No probe of a leader overtakes its entries.
+    Sets,
+}
+
+impl Lane {
+    fn of(packet: &Packet, bytes: u64) -> Self {
+        match packet {
+            Packet::Sets(message) if bytes <= LARGE_BYTES || !matches!(message.body, Body::Fetched(_)) => {
+                Lane::Sets
+            }
+            _ if bytes > LARGE_BYTES => Lane::Large,
+            _ => Lane::Small,
+        }
+    }
+}
+
 /// All links of a run that has them.
 #[derive(Debug, Default)]
 pub(crate) struct Links {
     /// By sender and receiver.
     all: BTreeMap<(Index, Index), Link>,
-    /// Until when each lane is busy, by sender, receiver and whether it is the one for large messages.
-    busy_until: BTreeMap<(Index, Index, bool), Micros>,
+    /// Until when each lane is busy, by sender and receiver.
+    busy_until: BTreeMap<(Index, Index, Lane), Micros>,
+    /// Until when each link carries a large message, in any lane.
+    large_until: BTreeMap<(Index, Index), Micros>,
     /// The size that each value counts as.
     value_bytes: u64,
-    /// The links that have dropped a question or have delayed the sets too long, until the sender's prober knows.
-    overflows: BTreeSet<(Index, Index)>,
+    /// When each message in the lane of the sets was queued, and when its first byte leaves.
+    queued: BTreeMap<(Index, Index), VecDeque<(Micros, Micros)>>,
 }
 
 impl Links {
@@ -103,28 +127,38 @@ impl Links {
         if matches!(packet, Packet::Probe { .. }) {
             return Some(8 * bytes / mbit + BUFFER.min(self.backlog(from, to, now)) + round_trip / 2);
         }
-        let is_large = bytes > LARGE_BYTES;
-        let buffered = if is_large { 0 } else { BUFFER.min(self.busy(from, to, true).saturating_sub(now)) };
-        let waits = self.busy(from, to, is_large).saturating_sub(now);
-        if matches!(packet, Packet::Sets(_)) && waits >= LONGEST.as_micros() as Micros {
-            self.overflows.insert((from, to));
-        }
+        let lane = Lane::of(packet, bytes);
+        let waits = self.busy(from, to, lane).saturating_sub(now);
         if waits > LONGEST_QUEUE {
-            self.overflows.extend(matches!(packet, Packet::Ask { .. }).then_some((from, to)));
             return None;
         }
+        if lane == Lane::Sets {
+            self.queued.entry((from, to)).or_default().push_back((now, now + waits));
+        }
         let sent = waits + 8 * bytes / mbit;
-        self.busy_until.insert((from, to, is_large), now + sent);
-        Some(sent + buffered + round_trip / 2)
+        self.busy_until.insert((from, to, lane), now + sent);
+        let large_until = self.large_until.entry((from, to)).or_default();
+        if bytes > LARGE_BYTES {
+            *large_until = (now + sent).max(*large_until);
+        }
+        Some(sent.max(BUFFER.min(large_until.saturating_sub(now))) + round_trip / 2)
     }
 
-    fn busy(&self, from: Index, to: Index, is_large: bool) -> Micros {
-        self.busy_until.get(&(from, to, is_large)).copied().unwrap_or(0)
+    fn busy(&self, from: Index, to: Index, lane: Lane) -> Micros {
+        self.busy_until.get(&(from, to, lane)).copied().unwrap_or(0)
     }
 
     /// How long the link needs for what waits in its queues.
     fn backlog(&self, from: Index, to: Index, now: Micros) -> Micros {
-        self.busy(from, to, false).max(self.busy(from, to, true)).saturating_sub(now)
+        let busy = [Lane::Small, Lane::Large, Lane::Sets].map(|lane| self.busy(from, to, lane));
+        busy.into_iter().fold(now, Micros::max) - now
+    }
+
+    /// Whether a message of the sets has waited for so long that a server takes their queue for full.
+    fn overflows(&mut self, from: Index, to: Index, now: Micros) -> bool {
+        let Some(queued) = self.queued.get_mut(&(from, to)) else { return false };
+        queued.retain(|(_, leaves_at)| *leaves_at > now);
+        queued.front().is_some_and(|(since, _)| Duration::from_micros(now - since) >= LONGEST)
     }
 
     fn size(&self, packet: &Packet) -> u64 {
@@ -135,18 +169,19 @@ impl Links {
             | Packet::Membership(
                 Message::Accept { .. } | Message::Install(_) | Message::Promise { accepted: Some(_), .. },
             ) => return LAYOUT_BYTES,
-            Packet::Ask { question, .. } => question.ask.record().is_some(),
-            Packet::Answer { answer, .. } => matches!(answer, Answer::Record(Some(_)) | Answer::Page(_)),
+            Packet::Answer { answer, .. } => matches!(answer, Answer::Page(_)),
             Packet::Forward(forward) => matches!(forward.request.operation, Operation::Change(_)),
             Packet::Sets(message) => return SMALL_BYTES + executor::values(message) * self.value_bytes,
-            packet => matches!(packet, Packet::Page { .. }),
+            _ => false,
         };
         SMALL_BYTES + if has_value { self.value_bytes } else { 0 }
     }
 
     /// Whether bytes of a large message move between two nodes. Its receiver sends signs of life meanwhile.
     pub(crate) fn is_moving(&self, one: Index, other: Index, now: Micros) -> bool {
-        self.busy(one, other, true).max(self.busy(other, one, true)) > now
+        [(one, other), (other, one)]
+            .iter()
+            .any(|link| self.large_until.get(link).is_some_and(|until| *until > now))
     }
 
     /// How much longer than usual a node waits for an answer on this link before it takes that for lost.
@@ -191,7 +226,7 @@ impl Process {
             self.probes.prober.install(&layout, self.id);
         }
         for to in layout.ids() {
-            if env.links.as_mut()?.overflows.remove(&(self.index, index_of(to))) {
+            if env.links.as_mut()?.overflows(self.index, index_of(to), env.now) {
                 self.probes.prober.overflowed(to);
             }
         }

@@ -14,15 +14,16 @@
 //! THRIFTY_SIM_SEEDS=20000 THRIFTY_SIM_FIRST_SEED=1000 cargo test --release --test sim
 //! ```
 //!
-//! To repeat a schedule, set `THRIFTY_SIM_SCHEDULE=FILE`.
+//! To repeat a schedule, set `THRIFTY_SIM_SCHEDULE=FILE`. With `THRIFTY_SIM_TRACE=1`, any test prints its whole trace.
+//! `THRIFTY_SIM_KEEP_GOING=1` lists all seeds that fail, and shrinks none.
 //!
 //! | file | contents |
 //! | --- | --- |
 //! | `cluster`, `rest` | all nodes together, and the phases of a run |
-//! | `node`, `coordinator`, `scans`, `upkeep`, `collection`, `disk` | one node with the core |
-//! | `executor`, `history` | the same for a ring with logs, and what must hold there |
+//! | `node`, `coordinator`, `executor`, `scans`, `upkeep`, `disk` | one node with the core |
 //! | `env`, `gossip` | time, network and event queue; which nodes are thought to be alive |
 //! | `faults`, `strikes`, `forcing`, `client`, `programs` | which faults strike, what they do, and the load |
+//! | `changes`, `room` | changes of a calm ring: how long they hold up a request, and when a disk is too small |
 //! | `trouble` | changes of the ring while one member is in trouble all the time |
 //! | `one_fault` | every key keeps its quorum while one node fails at a time |
 //! | `operator`, `newcomer` | nodes that are started wrongly, and machines that are replaced one by one |
@@ -44,7 +45,7 @@
 //! | `links`, `slow_links` | links with a delay, a bandwidth or a wrong MTU; a slow node costs no more than a dead one |
 //! | `overload` | clients that send more than the disks can write, and modest ones beside them |
 //! | `backups` | backups of one moment, and what they must have |
-//! | `rounds`, `checker`, `results`, `counts` | what must hold, and what must have happened |
+//! | `history`, `checker`, `counts` | what must hold, and what must have happened |
 //! | `schedule`, `shrink` | a run as text, and the search for a shorter one that still fails |
 //!
 //! gRPC, files and threads are left out on purpose: other tests cover them with real processes.
@@ -54,7 +55,6 @@ mod changes;
 mod checker;
 mod client;
 mod cluster;
-mod collection;
 mod contenders;
 mod coordinator;
 mod counts;
@@ -81,10 +81,8 @@ mod redis;
 mod renewals;
 mod repeats;
 mod rest;
-mod results;
 mod room;
 mod rot;
-mod rounds;
 mod scans;
 mod schedule;
 mod serial;
@@ -123,10 +121,10 @@ fn seeds() -> u64 {
     setting("THRIFTY_SIM_SEEDS", 10)
 }
 
-/// Plants a bug of the per-key executor. Returns `false` if this build has logs, which never run that code.
-fn plant_without_logs(mutant: thrifty_core::mutants::Mutant) -> bool {
-    thrifty_core::mutants::plant((!thrifty_core::USES_LOG).then_some(mutant));
-    !thrifty_core::USES_LOG
+/// Whether the searches for planted bugs look for this one. `THRIFTY_SIM_MUTANT` may name some, with commas between.
+fn is_chosen(mutant: thrifty_core::mutants::Mutant) -> bool {
+    let only = std::env::var("THRIFTY_SIM_MUTANT").ok();
+    only.is_none_or(|only| only.split(',').any(|name| name == format!("{mutant:?}")))
 }
 
 /// Runs one schedule. A panic counts as a failure.
@@ -146,16 +144,18 @@ fn run_all(schedule_of: fn(u64) -> Schedule, first: u64, many: u64) -> (Option<(
     let next = AtomicU64::new(first);
     let found = Mutex::new((None::<(u64, String)>, Counts::default()));
     let threads = std::thread::available_parallelism().map_or(1, |cores| cores.get());
+    let keeps_going = setting("THRIFTY_SIM_KEEP_GOING", 0) > 0;
     let work = || {
         let mut counts = Counts::default();
         loop {
             let seed = next.fetch_add(1, Ordering::Relaxed);
-            if seed >= first + many || found.lock().expect(UNPOISONED).0.is_some() {
+            if seed >= first + many || !keeps_going && found.lock().expect(UNPOISONED).0.is_some() {
                 break;
             }
             let (result, cluster) = run(&schedule_of(seed), false);
             counts.merge(&cluster.env.counts);
             if let Err(why) = result {
+                eprintln!("this schedule fails: {why}\n{}", cluster.schedule);
                 found.lock().expect(UNPOISONED).0 = Some((seed, why));
             }
         }
@@ -169,6 +169,7 @@ fn run_all(schedule_of: fn(u64) -> Schedule, first: u64, many: u64) -> (Option<(
 
 /// Shrinks the schedule of a failing seed.
 fn shrunk(schedule: Schedule) -> Schedule {
+    assert_eq!(setting("THRIFTY_SIM_KEEP_GOING", 0), 0, "some seeds fail");
     // Panics are caught and reported as failures. Their usual output would drown the trace.
     std::panic::set_hook(Box::new(|_| {}));
     let (_, whole) = run(&schedule, false);
@@ -201,7 +202,7 @@ fn simulate() {
     check_seeds(Schedule::of);
 }
 
-/// The reads of a watch repair keys, which hides some bugs. So each seed runs both without a watch and with one.
+/// The reads of a watch wake idle sets, which hides some bugs. So each seed runs both without a watch and with one.
 #[test]
 fn simulate_with_a_watch() {
     check_seeds(Schedule::watched);
@@ -243,7 +244,6 @@ fn simulate_repeats() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "log"), ignore = "no test, but with the feature `log`")]
 fn simulate_takeovers() {
     let (first, many) = (setting("THRIFTY_SIM_FIRST_SEED", 0), seeds());
     if let (Some((seed, why)), _) = run_all(Schedule::with_takeovers, first, many) {
@@ -274,7 +274,6 @@ fn check_seeds(schedule_of: fn(u64) -> Schedule) {
     eprint!("{counts}");
     eprintln!("{many} seeds in {seconds:.1} s: {:.0} seeds/s", many as f64 / seconds);
     if let Some((seed, why)) = failed {
-        eprintln!("seed {seed}: {why}\nnow shrinking it");
         panic!("seed {seed}: {why}\nshrunk: {}", report_failure(&shrunk(schedule_of(seed))));
     }
     let Schedule {
@@ -293,9 +292,6 @@ fn check_seeds(schedule_of: fn(u64) -> Schedule) {
     } = schedule_of(first);
     let slow_links = (first..first + many).any(|seed| schedule_of(seed).slow_links);
     let fits = |kind: &&Kind| {
-        if !kind.is_possible() {
-            return false;
-        }
         if queues || Kind::OF_QUEUES.contains(kind) {
             return queues && Kind::OF_QUEUES.contains(kind);
         }
@@ -388,7 +384,7 @@ fn schedules_that_failed_once_pass() {
 #[ignore = "long"]
 fn shrunk_schedule_fails_only_with_the_planted_bug() {
     use thrifty_core::mutants::{Mutant, plant};
-    plant(Some(Mutant::DualWritesOldSetOnly));
+    plant(Some(Mutant::ServedBeforeAdopt));
     let runs = (0..20).map(|seed| run(&Schedule::of(seed), false));
     let failed = runs.filter(|(result, whole)| result.is_err() && whole.struck.len() >= 4);
     let (_, whole) = failed.min_by_key(|(_, whole)| whole.env.now).expect("one of 20 seeds fails");
@@ -424,16 +420,9 @@ fn theme_of(mutant: thrifty_core::mutants::Mutant) -> Option<faults::Theme> {
         Mutant::VotesNotDurable | Mutant::PromiseForgotten | Mutant::WonWithoutMajority => {
             Some(Theme::Rivals)
         }
-        Mutant::LeftoversMerged
-        | Mutant::LeftoversTrusted
-        | Mutant::LateAfterCollection
-        | Mutant::LatePagesMerged
-        | Mutant::ExpiredByOneClock
-        | Mutant::LockedCollected => Some(Theme::Collectors),
         Mutant::MissingDecisionTakenAsAbort => Some(Theme::Stragglers(Straggler::Commit)),
         Mutant::SweptByScanAlone => Some(Theme::Stragglers(Straggler::Replacement)),
         Mutant::SnapshotIgnoresCollection => Some(Theme::Stragglers(Straggler::Look)),
-        Mutant::HeldPastCollection => Some(Theme::Stragglers(Straggler::Program)),
         Mutant::OutagesAddedUp | Mutant::ClaimantUninformed => Some(Theme::Veterans),
         _ => None,
     }
@@ -444,44 +433,7 @@ fn theme_of(mutant: thrifty_core::mutants::Mutant) -> Option<faults::Theme> {
 fn first_seed_of(mutant: thrifty_core::mutants::Mutant) -> u64 {
     use thrifty_core::mutants::Mutant;
     match mutant {
-        Mutant::LatePagesMerged => 36_812,
-        Mutant::LateAfterCollection => 36_087,
-        Mutant::LeftoversTrusted => 16_406,
-        Mutant::HeldPastCollection => 15_952,
-        Mutant::LeftoversMerged => 13_216,
-        Mutant::LockedCollected => 12_644,
-        Mutant::LeaverNotAwaited => 6_923,
-        Mutant::SnapshotIgnoresCollection => 5_496,
-        Mutant::SnapshotAtAnyEpoch => 5_046,
-        Mutant::SweptByScanAlone => 4_896,
         Mutant::VotesNotDurable => 3_919,
-        Mutant::SyncedOfAnotherDual => 3_442,
-        Mutant::PagesOfTwoEpochs => 3_003,
-        Mutant::GatheredUnsynced => 2_576,
-        Mutant::PromiseForgotten => 2_206,
-        Mutant::WonWithoutMajority => 1_750,
-        Mutant::ExpiryUnwatched => 1_683,
-        Mutant::HealedUnsynced => 1_627,
-        Mutant::SendersClockIgnored => 1_531,
-        Mutant::SnapshotBeforeInstall => 1_118,
-        Mutant::RowsLeftShort => 973,
-        Mutant::LocksNotPulled => 744,
-        Mutant::AcceptedIgnored => 617,
-        Mutant::LossForgotten => 557,
-        Mutant::UnfencedReads => 524,
-        Mutant::ExpiredByOneClock => 510,
-        Mutant::UnfencedWrites => 455,
-        Mutant::LostSegmentEmpty => 421,
-        Mutant::ClaimantUninformed => 392,
-        Mutant::RemovedByOne => 338,
-        Mutant::EqualAnsweredUnsynced => 320,
-        Mutant::WriteBackLeavesNoNote => 300,
-        Mutant::CollectedUnconfirmed => 278,
-        Mutant::NoHorizonAfterRestart => 260,
-        Mutant::NewcomersAlwaysSuffice => 252,
-        Mutant::LostSegmentSaved => 164,
-        Mutant::ClockFromZero => 130,
-        Mutant::OptimisticReadTrustsNewest => 101,
         _ => 0,
     }
 }
@@ -493,7 +445,6 @@ fn first_seed_of(mutant: thrifty_core::mutants::Mutant) -> u64 {
 fn every_mutant_is_caught() {
     use thrifty_core::mutants::{Mutant, plant};
     let many = setting("THRIFTY_SIM_MUTANT_SEEDS", 3_000);
-    let only = std::env::var("THRIFTY_SIM_MUTANT").ok();
     let mutants = Mutant::SIMULATED
         .into_iter()
         .chain(Mutant::WATCHES)
@@ -503,8 +454,7 @@ fn every_mutant_is_caught() {
         .chain(Mutant::ROTTING)
         .chain(Mutant::TRANSACTIONS)
         .chain(Mutant::BACKUPS)
-        .chain(Mutant::REPEATS)
-        .filter(|m| only.as_ref().is_none_or(|only| only.split(',').any(|name| name == format!("{m:?}"))));
+        .filter(|mutant| is_chosen(*mutant));
     let mutants: Vec<Mutant> = mutants.collect();
     let schedule = |mutant, seed| match () {
         () if Mutant::BACKUPS.contains(&mutant) => Schedule::backing_up(seed),
@@ -515,7 +465,6 @@ fn every_mutant_is_caught() {
             no_data: Mutant::WITHOUT_DATA.contains(&mutant),
             rotting: Mutant::ROTTING.contains(&mutant),
             transacts: Mutant::TRANSACTIONS.contains(&mutant),
-            repeating: Mutant::REPEATS.contains(&mutant),
             ..Schedule::of(seed)
         },
     };
@@ -536,16 +485,6 @@ fn every_mutant_is_caught() {
                 .take(many as usize)
                 .filter_map(|seed| run(&schedule(mutant, seed), false).0.err().map(|why| (seed, why)));
             let failure = failures.next();
-            if setting("THRIFTY_SIM_MUTANT_RATE", 0) > 0 {
-                // For tuning the schedules: the first failure is luck, the number of failures is not.
-                let themes: Vec<_> = failure
-                    .iter()
-                    .cloned()
-                    .chain(failures)
-                    .map(|(seed, _)| Cluster::new(&schedule(mutant, seed), false).env.plan.theme)
-                    .collect();
-                eprintln!("{mutant:?}: {} of {many} {themes:?}", themes.len());
-            }
             match &failure {
                 Some((seed, why)) => {
                     let why: String = why.lines().next().unwrap_or_default().chars().take(110).collect();

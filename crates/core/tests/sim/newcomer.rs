@@ -59,10 +59,7 @@ impl Packet {
             Packet::Membership(Message::Promise { .. } | Message::Accepted { .. } | Message::Refused { .. })
                 | Packet::Layout(_)
                 | Packet::Answer { .. }
-                | Packet::Page { .. }
                 | Packet::Empty { .. }
-                | Packet::Compared { .. }
-                | Packet::Collected { .. }
                 | Packet::OfSnapshot { .. }
                 | Packet::Done { .. }
         )

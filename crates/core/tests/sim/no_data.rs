@@ -11,7 +11,7 @@
 
 use crate::cluster::Cluster;
 use crate::counts::Kind;
-use crate::env::{Env, Index, index_of};
+use crate::env::{Env, Index, MS, Timer, index_of};
 use crate::faults::{Plan, Theme};
 use crate::node::Process;
 use check::rng::Rng;
@@ -76,6 +76,22 @@ pub(crate) fn check_layout(layout: &Layout, env: &mut Env) {
         }
         Some(_) => env.count(Kind::WithoutOldOwners),
         None => {}
+    }
+}
+
+impl Process {
+    /// Takes over what a Dual gives this node. If it keeps data, that takes a while.
+    pub(crate) fn begin_pull(&mut self, env: &mut Env) {
+        let layout = self.layout();
+        if layout.phase != Phase::Dual {
+            return;
+        }
+        if env.plan.host(self.id) == Host::KeepsNoData {
+            self.membership.pull_ended(layout.epoch, true);
+        } else if layout.awaits_gathering(self.id) {
+            let delay = env.rng.below(300 * MS);
+            self.wake_after(delay, Timer::Pulled(layout.epoch), env);
+        }
     }
 }
 

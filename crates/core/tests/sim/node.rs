@@ -1,8 +1,8 @@
 //! One simulated node: a process that drives the core, over a disk that outlives it.
 //!
 //! The process works like the real server, except that every wait is an event. It carries out the core's outputs
-//! strictly in order, makes state durable before it sends messages that depend on it, and holds replies back until
-//! their writes are synced. A crash loses everything in [`Process`] that is not in [`Disk`].
+//! strictly in order, makes state durable before it sends messages that depend on it, and reports each sync after a
+//! delay. A crash loses everything in [`Process`] that is not in [`Disk`].
 
 use crate::coordinator::Requests;
 use crate::counts::Kind;
@@ -22,17 +22,14 @@ use thrifty_core::mutants::{Mutant, planted};
 use thrifty_core::record::Version;
 use thrifty_core::record::clock::{Clock, wall_ms};
 use thrifty_core::record::wall::{Sent, Time, WallClock};
-use thrifty_core::replica::digest::Digest;
-use thrifty_core::replica::engine::StorageError;
-use thrifty_core::replica::handoff::Wanted;
-use thrifty_core::replica::{Handled, Refusal, Replica};
+use thrifty_core::replica::Replica;
 use thrifty_core::request::question::{Answer, Question};
 use thrifty_core::ring::census::{Census, Topology, Vitals};
 use thrifty_core::ring::layout::{Layout, Member, Phase};
 use thrifty_core::ring::membership::{Membership, Message, Output};
 use thrifty_core::ring::node::{Liveness, Moment, NodeId, RingId};
 use thrifty_core::ring::room::Gauge;
-use thrifty_core::ring::token::{Epoch, Segment};
+use thrifty_core::ring::token::Epoch;
 use thrifty_core::ring::transition::NO_PROGRESS;
 
 /// How long a node waits for a layout that it requested before it asks again.
@@ -52,13 +49,6 @@ pub(crate) enum Ended {
     DiskFailed,
 }
 
-/// A request that came too early: its sender has a newer layout.
-enum Early {
-    Ask { from: Index, ask_id: u64, request: Question },
-    Page { from: Index, ask_id: u64, epoch: Epoch, wanted: Wanted, after: Option<Bytes> },
-    Compare { from: Index, ask_id: u64, epoch: Epoch, segments: Vec<(Segment, Digest)> },
-}
-
 /// A running node.
 pub(crate) struct Process {
     pub(crate) index: Index,
@@ -72,7 +62,7 @@ pub(crate) struct Process {
     pub(crate) membership: Membership,
     pub(crate) replica: Arc<Replica<SharedEngine>>,
     pub(crate) requests: Requests,
-    /// `None` in a ring without logs.
+    /// `None` in a ring that [only divides work](crate::no_data).
     pub(crate) executor: Option<Driver>,
     pub(crate) upkeep: Upkeep,
     pub(crate) gauge: Gauge,
@@ -85,23 +75,18 @@ pub(crate) struct Process {
     /// Whether it had deferred writes then.
     pub(crate) had_deferred_writes: bool,
     pub(crate) ended: Option<Ended>,
-    /// Replies that wait for a sync.
-    pub(crate) held: Vec<(Index, u64, Answer)>,
-    /// Writes that wait behind a barrier.
-    pub(crate) barred: Vec<(Index, u64, Question)>,
     /// The factor by which syncs are slower, and until when.
     pub(crate) slow: (u64, Micros),
     /// Until then, nothing becomes durable that requests wait for.
     pub(crate) hangs_until: Micros,
     /// How many more writes become durable before the disk fails.
     pub(crate) fails_after: Option<u32>,
-    /// When it frees expired values the next time.
-    pub(crate) frees_at: Micros,
     pub(crate) polls: Vec<Waiting>,
     pub(crate) surveys: Vec<Surveying>,
     sync_due: bool,
     deadline_check_due: bool,
-    early: Vec<Early>,
+    /// The questions whose senders have a newer layout, with their ids.
+    early: Vec<(Index, u64, Question)>,
     /// A node that has a newer layout, and the lowest epoch that this layout can have.
     pub(crate) wanted: Option<(Index, Epoch)>,
     fetching_until: Micros,
@@ -127,10 +112,6 @@ impl Process {
         let replica = Replica::new(member.id, disk.engine.clone(), layout.clone(), clock);
         let replica = Arc::new(replica.expect("no engine fails here"));
         let executor = layout.has_logs().then(|| Driver::open(&replica, life, &disk, env));
-        if executor.is_none() {
-            replica.tidy(&replica.layout()).expect("no engine fails here");
-        }
-        replica.notes().limit(env.plan.repeats.notes);
         let mut process = Process {
             index,
             id: member.id,
@@ -141,7 +122,7 @@ impl Process {
             gained: Moment::ZERO,
             wall: WallClock::new(env.wall_ms(skew_ms), env.moment(), wall_ms(disk.mark), disk.expired_ms)
                 .with_step(disk.clock_step_ms),
-            requests: Requests::new(member.id, life, layout.clone(), env.plan.memory),
+            requests: Requests::new(member.id, life, layout.clone()),
             membership: Membership::new(member.id, layout, vote, env.plan.patience),
             upkeep: Upkeep::new(replica.clone(), &disk, env),
             executor,
@@ -153,12 +134,9 @@ impl Process {
             legacy: Vec::new(),
             had_deferred_writes: false,
             ended: None,
-            held: Vec::new(),
-            barred: Vec::new(),
             slow: (1, 0),
             hangs_until: 0,
             fails_after: None,
-            frees_at: 0,
             polls: Vec::new(),
             surveys: Vec::new(),
             sync_due: false,
@@ -239,23 +217,21 @@ impl Process {
             Timer::Tick => {
                 self.tick(env);
                 self.upkeep.check_deadlines(env);
-                match self.executor {
-                    Some(_) => self.beat_executor(env),
-                    None => self.free_expired(env),
+                if self.executor.is_some() {
+                    self.beat_executor(env);
                 }
+                self.keep_mark(env);
                 self.replica.age_bitmaps();
                 self.requests.beat(env);
             }
-            Timer::Tidy => self.tidy(env),
+            Timer::Pulled(epoch) => self.membership.pull_ended(epoch, true),
             Timer::Sync => {
                 self.sync_due = false;
-                self.sync(env);
+                self.sync();
             }
             Timer::Survey(ask_id) => self.end_round_of_survey(ask_id, env),
             Timer::Probe(ask_id) => self.probe_ended(ask_id, false, env),
-            Timer::Barrier => self.serve_barred(env),
             Timer::Provide(need) => self.provide(need, env),
-            Timer::Judged(round) => self.requests.judged(round),
             Timer::Ran(workflow) => self.requests.ran(workflow),
             Timer::Executor(timer) => self.wake_executor(timer, env),
             Timer::Redis(_) | Timer::Queue(_) => unreachable!("the cluster handles it"),
@@ -286,9 +262,6 @@ impl Process {
         let others: Vec<NodeId> = self.layout().ids().filter(|id| *id != self.id).collect();
         self.wall.review(env.wall_ms(self.skew_ms), self.steady(env), last_ms, &others);
         let view = env.gossip.view(self.index, env.now);
-        let epoch = self.membership.layout().epoch;
-        self.membership.found(self.upkeep.found(epoch));
-        self.membership.needs_layout(self.replica.needs_layout());
         let mut vitals = self.measure(env);
         let is_unreachable = |id: &NodeId| {
             env.gossip.is_unreachable(self.index, index_of(*id), env.now)
@@ -297,6 +270,9 @@ impl Process {
         vitals.unreachable = Arc::new(self.membership.layout().ids().filter(is_unreachable).collect());
         vitals.disk_hangs = self.executor.as_ref().is_some_and(|executor| executor.is_stalled(env.now));
         vitals.links = self.probe(env).map(Arc::new);
+        if env.vitals.get(&self.id).is_some_and(|known| known.links != vitals.links) {
+            env.note(|| format!("{} reports {:?}", self.index, vitals.links));
+        }
         self.membership.full(vitals.is_full);
         self.membership.hear_vitals(self.id, Some(vitals.clone()));
         env.vitals.insert(self.id, vitals);
@@ -392,23 +368,9 @@ impl Process {
                 self.fetch_wanted(env);
             }
             Packet::Ask { ask_id, question } => self.serve(from, ask_id, question, env),
-            Packet::Answer { ask_id, .. }
-            | Packet::Page { ask_id, .. }
-            | Packet::Compared { ask_id, .. }
-            | Packet::Collected { ask_id, .. }
-            | Packet::OfSnapshot { ask_id, .. } => {
-                if let Some(Packet::Answer { answer, .. }) = self.upkeep.replied(ask_id, packet) {
-                    self.requests.answered(ask_id, answer);
-                }
-            }
-            Packet::GetPage { ask_id, epoch, wanted, after } => {
-                self.serve_page(from, ask_id, epoch, wanted, after, env)
-            }
-            Packet::Compare { ask_id, epoch, segments } => {
-                self.serve_compare(from, ask_id, epoch, segments, env)
-            }
-            Packet::Confirm { .. } | Packet::Forget { .. } => self.serve_collector(from, packet, env),
-            Packet::Snapshot { ask_id, ask } => self.serve_backup(from, ask_id, &ask, env),
+            Packet::Answer { ask_id, answer } => self.requests.answered(ask_id, answer),
+            Packet::OfSnapshot { ask_id, .. } => self.upkeep.replied(ask_id, packet),
+            Packet::Snapshot { ask_id, ask, fresh } => self.serve_backup(from, ask_id, &ask, fresh, env),
             Packet::FindEmpty { ask_id, epoch, prefix } => {
                 env.send(
                     self.index,
@@ -495,37 +457,25 @@ impl Process {
             self.disk.layout = Some(layout.clone());
         }
         self.replica.install(layout.clone());
-        match env.plan.tidies_within {
-            _ if layout.has_logs() => self.install_placement(&layout, env),
-            0 => self.tidy(env),
-            within => {
-                let delay = env.rng.below(within);
-                self.wake_after(delay, Timer::Tidy, env);
-            }
+        if layout.has_logs() {
+            self.install_placement(&layout, env);
         }
         self.membership.installed(layout.clone(), env.moment());
         self.wanted = self.wanted.filter(|(_, epoch)| *epoch > layout.epoch);
         self.apply_membership(env);
         self.step(env);
-        for early in std::mem::take(&mut self.early) {
-            match early {
-                Early::Ask { from, ask_id, request } => self.serve(from, ask_id, request, env),
-                Early::Page { from, ask_id, epoch, wanted, after } => {
-                    self.serve_page(from, ask_id, epoch, wanted, after, env);
-                }
-                Early::Compare { from, ask_id, epoch, segments } => {
-                    self.serve_compare(from, ask_id, epoch, segments, env);
-                }
-            }
+        for (from, ask_id, question) in std::mem::take(&mut self.early) {
+            self.serve(from, ask_id, question, env);
         }
         self.begin_handoff(env);
     }
 
-    /// Deletes the slots that it no longer owns. On a full disk it tries again later.
-    fn tidy(&mut self, env: &mut Env) {
-        match self.replica.tidy(&self.replica.layout()) {
-            Err(StorageError::NoSpace { .. }) => self.wake_after(100 * MS, Timer::Tidy, env),
-            tidied => tidied.expect("no engine fails here"),
+    /// Starts what the layout asks of this node. Called when a layout is installed, and when the process starts.
+    fn begin_handoff(&mut self, env: &mut Env) {
+        self.measure(env);
+        match self.executor {
+            Some(_) => self.begin_gathering(env),
+            None => self.begin_pull(env),
         }
     }
 
@@ -578,40 +528,18 @@ impl Process {
         }
     }
 
-    /// Replies to a coordinator: now, after a sync, or once the layout of the request is installed.
-    pub(crate) fn serve(&mut self, from: Index, ask_id: u64, request: Question, env: &mut Env) {
-        if request.ask.writes() && self.holds_back(env) {
-            env.count(Kind::HeldBack);
-            return self.barred.push((from, ask_id, request));
+    /// Replies to a coordinator: now, or once the layout of the question is installed.
+    pub(crate) fn serve(&mut self, from: Index, ask_id: u64, question: Question, env: &mut Env) {
+        if let Question::Page { epoch, .. } = question
+            && epoch > self.replica.layout().epoch
+        {
+            env.count(Kind::Behind);
+            self.early.push((from, ask_id, question));
+            return self.fetch(from, epoch, env);
         }
-        let handled = self.replica.handle(std::slice::from_ref(&request)).expect("no engine fails here");
-        if env.now >= self.hangs_until {
-            self.keep_mark();
-        }
-        if request.ask.record().is_some() {
-            self.sync_soon(env);
-        }
-        match handled.into_iter().next() {
-            Some(Handled::Now(answer)) => {
-                match answer {
-                    Answer::Stale(_) => env.count(Kind::Stale),
-                    Answer::NoSpace => env.count(Kind::DiskFull),
-                    _ => {}
-                }
-                self.answer(from, ask_id, answer, env);
-            }
-            Some(Handled::AfterSync(answer)) => {
-                self.held.push((from, ask_id, answer));
-                self.sync_soon(env);
-            }
-            Some(Handled::Behind) => {
-                env.count(Kind::Behind);
-                let epoch = request.epoch;
-                self.early.push(Early::Ask { from, ask_id, request });
-                self.fetch(from, epoch, env);
-            }
-            None => env.checker.fail("a request was not handled".into()),
-        }
+        let answer = self.replica.answer(&question).expect("no engine fails here");
+        env.counts.add(Kind::Stale, matches!(answer, Answer::Stale(_)).into());
+        self.answer(from, ask_id, answer, env);
     }
 
     fn answer(&mut self, to: Index, ask_id: u64, answer: Answer, env: &mut Env) {
@@ -623,59 +551,10 @@ impl Process {
         }
     }
 
-    fn serve_page(
-        &mut self,
-        from: Index,
-        ask_id: u64,
-        epoch: Epoch,
-        wanted: Wanted,
-        after: Option<Bytes>,
-        env: &mut Env,
-    ) {
-        let page = match self.replica.page_for(epoch, &wanted, after.as_deref(), env.plan.page_bytes) {
-            Ok(page) => Some(page),
-            Err(Refusal::Stale(_) | Refusal::NotHeld(_) | Refusal::Lost(_)) => None,
-            Err(Refusal::Behind(epoch)) => {
-                env.count(Kind::Behind);
-                self.early.push(Early::Page { from, ask_id, epoch, wanted, after });
-                return self.fetch(from, epoch, env);
-            }
-            Err(why @ (Refusal::Storage(_) | Refusal::Full | Refusal::NotCollecting(_))) => {
-                return env.checker.fail(why.to_string());
-            }
-        };
-        env.send(self.index, from, Packet::Page { ask_id, page });
-    }
-
-    /// Says which of these segments differ from this node's.
-    fn serve_compare(
-        &mut self,
-        from: Index,
-        ask_id: u64,
-        epoch: Epoch,
-        segments: Vec<(Segment, Digest)>,
-        env: &mut Env,
-    ) {
-        let mut differing = Vec::new();
-        for (segment, theirs) in &segments {
-            match self.replica.differs(epoch, *segment, *theirs) {
-                Ok(Some(parts)) => differing.push((*segment, parts)),
-                Ok(None) => {}
-                Err(Refusal::Behind(epoch)) => {
-                    env.count(Kind::Behind);
-                    self.early.push(Early::Compare { from, ask_id, epoch, segments });
-                    return self.fetch(from, epoch, env);
-                }
-                Err(_refused) => return,
-            }
-        }
-        env.send(self.index, from, Packet::Compared { ask_id, differing });
-    }
-
-    /// Raises the clock's durable mark when the clock has passed it. This must precede any reply.
-    pub(crate) fn keep_mark(&mut self) {
+    /// Raises the clock's durable mark before the clock reaches it.
+    fn keep_mark(&mut self, env: &Env) {
         let mut clock = self.replica.clock();
-        if let Some(mark) = clock.mark_due() {
+        if let Some(mark) = clock.mark_soon().filter(|_| env.now >= self.hangs_until) {
             self.disk.mark = mark;
             clock.marked(mark);
         }
@@ -693,16 +572,14 @@ impl Process {
         }
     }
 
-    /// Makes all writes durable and sends the replies that waited for it.
-    pub(crate) fn sync(&mut self, env: &mut Env) {
+    /// Makes all writes durable.
+    pub(crate) fn sync(&mut self) {
         if self.disk_fails() {
             return;
         }
         self.replica.sync().expect("no engine fails here");
-        self.keep_mark();
-        self.executor.iter_mut().for_each(|executor| executor.synced(&self.replica, &mut self.disk));
-        for (to, ask_id, answer) in std::mem::take(&mut self.held) {
-            self.answer(to, ask_id, answer, env);
+        if let Some(executor) = &mut self.executor {
+            executor.synced(&self.replica, &mut self.disk);
         }
     }
 
@@ -712,7 +589,6 @@ impl Process {
         let unsynced = self.disk.engine.unsynced() as u64;
         let keep = env.rng.below(unsynced + 1);
         env.counts.add(Kind::OperationsLost, unsynced - keep);
-        env.counts.add(Kind::AnswersLost, self.held.len() as u64);
         self.disk.engine.crash(keep as usize).expect("no engine fails here");
         self.disk
     }

@@ -1,6 +1,6 @@
 //! Scenes of overload: three nodes whose disks have a limited speed, greedy clients, and modest ones beside them.
 //!
-//! The coordinators, the accounts and the replicas are the real ones. No node restarts here and no layout changes, so
+//! The coordinators, the accounts and the executors are the real ones. No node restarts here and no layout changes, so
 //! that a scene can have many thousands of requests. Each scene must keep four rules:
 //!
 //! - The greedy clients get most of the work done that the disks can do.
@@ -8,36 +8,39 @@
 //! - A modest client gets no error, and is served quickly.
 //! - The values of requests and answers take a limited amount of memory.
 
+mod disk;
 mod memory;
 
 use crate::env::{MS, Micros};
 use crate::setting;
 use bytes::Bytes;
 use check::rng::Rng;
+use disk::{Disk, RECORD_BYTES};
 use memory::Memory;
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 use thrifty_core::accounts;
 use thrifty_core::coordinator::{
-    Client, Coordinator, Ended, Failure, Frame, Input, Limit, Now, Operation, Request, RequestId, Submitted,
-    Ticket, Waiter,
+    Call, Client, Coordinator, Ended, Failure, Frame, Input, Limit, MemoryLimits, Now, Operation, Reply,
+    Request, RequestId, Submitted, Waiter,
 };
+use thrifty_core::executor::{self, Executor};
+use thrifty_core::log::Health;
 use thrifty_core::mutants::{Mutant, plant};
-use thrifty_core::record::clock::{Clock, at_ms};
+use thrifty_core::record::clock::at_ms;
 use thrifty_core::record::wall::Time;
 use thrifty_core::record::{Record, Version};
-use thrifty_core::replica::Replica;
-use thrifty_core::replica::backlog::{Backlog, Waiting};
-use thrifty_core::replica::batch::Batch;
-use thrifty_core::replica::engine::memory::MemoryEngine;
+use thrifty_core::replica::engine::{Engine, Entry, Sender};
 use thrifty_core::request::change::{Change, Condition, Edit};
-use thrifty_core::request::question::{Answer, Ask, Question};
+use thrifty_core::request::question::Answer;
 use thrifty_core::request::quorum::Consistency;
 use thrifty_core::ring::layout::Layout;
 use thrifty_core::ring::node::{Liveness, Moment, NodeId};
-use thrifty_core::ring::protocol::TRANSACTIONS;
+use thrifty_core::ring::token::Token;
+use thrifty_core::sets::{self, Config, FreeSpace, Placement, Recovered, Store, Stored, SyncId, founding};
 use thrifty_core::testing::ring_of;
 use thrifty_core::transaction::{Item, Transaction};
 
@@ -45,8 +48,8 @@ const SECOND: Micros = 1_000 * MS;
 const NODES: usize = 3;
 const TICK: Micros = 5 * MS;
 
-/// The fixed cost of a record for a disk, in bytes. The size of its value is added.
-const RECORD_BYTES: u64 = 1 << 10;
+/// The nodes know of a disk that hangs after this time.
+const STALL: Micros = 250 * MS;
 
 /// The rules hold for this last part of a scene.
 const JUDGED: Micros = 10 * SECOND;
@@ -58,7 +61,7 @@ enum Role {
     Modest,
     /// They are greedy, too, but no rule is about them.
     Rival,
-    /// Only one owner of their keys answers.
+    /// Their writes are never committed, as in a set without a majority.
     Hanging,
     /// The owners of their keys are full.
     Failing,
@@ -118,13 +121,11 @@ struct Scene {
     speed: u64,
     /// A sync takes this long, and the time for its bytes.
     sync: Micros,
-    /// The most writes that share a sync.
-    group: usize,
     /// The time of a message between two nodes.
     distance: Micros,
     /// For how long all disks hang, after the first second.
     hang: Micros,
-    /// If set, the last disk has only this speed. From that time on it is needed, because the first one answers no more.
+    /// If set, the last disk has only this speed. From that time on it is needed, because the first one hangs.
     straggler: Option<(u64, Micros)>,
     /// In each period of the second time, others take nearly all memory of each node for the first time.
     crowded: (Micros, Micros),
@@ -141,7 +142,6 @@ const BULK: Scene = Scene {
     name: "a bulk writer",
     speed: 5_000_000,
     sync: 2 * MS,
-    group: 1024,
     distance: 100,
     hang: 0,
     straggler: None,
@@ -332,9 +332,8 @@ const SCENES: [Scene; 22] = [
         ..BULK
     },
     Scene {
-        name: "minutes of overload, in which every write waits for all before it",
+        name: "minutes of overload",
         speed: 2_000_000,
-        group: 1,
         length: 240 * SECOND,
         least_rate: 1_400_000,
         callers: &[Callers { bytes: 20_000, count: 400, ..GREEDY }],
@@ -359,9 +358,6 @@ impl Waiter for Caller {
     }
 }
 
-/// A question, with the node that has asked it.
-type Asked = (usize, Ticket, Question);
-
 enum Event {
     Call(usize),
     Abandon(usize, Rc<Cell<bool>>),
@@ -370,18 +366,19 @@ enum Event {
     /// The keys that are read or replaced get their values.
     Fill,
     Input(usize, Input<Caller>),
-    Ask(usize, Asked),
-    Synced(usize, Vec<Asked>),
+    Executor(usize, Box<executor::Input>),
 }
 
 struct Node {
     coordinator: Coordinator<Caller>,
+    executor: Executor<Disk>,
     memory: Memory<(usize, Input<Caller>)>,
-    replica: Replica<MemoryEngine>,
+    limits: MemoryLimits,
+    disk: Disk,
     speed: u64,
-    /// Each write has its bytes for the disk.
-    backlog: Backlog<(Asked, u64)>,
     is_syncing: bool,
+    /// The last sync that the executor has asked for, if that has not begun.
+    next_sync: Option<SyncId>,
     /// When it will have sent the values that it has read.
     sends_until: Micros,
 }
@@ -423,24 +420,45 @@ fn id_of(node: usize) -> NodeId {
     NodeId(node as u128 + 1)
 }
 
+/// The executor of a node that founds the ring, with the limits of a server.
+fn open_executor(me: NodeId, layout: &Arc<Layout>, disk: Disk, secret: u64) -> Executor<Disk> {
+    let config = Config {
+        me,
+        generation: 1,
+        resend_interval: Duration::from_millis(50),
+        max_tail_bytes: 8 << 20,
+        max_in_flight_bytes: 8 << 20,
+        max_buffer_bytes: 16 << 20,
+        page_bytes: 1 << 20,
+        max_receipt_age: Duration::from_secs(60),
+        max_receipt_bytes: 8 << 20,
+    };
+    let placement = Arc::new(Placement::new(layout.clone()));
+    let mut stored = Stored::default();
+    for change in founding(me, &placement) {
+        stored.apply(&change);
+    }
+    let recovered = Recovered { placement, stored, promises: Vec::new(), damage: None };
+    Executor::open(config, disk, recovered, secret).expect("memory doesn't fail")
+}
+
 impl World {
     fn new(scene: Scene, seed: u64) -> Self {
-        let mut layout = ring_of(NODES as u128, 3, 64);
-        layout.members.iter_mut().for_each(|member| member.protocols.newest = TRANSACTIONS);
-        let (layout, mut rng) = (Arc::new(layout), Rng::new(seed));
+        let layout = Arc::new(ring_of(NODES as u128, 3, 64));
+        let mut rng = Rng::new(seed);
         let start_ms = rng.range(1_000_000, 2_000_000);
         let node = |at| {
-            let replica = Replica::new(id_of(at), MemoryEngine::new(), layout.clone(), Clock::resume(0));
-            let replica = replica.expect("an empty engine");
-            replica.clock().marked(at_ms(2 * start_ms));
+            let disk = Disk::new();
             let slower = scene.straggler.filter(|_| at == NODES - 1).map(|(speed, _)| speed);
             Node {
                 coordinator: Coordinator::new(id_of(at), layout.clone(), seed),
+                executor: open_executor(id_of(at), &layout, disk.clone(), rng.next()),
                 memory: Memory::new(),
-                replica,
+                limits: MemoryLimits::default(),
+                disk,
                 speed: slower.unwrap_or(scene.speed) * rng.range(95, 111) / 100,
-                backlog: Backlog::new(scene.group),
                 is_syncing: false,
+                next_sync: None,
                 sends_until: 0,
             }
         };
@@ -483,12 +501,7 @@ impl World {
                 }
                 Event::Fill => self.fill(),
                 Event::Input(node, input) => self.step(node, input),
-                Event::Ask(node, asked) => self.ask(node, asked),
-                Event::Synced(node, all) => {
-                    self.nodes[node].backlog.end_commit(Moment::from_micros(now));
-                    all.into_iter().for_each(|asked| self.answer(node, asked));
-                    self.sync(node);
-                }
+                Event::Executor(node, input) => self.execute(node, vec![*input]),
             }
         }
         self.nodes.iter().for_each(|node| assert_eq!(node.coordinator.check(), Ok(())));
@@ -554,22 +567,41 @@ impl World {
 
     fn fill(&mut self) {
         for (caller, (.., value)) in self.callers.iter().enumerate().filter(|(_, it)| it.0.finds_value()) {
-            let record =
-                Record::value(Version { hlc: at_ms(self.start_ms + self.now / MS), node: 1 }, value.clone());
-            let write = [Question::new(self.layout.epoch, key_of(caller), Ask::Write(record.into()))];
-            self.nodes.iter().for_each(|node| _ = node.replica.handle(&write).expect("memory doesn't fail"));
+            let key = key_of(caller);
+            let record = Record::value(Version { hlc: 1, node: 1 }, value.clone());
+            for (at, node) in self.nodes.iter().enumerate() {
+                let slot = self.layout.slot(id_of(at), self.layout.segment(&key)).expect("all nodes own it");
+                let entry = Entry {
+                    slot,
+                    token: Token::of(&key),
+                    key: key.clone(),
+                    record: record.clone(),
+                    sender: Sender::Owner,
+                };
+                node.disk.engine().merge(&[entry]).expect("memory doesn't fail");
+            }
         }
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.start_ms + self.now / MS
+    }
+
+    /// Whether a node's disk has hung for this long, and will do so for good.
+    fn has_hung(&self, node: usize, time: Micros) -> bool {
+        node == 0 && self.scene.straggler.is_some_and(|(_, needed)| self.now >= needed + time)
     }
 
     fn step(&mut self, node: usize, input: Input<Caller>) {
         if matches!(input, Input::Tick) {
             self.after(TICK, Event::Input(node, Input::Tick));
-            let (Node { coordinator, memory, .. }, (crowded, period)) =
-                (&mut self.nodes[node], self.scene.crowded);
-            coordinator.limit_memory(memory.count(coordinator.bytes(), self.now % period < crowded));
+            self.after(0, Event::Executor(node, executor::Input::Tick.into()));
+            let (crowded, period) = self.scene.crowded;
+            let Node { coordinator, executor, memory, limits, .. } = &mut self.nodes[node];
+            *limits = memory.count(coordinator.bytes() + executor.held_bytes(), self.now % period < crowded);
+            coordinator.limit_memory(*limits);
         }
-        let (Node { coordinator, replica, .. }, now_ms) =
-            (&mut self.nodes[node], self.start_ms + self.now / MS);
+        let now_ms = self.now_ms();
         let moment = Moment::from_micros(self.now);
         let now = Now {
             layout: &self.layout,
@@ -582,92 +614,105 @@ impl World {
             liveness: &|_| Liveness::Up,
             topology: None,
             received_at: &|_| None,
-            clock: &|| replica.clock(),
+            newest_stamp: &|| at_ms(now_ms),
         };
-        let out = std::mem::take(coordinator.step([input], &now));
+        let out = std::mem::take(self.nodes[node].coordinator.step([input], &now));
         for Frame { to, questions, forwards } in out.frames {
             let to = to.0 as usize - 1;
-            for (batch, tickets) in questions.into_batches() {
-                for (item, ticket) in batch.items().zip(tickets) {
-                    self.send(
-                        node,
-                        to,
-                        Event::Ask(to, (node, ticket, item.question().expect("a valid question"))),
-                    );
-                }
+            // No scene scans, so all questions are pings.
+            for (ticket, _) in questions {
+                let pong = Input::Answers(id_of(to), vec![(ticket, Answer::Pong)]);
+                self.after(2 * self.scene.distance, Event::Input(node, pong));
             }
             for it in forwards {
                 let input = World::submit(it.arrived(), Caller::Node(node, it.id), moment + it.left);
                 self.send(node, to, Event::Input(to, input));
             }
         }
+        let mut inputs =
+            Vec::from_iter(out.answers.into_iter().map(|(id, it)| executor::Input::Answered(id, it)));
+        inputs.extend(out.calls.into_iter().filter_map(|(id, call)| self.unless_in_trouble(node, id, call)));
+        if !inputs.is_empty() {
+            self.execute(node, inputs);
+        }
         out.ended.into_iter().for_each(|ended| self.ended(node, ended));
         self.begin_served(node);
     }
 
-    fn ask(&mut self, node: usize, asked: Asked) {
-        let (from, ticket, question) = &asked;
-        let locks = matches!(question.ask, Ask::Prepare(_));
-        let stored = match question.ask.record() {
-            Some(record) => record.value.as_ref().map_or(0, Bytes::len),
-            None if locks => self.nodes[node].replica.bytes_to_store(&Batch::from(question)),
-            None => return self.answer(node, asked),
-        };
+    /// The input for the executor. A ring of three has one set, so the trouble of other sets is only played.
+    fn unless_in_trouble(&mut self, node: usize, id: RequestId, call: Call) -> Option<executor::Input> {
         // Other keys are those of decisions.
-        let caller = question.key[..].try_into().ok().map(usize::from_be_bytes);
-        let bytes = RECORD_BYTES + stored as u64;
-        match caller.map_or(Role::Greedy, |caller| self.callers[caller].0.role) {
-            Role::Hanging if *from != node => {}
-            Role::Failing => {
-                let answers = Input::Answers(id_of(node), vec![(*ticket, Answer::NoSpace)]);
-                self.send(node, *from, Event::Input(*from, answers));
+        let caller = call.request.key[..].try_into().ok().map(usize::from_be_bytes);
+        let (failure, delay) = match caller.map(|caller| self.callers[caller].0.role) {
+            Some(Role::Hanging) => {
+                (Failure::TimedOut, (call.deadline.as_micros() as Micros).saturating_sub(self.now))
             }
-            _ if node == 0 && self.scene.straggler.is_some_and(|(_, needed)| self.now >= needed) => {}
-            _ => {
-                let Node { backlog, is_syncing, .. } = &mut self.nodes[node];
-                backlog.push(Waiting {
-                    job: (asked, bytes),
-                    writes: 1,
-                    bytes: bytes as usize,
-                    locks,
-                    arrived: Moment::from_micros(self.now),
-                });
-                if !*is_syncing {
-                    self.sync(node);
-                }
-            }
-        }
+            Some(Role::Failing) => (Failure::NoSpace(vec![id_of(node)]), 0),
+            _ => return Some(executor::Input::Call(id, call)),
+        };
+        self.after(delay, Event::Input(node, Input::Results(id_of(node), vec![(id, Err(failure))])));
+        None
     }
 
-    /// Syncs the next writes that wait, if there are any.
+    fn execute(&mut self, node: usize, inputs: Vec<executor::Input>) {
+        if matches!(inputs[0], executor::Input::Synced(_)) {
+            self.nodes[node].is_syncing = false;
+        }
+        let stalled = self.has_hung(0, STALL).then_some(id_of(0));
+        let now = executor::Now {
+            sets: sets::Now {
+                moment: Moment::from_micros(self.now),
+                time: Time::new(self.now_ms(), self.now_ms()),
+                knows_time: true,
+                health: &|id| if stalled == Some(id) { Health::Stalled } else { Health::Healthy },
+                free_space: &|_| FreeSpace::Plenty,
+            },
+            liveness: &|_| Liveness::Up,
+            round_trip: Duration::ZERO,
+            memory: self.nodes[node].limits,
+            pauses_writes: false,
+        };
+        let out = self.nodes[node].executor.step(inputs, &now).expect("memory doesn't fail");
+        for (to, message) in out.messages {
+            let to = to.0 as usize - 1;
+            self.send(node, to, Event::Executor(to, executor::Input::Message(id_of(node), message).into()));
+        }
+        for (id, request, deadline) in out.asks {
+            self.after(0, Event::Input(node, Input::Ask(id, Box::new(request), deadline)));
+        }
+        for (id, result) in out.results {
+            let delay = result.as_ref().map_or(0, |reply| self.time_to_send(node, reply));
+            self.after(delay, Event::Input(node, Input::Results(id_of(node), vec![(id, result)])));
+        }
+        self.nodes[node].next_sync = out.sync.or(self.nodes[node].next_sync);
+        self.sync(node);
+    }
+
+    /// Begins the next sync, if one is due and the disk is free.
     fn sync(&mut self, node: usize) {
-        let Node { backlog, is_syncing, speed, .. } = &mut self.nodes[node];
-        let now = Moment::from_micros(self.now);
-        let all = if backlog.waiting() > 0 { backlog.begin_commit(now) } else { Vec::new() };
-        let bytes: u64 = all.iter().map(|(_, bytes)| bytes).sum();
-        let all = Vec::from_iter(all.into_iter().map(|(asked, _)| asked));
-        *is_syncing = !all.is_empty();
-        if *is_syncing {
-            let hangs =
-                if self.now >= SECOND { (SECOND + self.scene.hang).saturating_sub(self.now) } else { 0 };
-            let delay = hangs + self.scene.sync + bytes * SECOND / *speed;
-            self.after(delay, Event::Synced(node, all));
+        if self.nodes[node].is_syncing || self.has_hung(node, 0) {
+            return;
         }
+        let Node { disk, speed, is_syncing, next_sync, .. } = &mut self.nodes[node];
+        let Some(sync) = next_sync.take() else { return };
+        *is_syncing = true;
+        let hangs = if self.now >= SECOND { (SECOND + self.scene.hang).saturating_sub(self.now) } else { 0 };
+        let delay = hangs + self.scene.sync + disk.take_unsynced() * SECOND / *speed;
+        self.after(delay, Event::Executor(node, executor::Input::Synced(sync).into()));
     }
 
-    fn answer(&mut self, node: usize, (from, ticket, question): Asked) {
-        let handled = self.nodes[node].replica.handle(&[question]).expect("memory doesn't fail");
-        let answer = Answer::from(handled.into_iter().next().expect("one for each question"));
-        let Node { sends_until, speed, .. } = &mut self.nodes[node];
-        let mut delay = 0;
-        if let Answer::Record(Some(record)) = &answer {
-            *sends_until = self.now.max(*sends_until)
-                + record.value.as_ref().map_or(0, Bytes::len) as u64 * SECOND / *speed;
-            delay = *sends_until - self.now;
-            self.tally.memory = self.tally.memory.max(self.requested + delay * *speed / SECOND);
+    /// How long a node takes to send the value of a reply, after those that it has read before.
+    fn time_to_send(&mut self, node: usize, reply: &Reply) -> Micros {
+        let of_record = reply.record.as_ref().and_then(|record| record.value.as_ref()).map_or(0, Bytes::len);
+        let bytes = reply.value.len().max(of_record) as u64;
+        if bytes == 0 {
+            return 0;
         }
-        delay += if node == from { 0 } else { self.scene.distance };
-        self.after(delay, Event::Input(from, Input::Answers(id_of(node), vec![(ticket, answer)])));
+        let Node { sends_until, speed, .. } = &mut self.nodes[node];
+        *sends_until = self.now.max(*sends_until) + bytes * SECOND / *speed;
+        let delay = *sends_until - self.now;
+        self.tally.memory = self.tally.memory.max(self.requested + delay * *speed / SECOND);
+        delay
     }
 
     fn ended(&mut self, node: usize, Ended { waiter, result, .. }: Ended<Caller>) {
@@ -749,12 +794,13 @@ fn work_gets_done_and_modest_clients_are_served() {
 #[test]
 #[ignore = "long"]
 fn each_rule_of_the_queue_is_needed_by_a_scene() {
-    let missed = Vec::from_iter(Mutant::OVERLOAD.into_iter().filter(|mutant| {
-        plant(Some(*mutant));
-        let broken = SCENES.into_iter().find_map(|scene| scene.run(0).err());
-        plant(None);
-        eprintln!("{mutant:?}: {broken:?}");
-        broken.is_none()
-    }));
+    let missed =
+        Vec::from_iter(Mutant::OVERLOAD.into_iter().filter(|it| crate::is_chosen(*it)).filter(|mutant| {
+            plant(Some(*mutant));
+            let broken = SCENES.into_iter().find_map(|scene| scene.run(0).err());
+            plant(None);
+            eprintln!("{mutant:?}: {broken:?}");
+            broken.is_none()
+        }));
     assert_eq!(missed, []);
 }

@@ -10,7 +10,7 @@ pub(crate) enum Program {
     Look,
     /// It puts this value.
     Swap(i64),
-    /// The same, but it waits for the next round if another program has run in this one.
+    /// The same, but it waits for the next batch if another program has run in this one.
     Slow(i64),
 }
 

@@ -99,7 +99,7 @@ fn some_keys(all: Range<usize>, luck: &mut Rng) -> Vec<usize> {
 }
 
 impl Plan {
-    /// Each try is a transaction of dozens of messages, and leaves tombstones that handoff and repair have to copy.
+    /// Each try is a transaction of dozens of messages, and leaves tombstones that new owners have to copy.
     pub(crate) fn make_room_for_queues(&mut self, seed: u64) {
         self.transacts = true;
         self.page_bytes = 10_000;
@@ -208,7 +208,8 @@ impl Cluster {
         pushed
     }
 
-    /// Connects a consumer to a node, and returns its name. One that `returns` sends its command again after each reply.
+    /// Connects a consumer to a node, and returns its name. One that `returns` sends its command again after each
+    /// reply.
     fn consume(&mut self, index: Index, keys: &[usize], timeout: Option<Micros>, returns: bool) -> u64 {
         let name = self.env.fresh();
         let consumer = Consumer::new(name, keys, timeout, returns);

@@ -1,4 +1,4 @@
-//! Values that are renewed and read in their last moment. The [checker](crate::checker) finds a value that was both
+//! Values that are renewed and read in their last moment. The [history](crate::history) finds a value that was both
 //! read as expired and renewed. In the other runs, two requests seldom meet so close to an expiry.
 
 use crate::client::{Command, Wish, choose};
@@ -7,7 +7,6 @@ use crate::env::{Event, MS, Micros};
 use crate::schedule::Schedule;
 use crate::setting;
 use check::rng::Rng;
-use thrifty_core::USES_LOG;
 use thrifty_core::mutants::{Mutant, plant};
 use thrifty_core::record::ttl::Ttl;
 use thrifty_core::request::quorum::Consistency;
@@ -25,7 +24,7 @@ impl Cluster {
     /// Writes a key again and again, and sends a renewal and some reads while each value expires. They go to any owner.
     fn renew_late(&mut self, key: usize, luck: &mut Rng) -> Result<(), String> {
         let plan = &mut self.env.plan;
-        (plan.raced, plan.late, plan.lateness) = (1000, 300, LAST_MOMENT);
+        (plan.direct, plan.late, plan.lateness) = (1000, 300, LAST_MOMENT);
         for _ in 0..ROUNDS {
             let begins = self.env.now + TTL_MS * MS;
             self.request_at(begins, Wish::Put, key)?;
@@ -35,7 +34,7 @@ impl Cluster {
             requests.sort_by_key(|(at, _)| *at);
             requests.into_iter().try_for_each(|(at, wish)| self.request_at(at, wish, key))?;
         }
-        self.env.checker.expired_stays_expired()
+        Ok(())
     }
 
     fn request_at(&mut self, at: Micros, wish: Wish, key: usize) -> Result<(), String> {
@@ -69,15 +68,10 @@ fn a_value_is_either_renewed_or_read_as_expired() {
 }
 
 #[test]
-fn every_mutant_of_renewals_is_caught() {
-    let of_logs = [Mutant::ExpiryUnlogged];
-    let mutants = if USES_LOG { &of_logs[..] } else { &[Mutant::JudgedByEarlyTime, Mutant::ReadByLateTime] };
-    for &mutant in mutants {
-        plant(Some(mutant));
-        let failure = first_failure(0, setting("THRIFTY_SIM_MUTANT_SEEDS", 3_000));
-        plant(None);
-        let (seed, why) = failure.unwrap_or_else(|| panic!("{mutant:?} was not caught"));
-        assert_eq!(first_failure(seed, 1), None, "the seed fails without {mutant:?}");
-        eprintln!("{:<28} {:>6} seeds  {why}", format!("{mutant:?}"), seed + 1);
-    }
+fn an_expiry_that_no_entry_has_is_caught() {
+    plant(Some(Mutant::ExpiryUnlogged));
+    let failure = first_failure(0, setting("THRIFTY_SIM_MUTANT_SEEDS", 3_000));
+    plant(None);
+    let (seed, _) = failure.expect("some seed fails");
+    assert_eq!(first_failure(seed, 1), None, "the seed fails without the bug");
 }

@@ -20,8 +20,6 @@ use thrifty_core::ring::layout::Replicas;
 /// What a plan says about repeats.
 #[derive(Clone, Debug)]
 pub(crate) struct Repeats {
-    /// How many notes an owner keeps.
-    pub(crate) notes: usize,
     /// How many links in a thousand break if a result takes long.
     pub(crate) breaks: u64,
     /// How many writes in a thousand their clients repeat.
@@ -30,13 +28,12 @@ pub(crate) struct Repeats {
 
 impl Repeats {
     pub(crate) fn random(rng: &mut Rng) -> Self {
-        let (notes, by_clients) = (rng.pick(&[3, 20, 1000, 1000]), rng.pick(&[0, 0, 100]));
-        Repeats { notes, breaks: 300, by_clients }
+        Repeats { breaks: 300, by_clients: rng.pick(&[0, 0, 100]) }
     }
 }
 
 impl Plan {
-    /// A theme: few clients write one key, and their attempts are lost, late, and overtaken by repair.
+    /// A theme: few clients write one key, and their attempts are lost and late.
     pub(crate) fn of_repeaters(rng: &mut Rng) -> Self {
         let mut plans = std::iter::repeat_with(|| Plan::random(rng));
         let mut plan = plans.find(|plan| plan.theme == Theme::Mixed).expect("there is no last plan");
@@ -50,7 +47,7 @@ impl Plan {
         plan.deadlines = &[SECOND, 5 * SECOND];
         (plan.late, plan.lateness) = (rng.pick(&[10, 100, 200]), rng.pick(&[100 * MS, 400 * MS, 1500 * MS]));
         (plan.lost, plan.lost_writes) = (rng.pick(&[0, 20, 100]), rng.pick(&[0, 200, 500]));
-        plan.repair_every = rng.pick(&[0, 50 * MS, 300 * MS]);
+        plan.page_delay = rng.pick(&[0, 0, 100 * MS]);
         plan.churn_every = rng.pick(&[0, 0, 300 * MS]);
         (plan.down, plan.ambush) = (rng.pick(&[20 * MS, 300 * MS]), 0);
         plan.repeats.breaks = rng.pick(&[300, 1000]);
@@ -81,10 +78,10 @@ impl Process {
         }
     }
 
-    fn submit_attempt(&mut self, command: Command, request: Request, env: &mut Env) {
+    fn submit_attempt(&mut self, command: Command, request: Request, env: &Env) {
         let caller = Caller::Origin(command, request.window.is_some_and(|window| window.is_repeat));
         let deadline = env.moment() + Duration::from_micros(command.patience);
-        self.requests.follow(command, caller.submits(request, deadline), env);
+        self.requests.follow(command, caller.submits(request, deadline));
     }
 }
 
@@ -95,7 +92,7 @@ impl Cluster {
         let Some(node) = client::choose(&mut self.env, &running).filter(|_| !self.env.healed) else { return };
         let seat = &mut self.seats[node];
         if let Some(process) = seat.process.as_mut().filter(|_| seat.paused_until <= self.env.now) {
-            process.submit_attempt(command, request, &mut self.env);
+            process.submit_attempt(command, request, &self.env);
             process.drain(&mut self.env);
             self.handle_end(node);
         }
@@ -107,7 +104,7 @@ pub(crate) fn hears(command: Command, is_repeat: bool, result: &Outcome, env: &m
     let has_changed = result.as_ref().is_ok_and(|reply| reply.version != Version::ABSENT);
     // A refusal is about its attempt alone, see `Window` in store.proto.
     if has_changed || (is_repeat && *result != Err(Failure::Overloaded)) {
-        env.hears(command, result);
+        env.check_reply(command, result);
     }
     if has_changed || (is_repeat && matches!(result, Ok(_) | Err(Failure::Unmet(..)))) {
         env.after(0, Event::Replied { command: command.number, reply: Reply::of(result) });

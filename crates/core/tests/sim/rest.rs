@@ -1,21 +1,16 @@
 //! The end of a run: the ring heals and settles, every key is read, and the replicas become equal.
-//!
-//! There is one exception. A node's time never goes back. So if most clocks of a ring were wrong, the times of its
-//! members may differ for up to an hour. One owner may then free a value that has not expired yet for another. Until it
-//! has, the owners hold the same version in two forms, and must not collect it.
 
 use crate::client::{Command, Reply, Wish};
 use crate::cluster::{Cluster, Seat};
 use crate::counts::Kind;
 use crate::env::{Event, Index, MS, Micros, SECOND, index_of};
+use crate::executor::Driver;
 use crate::faults::Theme;
 use crate::node::Process;
 use crate::trees::Trees;
-use bytes::Bytes;
 use thrifty_core::record::{Record, is_reserved};
-use thrifty_core::replica::engine::Engine;
 use thrifty_core::request::quorum::Consistency;
-use thrifty_core::ring::layout::{Layout, Phase};
+use thrifty_core::ring::layout::Phase;
 
 /// How long a healed ring may take to settle. The longest backoff is a minute, and several may follow one another.
 const CONVERGE_WITHIN: Micros = 300 * SECOND;
@@ -68,7 +63,7 @@ impl Cluster {
             self.env.deals.check()?;
             self.env.backups.take().unwrap_or_default().check()?;
         }
-        self.env.checker.search(&mut self.env.counts)
+        self.env.history.search(self.env.plan.lasting, &mut self.env.counts)
     }
 
     /// Without new writes, all tombstones are collected after a while, and the values that they deleted stay away.
@@ -89,26 +84,10 @@ impl Cluster {
             layout.current_owners(segment).map(index_of).find_map(|index| {
                 let replica = &self.seats[index].process.as_ref()?.replica;
                 let page = replica.snapshot(layout.epoch, segment, None, usize::MAX).ok()?;
-                let (key, _) = page
-                    .records
-                    .into_iter()
-                    .find(|(key, record)| is_garbage(key, record) && !self.is_partly_expired(layout, key))?;
+                let (key, _) = page.records.into_iter().find(|(key, record)| is_garbage(key, record))?;
                 Some(format!("{key:?} in segment {segment} at {index}"))
             })
         })
-    }
-
-    /// Whether one owner has freed the value of a key, and another has it still and does not consider it expired.
-    fn is_partly_expired(&self, layout: &Layout, key: &Bytes) -> bool {
-        let Some(number) = self.env.plan.keys.iter().position(|known| known == key) else { return false };
-        let (account, segment) = (self.env.checker.account(layout.ring, number), layout.segment(key));
-        let keeps = |id| {
-            let process = self.seats[index_of(id)].process.as_ref()?;
-            let record = process.replica.engine().get(layout.slot(id, segment)?, key).ok()??;
-            let time = process.wall.clone().time(self.env.wall_ms(process.skew_ms), self.env.moment(), false);
-            Some(self.env.checker.was_freed(account, record.version) && record.visible(time.now_ms).is_some())
-        };
-        layout.current_owners(segment).any(|id| keeps(id) == Some(true))
     }
 
     /// Ends all faults: the network works, and all nodes that can come back do.
@@ -187,8 +166,7 @@ impl Cluster {
                 let replica = self.seats[index].process.as_ref().map(|process| &process.replica);
                 // A digest covers only keys and versions, so the records are compared too.
                 let held = replica.and_then(|replica| {
-                    let mut page = replica.snapshot(layout.epoch, segment, None, usize::MAX).ok()?;
-                    page.records.retain(|(key, _)| !self.is_partly_expired(layout, key));
+                    let page = replica.snapshot(layout.epoch, segment, None, usize::MAX).ok()?;
                     Some((replica.digest(layout.epoch, segment).ok()?, page.records))
                 });
                 (index, held)
@@ -236,7 +214,9 @@ impl Cluster {
             ];
             let state =
                 String::from_iter(state.into_iter().filter_map(|(holds, word)| holds.then_some(word)));
-            format!("{index}: {at:?}{state}\n")
+            let sets =
+                seat.process.as_ref().and_then(|process| process.executor.as_ref()).map(Driver::describe);
+            format!("{index}: {at:?}{state} {}\n", sets.unwrap_or_default())
         };
         self.seats.iter().enumerate().map(seat).collect()
     }

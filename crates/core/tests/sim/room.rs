@@ -4,7 +4,7 @@
 
 use crate::cluster::Cluster;
 use crate::env::{Env, Index, Micros, SECOND};
-use crate::faults::{CALMED, Theme};
+use crate::faults::{CALMED, Plan, Theme};
 use crate::node::Process;
 use crate::schedule::Schedule;
 use bytes::Bytes;
@@ -20,6 +20,9 @@ use thrifty_core::ring::room::size_of;
 /// The room on a disk without a size.
 const PLENTY: u64 = 1 << 30;
 
+/// The size of a value, and of a page of a copy.
+const VALUE_BYTES: usize = 10_000;
+
 /// Without its limit, a node would be filled several times within this time.
 const WATCHED: Micros = 40 * SECOND;
 
@@ -29,7 +32,7 @@ impl Process {
         self.disk.engine.estimates().iter().map(|(_, stats)| size_of(stats.keys, stats.bytes)).sum()
     }
 
-    /// Checks the free space, as a server does before it stores pages, and regularly. Returns the room.
+    /// Checks the free space, as a server does while it stores pages, and regularly. Returns the room.
     pub(crate) fn look_at_disk(&mut self) -> u64 {
         let Some(capacity) = self.disk.capacity else {
             return if self.replica.is_full() { 0 } else { PLENTY };
@@ -77,7 +80,7 @@ impl Cluster {
     /// Gives each segment the same number of values, on all its owners.
     fn load(&mut self) {
         let layout = self.env.checker.newest().expect("the first ring has a layout").clone();
-        let record = Record::value(Version { hlc: 1, node: 1 }, vec![0; 100]);
+        let record = Record::value(Version { hlc: 1, node: 1 }, vec![0; VALUE_BYTES]);
         for segment in layout.segments.all() {
             let keys = (0..).map(|number| Bytes::from(format!("load {number}")));
             for key in keys.filter(|key| layout.segment(key) == segment).take(4) {
@@ -90,7 +93,8 @@ impl Cluster {
         }
     }
 
-    /// Makes a change in a ring of four nodes with three replicas. The nodes that gain segments have room for one value.
+    /// Makes a change in a ring of four nodes with three replicas. The nodes that gain segments have room for one
+    /// value.
     fn change_without_room(&mut self, change: Change) -> Result<(), String> {
         self.env.healed = true;
         self.pass(SECOND)?;
@@ -110,7 +114,7 @@ impl Cluster {
         self.run_until_checking(1, |cluster| cluster.seats[small.start].process.is_some())?;
         for index in small.clone() {
             let process = self.process_at(index);
-            process.disk.capacity = Some(process.used() + 200);
+            process.disk.capacity = Some(process.used() + 2 * VALUE_BYTES as u64);
         }
         self.pass(WATCHED)?;
         let times = Vec::from_iter(small.clone().map(|index| self.process_at(index).disk.times_full));
@@ -138,7 +142,12 @@ fn first_failure(change: Change) -> Option<String> {
             && ![Theme::Veterans, Theme::NoData].contains(&plan.theme)
             && (change != Change::Removal || plan.patience.remove_after.as_secs() < 15)
     };
-    let clusters = (0..).map(calm).filter(fits).map(|schedule| Cluster::new(&schedule, false));
+    let with_small_pages = |mut plan: Plan| {
+        plan.limits.page_bytes = VALUE_BYTES;
+        plan
+    };
+    let clusters =
+        (0..).map(calm).filter(fits).map(|schedule| Cluster::with_plan(&schedule, false, with_small_pages));
     clusters.take(5).find_map(|mut cluster| {
         let why = cluster.change_without_room(change).err()?;
         Some(format!("{change:?}, seed {}: {why}", cluster.schedule.seed))

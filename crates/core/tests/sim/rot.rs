@@ -1,4 +1,4 @@
-//! Disks that rot: a node finds at its start that its records are damaged, and [heals](thrifty_core::replica::healing).
+//! Disks that rot: a node finds at its start that its records are damaged, and [heals](thrifty_core::sets#damage).
 //!
 //! The design promises that while the other owners have their data. So one disk rots at a time, and only while each
 //! segment has another owner and will keep one.
@@ -13,13 +13,13 @@ use crate::env::{Index, MS};
 use crate::faults::{Fault, Plan, Theme};
 use bytes::Bytes;
 use check::rng::Rng;
-use thrifty_core::USES_LOG;
 use thrifty_core::record::Record;
 use thrifty_core::replica::engine::Engine;
 use thrifty_core::replica::engine::batch::METADATA_SLOT;
 use thrifty_core::replica::healing::Lost;
 use thrifty_core::ring::layout::Replicas;
 use thrifty_core::ring::token::{Segment, Slot};
+use thrifty_core::sets::Placement;
 
 impl Plan {
     /// A ring with the usual faults, whose disks also rot.
@@ -52,10 +52,7 @@ impl Plan {
 impl Seat {
     /// Whether its disk has lost segments.
     pub(crate) fn is_healing(&self) -> bool {
-        let has_lost_copies = self
-            .process
-            .as_ref()
-            .is_some_and(|process| process.executor.is_some() && process.replica.is_healing());
+        let has_lost_copies = self.process.as_ref().is_some_and(|process| process.replica.is_healing());
         has_lost_copies
             || !self.gone && self.any_disk().is_some_and(|disk| !disk.engine.lost().slots.is_empty())
     }
@@ -78,7 +75,6 @@ impl Cluster {
         let (key, share) = (self.env.plan.keys[number].clone(), self.env.rng.pick(&[500, 1000]));
         for (engine, slot, record) in self.copies_of(&key) {
             if record.value.is_some() && self.env.rng.chance(share) {
-                self.env.checker.damaged.insert(record.version);
                 self.env.history.damaged(number, record.shown_version());
                 engine.replace(slot, &key, &record.lost()).expect("no engine fails here");
             }
@@ -91,8 +87,8 @@ impl Cluster {
             for (engine, slot, lost) in
                 self.copies_of(key).into_iter().filter(|(.., record)| record.is_lost())
             {
-                let good = self.env.checker.written(number, lost.version).expect("only those rot").clone();
-                engine.replace(slot, key, &good.with_lock(lost.promised)).expect("no engine fails here");
+                let good = self.env.checker.written(number, lost.version).expect("only those rot");
+                engine.replace(slot, key, good).expect("no engine fails here");
             }
         }
     }
@@ -115,10 +111,17 @@ impl Cluster {
         };
         let members = || self.seats.iter().filter(|seat| newest.is_member(seat.member.id));
         let has_others = |segment| newest.owner_sets(segment).iter().all(|set| set.owners().len() >= 2);
+        // The tie-breaker of two may be the only one that has an entry.
+        let placement = Placement::new(newest.clone());
+        let commits_alone = |segment| {
+            let set = &placement.current(segment).set;
+            set.nodes().len() == 2
+                && placement.tie_breaker(set).is_some_and(|owner| set.nodes()[owner] == process.id)
+        };
         let bears = members().filter(|seat| !seat.wants_out).count() >= 2
             && !members().any(|seat| seat.dead || seat.gone)
             && !self.seats.iter().enumerate().any(|(other, seat)| other != index && seat.is_damaged())
-            && newest.segments.all().all(has_others);
+            && newest.segments.all().all(|segment| has_others(segment) && !commits_alone(segment));
         let lost = process.disk.layout.as_ref().and_then(|layout| Lost::all(layout, process.id));
         let Some(mut lost) = lost.filter(|_| bears) else { return };
         let count = newest.segments.get() as u64;
@@ -130,12 +133,12 @@ impl Cluster {
             Segment(0)..=Segment(u16::MAX)
         };
         // The logs are stored with the first segment, and an engine that loses them gives up all.
-        let loses_logs = USES_LOG && segments.contains(&METADATA_SLOT.segment);
+        let loses_logs = segments.contains(&METADATA_SLOT.segment);
         lost.slots.retain(|slot| loses_logs || segments.contains(&slot.segment));
         self.env.note(|| format!("{index} loses {lost:?}"));
         self.crash(index);
         let disk = self.seats[index].disk.as_mut().expect("no process has it");
-        disk.has_damaged_logs |= USES_LOG && !lost.slots.is_empty();
+        disk.has_damaged_logs |= !lost.slots.is_empty();
         if loses_logs && !lost.slots.is_empty() {
             for (slot, _) in disk.engine.slots() {
                 disk.engine.drop_slot(slot).expect("no engine fails here");

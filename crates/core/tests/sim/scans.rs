@@ -11,7 +11,6 @@ use bytes::Bytes;
 use check::rng::Rng;
 use std::collections::BTreeMap;
 use std::ops::Bound;
-use thrifty_core::USES_LOG;
 use thrifty_core::coordinator::{Operation, Request, Scanning};
 use thrifty_core::record::{Record, Version};
 use thrifty_core::replica::engine::Engine;
@@ -227,7 +226,9 @@ impl Process {
             let account = env.checker.account(ring, *key);
             // What the key held in the old ring when the scan began says nothing about a new ring.
             let floor = (scan.least > Consistency::One && account == *began_in).then_some(*floor);
-            let found = scan.met.get(&env.plan.keys[*key]).cloned().and_then(Record::unlocked);
+            // A key that was read again may have no record.
+            let found =
+                scan.met.get(&env.plan.keys[*key]).filter(|it| it.version != Version::ABSENT).cloned();
             let is_in_no_log = |found: &Record| env.checker.written(account, found.version).is_none();
             if found
                 .as_ref()
@@ -237,7 +238,6 @@ impl Process {
             }
             // Like a read, a scan at ONE may show a record that is not committed.
             if let Some(found) = found.as_ref().filter(|it| is_in_no_log(it))
-                && USES_LOG
                 && scan.least == Consistency::One
             {
                 if let Some(value) = found.value.as_ref().filter(|_| !scan.stretch.keys_only) {

@@ -2,6 +2,7 @@
 //! arrives when no owner remembers what has happened meanwhile.
 
 use crate::env::{Env, Index, MS, Micros, Packet, SECOND};
+use crate::executor;
 use crate::faults::{Fault, Plan, Theme};
 use crate::transactions::Sort;
 use check::rng::Rng;
@@ -51,8 +52,7 @@ impl Plan {
         (plan.clients, plan.think, plan.churn_every, plan.weights) = (6, 200 * MS, 0, Vec::new());
         match straggler {
             Straggler::Commit => {}
-            // Repair would bring the replacement to the other owners.
-            Straggler::Replacement => (plan.raced, plan.repair_every) = (700, 0),
+            Straggler::Replacement => plan.direct = 700,
             Straggler::Look => plan.clients = 20,
             Straggler::Program => {
                 (plan.nodes, plan.replicas, plan.segments) = (3, Replicas::Count(1), 8);
@@ -68,8 +68,9 @@ impl Plan {
     }
 }
 
+/// The result of a program looks the same.
 fn replaces_an_intent(record: &Record) -> bool {
-    record.renews.is_some_and(|intent| intent.just_after() == record.version)
+    record.renews.is_some() && !record.is_intent()
 }
 
 impl Env {
@@ -89,8 +90,8 @@ impl Env {
                     (_, stall) => stall,
                 }
             }
-            (Straggler::Replacement, Packet::Ask { question, .. })
-                if question.ask.record().is_some_and(replaces_an_intent) =>
+            (Straggler::Replacement, Packet::Sets(message))
+                if executor::records(message).any(replaces_an_intent) =>
             {
                 self.plan.lateness
             }

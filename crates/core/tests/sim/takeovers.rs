@@ -16,8 +16,8 @@ use thrifty_core::ring::layout::Replicas;
 /// The schedule of a seed in one kind of run.
 type Kind = fn(u64) -> Schedule;
 
-/// Each planted bug with the kind of run that finds it, and a seed that has done so. After a change of the simulator, the
-/// search goes on from there, and prints the new seed.
+/// Each planted bug with the kind of run that finds it, and a seed that has done so. After a change of the simulator,
+/// the search goes on from there, and prints the new seed.
 const FINDERS: &[(Mutant, Kind, u64)] = &[
     (Mutant::RepeatGoesHome, Schedule::with_takeovers, 2),
     (Mutant::MovedWindowAccepted, Schedule::repeating, 28),
@@ -30,6 +30,7 @@ const FINDERS: &[(Mutant, Kind, u64)] = &[
     (Mutant::LatchOutlivesMove, Schedule::with_takeovers, 142),
     (Mutant::LeaverDefers, Schedule::of, 5),
     (Mutant::ConditionDeferred, Schedule::repeating, 11),
+    (Mutant::RepeatGoesAlone, Schedule::rotting, 24),
     (Mutant::IntentInspectedAsOld, Schedule::with_takeovers, 13),
     (Mutant::UnreadDecisionAborts, Schedule::transacting, 19),
     (Mutant::SilentAttemptAborts, Schedule::transacting, 0),
@@ -73,17 +74,22 @@ impl Plan {
 }
 
 #[test]
-#[cfg_attr(not(feature = "log"), ignore = "no test, but with the feature `log`")]
+#[ignore = "long"]
 fn planted_bugs_of_the_executor_are_found() {
     let many = setting("THRIFTY_SIM_MUTANT_SEEDS", 3_000);
-    for &(mutant, kind, first) in FINDERS {
+    let mut missed = Vec::new();
+    for &(mutant, kind, first) in FINDERS.iter().filter(|(mutant, ..)| crate::is_chosen(*mutant)) {
         plant(Some(mutant));
         let failure = (first..first + many).find_map(|seed| Some((seed, run(&kind(seed), false).0.err()?)));
         plant(None);
-        let (seed, why) = failure.unwrap_or_else(|| panic!("{mutant:?} was not found"));
+        let Some((seed, why)) = failure else {
+            missed.push(mutant);
+            continue;
+        };
         eprintln!("{:<28} seed {seed:>6}  {why:.100}", format!("{mutant:?}"));
         assert_eq!(run(&kind(seed), false).0, Ok(()), "seed {seed} fails without {mutant:?}");
     }
+    assert_eq!(missed, []);
     let found = FINDERS.iter().map(|(mutant, ..)| *mutant).chain(SCENES.map(|(mutant, _)| mutant));
     for mutant in Mutant::EXECUTOR {
         assert!(found.clone().any(|known| known == mutant), "no run finds {mutant:?}");
@@ -91,7 +97,6 @@ fn planted_bugs_of_the_executor_are_found() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "log"), ignore = "no test, but with the feature `log`")]
 fn scenes_hold_and_find_their_planted_bugs() {
     for (mutant, scene) in SCENES {
         check(scene, mutant);

@@ -1,13 +1,13 @@
 //! Transactions beside plain requests, on a few keys of their own: the *accounts*. A request for these is a *deal*.
 //!
-//! The other checks follow the rounds of each key. This one knows only what clients send and hear:
+//! The history follows the entries of each key. This one knows only what clients send and hear:
 //!
 //! 1. All deals at QUORUM have [one order](crate::serial). One that has heard "nothing was done" is not in it.
 //! 2. Scans and reads at ONE show no intent, no decision, and no value of an attempt that does not commit. Few of
-//!    these reads come at the right moment. So each record that is sent to an owner counts as read there.
+//!    these reads come at the right moment. So each record that a log appends counts as read there.
 //! 3. A scan at QUORUM shows each account at least as new as any reply has before the scan began.
-//! 4. Each value of a transaction has one version, which no other value has. It is newer than all that replies have named
-//!    before the transaction began.
+//! 4. Each value of a transaction has one version, which no other value has. It is newer than all that replies have
+//!    named before the transaction began.
 //! 5. No deal reads from a key that it names what a later one of its sequence has written.
 //! 6. In the end, collection leaves no intent and no decision, see [`rest`](crate::rest).
 //!
@@ -222,7 +222,7 @@ impl Deals {
         Ok(())
     }
 
-    /// A record is sent to an owner, where a read at ONE would show it.
+    /// A log appends a record, so that a read at ONE may show it.
     pub(crate) fn sent(&mut self, key: &[u8], record: &Record) {
         if key.starts_with(b"account") {
             let shown = value(Some(record.intent().as_ref().map_or(record, |intent| &intent.old)));
@@ -302,7 +302,7 @@ impl Deals {
                     "the value of deal {id} is shown from run {run}, which was not its last"
                 ));
             }
-            // A plain write may stay on a minority for ever.
+            // A plain write may be in a tail that is lost.
             operation.took_effect |= transaction.is_some();
         }
         check_order(self.so_far())
@@ -451,14 +451,11 @@ impl Cluster {
         for _ in 0..count {
             let env = &mut self.env;
             last = env.fresh();
-            let (mut request, asked, reads, writes) = deal(last, env);
+            let (request, asked, reads, writes) = deal(last, env);
             let longest = env.rng.pick(env.plan.deadlines).max(SECOND);
             let patience = env.rng.range(100 * MS, longest);
             let layout = self.seats[node].process.as_ref().expect("it runs").layout();
-            // Another owner than the first takes over locks, as it does when nodes disagree about liveness.
-            request.coordinate_here =
-                !is_crowd && !request.key.is_empty() && !env.healed && env.rng.chance(env.plan.raced);
-            if request.coordinate_here {
+            if !is_crowd && !request.key.is_empty() && !env.healed && env.rng.chance(env.plan.direct) {
                 receiver = index_of(env.rng.pick(&layout.coordinators(layout.segment(&request.key))));
             }
             let sequence = sequence.filter(|_| !matches!(asked, Asked::Scan(_)));

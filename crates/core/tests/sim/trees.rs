@@ -1,14 +1,15 @@
-//! Large collections: clients change, read, delete, overwrite, expire and rename hashes with tiny pages, while nodes sweep.
+//! Large collections: clients change, read, delete, overwrite, expire and rename hashes with tiny pages, while nodes
+//! sweep.
 //!
 //! Clients, programs and sweeps are futures inside a node, so a crash ends them anywhere. They run the code of
 //! [`thrifty_core::tree`], and each call of its driver is a request to the node's coordinator. These rules must hold:
 //!
 //! 1. All requests have [one order](crate::serial). Each root counts as a value of its own.
-//! 2. A root that a successful request has found or written has exactly its members. Each of its pages was stored, and no
-//!    sweep had deleted one when the request began.
+//! 2. A root that a successful request has found or written has exactly its members. Each of its pages was stored, and
+//!    no sweep had deleted one when the request began.
 //! 3. A reader that misses a page finds another root when it reads the key again. No sweep reports damage.
-//! 4. In the end, the ring has only the anchors of its roots and the pages that these reach. After the keys are deleted,
-//!    it has none.
+//! 4. In the end, the ring has only the anchors of its roots and the pages that these reach. After the keys are
+//!    deleted, it has none.
 //!
 //! A forced removal may lose pages, so only the last sentence holds after it.
 //!
@@ -82,7 +83,7 @@ impl Plan {
         plans.find(|plan| plan.theme != Theme::Veterans).expect("there is no last plan")
     }
 
-    /// Trees make many requests and leave many tombstones, which handoff and repair have to copy.
+    /// Trees make many requests and leave many tombstones, which new owners have to copy.
     pub(crate) fn make_room_for_trees(&mut self) {
         self.transacts = true;
         self.page_bytes = 10_000;

@@ -1,13 +1,12 @@
-//! A put has failed, and has perhaps left its record at one owner, which was cut off.
+//! A put has failed, and has perhaps left its entry in the tail of one owner, which was cut off.
 //!
-//! It must not replace a later put when that owner returns, whatever made its version too high. And a scan shows it only
-//! if it then survives the loss of that owner.
+//! It must not replace a later put when that owner returns, whatever the clocks show. And a scan at that owner shows no
+//! record that it alone has.
 
 use crate::client::{Command, Reply, Wish};
 use crate::cluster::Cluster;
 use crate::env::{Index, MS, Micros, SECOND, index_of};
 use crate::gossip::Broken;
-use thrifty_core::USES_LOG;
 use thrifty_core::mutants::{Mutant, plant};
 use thrifty_core::request::quorum::Consistency;
 
@@ -44,7 +43,7 @@ impl Cluster {
         Ok(numbers)
     }
 
-    /// The node that coordinates the first key while the other one is cut off.
+    /// An owner of the first key that is not cut off.
     fn stand_in(&self) -> Index {
         let layout = self.env.checker.newest().expect("a ring has a layout");
         let owners = layout.coordinators(layout.segment(&self.env.plan.keys[0]));
@@ -151,28 +150,20 @@ pub(crate) fn check(scene: impl Fn(u64) -> Result<(), String>, mutant: Mutant) {
     assert!(failure.is_some(), "{mutant:?} was not caught");
 }
 
-/// The same with a bug of the per-key executor. With logs, it only checks that the scene holds.
-#[track_caller]
-pub(crate) fn check_per_key(scene: impl Fn(u64) -> Result<(), String>, mutant: Mutant) {
-    match USES_LOG {
-        true => assert_eq!(first_failure(&scene, crate::seeds()), None),
-        false => check(scene, mutant),
-    }
-}
-
 #[test]
 fn failed_put_does_not_replace_a_later_one_although_versions_are_ahead() {
     for cause in [Cause::Restart, Cause::FastClock, Cause::RestartOfAnother] {
-        check_per_key(|seed| later_put_stays(seed, cause), Mutant::AheadWithoutLock);
+        assert_eq!(first_failure(|seed| later_put_stays(seed, cause), crate::seeds()), None, "{cause:?}");
     }
 }
 
 #[test]
 fn failed_put_does_not_replace_a_later_one_from_a_slow_clock() {
-    check_per_key(|seed| later_put_stays(seed, Cause::SlowClockOfTheLater), Mutant::StampsFromSlowClock);
+    let scene = |seed| later_put_stays(seed, Cause::SlowClockOfTheLater);
+    assert_eq!(first_failure(scene, crate::seeds()), None);
 }
 
 #[test]
 fn scan_shows_only_records_that_a_quorum_has() {
-    check_per_key(listed_record_stays, Mutant::UnconfirmedRecordListed);
+    assert_eq!(first_failure(listed_record_stays, crate::seeds()), None);
 }

@@ -9,10 +9,12 @@ use crate::faults::{CALMED, Plan};
 use crate::gossip::Broken;
 use crate::repeats::Repeats;
 use crate::schedule::Schedule;
-use thrifty_core::mutants::{Mutant, plant};
+use crate::unconfirmed::check;
+use thrifty_core::coordinator::{Failure, Input, RequestId};
+use thrifty_core::mutants::Mutant;
 use thrifty_core::ring::layout::Replicas;
 
-/// How long the fault lasts. A disk has to hang for longer than the mark of the clock covers.
+/// How long the fault lasts.
 const LASTS: Micros = 12 * SECOND;
 
 /// The node that fails. No client talks to it.
@@ -67,7 +69,7 @@ impl Cluster {
             sync_delay: MS,
             detect: 2 * SECOND,
             patience: Default::default(),
-            repeats: Repeats { notes: 1000, breaks: 0, by_clients: 0 },
+            repeats: Repeats { breaks: 0, by_clients: 0 },
             ..plan
         };
         let mut cluster = Cluster::with_plan(&schedule, false, |plan| change(calm(plan)));
@@ -134,8 +136,8 @@ fn the_clients_of_the_others_get_no_error_in_nine_of_ten_runs() {
     assert!(noticed.is_empty(), "{noticed:?}");
 }
 
-/// A node has restarted, so stamps are ahead of the time. Then it stops: the others take it for down and ask it nothing,
-/// while it competes with them for busy keys. Returns the number of errors at the stop.
+/// A node has restarted. Then it stops: it hands its set over and the others take it for down, while its clients
+/// compete with theirs for busy keys. Returns the number of errors at the stop.
 fn errors_at_a_stop(seed: u64) -> usize {
     let mut cluster = Cluster::without_other_faults(seed, 3);
     (cluster.env.plan.conditional, cluster.env.plan.think) = (1000, MS);
@@ -149,7 +151,8 @@ fn errors_at_a_stop(seed: u64) -> usize {
     run_until(&mut cluster, 3 * SECOND);
     cluster.ended.clear();
     (1..3).for_each(|other| cluster.env.gossip.mistake(other, FAULTY, LASTS));
-    cluster.env.gossip.numb(1 << FAULTY, LASTS);
+    let process = cluster.seats[FAULTY].process.as_mut().expect("it has restarted");
+    process.hand_over(&mut cluster.env);
     cluster.without_clients = None;
     run_until(&mut cluster, 3 * SECOND + 300 * MS);
     cluster.without_clients = Some(FAULTY);
@@ -161,12 +164,10 @@ fn errors_at_a_stop(seed: u64) -> usize {
 #[ignore = "gate"]
 fn a_node_that_stops_finishes_its_writes_of_busy_keys() {
     assert_eq!(Vec::from_iter((0..4).map(errors_at_a_stop)), [0; 4]);
-    plant(Some(Mutant::NoLeap));
-    assert!((0..30).any(|seed| errors_at_a_stop(seed) > 0));
 }
 
-/// An owner of the only key restarts, and gets no clients. Then the key's coordinator pauses, so that owner's notes have
-/// to show what came of the writes. Returns the number of errors.
+/// An owner of the only key restarts, and gets no clients. Then the key's leader pauses, so that owner's receipts may
+/// have to show what came of the writes. Returns the number of errors.
 fn errors_after_a_restart(seed: u64) -> Result<usize, String> {
     let mut cluster = Cluster::without_other_faults(seed, 3);
     let layout = cluster.env.checker.newest().expect("the first ring has a layout");
@@ -187,9 +188,30 @@ fn errors_after_a_restart(seed: u64) -> Result<usize, String> {
 #[test]
 fn a_node_that_was_just_restarted_knows_what_came_of_a_write() {
     assert_eq!((0..10).map(|seed| errors_after_a_restart(seed).unwrap()).sum::<usize>(), 0);
-    if crate::plant_without_logs(Mutant::MarkKeptAtStop) {
-        assert!((0..30).any(|seed| errors_after_a_restart(seed).unwrap() > 0));
+}
+
+/// The link of the leader to a follower breaks while gossip calls that down. The leader forwards no request to it later.
+fn follower_catches_up_after_a_broken_link(seed: u64) -> Result<(), String> {
+    let mut cluster = Cluster::without_other_faults(seed, 3);
+    let owners = owners_in_order(cluster.env.checker.newest().expect("the first ring has a layout"), b"a");
+    let [leader, follower] = [owners[0], owners[1]];
+    cluster.start_clients();
+    cluster.run_for(SECOND)?;
+    cluster.env.gossip.mistake(leader, follower, cluster.env.now + SECOND);
+    let id = cluster.seats[follower].member.id;
+    let lost = vec![(RequestId::default(), Err(Failure::CoordinatorLost(id)))];
+    cluster.seats[leader].process.as_mut().expect("it runs").requests.hand_back(Input::Results(id, lost));
+    cluster.run_for(2 * SECOND)?;
+    let leader = cluster.seats[leader].process.as_ref().expect("it runs");
+    if leader.requests.coordinator.silent().any(|node| node == id) {
+        return Err("a follower that is back stays silent for its leader".into());
     }
+    Ok(())
+}
+
+#[test]
+fn a_node_whose_link_broke_while_it_was_down_counts_again_when_it_is_back() {
+    check(follower_catches_up_after_a_broken_link, Mutant::CutNodeNeverPinged);
 }
 
 /// Two nodes are cut off from each other, and one of the three is full. Returns the errors once the ring knows of both.
@@ -208,9 +230,8 @@ fn errors_in_a_partial_partition(seed: u64, full: Index) -> Result<usize, String
 
 #[test]
 #[ignore = "gate"]
-fn keys_work_in_a_partial_partition_while_any_owner_reaches_a_quorum() {
+fn keys_work_in_a_partial_partition_while_an_owner_with_space_reaches_a_quorum() {
     let errors = |full| (0..5).map(|seed| errors_in_a_partial_partition(seed, full).unwrap()).sum::<usize>();
-    assert_eq!([0, 1, 2].map(errors), [0; 3]);
-    plant(Some(Mutant::PartialPartitionIgnored));
-    assert!((0..3).all(|full| errors(full) > 0));
+    // Node 2 reaches both others. If that one is full, no leader could store a value on a majority.
+    assert_eq!([0, 1].map(errors), [0; 2]);
 }

@@ -10,7 +10,6 @@ use crate::schedule::Schedule;
 use crate::setting;
 use check::rng::Rng;
 use std::rc::Rc;
-use thrifty_core::coordinator::Request;
 use thrifty_core::replica::engine::Engine;
 use thrifty_core::request::change::{Condition, Edit};
 use thrifty_core::ring::layout::Replicas;
@@ -44,7 +43,7 @@ fn calm(seed: u64, ttl: Micros, hold: Micros) -> Result<(Contest, Rng), String> 
         delay: MS,
         sync_delay: 2 * MS,
         tick: 50 * MS,
-        repeats: Repeats { notes: 1000, breaks: 0, by_clients: 0 },
+        repeats: Repeats { breaks: 0, by_clients: 0 },
         ..plan
     };
     let ring = Cluster::with_plan(&schedule, setting("THRIFTY_SIM_TAIL", 0) > 0, quick);
@@ -105,7 +104,7 @@ fn order_of_arrival(seed: u64) -> Result<(), String> {
     contest.are_served_in_order(14, 15 * SECOND)
 }
 
-/// The holder releases the lock while its coordinator dies, hangs or leaves. The waiters are at other nodes.
+/// The holder releases the lock while its leader dies, hangs or leaves. The waiters are at other nodes.
 fn lost_queue(seed: u64) -> Result<(), String> {
     let (mut contest, mut luck) = calm(seed, LONG, 1_500 * MS)?;
     let first = contest.owners()[0];
@@ -128,7 +127,7 @@ fn lost_queue(seed: u64) -> Result<(), String> {
     contest.are_served_in_order(9, 20 * SECOND)
 }
 
-/// Only the release finds that the coordinator hangs. The waiter of the same node has just begun a wait there.
+/// Only the release finds that the leader hangs. The waiter of the same node has just begun a wait there.
 fn silent_coordinator(seed: u64) -> Result<(), String> {
     let (mut contest, _) = calm(seed, LONG, 200 * MS)?;
     let (first, second) = (contest.owners()[0], contest.owners()[1]);
@@ -136,7 +135,7 @@ fn silent_coordinator(seed: u64) -> Result<(), String> {
     contest.contenders.iter_mut().for_each(|it| it.node = Some(second));
     contest.pass(100 * MS)?;
     contest.ring.seats[first].paused_until = Micros::MAX / 2;
-    contest.is_served_by(1, contest.ring.env.now + 1_500 * MS, "the coordinator hangs")
+    contest.is_served_by(1, contest.ring.env.now + 1_500 * MS, "the leader hangs")
 }
 
 /// A hundred waiters go away: they close their connections, their machine vanishes, or their node does.
@@ -161,7 +160,7 @@ fn dead_waiters(seed: u64) -> Result<(), String> {
     }
 }
 
-/// The lock expires, or another owner coordinates its delete.
+/// The lock expires, or its delete arrives at another owner.
 fn freed_without_the_queue(seed: u64) -> Result<(), String> {
     let expires = seed.is_multiple_of(2);
     let (mut contest, mut luck) = calm(seed, if expires { SECOND } else { LONG }, LONG)?;
@@ -171,7 +170,7 @@ fn freed_without_the_queue(seed: u64) -> Result<(), String> {
         return contest.is_served_by(1, contest.grants[0].until + 150 * MS, "the lock has expired");
     }
     contest.pass(luck.range(100 * MS, 3 * SECOND))?;
-    let delete = Request { coordinate_here: true, ..change(Condition::Present, Edit::Delete) };
+    let delete = change(Condition::Present, Edit::Delete);
     contest.send(Some(contest.owners()[1]), delete, SECOND, Caller::Contender(0, Rc::default()));
     contest.is_served_by(1, contest.ring.env.now + SECOND, "another node has freed the key")
 }
@@ -271,7 +270,7 @@ fn waiters_get_a_lock_in_the_order_of_their_arrival() {
 }
 
 #[test]
-fn they_keep_their_order_if_their_coordinator_dies_hangs_or_leaves() {
+fn they_keep_their_order_if_their_leader_dies_hangs_or_leaves() {
     check(&[lost_queue, silent_coordinator]);
 }
 
@@ -299,7 +298,7 @@ fn a_lock_has_one_holder_beside_faults_and_each_waiter_gets_its_turn() {
 #[ignore = "gate"]
 fn every_mutant_of_waiters_is_caught() {
     use thrifty_core::mutants::{Mutant, plant};
-    for mutant in Mutant::WAITERS {
+    for mutant in Mutant::WAITERS.into_iter().filter(|mutant| crate::is_chosen(*mutant)) {
         plant(Some(mutant));
         let failure = first_failure(&CALM_SCENES, 0, setting("THRIFTY_SIM_MUTANT_SEEDS", 200));
         plant(None);

@@ -289,23 +289,21 @@ impl Cluster {
                         env.after(env.plan.ask_timeout, Event::PollFailed(to, ask_id));
                     }
                 }
-                WatchAction::Read { number: read, keys, optimistic } => {
-                    commands.extend(keys.into_iter().map(|name| {
-                        let (number, key, consistency) =
-                            (env.fresh(), index_of_key(&name, env), Consistency::Quorum);
-                        served.reads.insert(number, (read, name));
-                        env.watched.insert(number, (optimistic, None));
-                        Command {
-                            number,
-                            key,
-                            wish: Wish::Get,
-                            ttl: None,
-                            consistency,
-                            fallback: false,
-                            patience: 500 * MS,
-                        }
-                    }))
-                }
+                WatchAction::Read { number: read, keys } => commands.extend(keys.into_iter().map(|name| {
+                    let (number, key, consistency) =
+                        (env.fresh(), index_of_key(&name, env), Consistency::Quorum);
+                    served.reads.insert(number, (read, name));
+                    env.watched.insert(number, None);
+                    Command {
+                        number,
+                        key,
+                        wish: Wish::Get,
+                        ttl: None,
+                        consistency,
+                        fallback: false,
+                        patience: 500 * MS,
+                    }
+                })),
             }
         }
         commands.into_iter().for_each(|command| self.submit(node, command));
@@ -323,8 +321,7 @@ impl Cluster {
 
     /// A request has ended, which may be a read of the watch.
     pub(crate) fn read_ended(&mut self, command: u64, reply: Option<Reply>) {
-        let record =
-            self.env.watched.remove(&command).and_then(|it| it.1).filter(|_| reply == Some(Reply::Done));
+        let record = self.env.watched.remove(&command).flatten().filter(|_| reply == Some(Reply::Done));
         let (mut all, env) = (self.watches.iter_mut().enumerate(), &mut self.env);
         let Some((at, (number, key))) = all.find_map(|(at, it)| Some((at, it.reads.remove(&command)?)))
         else {

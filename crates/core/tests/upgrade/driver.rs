@@ -1,5 +1,5 @@
-//! The clock and the network of a merge. Each call waits until the node is polled again, so a fault can come between any
-//! two of them.
+//! The clock and the network of a merge. Each call waits until the node is polled again, so a fault can come between
+//! any two of them.
 
 use bytes::Bytes;
 use futures_util::{Stream, stream};
@@ -8,17 +8,13 @@ use std::future::poll_fn;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::Poll;
 use std::time::Duration;
-use thrifty_core::coordinator::Operation;
-use thrifty_core::replica::collection::DeadKeys;
-use thrifty_core::replica::digest::{Digest, MAX_FINGERPRINTS, Parts};
+use thrifty_core::replica::digest::{Digest, Parts};
 use thrifty_core::replica::engine::simulated::SimulatedEngine;
-use thrifty_core::replica::handoff::Wanted;
-use thrifty_core::replica::{Refusal, Replica, SnapshotPage};
-use thrifty_core::request::question::{Answer, Question};
-use thrifty_core::ring::census::{Census, Reroutes};
+use thrifty_core::replica::{Refusal, Replica, Wanted};
+use thrifty_core::ring::census::Census;
 use thrifty_core::ring::layout::Layout;
 use thrifty_core::ring::node::{Liveness, Moment, NodeId};
-use thrifty_core::ring::token::{Epoch, Segment, Slot};
+use thrifty_core::ring::token::Segment;
 use thrifty_core::upkeep::{Driver, Event, Page, Progress, Setback, Settings};
 
 /// A page has one or two records.
@@ -89,11 +85,8 @@ impl Driver for Shell {
         Settings {
             retry_after: Duration::from_millis(100),
             look_every: Duration::MAX,
-            repair_every: Duration::MAX,
-            collect_every: Duration::MAX,
             page_bytes: PAGE_BYTES,
-            max_fingerprints: MAX_FINGERPRINTS,
-            garbage_bytes: 0,
+            max_fingerprints: 1,
         }
     }
 
@@ -101,16 +94,8 @@ impl Driver for Shell {
         self.network.state().now
     }
 
-    fn is_busy(&self) -> bool {
-        false
-    }
-
-    fn liveness(&self, node: NodeId) -> Liveness {
-        self.network.liveness(node)
-    }
-
-    fn reroutes(&self) -> Reroutes {
-        Reroutes::default()
+    fn census(&self, layout: &Layout) -> Census {
+        Census::new(layout, |node| self.network.liveness(node), BTreeMap::new())
     }
 
     fn report(&self, _: Event<'_>) {}
@@ -129,25 +114,8 @@ impl Driver for Shell {
         work(&self.replica).map_err(setback)
     }
 
-    async fn absorb(
-        &self,
-        epoch: Epoch,
-        pages: Vec<(Slot, SnapshotPage)>,
-    ) -> Result<Vec<Result<u64, Setback>>, Setback> {
-        pause().await;
-        Ok(pages
-            .into_iter()
-            .map(|(slot, page)| self.replica.absorb(epoch, slot, page).map_err(setback))
-            .collect())
-    }
-
     async fn sync(&self) -> Result<(), Setback> {
         self.with_replica(|replica| Ok(replica.sync()?)).await
-    }
-
-    /// No node gives a stamp during an upgrade.
-    async fn cover_clock(&self) -> Result<(), Setback> {
-        Ok(())
     }
 
     async fn compare(
@@ -195,31 +163,11 @@ impl Driver for Shell {
         })
     }
 
-    fn time_ms(&self) -> u64 {
-        unreachable!("a merge needs no time")
-    }
-
-    fn census(&self, _: &Layout) -> Census {
-        unreachable!("a merge needs no census")
-    }
-
     async fn scrub(&self, _: Segment, _: &Arc<Progress>) -> Result<(), Setback> {
         unreachable!("a merge doesn't scrub")
     }
 
-    async fn clean_up(&self, _: Bytes, _: Operation) {
+    async fn look_up(&self, _: Bytes) {
         unreachable!("no coordinator runs during an upgrade")
-    }
-
-    async fn ask(&self, _: NodeId, _: Question) -> Answer {
-        unreachable!("no node takes links during an upgrade")
-    }
-
-    async fn confirm(&self, _: NodeId, _: &Layout, _: (Segment, DeadKeys)) -> Result<Vec<bool>, Setback> {
-        unreachable!("a merge collects nothing")
-    }
-
-    async fn forget(&self, _: NodeId, _: &Layout, _: Option<(Segment, DeadKeys)>) -> Result<(), Setback> {
-        unreachable!("a merge collects nothing")
     }
 }

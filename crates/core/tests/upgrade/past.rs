@@ -12,7 +12,7 @@ use thrifty_core::ring::layout::Layout;
 use thrifty_core::ring::node::NodeId;
 use thrifty_core::ring::token::Token;
 use thrifty_core::ring::upgrade::Marks;
-use thrifty_core::testing::{member, ring_of};
+use thrifty_core::testing::{member, of_earlier_release, ring_of};
 
 const KEYS: u8 = 12;
 
@@ -86,7 +86,7 @@ impl Past {
 fn any_layout(rng: &mut Rng) -> Layout {
     let (members, replicas) =
         [(1, 3), (2, 3), (3, 3), (3, 3), (4, 3), (5, 3), (5, 5), (5, 5)][rng.below(8) as usize];
-    let stable = Layout { stays: None, ..ring_of(members, replicas, 4) };
+    let stable = of_earlier_release(ring_of(members, replicas, 4));
     let dual = match rng.below(2) {
         0 => stable.dual(&[member(members + 1)], &BTreeSet::new()),
         _ => stable.dual(&[], &[NodeId(1)].into()),

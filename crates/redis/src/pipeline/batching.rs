@@ -146,9 +146,6 @@ impl<N: Node> Pipeline<N> {
     /// A transaction needs the right to write and free space, even if it turns out to read or to delete.
     fn may_become_transaction(&self, number: u64) -> bool {
         let group = &self.grouping.groups[number];
-        group.sum.writes
-            && self.node.shares_batches()
-            && self.node.check_write(group.key()).is_ok()
-            && !self.node.is_any_full()
+        group.sum.writes && self.node.check_write(group.key()).is_ok() && !self.node.is_any_full()
     }
 }

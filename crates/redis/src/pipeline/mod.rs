@@ -105,9 +105,6 @@ pub trait Node {
     /// Whether some node refuses new values for lack of space.
     fn is_any_full(&self) -> bool;
 
-    /// Whether transactions for the same key can share their writes.
-    fn shares_batches(&self) -> bool;
-
     /// All further work is that of this user.
     fn log_in(&mut self, user: Self::User);
 

@@ -303,10 +303,6 @@ impl Node for Simulated {
         self.is_full
     }
 
-    fn shares_batches(&self) -> bool {
-        true
-    }
-
     fn log_in(&mut self, user: &'static str) {
         assert!(
             self.work.iter().all(|it| matches!(it, Work::Published(..))),

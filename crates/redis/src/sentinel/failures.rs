@@ -17,7 +17,7 @@ const LASTS_FOR_MS: u64 = 750;
 /// Why clients should not use a member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Reason {
-    /// A node of 0.7.0 has noted the failure.
+    /// A later version has noted the failure, for a reason that this one doesn't know.
     Unknown,
     Unresponsive,
     CutOff,
@@ -31,7 +31,7 @@ pub enum Reason {
 impl fmt::Display for Reason {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(match self {
-            Reason::Unknown => "has failed, as a node of version 0.7.0 reports",
+            Reason::Unknown => "has failed",
             Reason::Unresponsive => "doesn't answer a majority of the members",
             Reason::CutOff => "has lost contact with a majority of the members",
             Reason::NotReady => "is not ready",

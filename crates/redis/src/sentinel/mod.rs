@@ -80,8 +80,6 @@ pub struct Check {
 /// The answer to a [`Check`].
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Health {
-    /// Only nodes of 0.7.0 look at this. Newer ones wait until the member notes its own failure.
-    pub is_fit: bool,
     pub failures: Failures,
     /// Empty if the caller has the same names.
     pub names: Vec<AskedName>,
@@ -282,7 +280,6 @@ impl Sentinel {
             sends_names = false;
         }
         Health {
-            is_fit: self.unfit().is_none(),
             failures: self.failures.clone(),
             names: if sends_names { self.names.all() } else { Vec::new() },
             reached: check.suspects.iter().copied().filter(|id| heartbeat.reaches(*id, now)).collect(),

@@ -18,11 +18,6 @@ const LARGE_MEMBER: Error = Error::fixed(
 )
 .because(Unsupported::LargeValue);
 
-const OLD_NODES: Error = Error::fixed(
-    Code::Err,
-    "lists and streams need version 0.8.0 on all nodes; nothing was done: upgrade those that `storectl status` names",
-);
-
 /// What a command does to the members of a structure.
 pub(crate) enum Changes {
     /// Each concerns another name. A hash that is one value adds new fields in this order.
@@ -78,20 +73,14 @@ impl Form {
             Changes::Only(members) => return Step::to(kind, members, workspace),
             Changes::Cut(replacements, positions) => (replacements, positions),
         };
-        if kind.is_sequence() && !workspace.makes_trees {
-            return Err(OLD_NODES);
-        }
         if replacements.iter().any(|it| size(kind, &it.new) >= MAX_VALUE_BYTES) {
             return Err(LARGE_MEMBER);
         }
         let bytes = replacements
             .iter()
             .fold(self.bytes(), |bytes, it| bytes + size(kind, &it.new) - size(kind, &it.old));
-        let makes_trees = workspace.makes_trees;
         match (self, workspace.pages.as_deref_mut()) {
-            (Form::Flat(flat), Some(pages))
-                if makes_trees && !stays_flat(flat, &replacements, bytes, pages.sizes()) =>
-            {
+            (Form::Flat(flat), Some(pages)) if !stays_flat(flat, &replacements, bytes, pages.sizes()) => {
                 let members = members_after(&mut Members::Flat(flat), replacements)?;
                 tree_step(&Collection::new(kind, pages), pages, &additions(members), &[])
             }

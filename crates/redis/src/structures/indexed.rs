@@ -180,9 +180,12 @@ impl Indexed {
             None => bytes - self.spans[*at].of(&self.stored, &self.added).len(),
         });
         if bytes > MAX_VALUE_BYTES {
-            let name = kind.name();
-            return Err(Error::new(Code::Err, format!("a {name} has at most {MAX_VALUE_BYTES} bytes: divide it among several keys, or upgrade all nodes; nothing was done"
-            )).because(Unsupported::LargeStructure));
+            // Only a workspace without pages gets here. Any other makes a tree.
+            let message = format!(
+                "a {} has at most {MAX_VALUE_BYTES} bytes: divide it among several keys; nothing was done",
+                kind.name()
+            );
+            return Err(Error::new(Code::Err, message).because(Unsupported::LargeStructure));
         }
         let (before, mut added) = (self.stored.len() + self.added.len(), Vec::new());
         let mut add = |new: Entry<'_>| {

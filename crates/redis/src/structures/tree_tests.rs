@@ -70,11 +70,7 @@ fn act(contents: &mut Contents, command: &str) -> Result<Reply, Error> {
 }
 
 fn workspace(sizes: Sizes, nonce: u128) -> Workspace {
-    Workspace {
-        pages: Some(Box::new(Pages::new(None, sizes, nonce))),
-        makes_trees: true,
-        ..Workspace::default()
-    }
+    Workspace { pages: Some(Box::new(Pages::new(None, sizes, nonce))), ..Workspace::default() }
 }
 
 /// A node with the [`KEYS`], and without a cache.

@@ -68,11 +68,6 @@ impl RecordCache {
         parse(&record).map(Some)
     }
 
-    /// See [`Memtable::warm`].
-    pub(super) fn warm<'a>(&self, keys: impl Iterator<Item = (Slot, Hashed<'a>)>) {
-        self.0.read().records.warm(keys, |_| {});
-    }
-
     /// A flush has added this memtable to the tree. Its other records get copies only while these push out none.
     pub(super) fn flushed(&self, memtable: &Memtable) {
         self.0.write().flushes += 1;

@@ -34,8 +34,8 @@ impl Memtable {
     }
 
     /// [Warms](Table::warm) these keys.
-    pub(super) fn warm<'a>(&self, keys: impl Iterator<Item = (Slot, Hashed<'a>)>, found: impl FnMut(usize)) {
-        Table::warm(keys.map(|(slot, key)| (self.table(slot), key)), found);
+    pub(super) fn warm<'a>(&self, keys: impl Iterator<Item = (Slot, Hashed<'a>)>) {
+        Table::warm(keys.map(|(slot, key)| (self.table(slot), key)));
     }
 
     /// Stores an encoded record. An empty one removes the key.

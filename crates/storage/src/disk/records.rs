@@ -214,17 +214,9 @@ impl Records {
         self.cache.get(slot, key, || self.tree.get(&stored_key(slot, key.bytes())), parse)
     }
 
-    /// [Warms](Memtable::warm) keys that are read next.
-    pub(super) fn warm(&self, keys: &[(Slot, &[u8])]) {
-        let keys = Vec::from_iter(keys.iter().map(|(slot, key)| (*slot, Hashed::new(key))));
-        let mut missing = Vec::from_iter(keys.iter().map(Some));
-        self.recent.read().active.warm(keys.iter().copied(), |at| missing[at] = None);
-        self.cache.warm(missing.into_iter().flatten().copied());
-    }
-
-    /// The same for keys that are written next, which seldom need the cache.
+    /// [Warms](Memtable::warm) keys that are written next.
     pub(super) fn warm_active<'a>(&self, keys: impl Iterator<Item = (Slot, Hashed<'a>)>) {
-        self.recent.read().active.warm(keys, |_| {});
+        self.recent.read().active.warm(keys);
     }
 
     /// The same for the counts of these keys.

@@ -3,6 +3,8 @@
 //! It trusts no index and no list of files. It searches the tables for blocks with a right checksum, and the journal
 //! for such frames. If the newest record of a key is lost, an older one may take its place, even if the key was
 //! deleted. So this happens only if an operator asks for it.
+//!
+//! The logs of the replica sets may have holes, so they are not copied. A [`Salvage`] rebuilds them.
 
 mod blocks;
 mod sectors;
@@ -26,7 +28,9 @@ use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::path::{Path, PathBuf};
+use thrifty_core::record::clock::Stamp;
 use thrifty_core::ring::token::{Slot, Token};
+use thrifty_core::sets::{Metadata, Salvage, is_segment_slot};
 
 /// Records are written in batches of about this size.
 const BATCH_BYTES: usize = 1 << 20;
@@ -44,34 +48,45 @@ pub struct Salvaged {
     pub gaps: u64,
     /// So many records are missing from the tables, by the engine's own count.
     pub lost_records: u64,
-    /// Whether the engine had logs of replica sets. They are left out, with the writes that were only there.
-    pub has_lost_logs: bool,
     /// Where the damaged files are now.
     pub aside: PathBuf,
 }
 
 impl DiskEngine {
     /// Replaces the engine in `folder` with one that has all that can still be read. If that engine was healing, the
-    /// slots that it lacks are read from the engine before it.
-    pub fn salvage(folder: &Path) -> Result<Salvaged, StorageError> {
+    /// slots that it lacks are read from the engine before it. `logs` is `None` for a node from before the upgrade.
+    pub fn salvage(folder: &Path, logs: Option<&Salvage>) -> Result<Salvaged, StorageError> {
         if upgrade::is_needed(folder)? {
             let what = format!("{} has data of thrifty 0.1.0, which can't be salvaged", folder.display());
             return Err(StorageError::Corrupt { what });
         }
         lost::replace(folder, SALVAGED, |engine| {
             let said = Salvaged { aside: folder.join(SALVAGED), ..Salvaged::default() };
-            let mut copy = Copying { engine, wanted: None, batch: Vec::new(), bytes: 0, said };
+            let mut copy = Copying {
+                engine,
+                wanted: None,
+                batch: Vec::new(),
+                bytes: 0,
+                metadata: Metadata::new(),
+                newest: 0,
+                said,
+            };
             let mut from = folder.to_owned();
-            copy.engine_in(&from)?;
+            let mut found = vec![copy.engine_in(&from)?];
             while from.join(LOST).exists() && from.join(DAMAGED).exists() {
                 if let Ok(mut lost) = lost::read(&from) {
                     lost.slots.retain(|slot| copy.wants(*slot));
                     copy.wanted = Some(lost.slots);
                 }
                 from.push(DAMAGED);
-                copy.engine_in(&from)?;
+                found.push(copy.engine_in(&from)?);
             }
-            Ok(Salvaged { keys: engine.slots().iter().map(|(_, stats)| stats.keys).sum(), ..copy.said })
+            if let Some(logs) = logs {
+                let applied = logs.rebuild(engine, found, copy.newest)?;
+                copy.said.lost_keys.retain(|key| !applied.contains(key));
+            }
+            let segments = engine.slots().into_iter().filter(|(slot, _)| is_segment_slot(*slot));
+            Ok(Salvaged { keys: segments.map(|(_, stats)| stats.keys).sum(), ..copy.said })
         })
     }
 }
@@ -83,20 +98,25 @@ struct Copying<'a> {
     wanted: Option<BTreeSet<Slot>>,
     batch: Vec<Entry>,
     bytes: usize,
+    /// That of the engine which is being read.
+    metadata: Metadata,
+    /// The highest stamp of the records.
+    newest: Stamp,
     said: Salvaged,
 }
 
 impl Copying<'_> {
     fn wants(&self, slot: Slot) -> bool {
-        // A log that may have holes is worse than none.
         slot != METADATA_SLOT && self.wanted.as_ref().is_none_or(|wanted| wanted.contains(&slot))
     }
 
-    fn engine_in(&mut self, folder: &Path) -> Result<(), StorageError> {
+    /// Copies the records of an engine, and returns its metadata.
+    fn engine_in(&mut self, folder: &Path) -> Result<Metadata, StorageError> {
         let checkpoint = self.tables(folder)?;
         let (batches, end) = checkpoint.map_or((None, Position::START), |it| (Some(it.batches), it.end));
         self.journal(folder, batches, end)?;
-        self.write()
+        self.write()?;
+        Ok(std::mem::take(&mut self.metadata))
     }
 
     /// Copies the newest record of each key in the tables. Returns their newest checkpoint.
@@ -127,6 +147,8 @@ impl Copying<'_> {
     fn journal(&mut self, folder: &Path, mut last: Option<u64>, start: Position) -> Result<(), StorageError> {
         let journal = folder.join(JOURNAL);
         let files = Journal::files(&journal)?.into_iter().filter(|file| *file >= start.file);
+        // The last frame that was recognized, whole or not.
+        let mut seen = last;
         for file in files {
             // What can't be read shows as a gap in the numbers of the batches.
             let bytes = sectors::read(&journal::path(&journal, file), 0, usize::MAX);
@@ -136,13 +158,15 @@ impl Copying<'_> {
                     Some(frame) if frame.is_whole() => {
                         self.said.lost_batches += last.map_or(0, |last| frame.number() - last - 1);
                         (last, at) = (Some(frame.number()), at + frame.bytes.len());
+                        seen = last;
                         frame
                             .changes()
                             .flatten()
                             .try_for_each(|it| self.change(folder, it.key, it.record))?;
                         continue;
                     }
-                    Some(frame) if last == Some(frame.number() - 1) => {
+                    Some(frame) if seen == Some(frame.number() - 1) => {
+                        seen = Some(frame.number());
                         frame.changes().flatten().for_each(|change| self.lose(change.key));
                     }
                     _ => {}
@@ -156,7 +180,8 @@ impl Copying<'_> {
     }
 
     fn lose(&mut self, stored_key: &[u8]) {
-        if let Some((_, key)) = split_stored_key(stored_key).ok().filter(|(slot, _)| self.wants(*slot)) {
+        let is_wanted = |slot| is_segment_slot(slot) && self.wants(slot);
+        if let Some((_, key)) = split_stored_key(stored_key).ok().filter(|(slot, _)| is_wanted(*slot)) {
             self.said.lost_keys.insert(Bytes::copy_from_slice(key));
         }
     }
@@ -167,6 +192,10 @@ impl Copying<'_> {
         self.said.lost_keys.remove(key);
         if !record.is_empty() {
             return self.put(folder, stored_key, record);
+        }
+        if slot == METADATA_SLOT {
+            self.metadata.remove(key);
+            return Ok(());
         }
         self.write()?;
         let Some(head) = self.engine.head(slot, key)?.filter(|_| self.wanted.is_none()) else {
@@ -179,8 +208,7 @@ impl Copying<'_> {
     /// Copies an encoded record of the engine in `folder`, unless its value can't be read.
     fn put(&mut self, folder: &Path, stored_key: &[u8], record: &[u8]) -> Result<(), StorageError> {
         let (slot, key) = split_stored_key(stored_key)?;
-        self.said.has_lost_logs |= slot == METADATA_SLOT;
-        if !self.wants(slot) {
+        if !self.wants(slot) && slot != METADATA_SLOT {
             return Ok(());
         }
         let (mut record, pointer) = decode(record)?;
@@ -192,8 +220,13 @@ impl Copying<'_> {
             };
             record.value = Some(value.into());
         }
-        self.bytes += stored_key.len() + record.value_bytes();
         let key = Bytes::copy_from_slice(key);
+        if slot == METADATA_SLOT {
+            self.metadata.insert(key, record.value.unwrap_or_default());
+            return Ok(());
+        }
+        self.bytes += stored_key.len() + record.value_bytes();
+        self.newest = self.newest.max(record.version.hlc);
         self.batch.push(Entry { slot, token: Token::of(&key), key, record, sender: Sender::Owner });
         if self.bytes < BATCH_BYTES { Ok(()) } else { self.write() }
     }

@@ -4,8 +4,8 @@ use super::journal::ValuePointer;
 use super::records::{Keyed, stored_key};
 use super::{DiskEngine, Known};
 use crate::StorageError;
+use crate::engine::codec;
 use crate::engine::table::Hashed;
-use crate::engine::{Within, codec};
 use bytes::Bytes;
 use thrifty_core::record::Record;
 use thrifty_core::record::redacted::Redacted;
@@ -79,29 +79,12 @@ impl DiskEngine {
 
     /// Reads a record with its value.
     pub(super) fn record(&self, slot: Slot, key: &[u8]) -> Result<Option<Record>, StorageError> {
-        Ok(self.record_within(slot, key, usize::MAX)?.unwrap_or_default())
-    }
-
-    /// Reads a record with its value, or only the size of a value that has more than `most` bytes.
-    pub(super) fn record_within(
-        &self,
-        slot: Slot,
-        key: &[u8],
-        most: usize,
-    ) -> Result<Within<Option<Record>>, StorageError> {
         loop {
             let Some(decoded) = self.data.records.read(slot, Hashed::new(key), decode)? else {
-                return Ok(Ok(None));
+                return Ok(None);
             };
-            let bytes = match &decoded {
-                (_, Some(pointer)) => pointer.bytes,
-                (record, None) => record.value.as_ref().map_or(0, Bytes::len),
-            };
-            if bytes > most {
-                return Ok(Err(bytes));
-            }
             if let Some(record) = self.complete(slot, key, decoded)? {
-                return Ok(Ok(Some(record)));
+                return Ok(Some(record));
             }
         }
     }

@@ -24,9 +24,6 @@ const ENOUGH: u64 = 950 << 20;
 /// Below this limit the shares shrink no further. That would slow a node down, and save little.
 const SMALLEST: u64 = 256 << 20;
 
-/// The most bytes of keys and values in the queue of the disk.
-pub const COMMIT_QUEUE_BYTES: usize = 64 << 20;
-
 /// The smallest total. One connection can use all of its own in it.
 const LEAST_TOTAL: usize = 10 * MAX_CONNECTION_BYTES;
 
@@ -101,8 +98,9 @@ mod tests {
     use super::super::{OPEN_BYTES, PEER_BYTES};
     use super::*;
 
-    /// What the notes for repeats take at most.
-    const NOTES_BYTES: usize = 32 << 20;
+    /// The logs: 32 MiB for the tails that a node leads, 16 for its buffers, and as much again for the tails that it
+    /// follows and for receipts.
+    const LOG_BYTES: usize = 96 << 20;
 
     /// The MiB for caches, for the total, and for queues.
     fn parts(limit: u64) -> [u64; 3] {
@@ -110,7 +108,7 @@ mod tests {
         let caches =
             4 * it.memtable + it.record_cache + it.block_cache + it.read_cache + it.change_log as u64;
         let total = it.total.max(it.coordinator.total + LEFT_BY_TRANSACTIONS);
-        let queues = COMMIT_QUEUE_BYTES + PEER_BYTES + OPEN_BYTES + NOTES_BYTES;
+        let queues = PEER_BYTES + OPEN_BYTES + LOG_BYTES;
         [caches, total as u64, queues as u64].map(|bytes| bytes.div_ceil(1 << 20))
     }
 

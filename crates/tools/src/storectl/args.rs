@@ -147,7 +147,7 @@ Examples:
     Remove(Remove),
     /// Change the number of copies of each key, while the ring serves
     Replicas(SetReplicas),
-    /// Wait until a ring of version 0.2.0 or older has transactions; it gets them by itself
+    /// Wait until the data of version 0.8.0 or older is upgraded, or go on without a node that is down
     FinishUpgrade(FinishUpgrade),
     /// Make and renew certificates, and turn TLS on or off in a running ring
     #[command(subcommand)]

@@ -6,7 +6,6 @@ use bytes::Bytes;
 use prost::Message;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use thrifty_core::replica::collection::Found;
 use thrifty_core::ring::announcement::{Announcement, RedisAddresses};
 use thrifty_core::ring::ballot::{Ballot, Vote};
 use thrifty_core::ring::discovery::{Probed, Stage};
@@ -442,7 +441,6 @@ pub fn report(report: pb::Report) -> Result<Report, Malformed> {
         progress,
         leaving,
         removals,
-        found,
         full,
         keeps_no_data,
         newest_protocol,
@@ -454,48 +452,16 @@ pub fn report(report: pb::Report) -> Result<Report, Malformed> {
         return Err(Malformed::Range("the number of removals"));
     }
     let removals = removals.iter().map(|id| node_id(id)).collect::<Result<_, _>>()?;
-    let found = match pb::Found::try_from(found) {
-        Ok(pb::Found::Unspecified) => Found::Nothing,
-        Ok(pb::Found::All) => Found::All,
-        Ok(pb::Found::Full) => Found::Full,
-        Err(_) => return Err(Malformed::Range("what was found")),
-    };
-    Ok(Report {
-        installed,
-        synced,
-        failed,
-        progress,
-        leaving,
-        removals,
-        found,
-        full,
-        newest_protocol,
-        upgrade,
-    })
+    Ok(Report { installed, synced, failed, progress, leaving, removals, full, newest_protocol, upgrade })
 }
 
 /// The protobuf form.
 pub fn report_to(report: Report) -> pb::Report {
     let keeps_no_data = !report.keeps_data();
-    let Report {
-        installed,
-        synced,
-        failed,
-        progress,
-        leaving,
-        removals,
-        found,
-        full,
-        newest_protocol,
-        upgrade,
-    } = report;
+    let Report { installed, synced, failed, progress, leaving, removals, full, newest_protocol, upgrade } =
+        report;
     let progress = if keeps_no_data { 0 } else { progress };
     let removals = removals.into_iter().map(|id| id_bytes(id.0)).collect();
-    let found = match found {
-        Found::Nothing => pb::Found::Unspecified,
-        Found::All => pb::Found::All,
-        Found::Full => pb::Found::Full,
-    };
     pb::Report {
         installed,
         synced,
@@ -503,7 +469,6 @@ pub fn report_to(report: Report) -> pb::Report {
         progress,
         leaving,
         removals,
-        found: found.into(),
         full,
         keeps_no_data,
         newest_protocol,

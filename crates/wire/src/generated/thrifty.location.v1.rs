@@ -107,7 +107,7 @@ pub struct Layout {
     /// In DUAL and READ_NEW: the rows that the change makes different from `current`.
     #[prost(message, optional, tag = "10")]
     pub next: ::core::option::Option<TableChanges>,
-    /// The newest epoch at which tombstones were collected; 0 = never.
+    /// The newest epoch at which version 0.8.0 or older has collected tombstones; 0 = never.
     #[prost(uint64, tag = "11")]
     pub collected: u64,
     /// The ids that the ring had before forced removals, 16 bytes each, the oldest first. A node that still uses one of
@@ -121,7 +121,7 @@ pub struct Layout {
     /// A node that joins has to say so before the DUAL layout ends.
     #[prost(bool, tag = "14")]
     pub keeps_no_data: bool,
-    /// Since when each segment has its owners. Only a store whose replica sets have logs says that, and only to nodes.
+    /// Since when each segment has its owners. Only a store says that. A client needs it to find the leaders.
     #[prost(message, optional, tag = "15")]
     pub stays: ::core::option::Option<Stays>,
     /// Set while the members of a store merge their copies, before they begin logs. Only nodes get it.
@@ -266,7 +266,7 @@ pub struct FinishUpgradeRequest {
 /// See LocationService.FinishUpgrade.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FinishUpgradeResponse {
-    /// False if there was nothing to wait for: the ring had transactions already, or it is of the kind KIND_LOCATION.
+    /// False if there was nothing to wait for: the ring was upgraded already, or it is of the kind KIND_LOCATION.
     #[prost(bool, tag = "1")]
     pub changed: bool,
 }
@@ -297,8 +297,7 @@ pub struct GetLayoutResponse {
     /// change without a new epoch. `layout` already has these addresses.
     #[prost(message, repeated, tag = "5")]
     pub moved: ::prost::alloc::vec::Vec<Moved>,
-    /// A hash of the called node's layout, if the caller asked for it: 16 bytes. Nodes compare theirs before they delete
-    /// keys that others own now.
+    /// A hash of the called node's layout, if the caller asked for it: 16 bytes. Nodes compare theirs with it.
     #[prost(bytes = "bytes", tag = "4")]
     pub digest: ::prost::bytes::Bytes,
 }
@@ -941,10 +940,10 @@ pub struct Report {
     /// The epoch of the layout that it has installed.
     #[prost(uint64, tag = "1")]
     pub installed: u64,
-    /// The epoch of the DUAL layout for which it has completed its part of the handoff; 0 = none.
+    /// The epoch of the layout for which it has completed its part of a handoff or an upgrade; 0 = none.
     #[prost(uint64, tag = "2")]
     pub synced: u64,
-    /// The epoch of the DUAL layout for which its part of the handoff failed; 0 = none.
+    /// The epoch of the layout for which that has failed; 0 = none.
     #[prost(uint64, tag = "3")]
     pub failed: u64,
     /// Grows while it copies segments.
@@ -956,16 +955,13 @@ pub struct Report {
     /// The ids of members that an operator asked it to remove, 16 bytes each.
     #[prost(bytes = "bytes", repeated, tag = "6")]
     pub removals: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
-    /// Whether it has found deleted or expired records that can be collected.
-    #[prost(enumeration = "Found", tag = "7")]
-    pub found: i32,
     /// Whether it has no space left for more segments.
     #[prost(bool, tag = "8")]
     pub full: bool,
     /// Whether it keeps no data for its segments.
     #[prost(bool, tag = "9")]
     pub keeps_no_data: bool,
-    /// The newest version of the protocol between nodes that its program speaks; 0 up to thrifty 0.7.0.
+    /// The newest version of the protocol between nodes that its program speaks.
     #[prost(uint32, tag = "10")]
     pub newest_protocol: u32,
     /// Set while it has the data of an earlier version, and waits for the upgrade.
@@ -1224,9 +1220,9 @@ pub enum Phase {
     Unspecified = 0,
     /// There is one table.
     Stable = 1,
-    /// There are two tables. Writes go to the owners in both, reads to the owners in the current one.
+    /// There are two tables. The owners in the current one serve, and those in the next one copy their segments.
     Dual = 2,
-    /// There are two tables. Writes go to the owners in both, reads to the owners in the next one.
+    /// There are two tables. The owners in the next one take over and serve. The others still keep their copies.
     ReadNew = 3,
 }
 impl Phase {
@@ -1446,39 +1442,6 @@ impl Stage {
             "STAGE_SEEKING" => Some(Self::Seeking),
             "STAGE_WAITING" => Some(Self::Waiting),
             "STAGE_MEMBER" => Some(Self::Member),
-            _ => None,
-        }
-    }
-}
-/// Whether a node has found deleted or expired records that can be collected.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum Found {
-    /// None so far.
-    Unspecified = 0,
-    /// It has a list of all of them.
-    All = 1,
-    /// It has as many as fit in one list. It looks for the rest after these have been collected.
-    Full = 2,
-}
-impl Found {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "FOUND_UNSPECIFIED",
-            Self::All => "FOUND_ALL",
-            Self::Full => "FOUND_FULL",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "FOUND_UNSPECIFIED" => Some(Self::Unspecified),
-            "FOUND_ALL" => Some(Self::All),
-            "FOUND_FULL" => Some(Self::Full),
             _ => None,
         }
     }
@@ -1833,9 +1796,9 @@ pub mod location_service_client {
                 );
             self.inner.unary(req, path, codec).await
         }
-        /// Waits until the ring has transactions. A ring that version 0.2.0 or older has founded gets them by itself, as soon
-        /// as a majority of its members is up. A node with replica sets also waits until the data of an earlier version is
-        /// converted. FAILED_PRECONDITION, with the reason in its message, if that needs an operator. It can be repeated.
+        /// Waits until the data of version 0.8.0 or older is upgraded. The ring does that by itself, as soon as all its members
+        /// run a newer version. FAILED_PRECONDITION, with the reason in its message, if that needs an operator. It can be
+        /// repeated.
         pub async fn finish_upgrade(
             &mut self,
             request: impl tonic::IntoRequest<super::FinishUpgradeRequest>,
@@ -1987,9 +1950,9 @@ pub mod location_service_server {
             tonic::Response<super::SetReplicasResponse>,
             tonic::Status,
         >;
-        /// Waits until the ring has transactions. A ring that version 0.2.0 or older has founded gets them by itself, as soon
-        /// as a majority of its members is up. A node with replica sets also waits until the data of an earlier version is
-        /// converted. FAILED_PRECONDITION, with the reason in its message, if that needs an operator. It can be repeated.
+        /// Waits until the data of version 0.8.0 or older is upgraded. The ring does that by itself, as soon as all its members
+        /// run a newer version. FAILED_PRECONDITION, with the reason in its message, if that needs an operator. It can be
+        /// repeated.
         async fn finish_upgrade(
             &self,
             request: tonic::Request<super::FinishUpgradeRequest>,

@@ -40,8 +40,7 @@ pub struct Options {
     /// achieved.
     #[prost(bool, tag = "2")]
     pub fallback_to_one: bool,
-    /// Set this if the key's first owner did not answer the client. The called node then coordinates the request itself if
-    /// it is also an owner, and doesn't forward it to the first owner.
+    /// It has no effect. Nodes up to version 0.8.0 then coordinated the request themselves if they owned the key.
     #[prost(bool, tag = "3")]
     pub coordinate_here: bool,
     /// If set, every node that works on the request logs what it does, with this id of 16 bytes. These are the first 8.
@@ -514,8 +513,9 @@ pub struct Window {
     /// exceeds a second.
     #[prost(fixed64, tag = "3")]
     pub floor: u64,
-    /// The first attempt gets no stamp above this one, or fails with REASON_WINDOW_REFUSED. Clients take the last
-    /// version's, plus the time since then, plus a second, plus the time that a large write may need to arrive.
+    /// Only nodes up to version 0.8.0 heed it: the first attempt gets no stamp above this one, or fails with
+    /// REASON_WINDOW_REFUSED. Clients take the last version's, plus the time since then, plus a second, plus the time that
+    /// a large write may need to arrive.
     #[prost(fixed64, tag = "4")]
     pub ceiling: u64,
     /// Whether an earlier attempt may have been carried out.
@@ -620,7 +620,7 @@ pub struct ScanOrder {
     /// Leaves out the keys above this one; empty = none.
     #[prost(bytes = "bytes", tag = "2")]
     pub last: ::prost::bytes::Bytes,
-    /// Begins with the highest key. UNIMPLEMENTED in a ring whose upgrade is not finished.
+    /// Begins with the highest key.
     #[prost(bool, tag = "3")]
     pub backwards: bool,
     /// Folds all keys that have this text after the prefix into a folder: their beginning up to and with that text. A
@@ -1066,7 +1066,7 @@ pub mod ask_snapshot_request {
         /// Drop it.
         #[prost(message, tag = "9")]
         Drop(super::Nothing),
-        /// Like `raise`, for a caller that is no administrator. Versions up to 0.7.0 refuse this.
+        /// Like `raise`, for a caller that is no administrator.
         #[prost(message, tag = "11")]
         RaiseForUser(super::Barrier),
     }
@@ -1228,8 +1228,8 @@ pub struct Record {
     /// The version that clients know, if a later request has only renewed the record without a change.
     #[prost(message, optional, tag = "5")]
     pub renews: ::core::option::Option<Version>,
-    /// The version of the conditional write for which the sender of this message has locked the key. If there is only a
-    /// lock, the record is a tombstone whose version is all 0.
+    /// Set in a page if the record may not be committed. In the data of version 0.8.0 or older, it is the version of the
+    /// write for which the key is locked. If there is only a lock, the record is a tombstone whose version is all 0.
     #[prost(message, optional, tag = "6")]
     pub promised: ::core::option::Option<Version>,
     /// Set if the value was damaged on a disk: the record's version. `version` is then all 0 and `value` is empty.
@@ -1257,7 +1257,7 @@ pub struct PageQuestion {
     /// The approximate size of the answer. The segment may have more records.
     #[prost(uint32, tag = "6")]
     pub max_bytes: u32,
-    /// Returns the keys before `after` instead, the highest first and without values. Since version 3 of the protocol.
+    /// Returns the keys before `after` instead, the highest first and without values.
     #[prost(bool, tag = "7")]
     pub backwards: bool,
 }
@@ -1323,12 +1323,6 @@ pub struct LinkHello {
     /// The ring's id: 16 bytes.
     #[prost(bytes = "bytes", tag = "3")]
     pub ring_id: ::prost::bytes::Bytes,
-    /// Always set: the node that asks understands LinkResponse.flat.
-    #[prost(bool, tag = "4")]
-    pub takes_flat: bool,
-    /// Always set: the requests that it forwards have passed its own queue. A link without it is refused.
-    #[prost(bool, tag = "5")]
-    pub admits: bool,
 }
 /// A batch of messages of replica sets, or a part of one that is too large for a single message of gRPC.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1357,14 +1351,14 @@ pub struct ReplicateResponse {
     #[prost(uint64, tag = "1")]
     pub frames: u64,
 }
-/// One question.
+/// One question. A later version may add kinds. A node answers with `silence` if it doesn't know the kind.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Question {
     /// The number of the question, unique on the link. The answer has the same number.
     #[prost(uint64, tag = "1")]
     pub number: u64,
     /// The question.
-    #[prost(oneof = "question::Ask", tags = "4, 9, 10, 11")]
+    #[prost(oneof = "question::Ask", tags = "4, 9, 11, 12, 13")]
     pub ask: ::core::option::Option<question::Ask>,
 }
 /// Nested message and enum types in `Question`.
@@ -1372,33 +1366,32 @@ pub mod question {
     /// The question.
     #[derive(Clone, PartialEq, ::prost::Oneof)]
     pub enum Ask {
-        /// Coordinate this request of a client.
+        /// Carry out this request.
         #[prost(message, tag = "4")]
         Forward(::prost::alloc::boxed::Box<super::ForwardedRequest>),
         /// Return hints for a watch.
         #[prost(message, tag = "9")]
         Poll(super::Poll),
-        /// Many questions for the replica.
-        #[prost(message, tag = "10")]
-        Batch(super::BatchQuestion),
         /// A question of pub/sub, Sentinel or scripts.
         #[prost(message, tag = "11")]
         Redis(::prost::alloc::boxed::Box<super::RedisQuestion>),
+        /// Answer with `pong`. The bytes only give a probe its size.
+        #[prost(bytes, tag = "12")]
+        Ping(::prost::bytes::Bytes),
+        /// Return a page of a scan.
+        #[prost(message, tag = "13")]
+        ReadPage(super::ReadPage),
     }
 }
-/// Up to 128 questions for a replica. The first has the number of the Question, and the others count up from it. Each
-/// gets an answer with its own number.
+/// See Question.read_page.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct BatchQuestion {
-    /// The caller's epoch.
-    #[prost(uint64, tag = "1")]
-    pub epoch: u64,
-    /// The questions, in the format that crates/core/src/replica/batch.rs describes.
-    #[prost(bytes = "bytes", tag = "2")]
-    pub items: ::prost::bytes::Bytes,
-    /// The value of the only question, if it is large.
-    #[prost(bytes = "bytes", optional, tag = "3")]
-    pub large_value: ::core::option::Option<::prost::bytes::Bytes>,
+pub struct ReadPage {
+    /// What to read. Always present.
+    #[prost(message, optional, tag = "1")]
+    pub question: ::core::option::Option<PageQuestion>,
+    /// The most bytes of keys and values that the page may have; absent = any.
+    #[prost(uint32, optional, tag = "2")]
+    pub allowance: ::core::option::Option<u32>,
 }
 /// See StorePeerService.ReadPages.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1460,7 +1453,7 @@ pub struct SegmentPage {
     #[prost(message, optional, tag = "2")]
     pub page: ::core::option::Option<Page>,
 }
-/// A client's request, forwarded to a node that should coordinate it.
+/// A request for a node that should lead the replica set of its key.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ForwardedRequest {
     /// How many milliseconds remain until the client's deadline.
@@ -1480,10 +1473,10 @@ pub struct ForwardedRequest {
     /// Carry out this step of a transaction on the key of `get`.
     #[prost(message, optional, boxed, tag = "10")]
     pub step: ::core::option::Option<::prost::alloc::boxed::Box<Step>>,
-    /// Unlock the key of `get`, and replace its intent if it has one.
+    /// Settle the intent of the key of `get`, if it has one.
     #[prost(bool, tag = "11")]
     pub unlock: bool,
-    /// Only if the node has sent the header `thrifty-windows` when it accepted the link.
+    /// Set if the write may be repeated.
     #[prost(message, optional, tag = "12")]
     pub window: ::core::option::Option<Window>,
     /// The client of the write with this window has gone, so it need not begin any more. `get` has its key.
@@ -1540,7 +1533,7 @@ pub struct Offer {
     #[prost(message, optional, tag = "3")]
     pub uncommitted: ::core::option::Option<Version>,
 }
-/// See ForwardedRequest.turn, and crates/core/src/coordinator/executor/queues.rs.
+/// See ForwardedRequest.turn.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Turn {
     /// The ticket of the waiter.
@@ -1549,11 +1542,11 @@ pub struct Turn {
     /// How many microseconds to wait.
     #[prost(uint64, tag = "2")]
     pub wait_us: u64,
-    /// Stands for the waiter's client, so that clients share the coordinator's waits. A node of version 0.7.0 sends 0.
+    /// Stands for the waiter's client, so that clients share the leader's waits.
     #[prost(fixed64, tag = "3")]
     pub client: u64,
 }
-/// What the orchestrator of a transaction asks of the coordinator of a key. See crates/core/src/transaction/step.rs.
+/// What the orchestrator of a transaction asks of the leader of a key. See crates/core/src/transaction/step.rs.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Step {
     /// The id of the attempt: 16 bytes. Empty for `read`.
@@ -1574,13 +1567,13 @@ pub mod step {
         /// Lock the key, and hold it for the attempt.
         #[prost(message, tag = "3")]
         Lock(super::LockStep),
-        /// Write the key's content again under the lock of this version.
+        /// Confirm that the lock of this version has lasted, and stop holding the key unless it has an intent.
         #[prost(message, tag = "4")]
         Release(super::Version),
         /// Write an intent for this record.
         #[prost(message, tag = "5")]
         Propose(super::Record),
-        /// Write this record.
+        /// Write this decision.
         #[prost(message, tag = "6")]
         Commit(super::Record),
         /// Replace the intent by its new content.
@@ -1606,9 +1599,6 @@ pub struct LockStep {
     /// Whether to return the value.
     #[prost(bool, tag = "3")]
     pub needs_value: bool,
-    /// If this doesn't hold, the step may fail without a lock.
-    #[prost(message, optional, tag = "4")]
-    pub condition: ::core::option::Option<Condition>,
     /// How many stamps to reserve: one for each transaction of the batch. The version of the lock has the last one.
     #[prost(uint32, tag = "5")]
     pub stamps: u32,
@@ -1632,9 +1622,6 @@ pub struct Stepped {
     /// The size of the value that was read or written.
     #[prost(uint32, tag = "5")]
     pub value_bytes: u32,
-    /// How many stamps a lock has reserved.
-    #[prost(uint32, tag = "6")]
-    pub stamps: u32,
 }
 /// Answers to questions of a LinkRequest.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1661,7 +1648,7 @@ pub struct Answer {
     /// The answer.
     #[prost(
         oneof = "answer::Answer",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30"
+        tags = "4, 6, 8, 9, 10, 11, 12, 13, 14, 17, 18, 19, 20, 21, 22, 23, 24, 26, 27, 28, 29, 30, 31"
     )]
     pub answer: ::core::option::Option<answer::Answer>,
 }
@@ -1670,26 +1657,13 @@ pub mod answer {
     /// The answer.
     #[derive(Clone, PartialEq, ::prost::Oneof)]
     pub enum Answer {
-        /// The record of this version is stored durably.
-        #[prost(message, tag = "2")]
-        Accepted(super::Version),
-        /// The replica holds this newer version.
-        #[prost(message, tag = "3")]
-        Superseded(super::Version),
-        /// The record of the key; without a version if there is none.
+        /// The answer to a forwarded get with `whole_record`.
         #[prost(message, tag = "4")]
         Record(super::Record),
-        /// The version of the key's record; hlc is 0 if there is none.
-        #[prost(message, tag = "5")]
-        Version(super::Version),
-        /// Nothing was done, because the question has an older epoch than the replica. This is the replica's epoch.
+        /// The question for a page has an older epoch than the replica. This is the replica's epoch.
         #[prost(uint64, tag = "6")]
         StaleEpoch(u64),
-        /// Nothing was done, because the replica has no space.
-        #[prost(message, tag = "7")]
-        NoSpace(super::Nothing),
-        /// The node can't answer: it doesn't hold the segment, doesn't have the caller's layout yet, or failed. A write may
-        /// have happened or not.
+        /// The node can't answer: it doesn't hold the segment, doesn't have the caller's layout yet, is busy, or failed.
         #[prost(message, tag = "8")]
         Silence(super::Nothing),
         /// A forwarded put succeeded.
@@ -1711,12 +1685,6 @@ pub mod answer {
         /// Records of a segment.
         #[prost(message, tag = "14")]
         Page(super::Page),
-        /// The key is locked durably.
-        #[prost(message, tag = "15")]
-        Granted(super::Granted),
-        /// Nothing was done, because the key is locked for this newer version of another request.
-        #[prost(message, tag = "16")]
-        Promised(super::Version),
         /// A forwarded increment succeeded.
         #[prost(message, tag = "17")]
         Increment(super::IncrementResponse),
@@ -1738,13 +1706,9 @@ pub mod answer {
         /// Nothing was done, because the attempt of a step doesn't hold the key any more.
         #[prost(message, tag = "23")]
         NotHeld(super::Nothing),
-        /// Nothing was done, because the node can't begin writes now. This and the next two are only for nodes that have
-        /// sent LinkHello.takes_flat.
+        /// Nothing was done, because the node stops, or no longer has the queue of a wait.
         #[prost(message, tag = "24")]
         Stalled(super::Nothing),
-        /// Nothing was done, because the node's clock is above the ceiling of the write's window. This is its stamp.
-        #[prost(fixed64, tag = "25")]
-        AboveCeiling(u64),
         /// The write may have been done, and this node can't finish it. Another owner may get a repeat.
         #[prost(message, tag = "26")]
         Unfinished(super::Nothing),
@@ -1761,6 +1725,9 @@ pub mod answer {
         /// epoch has its new set.
         #[prost(uint64, tag = "30")]
         MovedEpoch(u64),
+        /// The answer to `ping`.
+        #[prost(message, tag = "31")]
+        Pong(super::Nothing),
     }
 }
 /// What a node asks another one for its clients of Redis.
@@ -1778,7 +1745,7 @@ pub mod redis_question {
         /// Deliver these messages, or answer this heartbeat.
         #[prost(message, tag = "1")]
         Push(super::Push),
-        /// Like Push.check, but alone: from a node that stops, and from or to one of 0.7.0.
+        /// Like Push.check, but alone: from a node that stops.
         #[prost(message, tag = "2")]
         Check(super::Fitness),
         /// Count the subscribers of the channels that begin with this.
@@ -1839,7 +1806,7 @@ pub struct Push {
     /// The gaps in this stream: that of the called node, and those of the members that the caller no longer waits for.
     #[prost(message, repeated, tag = "4")]
     pub gaps: ::prost::alloc::vec::Vec<Gap>,
-    /// Set if the caller has no subscribers, so that no publisher has to wait for it. Nodes of 0.7.0 never set it.
+    /// Set if the caller has no subscribers, so that no publisher has to wait for it.
     #[prost(bool, tag = "5")]
     pub has_no_subscribers: bool,
     /// In a heartbeat, while the caller's Sentinel is in use: what that knows.
@@ -1893,16 +1860,13 @@ pub struct PushAck {
     /// See Push.has_no_subscribers.
     #[prost(bool, tag = "7")]
     pub has_no_subscribers: bool,
-    /// The answer to Push.check. Nodes of 0.7.0 give none.
+    /// The answer to Push.check.
     #[prost(message, optional, tag = "8")]
     pub fitness: ::core::option::Option<Fitness>,
 }
 /// What a node knows as a Sentinel.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Fitness {
-    /// In an answer: whether clients should use this node.
-    #[prost(bool, tag = "1")]
-    pub is_fit: bool,
     /// The latest failure of each member that has had one within a minute.
     #[prost(message, repeated, tag = "2")]
     pub failures: ::prost::alloc::vec::Vec<MemberFailure>,
@@ -2065,23 +2029,10 @@ pub struct Hint {
     #[prost(bool, tag = "5")]
     pub collected: bool,
 }
-/// A lock for a conditional write.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Granted {
-    /// The version for which the key is locked.
-    #[prost(message, optional, tag = "1")]
-    pub version: ::core::option::Option<Version>,
-    /// The record of the key; absent if there is none.
-    #[prost(message, optional, tag = "2")]
-    pub record: ::core::option::Option<Record>,
-    /// The owner's notes of the key, if the question asked for them. crates/core/src/repeat/notes.rs has the format.
-    #[prost(bytes = "bytes", tag = "3")]
-    pub notes: ::prost::bytes::Bytes,
-}
 /// See StorePeerService.PullSegment.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PullSegmentRequest {
-    /// The caller's epoch. In a DUAL layout the caller copies its new segments, in a STABLE one it repairs them.
+    /// The caller's epoch.
     #[prost(uint64, tag = "1")]
     pub epoch: u64,
     /// The ring's id: 16 bytes.
@@ -2187,74 +2138,6 @@ pub struct CompareDigestsResponse {
     #[prost(bytes = "bytes", repeated, tag = "2")]
     pub parts: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
-/// Deleted or expired records of one segment.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Garbage {
-    /// The segment.
-    #[prost(uint32, tag = "1")]
-    pub segment: u32,
-    /// The records. Only exactly these versions are meant.
-    #[prost(message, repeated, tag = "2")]
-    pub dead: ::prost::alloc::vec::Vec<KeyedVersion>,
-}
-/// A version with its key.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct KeyedVersion {
-    /// The key.
-    #[prost(bytes = "bytes", tag = "1")]
-    pub key: ::prost::bytes::Bytes,
-    /// The version of its record.
-    #[prost(message, optional, tag = "2")]
-    pub version: ::core::option::Option<Version>,
-}
-/// See StorePeerService.ConfirmGarbage.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ConfirmGarbageRequest {
-    /// The caller's epoch.
-    #[prost(uint64, tag = "1")]
-    pub epoch: u64,
-    /// The ring's id: 16 bytes.
-    #[prost(bytes = "bytes", tag = "2")]
-    pub ring_id: ::prost::bytes::Bytes,
-    /// The caller's id: 16 bytes.
-    #[prost(bytes = "bytes", tag = "3")]
-    pub from: ::prost::bytes::Bytes,
-    /// The id of the node that is meant to answer: 16 bytes.
-    #[prost(bytes = "bytes", tag = "4")]
-    pub to: ::prost::bytes::Bytes,
-    /// The records that the caller wants to remove.
-    #[prost(message, optional, tag = "5")]
-    pub garbage: ::core::option::Option<Garbage>,
-}
-/// See StorePeerService.ConfirmGarbage.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ConfirmGarbageResponse {
-    /// For each record, whether the called node holds this exact version durably and would also remove it.
-    #[prost(bool, repeated, tag = "1")]
-    pub held: ::prost::alloc::vec::Vec<bool>,
-}
-/// See StorePeerService.ForgetGarbage.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ForgetGarbageRequest {
-    /// The caller's epoch. Its layout must be one that collects.
-    #[prost(uint64, tag = "1")]
-    pub epoch: u64,
-    /// The ring's id: 16 bytes.
-    #[prost(bytes = "bytes", tag = "2")]
-    pub ring_id: ::prost::bytes::Bytes,
-    /// The caller's id: 16 bytes.
-    #[prost(bytes = "bytes", tag = "3")]
-    pub from: ::prost::bytes::Bytes,
-    /// The id of the node that is meant to answer: 16 bytes.
-    #[prost(bytes = "bytes", tag = "4")]
-    pub to: ::prost::bytes::Bytes,
-    /// The records to remove. If absent, nothing is removed, and the answer only confirms that the layout is installed.
-    #[prost(message, optional, tag = "5")]
-    pub garbage: ::core::option::Option<Garbage>,
-}
-/// See StorePeerService.ForgetGarbage.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ForgetGarbageResponse {}
 /// How many owners of a key have to answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -2304,8 +2187,8 @@ pub enum Reason {
     IsStructure = 2,
     /// With FAILED_PRECONDITION: the sum of an increment would not fit into 64 bits.
     SumOutOfRange = 3,
-    /// With UNAVAILABLE: the `Window` of a write doesn't fit the ring's clock, or the key's coordinator is of an earlier
-    /// version. This attempt did nothing. Unless the write was repeated, send it again without a window.
+    /// With UNAVAILABLE: the `Window` of a write doesn't fit the ring's clock or layout. This attempt did nothing. Unless
+    /// the write was repeated, send it again without a window.
     WindowRefused = 4,
     /// With RESOURCE_EXHAUSTED: other requests use the memory that a transaction needs on a node.
     NoMemory = 5,
@@ -2407,7 +2290,7 @@ impl Cause {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum FailureReason {
-    /// A node of 0.7.0 has noted the failure, or has passed it on.
+    /// The sender has passed on a reason that it doesn't know.
     Unspecified = 0,
     /// It doesn't answer a majority of the members.
     Unresponsive = 1,
@@ -2682,7 +2565,7 @@ pub mod store_service_client {
             self.inner.unary(req, path, codec).await
         }
         /// Checks conditions, and then reads and writes any keys. All of it takes effect at one moment, or nothing does. With
-        /// only gets, it reads several keys as of one moment. UNIMPLEMENTED in a ring whose upgrade is not finished.
+        /// only gets, it reads several keys as of one moment.
         pub async fn transact(
             &mut self,
             request: impl tonic::IntoRequest<super::TransactRequest>,
@@ -3006,7 +2889,7 @@ pub mod store_service_client {
             self.inner.unary(req, path, codec).await
         }
         /// For `storectl restore` and `import`: adds members to a hidden collection, which expires ten minutes after the last
-        /// such call. It is safe to repeat. UNIMPLEMENTED until all nodes have large collections.
+        /// such call. It is safe to repeat.
         pub async fn stage_members(
             &mut self,
             request: impl tonic::IntoRequest<super::StageMembersRequest>,
@@ -3113,7 +2996,7 @@ pub mod store_service_server {
             request: tonic::Request<super::BatchRequest>,
         ) -> std::result::Result<tonic::Response<super::BatchResponse>, tonic::Status>;
         /// Checks conditions, and then reads and writes any keys. All of it takes effect at one moment, or nothing does. With
-        /// only gets, it reads several keys as of one moment. UNIMPLEMENTED in a ring whose upgrade is not finished.
+        /// only gets, it reads several keys as of one moment.
         async fn transact(
             &self,
             request: tonic::Request<super::TransactRequest>,
@@ -3240,7 +3123,7 @@ pub mod store_service_server {
             tonic::Status,
         >;
         /// For `storectl restore` and `import`: adds members to a hidden collection, which expires ten minutes after the last
-        /// such call. It is safe to repeat. UNIMPLEMENTED until all nodes have large collections.
+        /// such call. It is safe to repeat.
         async fn stage_members(
             &self,
             request: tonic::Request<super::StageMembersRequest>,
@@ -4369,7 +4252,8 @@ pub mod store_peer_service_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Carries questions to a node and its answers. Each message has many of them, and answers may come in any order.
+        /// Carries questions to a node and its answers. Each message has many of them, and answers may come in any order. Both
+        /// nodes name the newest version of the protocol that they speak, in the header `thrifty-protocol`. It is at least 5.
         pub async fn link(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::LinkRequest>,
@@ -4394,7 +4278,7 @@ pub mod store_peer_service_client {
                 .insert(GrpcMethod::new("thrifty.store.v1.StorePeerService", "Link"));
             self.inner.streaming(req, path, codec).await
         }
-        /// Carries the messages of replica sets to a node. A node whose sets have no logs refuses it.
+        /// Carries the messages of replica sets to a node.
         pub async fn replicate(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::ReplicateRequest>,
@@ -4421,7 +4305,7 @@ pub mod store_peer_service_client {
                 );
             self.inner.streaming(req, path, codec).await
         }
-        /// Sends whole segments to a node that copies them.
+        /// Sends the records of segments that the caller lacks. The owners of a segment merge their data so in an upgrade.
         pub async fn pull_segment(
             &mut self,
             request: impl tonic::IntoRequest<super::PullSegmentRequest>,
@@ -4562,64 +4446,6 @@ pub mod store_peer_service_client {
                 );
             self.inner.unary(req, path, codec).await
         }
-        /// Says which of the caller's deleted or expired records the called node also holds.
-        pub async fn confirm_garbage(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ConfirmGarbageRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ConfirmGarbageResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::bounded::Bounded::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/thrifty.store.v1.StorePeerService/ConfirmGarbage",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new(
-                        "thrifty.store.v1.StorePeerService",
-                        "ConfirmGarbage",
-                    ),
-                );
-            self.inner.unary(req, path, codec).await
-        }
-        /// Removes records that all owners were found to hold at an earlier epoch. Refused unless the called node has
-        /// installed exactly this epoch, and its layout is one that collects.
-        pub async fn forget_garbage(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ForgetGarbageRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ForgetGarbageResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::bounded::Bounded::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/thrifty.store.v1.StorePeerService/ForgetGarbage",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new("thrifty.store.v1.StorePeerService", "ForgetGarbage"),
-                );
-            self.inner.unary(req, path, codec).await
-        }
     }
 }
 /// Generated server implementations.
@@ -4643,7 +4469,8 @@ pub mod store_peer_service_server {
             >
             + std::marker::Send
             + 'static;
-        /// Carries questions to a node and its answers. Each message has many of them, and answers may come in any order.
+        /// Carries questions to a node and its answers. Each message has many of them, and answers may come in any order. Both
+        /// nodes name the newest version of the protocol that they speak, in the header `thrifty-protocol`. It is at least 5.
         async fn link(
             &self,
             request: tonic::Request<tonic::Streaming<super::LinkRequest>>,
@@ -4654,7 +4481,7 @@ pub mod store_peer_service_server {
             >
             + std::marker::Send
             + 'static;
-        /// Carries the messages of replica sets to a node. A node whose sets have no logs refuses it.
+        /// Carries the messages of replica sets to a node.
         async fn replicate(
             &self,
             request: tonic::Request<tonic::Streaming<super::ReplicateRequest>>,
@@ -4665,7 +4492,7 @@ pub mod store_peer_service_server {
             >
             + std::marker::Send
             + 'static;
-        /// Sends whole segments to a node that copies them.
+        /// Sends the records of segments that the caller lacks. The owners of a segment merge their data so in an upgrade.
         async fn pull_segment(
             &self,
             request: tonic::Request<super::PullSegmentRequest>,
@@ -4703,23 +4530,6 @@ pub mod store_peer_service_server {
             request: tonic::Request<super::CompareDigestsRequest>,
         ) -> std::result::Result<
             tonic::Response<super::CompareDigestsResponse>,
-            tonic::Status,
-        >;
-        /// Says which of the caller's deleted or expired records the called node also holds.
-        async fn confirm_garbage(
-            &self,
-            request: tonic::Request<super::ConfirmGarbageRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ConfirmGarbageResponse>,
-            tonic::Status,
-        >;
-        /// Removes records that all owners were found to hold at an earlier epoch. Refused unless the called node has
-        /// installed exactly this epoch, and its layout is one that collects.
-        async fn forget_garbage(
-            &self,
-            request: tonic::Request<super::ForgetGarbageRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ForgetGarbageResponse>,
             tonic::Status,
         >;
     }
@@ -5110,98 +4920,6 @@ pub mod store_peer_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = CompareDigestsSvc(inner);
-                        let codec = crate::bounded::Bounded::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/thrifty.store.v1.StorePeerService/ConfirmGarbage" => {
-                    #[allow(non_camel_case_types)]
-                    struct ConfirmGarbageSvc<T: StorePeerService>(pub Arc<T>);
-                    impl<
-                        T: StorePeerService,
-                    > tonic::server::UnaryService<super::ConfirmGarbageRequest>
-                    for ConfirmGarbageSvc<T> {
-                        type Response = super::ConfirmGarbageResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ConfirmGarbageRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as StorePeerService>::confirm_garbage(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ConfirmGarbageSvc(inner);
-                        let codec = crate::bounded::Bounded::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/thrifty.store.v1.StorePeerService/ForgetGarbage" => {
-                    #[allow(non_camel_case_types)]
-                    struct ForgetGarbageSvc<T: StorePeerService>(pub Arc<T>);
-                    impl<
-                        T: StorePeerService,
-                    > tonic::server::UnaryService<super::ForgetGarbageRequest>
-                    for ForgetGarbageSvc<T> {
-                        type Response = super::ForgetGarbageResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ForgetGarbageRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as StorePeerService>::forget_garbage(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ForgetGarbageSvc(inner);
                         let codec = crate::bounded::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -2,6 +2,7 @@
 
 use super::*;
 use futures_util::{FutureExt, StreamExt};
+use std::ops::Range;
 
 /// A protocol whose questions are sizes and whose answers are numbers. It puts both into vectors of strings.
 struct Sizes;
@@ -125,9 +126,10 @@ fn each_tagged_question_has_one_outcome() {
     let report = Box::new(move |outcomes| report.send(outcomes).unwrap());
     pipe.0.change(|state| state.report = Some((report, Box::new(drop))));
     let (shared, mut pipes) = (pipe.0.clone(), PipePair { small: Some(pipe), large: None });
-    let mut ask = |tags: Range<u64>, times| pipes.ask_all([(tags, (1, times))], || unreachable!());
+    let mut ask =
+        |tags: Range<u64>, times| pipes.ask_all(tags.map(|tag| (tag, (1, times))), || unreachable!());
     assert!(ask(0..2, LONG).is_empty() && ask(2..3, (0, 0)).is_empty());
-    assert_eq!(next(&mut frames).unwrap(), ["0"]);
+    assert_eq!(next(&mut frames).unwrap(), ["0", "1"]);
     assert!(ask(3..5, LONG).is_empty());
     shared.answered(prost_types::FieldMask { paths: vec!["1".into()] });
     shared.close();

@@ -1,5 +1,6 @@
 use super::*;
 use crate::core::coordinator::TraceId;
+use crate::core::record::Version;
 use crate::core::record::ttl::Ttl;
 use crate::core::request::change::Condition;
 
@@ -43,25 +44,6 @@ fn forwarded(request: Request) -> Option<Vec<u8>> {
     put_request(9, &forward, &mut flat).then_some(flat)
 }
 
-#[test]
-fn answers_arrive_as_they_were_given() {
-    let records =
-        [None, Some(record()), Some(record().lost()), Some(Record::tombstone(AT)), Some(Record::lock(AT))];
-    let records = records.map(|record| record.map(Box::new));
-    let with_records =
-        records.into_iter().flat_map(|it| [Answer::Record(it.clone()), Answer::Granted(AT, it)]);
-    let versions = [Answer::Accepted, Answer::Superseded, Answer::Promised, Answer::Version].map(|of| of(AT));
-    for answer in versions.into_iter().chain(with_records).filter(|it| *it != Answer::Record(None)) {
-        let item = only(written(answer_to(9, &answer).unwrap()));
-        assert_eq!(item.answer(AT.hlc), Some(answer));
-        assert_eq!(item.answer(AT.hlc - 1), None, "its stamp is too far ahead");
-    }
-    assert_eq!(
-        only(written(answer_to(9, &Answer::Record(None)).unwrap())).answer(0),
-        Some(Answer::Record(None))
-    );
-}
-
 const WINDOW: Window = Window { id: 1, epoch: 2, floor: 3, ceiling: 4, is_repeat: true };
 
 #[test]
@@ -100,17 +82,16 @@ fn requests_arrive_as_they_were_sent() {
 
 #[test]
 fn what_the_format_would_cut_short_and_what_is_large_has_no_flat_form() {
-    let large = || Bytes::from(vec![0; LARGE + 1]);
+    let large = || Bytes::from(vec![0; MAX_COPIED_BYTES + 1]);
     for request in [
         put(large(), None, None),
         put("v", None, Some(Condition::Absent)),
         put("v", Some(Ttl::from_ms(5).unwrap().ending_at(Some(6))), None),
         Request { trace: TraceId::new(1), ..put("v", None, None) },
-        Request { operation: Operation::GetRecord { optimistic: false }, ..put("v", None, None) },
+        Request { operation: Operation::GetRecord, ..put("v", None, None) },
     ] {
         assert_eq!(forwarded(request), None);
     }
-    assert!(answer_to(9, &Answer::Record(Some(Record::value(AT, large()).into()))).is_none());
     let reply = |kind| Reply::new(kind, AT, Consistency::Quorum, 1);
     for reply in [
         Reply::of_record(record()),
@@ -129,11 +110,11 @@ fn the_format_stays_the_same() {
         let length = 1 + body.concat().len() as u32;
         [&9_u64.to_be_bytes()[..], &length.to_be_bytes(), &[kind], &body.concat()].concat()
     };
-    assert_eq!(written(answer_to(9, &Answer::Promised(AT)).unwrap()), item(2, &[&AT_BYTES]));
+    assert_eq!(written(result_to(9, &mut Err(StoreError::NotFound)).unwrap()), item(1, &[]));
     let reply = Reply { sum: 5, ..Reply::new(RequestKind::Increment, AT, Consistency::Quorum, 4) };
     assert_eq!(
         written(result_to(9, &mut Ok(Box::new(reply))).unwrap()),
-        item(6, &[&[3, 1], &4_u64.to_be_bytes(), &5_u64.to_be_bytes(), &AT_BYTES, &[1]])
+        item(0, &[&[3, 1], &4_u64.to_be_bytes(), &5_u64.to_be_bytes(), &AT_BYTES, &[1]])
     );
     assert_eq!(
         forwarded(put("v", Ttl::from_ms(5).ok(), None)).unwrap(),

@@ -2,7 +2,6 @@
 
 use super::*;
 use crate::core::record::{Record, Version};
-use crate::core::ring::protocol::COLLECTIONS;
 use crate::core::sets::codec::samples;
 use crate::core::testing::ring_of;
 use crate::location::service::peer_service;
@@ -21,7 +20,6 @@ use hyper_util::server::conn::auto::Builder;
 use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
-use tonic::Code;
 use tonic::service::Routes;
 use tower::Service;
 
@@ -40,11 +38,7 @@ struct Pair {
 
 impl Pair {
     async fn start() -> Pair {
-        Pair::start_with(true).await
-    }
-
-    async fn start_with(has_logs: bool) -> Pair {
-        let mut layout = ring_of(2, 2, 4).speaking(COLLECTIONS);
+        let mut layout = ring_of(2, 2, 4);
         let mut listeners = Vec::new();
         for member in &mut layout.members {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -54,8 +48,9 @@ impl Pair {
         let (deliver, delivered) = mpsc::unbounded_channel();
         let inbound =
             Inbound::new(Arc::new(move |from, messages, held| _ = deliver.send((from, messages, held))));
-        start_node(RECEIVER, &layout, listeners.remove(1), has_logs.then(|| inbound.clone())).await;
-        let sender = start_node(SENDER, &layout, listeners.remove(0), None).await;
+        start_node(RECEIVER, &layout, listeners.remove(1), inbound.clone()).await;
+        let sender =
+            start_node(SENDER, &layout, listeners.remove(0), Inbound::new(Arc::new(|_, _, _| ()))).await;
         Pair { layout, sender, inbound, delivered }
     }
 
@@ -85,7 +80,7 @@ impl Pair {
 
     fn hello(&self, from: NodeId) -> LinkHello {
         let ring_id = id_bytes(self.layout.ring.0);
-        LinkHello { from: id_bytes(from.0), to: id_bytes(RECEIVER.0), ring_id, ..LinkHello::default() }
+        LinkHello { from: id_bytes(from.0), to: id_bytes(RECEIVER.0), ring_id }
     }
 
     /// Opens a stream with these frames, which then stays open.
@@ -111,12 +106,7 @@ impl Pair {
     }
 }
 
-async fn start_node(
-    id: NodeId,
-    layout: &Layout,
-    listener: TcpListener,
-    replication: Option<Inbound>,
-) -> Arc<Links> {
+async fn start_node(id: NodeId, layout: &Layout, listener: TcpListener, replication: Inbound) -> Arc<Links> {
     let mut state = NodeState::open_as(Arc::new(MemoryVault::new()), id).unwrap();
     state.layout = Some(Arc::new(layout.clone()));
     let store = new_store(&state, Arc::new(MemoryEngine::new()), None);
@@ -125,7 +115,6 @@ async fn start_node(
     let (location, agent) =
         agent::start(address, config, state, false, Arc::new(store.clone()), Sources::default());
     store.attach(location.clone());
-    assert_eq!(store.peers.replication.is_some(), crate::core::USES_LOG);
     let peers = Peers { replication, ..Peers::clone(&store.peers) };
     tokio::spawn(serve(listener, Routes::new(peers.service()).add_service(peer_service(location.clone()))));
     tokio::spawn(agent);
@@ -274,10 +263,4 @@ async fn streams_for_another_node_or_ring_and_malformed_batches_are_refused() {
         assert!(refusal.message().contains(reason), "{refusal}");
     }
     assert!(pair.delivered.is_empty() && pair.inbound.budget.is_free());
-}
-
-#[tokio::test]
-async fn a_node_without_logs_refuses_the_stream() {
-    let pair = Pair::start_with(false).await;
-    assert_eq!(pair.refusal(pair.hello(SENDER), Vec::new()).await.code(), Code::Unimplemented);
 }

@@ -4,7 +4,7 @@
 //! [`Buffer`], which the thread of `syncs` flushes. So the entries for the next sync collect while the last one runs.
 //! The steps that may be long, or may wait for that thread, move to a blocking thread: `pace` says which.
 //!
-//! `timers` sends the ticks and the collections, and `health` knows how the other nodes are. `signals` shows operators
+//! `timers` sends the ticks, and `health` knows how the other nodes are. `signals` shows operators
 //! the state of the sets, and `traces` lets followers log traced writes.
 
 mod health;
@@ -102,8 +102,7 @@ impl Requests {
             running.run(&self, events).await
         };
         let steps = steps.map(|result| result.map_err(|error| self.owner.fail(error.to_string())));
-        let _failure_is_reported =
-            tokio::join!(steps, self.tick_executor(&activity), self.collect_regularly());
+        let _failure_is_reported = tokio::join!(steps, self.tick_executor(&activity));
     }
 }
 
@@ -227,7 +226,8 @@ impl Running {
     }
 
     fn carry_out(&mut self, outputs: Outputs, requests: &Arc<Requests>) -> Result<(), StorageError> {
-        let Outputs { results, asks, judgings, messages, promises, sync, newer_layout_at, traced } = outputs;
+        let Outputs { results, asks, judgings, messages, promises, sync, newer_layout_at, causes, traced } =
+            outputs;
         self.traces.note(&traced, requests.ring.now());
         for (trace, _) in traced {
             Trace::from(trace).say("this node's executor has got it");
@@ -239,11 +239,15 @@ impl Running {
         for (to, frame) in frames {
             self.awaited.insert(to);
             let traces = self.traces.of(&frame);
+            requests.owner.sending.count(&frame);
             requests.links.replicate(to, frame, traces);
         }
         self.inputs.extend(self.syncer.sync(sync, promises, requests)?.map(Input::Synced));
         if !results.is_empty() {
             requests.inbox.send(coordinator::Input::Results(requests.ring.me, results));
+        }
+        if let Some(causes) = causes {
+            requests.inbox.send(coordinator::Input::Causes(causes));
         }
         for (id, request, deadline) in asks {
             requests.inbox.send(coordinator::Input::Ask(id, Box::new(request), deadline));

@@ -1,9 +1,11 @@
-//! Publishes the [signals](crate::core::sets::Signals) of the sets, and logs when the node catches up.
+//! Publishes the [signals](crate::core::sets::Signals) of the sets, and logs when the node catches up or a member is
+//! faulty.
 
 use crate::core::ring::layout::Phase;
-use crate::core::ring::node::Moment;
+use crate::core::ring::node::{Moment, NodeId};
 use crate::store::owner::executor::{Mailbox, NodeExecutor};
 use crate::text::counted;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// A change of the sets shows after this time. Each update looks at all segments, so an idle node makes none.
@@ -15,6 +17,8 @@ pub(super) struct Publisher {
     due_at: Option<Moment>,
     /// When the log has said that the node is catching up.
     catches_up_since: Option<Moment>,
+    /// The members that the log has called faulty.
+    faulty: BTreeSet<NodeId>,
 }
 
 impl Publisher {
@@ -32,6 +36,12 @@ impl Publisher {
             return;
         }
         let signals = executor.sets().signals();
+        for node in signals.counts.faulty_messages.keys().filter(|node| self.faulty.insert(**node)) {
+            tracing::warn!(
+                "node {node:.8} has sent a message that no correct owner sends, and this node drops those: check its \
+                 memory and its disk, or replace it"
+            );
+        }
         // The new owners of a transition have missed nothing.
         let is_stable = executor.sets().placement().layout().phase == Phase::Stable;
         let segments = signals.incomplete_segments;

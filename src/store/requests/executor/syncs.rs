@@ -3,6 +3,7 @@
 
 use crate::core::executor::Input;
 use crate::core::log::{Health, Term};
+use crate::core::mutants::{Mutant, planted};
 use crate::core::replica::store::Buffer;
 use crate::core::ring::node::Moment;
 use crate::core::sets::{FreeSpace, Set, SetId, SyncId};
@@ -55,11 +56,16 @@ impl Syncer {
         let needs_sync = owner.engine.needs_sync();
         if needs_sync {
             let (owner, buffer) = (Arc::downgrade(owner), buffer.clone());
+            // Bugs are planted for one thread, so this one looks for the other.
+            let skips_syncs = planted(Mutant::AnsweredUnsynced);
             let run = move || {
                 while let Ok(first) = inbox.recv()
                     && let Some(owner) = owner.upgrade()
                 {
-                    let job = inbox.try_iter().fold(first, Job::followed_by);
+                    let mut job = inbox.try_iter().fold(first, Job::followed_by);
+                    if let Some(id) = job.id.take_if(|_| skips_syncs) {
+                        owner.executor.send(Event::Inputs(vec![Input::Synced(id)]));
+                    }
                     let why = match catch_unwind(AssertUnwindSafe(|| job.run(&buffer, &owner))) {
                         Ok(Ok(())) => continue,
                         Ok(Err(error)) => error.to_string(),

@@ -1,8 +1,7 @@
-//! The executor's ticks and collections, and the watch over its steps.
+//! The executor's ticks, and the watch over its steps.
 
 use crate::core::executor::Input;
 use crate::core::ring::node::Moment;
-use crate::core::ring::transition::{COLLECTIONS, FIRST_COLLECTION};
 use crate::store::owner::executor::Event;
 use crate::store::requests::Requests;
 use parking_lot::Mutex;
@@ -24,12 +23,6 @@ const IDLE_AFTER: Duration = Duration::from_millis(250);
 
 /// A step hangs if it takes this long.
 const HANGS_AFTER: Duration = Duration::from_millis(250);
-
-/// Floors stay at most this far behind the time. Watches and transactions then seldom meet one that has risen.
-const MAX_LAG: Duration = Duration::from_secs(60);
-
-/// How often a node looks whether a collection is due.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// What the executor's task tells its timers.
 #[derive(Default)]
@@ -87,21 +80,6 @@ impl Requests {
                 }
             }
             sleep(if self.owner.pauses_writes() { BARRIER_TICK } else { TICK }).await;
-        }
-    }
-
-    /// Lets the sets forget tombstones and expired values. A full node can't wait as long.
-    pub(super) async fn collect_regularly(&self) {
-        let every = self.ring.location().collect_every();
-        let (mut earliest, mut next) = (Moment::ZERO, every / FIRST_COLLECTION);
-        loop {
-            self.ring.location().pause(LOOK_EVERY.min(every)).await;
-            let (now, is_full) = (self.ring.now(), self.owner.is_full());
-            if now >= if is_full { earliest } else { next } {
-                (earliest, next) = (now + every / COLLECTIONS, now + every);
-                let lag = MAX_LAG.min(every / 2);
-                self.owner.executor.send(Event::Inputs(vec![Input::Collect { lag }]));
-            }
         }
     }
 }

@@ -1,6 +1,6 @@
 """The errors for nodes before version 0.7.0, which this client does not support.
 
-A node does not tell a client its version. So each operation refuses a node when it finds a feature missing.
+A node does not tell a client its version. So the client refuses a node whose pipelines take no windows.
 """
 
 from .._errors import RefusedError, UnavailableError
@@ -14,5 +14,5 @@ class OldNodeError(UnavailableError):
         self.address = address
 
 
-def too_old(node: str = "a node") -> RefusedError:
+def too_old(node: str) -> RefusedError:
     return RefusedError(f"{node} is older than thrifty 0.7.0, so nothing was done: upgrade the ring to 0.7.0 first")

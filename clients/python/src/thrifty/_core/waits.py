@@ -1,15 +1,12 @@
 """Puts that wait for their turn. Each is a call of its own, because a pipeline takes a late answer for a hang."""
 
 from .._errors import ConditionNotMetError, ThriftyError
-from .._requests import Request, Response
 from ..store.v1 import store_pb2 as pb
-from .calls import call
 from .clock import monotonic
 from .connection import Connection
 from .pipeline import NotYetError, in_doubt
 from .ring import Ring
 from .rpc.status import RpcError, StatusCode
-from .too_old import too_old
 
 # How much longer than the client's timeout such a call may take. A node lets it wait for two minutes, as long as the
 # client pings it. The pings also show whether the node hangs.
@@ -45,21 +42,6 @@ async def put_in_turn(ring: Ring, put: pb.PutRequest, failed: set[str]) -> pb.Pu
             raise _error_of(connection, put, error) from None
     finally:
         ring.waits -= 1
-
-
-async def require_queue(ring: Ring, key: bytes) -> None:
-    """Fails if the key's coordinator is too old to keep a queue. A newer one rarely answers without a ticket, too."""
-    if await call(ring, _LacksQueue(key)):
-        raise too_old()
-
-
-class _LacksQueue(Request[bool]):
-    def __init__(self, key: bytes) -> None:
-        self.key = key
-        self.message = pb.PipelinedRequest(get=pb.GetRequest(key=key, count_waiters=True))
-
-    def result(self, response: Response) -> bool:
-        return response.HasField("get") and not response.get.HasField("waiters")
 
 
 def _error_of(connection: Connection, put: pb.PutRequest, error: RpcError) -> ThriftyError:

@@ -27,9 +27,9 @@ pub(super) fn service(channel: Channel) -> Service {
 /// Why a call has failed.
 pub(super) fn error(status: Status, address: &Address) -> ClientError {
     match status.code() {
-        Code::Unimplemented if status.message().is_empty() => ClientError::Refused(format!(
-            "the node at {address} has no groups: if it is a store, upgrade the ring to 0.7.0 first"
-        )),
+        Code::Unimplemented if status.message().is_empty() => {
+            ClientError::Refused(format!("the node at {address} has no groups: give the address of a store"))
+        }
         _ => ClientError::of_read(explained(status, address)),
     }
 }

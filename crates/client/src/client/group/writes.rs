@@ -6,7 +6,6 @@
 use super::Shard;
 use super::working::now;
 use crate::client::connection::wrong_answer;
-use crate::client::too_old;
 use crate::client::{ClientError, KeyCondition, OperationResult, TransactError, Transaction, Written};
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -27,9 +26,6 @@ const MOST_BYTES: usize = 1 << 20;
 
 /// The average pause before a repeat.
 const PAUSE: Duration = Duration::from_millis(100);
-
-/// Each condition of this client has a kind. A node that misses it is too old for the number of a shard's write.
-const UNKNOWN_CONDITION: &str = "the kind of a condition";
 
 pub(super) struct Writes {
     /// `None` while no task sends any.
@@ -117,16 +113,7 @@ impl Shard {
                 Then::Repeat | Then::End => break result,
             }
         };
-        result.map_err(|error| unknown.unwrap_or_else(|| explained(error)))
-    }
-}
-
-fn explained(error: TransactError) -> TransactError {
-    match error {
-        TransactError::Client(ClientError::Invalid(why)) if why.contains(UNKNOWN_CONDITION) => {
-            ClientError::Refused(too_old::message("a node")).into()
-        }
-        other => other,
+        result.map_err(|error| unknown.unwrap_or(error))
     }
 }
 
@@ -155,13 +142,6 @@ fn answer(writes: impl IntoIterator<Item = Write>, result: &Result<Vec<Operation
 mod tests {
     use super::*;
     use thrifty_wire::texts::OVERLOADED;
-
-    #[test]
-    fn node_that_does_not_know_numbers_asks_for_an_upgrade() {
-        let invalid =
-            ClientError::Invalid("the kind of a condition (exists, version or value) is missing".into());
-        assert!(explained(invalid.into()).to_string().contains("upgrade the ring to 0.7.0 first"));
-    }
 
     #[test]
     fn overload_is_repeated_like_an_outage_and_not_like_a_full_ring() {

@@ -3,7 +3,7 @@
 use super::keeper::Keeper;
 use super::{no_lock, value};
 use crate::client::calls::Op;
-use crate::client::{Client, ClientError, PutOptions, too_old};
+use crate::client::{Client, ClientError, PutOptions};
 use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
@@ -232,18 +232,13 @@ impl Attempts {
         answer
     }
 
-    /// Fails if the key is no lock, or if the caller would wait and the key's coordinator is too old to keep a queue. A
-    /// newer one gives no ticket if two clients have used the same.
+    /// Fails if the key is no lock. A node gives no ticket if two clients have used the same.
     async fn held_without_ticket(&self) -> Result<Answer, ClientError> {
-        let Claim { client, key, patience, .. } = &self.claim;
-        let Some((found, waiters)) = client.newest_with_waiters(key).await? else { return Ok(Answer::Held) };
-        if found.expires_at_ms.is_none() {
-            return Err(no_lock(key));
+        let Claim { client, key, .. } = &self.claim;
+        match client.newest(key.clone()).await? {
+            Some(found) if found.expires_at_ms.is_none() => Err(no_lock(key)),
+            _ => Ok(Answer::Held),
         }
-        if waiters.is_none() && *patience != Patience::None {
-            return Err(ClientError::Refused(too_old::message("a node")));
-        }
-        Ok(Answer::Held)
     }
 
     /// The lock, if the put that was cancelled has got it.

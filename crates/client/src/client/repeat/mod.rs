@@ -87,7 +87,7 @@ impl Client {
             let found_silent = found_silent.clone();
             async move {
                 let ready = self.ready(call, &node, call.deadline).await?;
-                self.send(call, ready, window, true, || _ = found_silent.send(number)).await
+                self.send(call, ready, window, || _ = found_silent.send(number)).await
             }
         };
         let (mut first, mut repeats) = (std::pin::pin!(first.fuse()), FuturesUnordered::new());

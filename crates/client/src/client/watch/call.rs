@@ -167,9 +167,9 @@ impl Call {
 
 fn error(status: Status, address: &Address) -> ClientError {
     match status.code() {
-        Code::Unimplemented if status.message().is_empty() => ClientError::Refused(format!(
-            "the node at {address} has no watches: if it is a store, upgrade the ring to 0.7.0 first"
-        )),
+        Code::Unimplemented if status.message().is_empty() => {
+            ClientError::Refused(format!("the node at {address} has no watches: give the address of a store"))
+        }
         _ => ClientError::of_read(explained(status, address)),
     }
 }

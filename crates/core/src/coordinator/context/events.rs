@@ -3,18 +3,15 @@
 //! An [`Event`] takes the place of a call that would go back to the router, or that would be recursive. It is handled
 //! before the next answer or request, so no input finds a request between two roles.
 //!
-//! What is [`Due`] waits for the end of the step, or for a tick. So the requests of one step share rounds and frames.
+//! What is [`Due`] waits for the end of the step, or for a tick. So the requests of one step share batches and frames.
 
-use crate::coordinator::{Failure, Reply, RequestId, RoundId, WorkflowId};
+use crate::coordinator::{Failure, Reply, RequestId, WorkflowId};
 use crate::record::Version;
 use crate::ring::token::Token;
-use bytes::Bytes;
 
 /// Something that a role has found, and doesn't act on itself.
 #[derive(PartialEq, Eq, Debug)]
 pub(crate) enum Event {
-    /// The machine of this round has an outcome.
-    RoundEnded(RoundId),
     /// A request has its result.
     Ended {
         id: RequestId,
@@ -26,12 +23,6 @@ pub(crate) enum Event {
     Scanned(RequestId, Box<Reply>, Vec<usize>),
     /// A request is to be routed again.
     Route(RequestId),
-    /// The executor doesn't carry out a request, for this reason. The node that has its client routes it again.
-    GiveBack(RequestId, Failure),
-    /// The window of a request begins at an epoch that this node has not reached.
-    AwaitLayout(RequestId),
-    /// A read has found a lock or an intent that stays, so its key has to be unlocked.
-    Unlock(RequestId),
     /// A transaction has left its batch, which has done nothing for it. It waits for another one.
     PutOff(RequestId, PutOff),
     /// An attempt of this transaction has failed. It has no locks, so others need not wait for its next attempt.
@@ -67,21 +58,6 @@ pub(crate) struct Written {
 pub(crate) enum Due {
     /// No earlier request keeps this one from beginning.
     Start(RequestId),
-    /// Requests that wait for the latch of this key may be able to begin.
-    Latch(Token),
-    /// A round can go on, because its decision was read.
-    Decided(Box<Decision>),
     /// This workflow has got results.
     Workflow(WorkflowId),
-}
-
-/// The result of reading a decision, for a round that has found an intent.
-#[derive(Debug)]
-pub(crate) struct Decision {
-    pub(crate) round: RoundId,
-    /// The version for which the round had locked its key.
-    pub(crate) lock: Version,
-    /// The key of the decision.
-    pub(crate) key: Bytes,
-    pub(crate) result: Result<Box<Reply>, Failure>,
 }

@@ -6,12 +6,11 @@
 //! its link is broken. The time allowed grows with the node's recent delays, and only counts while this process runs.
 //!
 //! A ping may wait behind a large value on a narrow link. So any bytes from a node count as a sign of life. A node that
-//! receives a large question sends some meanwhile.
+//! receives a large request sends some meanwhile.
 //!
 //! Nodes that are silent or [stalled](super::stall) count as suspect. A wrong suspicion only costs time.
 
-use crate::USES_LOG;
-use crate::coordinator::{Declined, Failure, Now};
+use crate::coordinator::{Failure, Now};
 use crate::mutants::{Mutant, planted};
 use crate::ring::node::{Liveness, Moment, NodeId};
 use crate::round_trips::RoundTrips;
@@ -98,6 +97,11 @@ impl FailureDetector {
         self.peers.values().any(|peer| peer.asked_at.is_some() && !peer.is_silent())
     }
 
+    /// Whether a node has not answered its ping.
+    pub(crate) fn is_late(&self, node: NodeId) -> bool {
+        self.peers.get(&node).is_some_and(|peer| peer.ping.is_some() || peer.is_cut)
+    }
+
     /// Whether a node has answered anything within this time.
     pub(crate) fn has_heard(&self, node: NodeId, within: Duration, now: Moment) -> bool {
         self.peers.get(&node).and_then(|it| it.heard_at).is_some_and(|at| now < at + within)
@@ -133,7 +137,7 @@ impl FailureDetector {
         for failure in failures {
             match failure {
                 Some(Failure::CoordinatorLost(_)) => is_cut = true,
-                Some(Failure::Unsent | Failure::Declined(Declined::Window)) => {}
+                Some(Failure::Unsent) => {}
                 _ => return self.heard(node, now),
             }
         }
@@ -155,7 +159,7 @@ impl FailureDetector {
         let before = std::mem::replace(&mut self.ticked_at, now.moment);
         let passed = now.moment.saturating_sub(before);
         let mut pinged = Vec::new();
-        for (node, Peer { asked_at, ping, .. }) in &mut self.peers {
+        for (node, Peer { asked_at, ping, is_cut, .. }) in &mut self.peers {
             if let Some(ping) = ping {
                 ping.waited += passed.min(LONGEST_TICK);
                 if (now.received_at)(*node).is_some_and(|at| at > before)
@@ -165,8 +169,12 @@ impl FailureDetector {
                     (ping.waited, ping.expected) = (Duration::ZERO, LONGEST_SILENCE);
                 }
             }
+            // A node whose link has broken is silent until it answers, so it needs a ping when it is back.
+            if *is_cut && !planted(Mutant::CutNodeNeverPinged) {
+                asked_at.get_or_insert(before);
+            }
             let due = ping.map(|ping| ping.last_sent_at + SILENCE).or(asked_at.map(|at| at + PING_AFTER));
-            if USES_LOG && (now.liveness)(*node) == Liveness::Down {
+            if (now.liveness)(*node) == Liveness::Down {
                 // It gets no pings, so it would be awaited for ever.
                 asked_at.take_if(|_| ping.is_none());
             }

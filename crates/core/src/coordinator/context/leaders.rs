@@ -12,7 +12,7 @@ use std::sync::Arc;
 /// See the module's documentation.
 #[derive(Debug)]
 pub(crate) struct Leaders {
-    /// `None` unless the sets are in use.
+    /// `None` while the ring [awaits its upgrade](Layout::awaits_upgrade), and serves no keys.
     placement: Option<Placement>,
     /// For the sets whose owners have redirected a request. The others are led by their first owners.
     by_set: QuickMap<SetId, NodeId>,
@@ -71,6 +71,6 @@ impl Leaders {
     }
 
     fn placement(&self) -> &Placement {
-        self.placement.as_ref().expect("the sets are in use")
+        self.placement.as_ref().expect("a node takes no requests before the upgrade")
     }
 }

@@ -5,8 +5,8 @@
 //! - The transactions that a node orchestrates share a budget. One at a time may be *oversized*, and doesn't count for
 //!   that. A further one that doesn't fit aborts, and waits until it is the oversized one. So none waits for memory
 //!   under locks.
-//! - A coordinator refuses a lock or an intent if its holds and its workflows together have too much. The transaction
-//!   aborts, and that coordinator answers its abort only when the memory is free.
+//! - A leader refuses a lock or an intent if its holds and its workflows together have too much. The transaction
+//!   aborts, and that leader answers its abort only when the memory is free.
 //!
 //! Neither limit applies to a transaction with few bytes. So groups renew their leases beside the largest ones.
 //!

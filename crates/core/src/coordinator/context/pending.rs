@@ -1,12 +1,8 @@
 //! A request in progress. It is one allocation, with a part for each role that only that role can open.
 
-use crate::USES_LOG;
-use crate::coordinator::executor::{ExecutorPlace, ExecutorState};
 use crate::coordinator::orchestrator::{OrchestratorPlace, OrchestratorState};
 use crate::coordinator::router::{RouterPlace, RouterState};
-use crate::coordinator::{AskId, Limit, Need, Operation, Request, RoundId, Waiter, Waits, WorkflowId};
-use crate::mutants::{Mutant, planted};
-use crate::record::Version;
+use crate::coordinator::{AskId, Limit, Need, Operation, Request, Waiter, Waits, WorkflowId};
 use crate::repeat::Window;
 use crate::request::judge::MOST_SENT;
 use crate::request::quorum::Consistency;
@@ -23,7 +19,7 @@ pub(crate) struct Pending<W> {
     pub(crate) is_routed: bool,
     /// The only node that may get the request, because it holds the key.
     pub(crate) pinned_to: Option<Box<NodeId>>,
-    /// The epoch at which the router chose its coordinator.
+    /// The epoch at which the router chose its node.
     pub(crate) routed_at: Epoch,
     pub(crate) limit: Limit,
     /// When it could begin.
@@ -42,11 +38,10 @@ pub(crate) struct Pending<W> {
     pub(crate) is_wait: bool,
     pub(crate) waits: Option<Box<Waits>>,
     pub(crate) router: RouterState,
-    pub(crate) executor: ExecutorState,
     pub(crate) orchestrator: OrchestratorState,
 }
 
-/// The recipient of a request's result. `alive` has no owner any more once that workflow or round has ended.
+/// The recipient of a request's result. `alive` has no owner any more once that workflow has ended.
 #[derive(Debug)]
 pub(crate) enum ReplyTo<W> {
     /// A client, or another node.
@@ -57,14 +52,6 @@ pub(crate) enum ReplyTo<W> {
         number: usize,
         alive: Weak<()>,
     },
-    /// A round that has locked its key for this version, and has found an intent. The request reads the decision.
-    Round {
-        round: RoundId,
-        lock: Version,
-        alive: Weak<()>,
-    },
-    /// The queue of its key, which wants to know whether that is free.
-    Queue,
     /// This node's [executor](crate::executor).
     Executor(AskId),
     Nobody,
@@ -74,8 +61,9 @@ pub(crate) enum ReplyTo<W> {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Place {
     Router(RouterPlace),
-    Executor(ExecutorPlace),
     Orchestrator(OrchestratorPlace),
+    /// It waits for pages. Its scan watches the deadline.
+    Scanner,
     /// An [event](super::Event) passes it on within this step.
     Event,
 }
@@ -84,9 +72,9 @@ impl Place {
     /// What the node has to provide before the request can go on.
     pub(crate) fn need(self) -> Option<Need> {
         match self {
-            Place::Router(RouterPlace::Time)
-            | Place::Executor(ExecutorPlace::Time)
-            | Place::Orchestrator(OrchestratorPlace::Time) => Some(Need::Time),
+            Place::Router(RouterPlace::Time) | Place::Orchestrator(OrchestratorPlace::Time) => {
+                Some(Need::Time)
+            }
             Place::Router(RouterPlace::SavedTime(_)) => Some(Need::SavedTime),
             _ => None,
         }
@@ -125,7 +113,6 @@ impl<W> Pending<W> {
             is_lone: false,
             waits: None,
             router: RouterState::default(),
-            executor: ExecutorState::default(),
             orchestrator: OrchestratorState::default(),
         }
     }
@@ -136,23 +123,16 @@ impl<W> Pending<W> {
 
     /// Whether its window begins after this epoch.
     pub(crate) fn is_early(&self, epoch: Epoch) -> bool {
-        let is_early = self.window.is_some_and(|window| window.epoch > epoch);
-        if planted(Mutant::WindowsEpochIgnored) {
-            return false;
-        }
-        is_early
+        self.window.is_some_and(|window| window.epoch > epoch)
     }
 
-    /// Whether it is a write of one key that a lock can fence. A larger program doesn't run on its coordinator.
+    /// Whether it is a write of one key that gets a receipt. A larger program doesn't run on its leader.
     pub(crate) fn is_repeatable(&self) -> bool {
         let changes = match &self.request.operation {
             Operation::Run(program) => program.len() <= MOST_SENT,
             operation => matches!(operation, Operation::Change(_)),
         };
-        if USES_LOG {
-            // A receipt doesn't show that all owners have the write.
-            return changes && self.request.consistency != Consistency::All;
-        }
-        changes && self.request.consistency == Consistency::Quorum && !self.request.fallback_to_one
+        // A receipt doesn't show that all owners have the write.
+        changes && self.request.consistency != Consistency::All
     }
 }

@@ -1,8 +1,7 @@
-//! Stalls: a node that answers, but can't coordinate, gives way to the next owner.
+//! Stalls: a node that waits for its disk or for a layout sends its requests to the other owners first.
 //!
-//! A coordinator needs its own disk only now and then: to save the mark of its clock, the ring's time, and each layout.
-//! If one of these takes long, the node is *stalled*. It then ends its rounds and passes all requests back, as far as
-//! their keys have another coordinator that is up. The other nodes avoid it for a while.
+//! A coordinator needs its own disk only now and then: to save the ring's time, and each layout. If one of these takes
+//! long, the node is *stalled*.
 
 use crate::coordinator::{Need, Outputs};
 use crate::ring::node::Moment;
@@ -10,7 +9,7 @@ use crate::ring::token::Epoch;
 use std::time::Duration;
 
 /// How long a node may wait for its disk or for a layout. A busy disk needs a fraction of it.
-pub(crate) const STALL: Duration = Duration::from_millis(250);
+const STALL: Duration = Duration::from_millis(250);
 
 /// For this long, a node believes another one that has named a newer epoch. Then it asks the owners again.
 const BELIEVED: Duration = Duration::from_secs(2);

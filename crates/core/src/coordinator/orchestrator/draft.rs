@@ -1,9 +1,10 @@
 //! Judging a batch: its members are judged in order, each by what the earlier ones have made of its keys.
 //!
-//! A member that fails changes nothing. Each has a stamp of its own, so two replies never name one version for different
-//! values. The last change of a key gets the version for which that is locked.
+//! A member that fails changes nothing. Each has a stamp of its own, so two replies never name one version for
+//! different values. The last change of a key gets the version for which that is locked.
 //!
-//! The node runs the programs, and skips those that take long unless the batch has no other member. The later members of their sequences are skipped, too.
+//! The node runs the programs, and skips those that take long unless the batch has no other member. The later members
+//! of their sequences are skipped, too.
 
 use super::found::{Found, drop_value, size};
 use super::items::{View, receipt};
@@ -26,8 +27,8 @@ pub(super) const MAX_BYTES: usize = 16 << 20;
 /// Whose programs may get further keys after this run.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Search {
-    /// Those of all members. The later ones see the edits of a program that has missed keys. So one run finds the keys of
-    /// a hundred scripts that count them up.
+    /// Those of all members. The later ones see the edits of a program that has missed keys. So one run finds the keys
+    /// of a hundred scripts that count them up.
     All,
     /// Only that of the first member.
     First,
@@ -246,7 +247,7 @@ impl Draft {
         self.bytes
     }
 
-    /// The change of this key, if there is any, was sent to its coordinator. Returns the size of its value.
+    /// The change of this key, if there is any, was sent to its leader. Returns the size of its value.
     pub(super) fn sent(&mut self, at: usize) -> usize {
         let bytes = self.changes.get_mut(at).and_then(Option::as_mut).map_or(0, drop_value);
         self.bytes -= bytes;

@@ -1,5 +1,5 @@
-//! A workflow that gives up early leaves requests running, and these still read their values. So it keeps its room in the
-//! [pool](super::pools) until they have ended. Otherwise each workflow that gave up would let more reads begin.
+//! A workflow that gives up early leaves requests running, and these still read their values. So it keeps its room in
+//! the [pool](super::pools) until they have ended. Otherwise each workflow that gave up would let more reads begin.
 
 use super::plan::{Next, Part, Plan, Times};
 use crate::ring::node::Moment;

@@ -1,4 +1,4 @@
-//! What the coordinators of a batch's keys have replied.
+//! What the leaders of a batch's keys have replied.
 
 use crate::coordinator::{Excess, Failure, Reply};
 use crate::record::wall::Time;
@@ -66,7 +66,7 @@ impl Found {
         }
     }
 
-    /// The one time at which all keys are judged: `time`, unless a coordinator has found a value expired that lives
+    /// The one time at which all keys are judged: `time`, unless a leader has found a value expired that lives
     /// longer by that.
     pub(super) fn time(&self, time: Time) -> Time {
         let gone = self.records.iter().flatten().filter(|record| record.value.is_none());

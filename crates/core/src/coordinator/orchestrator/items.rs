@@ -62,7 +62,7 @@ impl View<'_> {
         (0..self.own.len()).map(|at| size(self.there(at))).sum()
     }
 
-    /// The last expiry that only this node has noticed. The coordinators have saved their times for the values that they
+    /// The last expiry that only this node has noticed. The sets have committed their times for the values that they
     /// have found expired.
     pub(super) fn expired_at_ms(&self) -> Option<u64> {
         let records = self.member.numbers.iter().filter_map(|number| self.found.records[*number].as_ref());

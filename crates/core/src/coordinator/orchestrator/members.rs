@@ -80,8 +80,8 @@ impl Members {
         self.add_keys(at);
     }
 
-    /// Takes out these members, and the later ones of their sequences, which must not overtake them. Returns all of them
-    /// in their order.
+    /// Takes out these members, and the later ones of their sequences, which must not overtake them. Returns all of
+    /// them in their order.
     pub(super) fn remove(&mut self, leaving: &BTreeSet<RequestId>) -> Vec<RequestId> {
         let mut sequences = BTreeSet::new();
         let leaves = |member: &mut Member| {

@@ -41,6 +41,7 @@ use super::{
 };
 use crate::mutants::{Mutant, planted};
 use crate::record::Version;
+use crate::record::clock::{Stamp, at_ms};
 use crate::record::intent::AttemptId;
 use crate::request::quorum::{Consistency, all_meet};
 use crate::ring::node::{Liveness, Moment, NodeId};
@@ -75,12 +76,9 @@ const PAUSES: (Duration, Duration) = (Duration::from_millis(4), Duration::from_m
 /// A transaction moves aside when its program has run for this long. The programs of a shared batch end much sooner.
 const ASIDE_AFTER: Duration = Duration::from_millis(250);
 
-/// How many ids a node tries to find a decision whose owners are up, and that it coordinates itself. That saves two hops,
+/// How many ids a node tries to find a decision whose owners are up, and that it leads itself. That saves two hops,
 /// and no other node's death can hide the outcome. A larger ring needs the second number for each member.
 const IDS_TRIED: (usize, usize) = (32, 6);
-
-/// For so long, transactions share no batch after a node of 0.7.0 has reserved only one stamp for a lock.
-const UNSHARED_TIME: Duration = Duration::from_secs(10);
 
 /// See the module's documentation.
 #[derive(Debug)]
@@ -89,8 +87,8 @@ pub(crate) struct Orchestrator {
     pools: Pools,
     /// The batches that enter their pools at a later moment.
     delayed: Vec<(Moment, Batch)>,
-    /// See [`UNSHARED_TIME`].
-    unshared_until: Moment,
+    /// The stamp in the age of its youngest transaction.
+    last_age: Stamp,
     /// What the ids of attempts are made of. It is counted up for each.
     seed: u128,
 }
@@ -195,7 +193,7 @@ impl Orchestrator {
             workflows: SlotMap::with_key(),
             pools: Pools::default(),
             delayed: Vec::new(),
-            unshared_until: Moment::ZERO,
+            last_age: 0,
             seed: me.0 ^ (u128::from(secret) << 64),
         }
     }
@@ -217,11 +215,6 @@ impl Orchestrator {
     /// The most keys of one attempt.
     pub(crate) fn most_keys(&self) -> usize {
         self.workflows.values().map(|workflow| workflow.plan.keys()).max().unwrap_or(0)
-    }
-
-    /// Whether a batch may have more than one member.
-    pub(crate) fn may_share(&self, now: Moment) -> bool {
-        now >= self.unshared_until
     }
 
     /// Whether a transaction can begin now. If not, it ends, or waits for the ring's time and is routed again.
@@ -272,7 +265,7 @@ impl Orchestrator {
     /// Begins the next batch that waits, if there is room for it. Returns whether there was one.
     pub(crate) fn begin_next(&mut self, cx: &mut Context<impl Waiter>, now: &Now<'_>) -> bool {
         let Some((mut batch, weight)) = self.pools.pop(&cx.memory, now.moment) else { return false };
-        batch.members.retain(|id| begin_attempt(*id, cx, now));
+        batch.members.retain(|id| begin_attempt(*id, &mut self.last_age, cx, now));
         sort_fairly(&mut batch, cx);
         let ages =
             batch.members.iter().filter_map(|id| Some(cx.requests[*id].orchestrator.tries.as_ref()?.age));
@@ -470,7 +463,6 @@ impl Orchestrator {
                     pending.request = Arc::new(with_transaction(&pending.request, transaction));
                 }
             }
-            Next::NoStampsReserved => self.unshared_until = now + UNSHARED_TIME,
             Next::Again(why) => {
                 let batch = take_unlocked(workflow, cx);
                 self.back_off(batch, &why, cx, now);
@@ -619,7 +611,7 @@ impl Orchestrator {
 }
 
 /// Counts an attempt for a transaction whose batch leaves its pool. Returns `false` if the transaction has ended.
-fn begin_attempt(id: RequestId, cx: &mut Context<impl Waiter>, now: &Now<'_>) -> bool {
+fn begin_attempt(id: RequestId, last_age: &mut Stamp, cx: &mut Context<impl Waiter>, now: &Now<'_>) -> bool {
     if cx
         .requests
         .get(id)
@@ -632,7 +624,10 @@ fn begin_attempt(id: RequestId, cx: &mut Context<impl Waiter>, now: &Now<'_>) ->
         return false;
     }
     let pending = &mut cx.requests[id];
-    let age = || Version { hlc: (now.clock)().tick(now.node_ms).unwrap_or_default(), node: cx.me.low() };
+    let mut age = || {
+        *last_age = at_ms(now.time.clock_ms()).max(*last_age + 1);
+        Version { hlc: *last_age, node: cx.me.low() }
+    };
     let tries = pending
         .orchestrator
         .tries

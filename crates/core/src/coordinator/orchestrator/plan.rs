@@ -86,8 +86,6 @@ pub(super) enum Next {
     Leave(RequestId, Exit),
     /// One of them is about to write as this transaction, which has further keys.
     Extended(RequestId, Arc<Transaction>),
-    /// A coordinator is too old to reserve stamps for a batch.
-    NoStampsReserved,
     /// Nothing was done, for this reason. Begin the batch again.
     Again(Failure),
     /// Nothing was done, because this node lacks memory. Send it this abort, and begin again after its reply.
@@ -209,7 +207,7 @@ impl InFlight {
         if now >= self.since + PACE {
             (self.since, self.ended) = (now, [self.ended[1], 0]);
         }
-        // A request travels to its coordinator, and from there to a quorum.
+        // A request travels to its leader, and from there to a quorum.
         let intervals = 1 + (2 * round_trip.as_millis() / PACE.as_millis()) as usize;
         let most = self.most.min(intervals * (FIRST_IN_FLIGHT + self.ended[0].max(self.ended[1])));
         let has_room = self.running < most && self.running * self.expected < BYTES_IN_FLIGHT;

@@ -8,8 +8,9 @@
 //! A batch of small transactions begins like one of them, and gets more room while its pool is half empty. So does a
 //! transaction whose program meets further keys.
 //!
-//! A transaction whose program runs for long reads nothing meanwhile. It *moves aside*, so that it keeps no other one out.
-//! Afterwards it gets room among those that are aside. A client that has its share of these begins no further transaction.
+//! A transaction whose program runs for long reads nothing meanwhile. It *moves aside*, so that it keeps no other one
+//! out. Afterwards it gets room among those that are aside. A client that has its share of these begins no further
+//! transaction.
 //!
 //! The fair queue can't do this: it learns the size of values only from transactions that have ended.
 
@@ -25,7 +26,7 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::time::Duration;
 
-/// The most requests of all transactions in a pool. Several nodes may send theirs to one coordinator.
+/// The most requests of all transactions in a pool. Several nodes may send theirs to one leader.
 const POOL: usize = MOST_REQUESTS / 8;
 
 /// The number of recent replies that the average size reflects.
@@ -60,8 +61,8 @@ enum Class {
     Internal,
     /// It has more keys than it asks for at once.
     Large,
-    /// Its values didn't fit into the [budget](MemoryLimits::budget). This pool prevents a deadlock: its one transaction
-    /// may always grow, while those in the budget could each wait for the memory of the others.
+    /// Its values didn't fit into the [budget](MemoryLimits::budget). This pool prevents a deadlock: its one
+    /// transaction may always grow, while those in the budget could each wait for the memory of the others.
     Oversized,
     /// It has moved aside from one of the first four. Nothing waits for this pool.
     Aside,
@@ -72,7 +73,7 @@ enum Class {
 pub(super) struct Weight {
     class: Class,
     requests: usize,
-    /// The most that it has had. Its coordinators hold the values that it has sent, so these still count.
+    /// The most that it has had. Its leaders hold the values that it has sent, so these still count.
     bytes: usize,
     /// Its client, once it is aside.
     client: u64,
@@ -115,8 +116,8 @@ impl Pool {
         })
     }
 
-    /// After a pause, the next values may be large. But transactions that run and get no replies wait for keys, and must
-    /// not keep all others out.
+    /// After a pause, the next values may be large. But transactions that run and get no replies wait for keys, and
+    /// must not keep all others out.
     fn age_average(&mut self, now: Moment) {
         if now >= self.average_until {
             self.average = if self.taken == 0 { self.average.max(FIRST_EXPECTED) } else { self.average / 4 };

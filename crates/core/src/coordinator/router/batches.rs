@@ -217,7 +217,7 @@ impl<W: Waiter> Router<W> {
     }
 
     fn form_batch(&mut self, token: Token, local: &Local<'_, W>, now: &Now<'_>) -> Forming {
-        let may_share = local.orchestrator.may_share(now.moment) && !planted(Mutant::ContentionIgnored);
+        let may_share = !planted(Mutant::ContentionIgnored);
         let mut forming =
             Forming { max_members: if may_share { MAX_MEMBERS } else { 1 }, ..Forming::default() };
         forming.batch.slow_key = Some(token).filter(|token| self.contention.is_slow(*token));

@@ -1,11 +1,10 @@
 //! Cancellations: a write whose client has gone doesn't begin, even if it waits at another node.
 //!
-//! The node that had the client tells the coordinator, which remembers the write's id for as long as that may wait.
+//! The node that had the client tells the leader, which remembers the write's id for as long as that may wait.
 //! Usually a write begins at once, so only those are cancelled that have been away for a while. A repeat never is: the
 //! client may have sent it through another node.
 
 use super::{Local, Router};
-use crate::USES_LOG;
 use crate::coordinator::context::{Context, MOST_REQUESTS, Pending, ReplyTo};
 use crate::coordinator::{Now, Operation, Reply, Request, RequestId, RequestKind, Waiter};
 use crate::record::Version;
@@ -44,13 +43,9 @@ impl<W: Waiter> Router<W> {
     pub(super) fn take_cancellation(&mut self, id: RequestId, local: &mut Local<'_, W>, now: &Now<'_>) {
         let cx = &mut *local.cx;
         let Pending { window, deadline, .. } = *cx.requests[id];
-        let request = cx.requests[id].request.clone();
-        if USES_LOG {
-            // Its result comes after the end of this request, and is ignored.
-            cx.out.calls.push((id, cx.requests[id].call(now.moment)));
-        } else if let Some(wait) = &request.wait {
-            local.executor.leave_queue(&request.key, wait.ticket, cx, now);
-        }
+        // Its result comes after the end of this request, and is ignored.
+        let call = cx.requests[id].call(cx, now.moment);
+        cx.out.calls.push((id, call));
         if cx.cancelled.len() < MOST_REQUESTS {
             cx.cancelled.extend(window.map(|window| (window.id, deadline)));
         }

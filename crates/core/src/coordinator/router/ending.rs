@@ -2,7 +2,7 @@
 //!
 //! Usually it gives the result to the request's recipient. In seven cases the request goes on instead:
 //!
-//! - The result shows that a value has expired, and the node has to save the ring's time first. So the value stays
+//! - A transaction shows that a value has expired, and the node has to save the ring's time first. So the value stays
 //!   expired after a restart, even if clocks are set back meanwhile. One save is enough for all values that have expired
 //!   by then.
 //! - It is a [repeat](super::repeats) with an unknown outcome, and an earlier attempt may still know more.
@@ -15,8 +15,7 @@
 use super::admission::MARGIN;
 use super::routing::Route;
 use super::{Local, Router, RouterPlace, repeats};
-use crate::USES_LOG;
-use crate::coordinator::context::{Context, Decision, Due, Event, Pending, Place, ReplyTo};
+use crate::coordinator::context::{Context, Event, Pending, Place, ReplyTo};
 use crate::coordinator::orchestrator::EndedPart;
 use crate::coordinator::{Ended, Failure, Limit, Need, Now, Operation, Reply, RequestId, Waiter, Waits};
 use crate::mutants::{Mutant, planted};
@@ -89,8 +88,6 @@ impl<W: Waiter> Router<W> {
         local: &mut Local<'_, W>,
         now: &Now<'_>,
     ) {
-        // Another node may have a result while the request also waits here.
-        local.executor.dequeue(id, local.cx, now);
         let pending = &mut local.cx.requests[id];
         if pending.is_admitted_transaction() {
             self.release_keys(id);
@@ -121,13 +118,13 @@ impl<W: Waiter> Router<W> {
         if pending.is_wait {
             local.cx.waits.remove(&pending.request);
         }
-        let other_node = pending.other_node().filter(|node| !USES_LOG || *node != local.cx.me);
+        let other_node = pending.other_node().filter(|node| *node != local.cx.me);
         if let Some(permit) = &pending.router.permit {
             self.admission.end(permit, result.as_deref(), other_node.is_some(), now);
         }
         self.sequences.leave(id, &mut pending, local.cx);
         if let Ok(reply) = &mut result {
-            // The coordinator has found that the value has not expired, and that counts.
+            // The leader has found that the value has not expired, and that counts.
             reply.now_ms =
                 now.time.now_ms.min(reply.expires_at_ms.map_or(u64::MAX, |at| at.saturating_sub(1)));
         }
@@ -155,18 +152,12 @@ impl<W: Waiter> Router<W> {
                 {
                     permit.add_step(reply);
                 }
+                if result.is_ok() && request.is_write_of_attempt() {
+                    local.cx.grace.wrote(now.moment.saturating_sub(since), now.moment);
+                }
                 let from = other_node.unwrap_or(local.cx.me);
                 let part = EndedPart { number, request, from, result, has_only_waited };
                 local.orchestrator.part_ended(workflow, part, local.cx, now.moment);
-            }
-            ReplyTo::Round { round, lock, .. } => {
-                let decision = Decision { round, lock, key: request.key.clone(), result };
-                local.cx.due.push_back(Due::Decided(Box::new(decision)));
-            }
-            ReplyTo::Queue => {
-                if let Ok(reply) = result {
-                    local.executor.found(&request.key, reply.record.as_deref(), local.cx, now);
-                }
             }
             ReplyTo::Executor(id) => local.cx.out.answers.push((id, result)),
             ReplyTo::Nobody => {}

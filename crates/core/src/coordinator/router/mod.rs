@@ -9,8 +9,8 @@
 //! | `sequences` | which earlier requests it waits for |
 //! | `contention`, `batches` | whether a transaction waits for a busy key, and with which others it then runs |
 //! | `suspension` | whether a write waits a moment, because its client may have gone while this process stood still |
-//! | `routing` | which owner of the key executes it: this node, or one to which it is forwarded |
-//! | `redirects` | the same with [replica sets](crate::sets): how a request finds the leader |
+//! | `routing` | which owner of the key gets it: this node, or one to which it is forwarded |
+//! | `redirects` | where it goes if that owner doesn't lead the key's set |
 //! | `timeouts` | when the router stops waiting for that node |
 //! | `repeats` | when a write is sent again although it may have been done, and which result counts then |
 //! | `cancellations` | when the router cancels a forwarded write, because its client has gone |
@@ -37,13 +37,14 @@ pub(crate) use admission::{MOST_EXTRA, RESERVED};
 pub(crate) use suspension::BEAT;
 
 use super::context::{Context, MOST_REQUESTS, Pending, Place, ReplyTo};
-use super::executor::Executor;
 use super::orchestrator::Orchestrator;
+use super::scanner::Scanner;
 use super::{
     Cause, Declined, Ended, Failure, Limit, Now, Operation, Reply, RequestId, Submitted, Waiter, Waits,
 };
 use crate::mutants::{Mutant, planted};
 use crate::prefetch::boxed;
+use crate::request::quorum::Owners;
 use crate::ring::node::{Moment, NodeId};
 use admission::{Admission, Permit, Waiting};
 use contention::Contention;
@@ -79,7 +80,7 @@ pub(crate) struct Router<W> {
 /// The other roles of this node, which the router calls, and their context.
 pub(crate) struct Local<'a, W> {
     pub(crate) cx: &'a mut Context<W>,
-    pub(crate) executor: &'a mut Executor,
+    pub(crate) scanner: &'a mut Scanner,
     pub(crate) orchestrator: &'a mut Orchestrator,
 }
 
@@ -112,7 +113,7 @@ pub(crate) enum RouterPlace {
     Layout,
     /// The ring's time, to be routed again.
     Time,
-    /// The result from this coordinator.
+    /// The result from this node, or from its own executor.
     Away(NodeId),
     /// The results of its earlier attempts, after a repeat could not find out what has happened.
     Doubt,
@@ -121,14 +122,20 @@ pub(crate) enum RouterPlace {
 }
 
 impl RouterPlace {
-    pub(crate) fn cause(self) -> Cause {
+    pub(crate) fn cause<W>(self, pending: &Pending<W>, cx: &Context<W>) -> Cause {
         match self {
             RouterPlace::Sequence | RouterPlace::Key => Cause::Key,
             RouterPlace::Retry => Cause::Queue,
             RouterPlace::Paused(_) | RouterPlace::Layout | RouterPlace::Time | RouterPlace::Doubt => {
                 Cause::Ring
             }
-            RouterPlace::Away(node) => Cause::Coordinator(node),
+            RouterPlace::Away(node) if node != cx.me => Cause::Coordinator(node),
+            RouterPlace::Away(_) => {
+                let owners = pending.set(cx).nodes().iter().copied();
+                let late = Owners::from_iter(owners.filter(|node| cx.detector.is_late(*node)));
+                // If all owners answer their pings, it waits for their syncs.
+                if late.is_empty() { Cause::Coordinator(cx.me) } else { Cause::Owners(late) }
+            }
             RouterPlace::SavedTime(_) => Cause::Disk,
         }
     }
@@ -220,7 +227,6 @@ impl<W: Waiter> Router<W> {
         if let Some(id) = self.admission.pop_retry(now) {
             if let Some(pending) = local.cx.requests.get_mut(id) {
                 pending.router.permit.iter_mut().for_each(|permit| self.admission.resume(permit, now.moment));
-                // Like a new get, it may be read optimistically.
                 pending.place = Place::Router(RouterPlace::Sequence);
                 self.start(id, local, now);
             }
@@ -251,7 +257,7 @@ impl<W: Waiter> Router<W> {
     ) {
         let is_get = matches!(
             pending.request.operation,
-            Operation::Get | Operation::GetLocal | Operation::GetRecord { .. } | Operation::GetWithWaiters
+            Operation::Get | Operation::GetLocal | Operation::GetRecord | Operation::GetWithWaiters
         );
         if is_get && pending.allowance.is_none() && !planted(Mutant::NoAllowance) {
             let least = local.cx.memory.least_allowance;

@@ -1,121 +1,25 @@
 //! Redirects: how a request finds the leader of its [replica set](crate::sets).
 //!
-//! The origin sends it to the owner that it takes for the leader. An owner reads for itself. An owner that doesn't lead
-//! names the one that does, and the origin sends the request there. If it doesn't reach that node, it asks the owner to
-//! *relay* the request. So one broken link needs no takeover.
-//!
-//! This node's own [executor](crate::executor) counts as one of the owners. It may be silent, too: the node's replica
-//! answers no pings while a step of the executor hangs.
+//! An owner that doesn't lead names the one that does, and the origin sends the request there. If it doesn't reach that
+//! node, it asks the owner to *relay* the request. So one broken link needs no takeover.
 
 use super::ending::Decided;
-use super::routing::ROUTE_AGAIN;
+use super::routing::{ROUTE_AGAIN, wait_for_time};
 use super::{Local, Router, RouterPlace};
-use crate::coordinator::context::{Context, Pending, Place};
-use crate::coordinator::{Call, Declined, Failure, Need, Now, Operation, Reply, Request, RequestId, Waiter};
+use crate::coordinator::context::Place;
+use crate::coordinator::{Declined, Failure, Now, Reply, RequestId, Waiter};
 use crate::mutants::{Mutant, planted};
-use crate::request::change::{Change, Edit};
-use crate::ring::node::{Liveness, Moment, NodeId};
-use crate::sets::Set;
-use std::sync::Arc;
+use crate::ring::node::{Liveness, NodeId};
 
 /// After so many redirects, a request pauses before each further one, because a takeover is under way.
 const QUICK_REDIRECTS: u8 = 2;
-
-impl<W> Pending<W> {
-    /// The request as a call. The executor has less time, so that its failure arrives before the deadline.
-    pub(super) fn call(&self, now: Moment) -> Call {
-        Call {
-            request: self.request.clone(),
-            window: self.window,
-            allowance: self.allowance,
-            is_routed: self.is_routed,
-            deadline: self.deadline - self.deadline.saturating_sub(now) / 32,
-        }
-    }
-
-    fn set<'a>(&self, cx: &'a Context<W>) -> &'a Set {
-        cx.leaders.target(cx.layout.segments.segment(self.request.token), self.window)
-    }
-
-    fn set_relay(&mut self, may_relay: bool) {
-        if self.request.may_relay != may_relay {
-            Arc::make_mut(&mut self.request).may_relay = may_relay;
-        }
-    }
-}
-
-/// Whether a request may go to any owner, also to a follower.
-fn may_go_to_follower(request: &Request) -> bool {
-    matches!(request.operation, Operation::Get | Operation::GetRecord { .. } | Operation::Look(_))
-}
-
-/// Whether the result of a request is sure to depend on the ring's time.
-fn needs_time(request: &Request) -> bool {
-    let expires =
-        matches!(request.operation, Operation::Change(Change { edit: Edit::Put { ttl: Some(_), .. }, .. }));
-    expires || (request.is_conditional() && !request.continues())
-}
 
 fn shows_expiry(reply: &Reply) -> bool {
     reply.expires_at_ms.is_some()
         || reply.record.as_ref().is_some_and(|record| record.expires_at_ms.is_some())
 }
 
-fn wait_for_time<W>(id: RequestId, cx: &mut Context<W>) {
-    cx.requests[id].place = Place::Router(RouterPlace::Time);
-    cx.out.need(Need::Time);
-}
-
-/// Gives this node's executor a request that counts as sent to it.
-pub(super) fn call_executor<W>(id: RequestId, cx: &mut Context<W>, now: &Now<'_>) {
-    let pending = &mut cx.requests[id];
-    let route = &mut pending.router.route;
-    route.lacks_time = !now.knows_time && !pending.has_asked_time;
-    if route.lacks_time && needs_time(&pending.request) {
-        route.away -= 1;
-        route.first_at.take_if(|node| *node == cx.me.low());
-        return wait_for_time(id, cx);
-    }
-    cx.out.calls.push((id, pending.call(now.moment)));
-}
-
 impl<W: Waiter> Router<W> {
-    /// Gives a request to the first of its candidates.
-    pub(super) fn route_to_leader(&mut self, id: RequestId, local: &mut Local<'_, W>, now: &Now<'_>) {
-        let cx = &mut *local.cx;
-        let pending = &cx.requests[id];
-        if pending.is_routed || pending.request.operation == Operation::GetLocal {
-            return self.send(id, cx.me, local, now);
-        }
-        let segment = cx.layout.segments.segment(pending.request.token);
-        // Only the client can change its own window.
-        if pending
-            .request
-            .window
-            .is_some_and(|it| !pending.is_repeat() && !cx.leaders.has_stayed(segment, it))
-        {
-            return self.end(id, Err(Failure::Declined(Declined::Window)), local, now);
-        }
-        let set = pending.set(cx);
-        let leader = cx.leaders.leader(set);
-        let may_relay = (now.liveness)(leader) != Liveness::Down && cx.detector.is_silent(leader);
-        let mut untried = cx.leaders.candidates(set, &cx.detector.liveness(now));
-        let pending = &mut cx.requests[id];
-        pending.set_relay(may_relay);
-        if let Some(&node) = pending.pinned_to.as_deref() {
-            return self.send(id, node, local, now);
-        }
-        if untried.is_empty() {
-            return self.end(id, Err(Failure::NoOwnerUp), local, now);
-        }
-        if may_go_to_follower(&pending.request) && pending.router.route.redirects == 0 {
-            untried.sort_by_key(|node| *node != cx.me);
-        }
-        untried.reverse();
-        pending.router.route.untried = untried;
-        self.try_next(id, local, now);
-    }
-
     /// Takes the results that only make a request go elsewhere, and returns the others.
     pub(super) fn unless_redirected(
         &mut self,

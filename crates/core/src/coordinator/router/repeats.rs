@@ -1,6 +1,6 @@
 //! When the origin [repeats](crate::repeat) a write, and which result counts then.
 //!
-//! The origin repeats a write at the next owner if the link to its coordinator breaks, or if that node is silent or
+//! The origin repeats a write at the next owner if the link to its leader breaks, or if that node is silent or
 //! can't finish it.
 //!
 //! From then on several attempts may run, and only a result with a receipt counts. An attempt that did nothing says
@@ -14,10 +14,11 @@ use crate::coordinator::{Declined, Failure, Now, Reply, RequestId, Waiter};
 use crate::mutants::{Mutant, planted};
 use crate::record::Version;
 use crate::record::clock::{Stamp, at_ms};
+use crate::request::quorum::Consistency;
 use crate::ring::node::{Moment, NodeId};
 use std::time::Duration;
 
-/// A client's window may put this node's clock so far ahead of its time, in milliseconds. A few restarts do the same.
+/// A client's window may put a set's clock so far ahead of this node's time, in milliseconds. A few restarts do the same.
 const CLIENTS_AHEAD_MS: u64 = 60_000;
 
 /// If the clock is further ahead, clients may move it by so many milliseconds once in [`CLIENTS_STEP_EVERY`]. Their
@@ -27,7 +28,7 @@ const CLIENTS_STEP_MS: u64 = 3_000;
 /// See [`CLIENTS_STEP_MS`].
 const CLIENTS_STEP_EVERY: Duration = Duration::from_secs(1);
 
-/// How far the windows of clients may move this node's clock.
+/// How far the windows of clients may move the clocks of the sets.
 #[derive(Debug, Default)]
 pub(super) struct ClockAllowance {
     up_to: Stamp,
@@ -35,26 +36,22 @@ pub(super) struct ClockAllowance {
 }
 
 impl ClockAllowance {
-    /// Whether a client's request has no window, or one that this node can heed. Its ceiling may get lower: this
-    /// node's own repeat would raise the clock to it.
-    pub(super) fn accepts_window<W>(&mut self, pending: &mut Pending<W>, now: &Now<'_>) -> bool {
+    /// Whether a client's request has no window, or one that the sets can heed.
+    pub(super) fn accepts_window<W>(&mut self, pending: &Pending<W>, now: &Now<'_>) -> bool {
         let is_of_client = matches!(pending.reply_to, ReplyTo::Waiter(_)) && !pending.is_routed;
-        let Some(window) = pending.window.as_mut().filter(|_| is_of_client) else { return true };
-        let last = (now.clock)().last();
+        let Some(window) = pending.window.filter(|_| is_of_client) else { return true };
+        let last = (now.newest_stamp)();
         if now.moment >= self.renew_at {
             self.up_to = last.saturating_add(at_ms(CLIENTS_STEP_MS));
             self.renew_at = now.moment + CLIENTS_STEP_EVERY;
         }
         let most = last.max(self.up_to).max(at_ms(now.node_ms.saturating_add(CLIENTS_AHEAD_MS)));
-        if !window.is_repeat {
-            window.ceiling = window.ceiling.min(most);
-        }
-        window.floor.max(window.ceiling) <= most && pending.is_repeatable()
+        window.floor <= most && pending.is_repeatable()
     }
 }
 
 impl<W: Waiter> Router<W> {
-    /// Sends a write to another owner, although its coordinator may have carried it out.
+    /// Sends a write to another owner, although its leader may have carried it out.
     pub(super) fn repeat(&mut self, id: RequestId, local: &mut Local<'_, W>, now: &Now<'_>) {
         if let Some(window) = &mut local.cx.requests[id].window {
             window.is_repeat = true;
@@ -77,7 +74,11 @@ impl<W: Waiter> Router<W> {
     ) {
         let pending = &mut local.cx.requests[id];
         let mut has_receipt = match &result {
-            Ok(reply) => !was_first || reply.version != Version::ABSENT,
+            // A write that one owner has taken alone has no receipt, so its repeat could still take effect.
+            Ok(reply) if was_first => {
+                reply.version != Version::ABSENT && reply.consistency != Consistency::One
+            }
+            Ok(_) => true,
             Err(why) => !was_first && matches!(why, Failure::Unmet(..) | Failure::NotYet { .. }),
         };
         if planted(Mutant::FirstAttemptBelieved) {

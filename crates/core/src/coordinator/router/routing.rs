@@ -1,22 +1,27 @@
-//! Routing: chooses the node that coordinates a client's request.
+//! Routing: chooses the owner that gets a client's request.
 //!
-//! Any node accepts any request. It sends the request to the key's first owner that is up, and that it has not found
-//! silent or stalled. If the request was never sent, or if that node passes it back, the next owner gets it. If its
-//! result was lost, a read is sent elsewhere, and a write is [repeated](super::repeats).
+//! Any node accepts any request. It sends the request to the owner that it takes for the leader of the key's
+//! [set](crate::sets), unless it has found that one silent. An owner reads for itself. If the request was never sent, or
+//! if that node passes it back, the next owner gets it. If its result was lost, a read is sent elsewhere, and a write is
+//! [repeated](super::repeats).
+//!
+//! This node's own [executor](crate::executor) counts as one of the owners. It may be silent, too: the node's replica
+//! answers no pings while a step of the executor hangs.
 //!
 //! A read does no harm. So if it gets no result soon, and that node answers nothing else either, the next owner gets
 //! it as well. The first result counts.
 
 use super::ending::Decided;
-use super::{Local, Router, RouterPlace, redirects};
-use crate::USES_LOG;
-use crate::coordinator::context::{Pending, Place, ReplyTo};
-use crate::coordinator::{Declined, Failure, Forwarded, Now, Operation, Reply, RequestId, Traced, Waiter};
-use crate::mutants::{Mutant, planted};
-use crate::request::machine::LOCK_PATIENCE;
+use super::{Local, Router, RouterPlace};
+use crate::coordinator::context::{Context, Pending, Place, ReplyTo};
+use crate::coordinator::{
+    Call, Declined, Failure, Forwarded, Need, Now, Operation, Reply, Request, RequestId, Waiter,
+};
+use crate::request::change::{Change, Edit};
 use crate::request::quorum::Owners;
-use crate::ring::node::{Moment, NodeId};
-use crate::ring::protocol::TRANSACTIONS;
+use crate::ring::node::{Liveness, Moment, NodeId};
+use crate::sets::Set;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The pause before a request is routed again, because the ring is changing.
@@ -36,13 +41,11 @@ pub(super) struct Route {
     sent_at_ns: u64,
     /// The node that has the first attempt of a write, or a read that has also gone to another node, by the low half of its id.
     pub(super) first_at: Option<u64>,
-    /// How often a coordinator has found the window of a write too narrow.
-    widenings: u8,
     /// How often it was redirected.
     pub(super) redirects: u8,
     /// Whether this node's executor has got it before the node knew the ring's time.
     pub(super) lacks_time: bool,
-    /// Whether this node has sent its coordinator a cancellation.
+    /// Whether this node has sent that node a cancellation.
     pub(super) is_cancelled: bool,
 }
 
@@ -62,54 +65,122 @@ impl<W> Pending<W> {
         if let Place::Router(RouterPlace::Away(node)) = self.place { Some(node) } else { None }
     }
 
-    /// The node that has the request, or the only one that may get it. `None` is this node.
+    /// The node that has the request, or the only one that may get it.
     pub(super) fn other_node(&self) -> Option<NodeId> {
         self.away_at().or(self.pinned_to.as_deref().copied())
     }
+
+    /// The request as a call. The executor has less time, so that its failure arrives before the deadline.
+    pub(super) fn call(&self, cx: &Context<W>, now: Moment) -> Call {
+        let workflow_bytes = match self.reply_to {
+            ReplyTo::Workflow { workflow, .. } => cx.bytes_by_workflow.get(workflow).copied().unwrap_or(0),
+            _ => 0,
+        };
+        Call {
+            request: self.request.clone(),
+            window: self.window,
+            allowance: self.allowance,
+            is_routed: self.is_routed,
+            deadline: self.deadline - self.deadline.saturating_sub(now) / 32,
+            workflow_bytes,
+        }
+    }
+
+    /// The set that gets it.
+    pub(super) fn set<'a>(&self, cx: &'a Context<W>) -> &'a Set {
+        cx.leaders.target(cx.layout.segments.segment(self.request.token), self.window)
+    }
+
+    pub(super) fn set_relay(&mut self, may_relay: bool) {
+        if self.request.may_relay != may_relay {
+            Arc::make_mut(&mut self.request).may_relay = may_relay;
+        }
+    }
+}
+
+/// Whether a request may go to any owner, also to a follower.
+fn may_go_to_follower(request: &Request) -> bool {
+    matches!(request.operation, Operation::Get | Operation::GetRecord | Operation::Look(_))
+}
+
+/// Whether the result of a request is sure to depend on the ring's time.
+fn needs_time(request: &Request) -> bool {
+    let expires =
+        matches!(request.operation, Operation::Change(Change { edit: Edit::Put { ttl: Some(_), .. }, .. }));
+    expires || (request.is_conditional() && !request.continues())
+}
+
+pub(super) fn wait_for_time<W>(id: RequestId, cx: &mut Context<W>) {
+    cx.requests[id].place = Place::Router(RouterPlace::Time);
+    cx.out.need(Need::Time);
+}
+
+/// Gives this node's executor a request that counts as sent to it.
+fn call_executor<W>(id: RequestId, cx: &mut Context<W>, now: &Now<'_>) {
+    let pending = &mut cx.requests[id];
+    let route = &mut pending.router.route;
+    route.lacks_time = !now.knows_time && !pending.has_asked_time;
+    if route.lacks_time && needs_time(&pending.request) {
+        route.away -= 1;
+        route.first_at.take_if(|node| *node == cx.me.low());
+        return wait_for_time(id, cx);
+    }
+    let call = cx.requests[id].call(cx, now.moment);
+    cx.out.calls.push((id, call));
 }
 
 impl<W: Waiter> Router<W> {
-    /// Gives a request to the first of its candidates.
+    /// Gives a request to the role or the owner that carries it out.
     pub(crate) fn route(&mut self, id: RequestId, local: &mut Local<'_, W>, now: &Now<'_>) {
         let cx = &mut *local.cx;
         if cx.is_given_up(id) {
             return self.end(id, Err(Failure::Late), local, now);
         }
         cx.requests[id].routed_at = cx.layout.epoch;
-        let Pending { ref request, is_routed, ref pinned_to, place, .. } = *cx.requests[id];
-        match request.operation {
-            // No directory may have intents while its layout still admits a node that would misread them.
-            Operation::Transact(_) if !cx.layout.speaks(TRANSACTIONS) => {
-                return self.end(id, Err(Failure::NoTransactions), local, now);
-            }
-            Operation::Transact(_) => return self.route_transaction(id, local, now),
-            Operation::Sweep => return local.orchestrator.sweep(id, cx),
-            Operation::Cancel if is_routed => return self.take_cancellation(id, local, now),
-            _ => {}
+        let pending = &cx.requests[id];
+        match pending.request.operation {
+            Operation::Transact(_) => self.route_transaction(id, local, now),
+            Operation::Sweep => local.orchestrator.sweep(id, cx),
+            Operation::Scan(_) => local.scanner.begin(id, cx, now),
+            Operation::Cancel if pending.is_routed => self.take_cancellation(id, local, now),
+            _ => self.route_to_leader(id, local, now),
         }
-        if USES_LOG && !matches!(request.operation, Operation::Scan(_)) {
-            return self.route_to_leader(id, local, now);
+    }
+
+    /// Gives a request to the first of its candidates.
+    fn route_to_leader(&mut self, id: RequestId, local: &mut Local<'_, W>, now: &Now<'_>) {
+        let cx = &mut *local.cx;
+        let pending = &cx.requests[id];
+        if pending.is_routed || pending.request.operation == Operation::GetLocal {
+            return self.send(id, cx.me, local, now);
         }
-        if let Some(&node) = pinned_to.as_deref() {
+        let segment = cx.layout.segments.segment(pending.request.token);
+        // Only the client can change its own window.
+        if pending
+            .request
+            .window
+            .is_some_and(|it| !pending.is_repeat() && !cx.leaders.has_stayed(segment, it))
+        {
+            return self.end(id, Err(Failure::Declined(Declined::Window)), local, now);
+        }
+        let set = pending.set(cx);
+        let leader = cx.leaders.leader(set);
+        let may_relay = (now.liveness)(leader) != Liveness::Down && cx.detector.is_silent(leader);
+        let mut untried = cx.leaders.candidates(set, &cx.detector.liveness(now));
+        let pending = &mut cx.requests[id];
+        pending.set_relay(may_relay);
+        if let Some(&node) = pending.pinned_to.as_deref() {
             return self.send(id, node, local, now);
         }
-        if is_routed || matches!(request.operation, Operation::GetLocal | Operation::Scan(_)) {
-            return local.executor.execute(id, cx, now);
+        if untried.is_empty() {
+            return self.end(id, Err(Failure::NoOwnerUp), local, now);
         }
-        let mut untried = cx.candidates(request.token, now);
-        if request.coordinate_here && !cx.stall.is_stalled(now.moment) {
-            untried.sort_by_key(|id| *id != cx.me);
-            cx.rank(&mut untried, request.token, now);
+        if may_go_to_follower(&pending.request) && pending.router.route.redirects == 0 {
+            untried.sort_by_key(|node| *node != cx.me);
         }
         untried.reverse();
-        let Some((_, later)) = untried.split_last() else {
-            return self.end(id, Err(Failure::NoOwnerUp), local, now);
-        };
-        let may_read_here = place == Place::Router(RouterPlace::Sequence) && later.contains(&cx.me);
-        cx.requests[id].router.route.untried = untried;
-        if !(may_read_here && local.executor.read_optimistically(id, cx, now)) {
-            self.try_next(id, local, now);
-        }
+        pending.router.route.untried = untried;
+        self.try_next(id, local, now);
     }
 
     /// Gives a request to its next candidate. After the last one, it is routed again a little later.
@@ -136,8 +207,8 @@ impl<W: Waiter> Router<W> {
         if let ReplyTo::Workflow { workflow, .. } = pending.reply_to {
             local.orchestrator.sent(workflow, to);
         }
-        if to != local.cx.me || (USES_LOG && !pending.is_routed) {
-            local.cx.open_window(id, pending.router.route.widenings, now);
+        if to != local.cx.me || !pending.is_routed {
+            local.cx.open_window(id, now);
         }
         self.hand_over(id, to, local, now);
     }
@@ -150,9 +221,6 @@ impl<W: Waiter> Router<W> {
         if left < LEAST_TIME {
             return self.end(id, Err(Failure::NoOwnerReached), local, now);
         }
-        if to == cx.me && !USES_LOG {
-            return local.executor.execute(id, cx, now);
-        }
         *place = Place::Router(RouterPlace::Away(to));
         let route = &mut router.route;
         (route.away, route.sent_at_ns) = (route.away.saturating_add(1), now.moment.as_nanos() as u64);
@@ -160,32 +228,12 @@ impl<W: Waiter> Router<W> {
             route.first_at = Some(to.low());
         }
         if to == cx.me {
-            return redirects::call_executor(id, cx, now);
+            return call_executor(id, cx, now);
         }
-        cx.out.trace(&[request.trace], || Traced::Forwarded(to));
+        cx.out.traced.extend(request.trace.map(|trace| (trace, to)));
         let forwarded =
             Forwarded { id, request: request.clone(), window: *window, allowance: *allowance, left };
         cx.out.frame(to).forwards.push(forwarded);
-    }
-
-    /// Chooses the node that unlocks the key of a read. That is an earlier candidate if one is alive, because it may
-    /// hold the key for a transaction.
-    pub(crate) fn route_unlock(&mut self, id: RequestId, local: &mut Local<'_, W>, now: &Now<'_>) {
-        let cx = &mut *local.cx;
-        let patience = LOCK_PATIENCE + cx.grace.at(now.moment);
-        let candidates = cx.candidates(cx.requests[id].request.token, now).into_iter();
-        let is_alive = |node: &NodeId| cx.detector.has_heard(*node, patience, now.moment);
-        let mut earlier = candidates.take_while(|node| *node != cx.me).find(is_alive);
-        if planted(Mutant::HeldKeyTakenOver) {
-            earlier = None;
-        }
-        match earlier {
-            Some(node) => {
-                cx.requests[id].router.route.untried = Owners::from_iter([cx.me]);
-                self.send(id, node, local, now);
-            }
-            None => local.executor.unlock_and_read(id, cx, now),
-        }
     }
 
     /// Takes the result from a node to which the request was forwarded.
@@ -205,11 +253,7 @@ impl<W: Waiter> Router<W> {
         let route = &mut pending.router.route;
         route.away = route.away.saturating_sub(1);
         let was_first = route.first_at.take_if(|node| *node == from.low()).is_some();
-        let result = match USES_LOG {
-            true => self.unless_redirected(id, from, result, local, now),
-            false => Some(result),
-        };
-        let Some(result) = result else { return };
+        let Some(result) = self.unless_redirected(id, from, result, local, now) else { return };
         let decided = if from == local.cx.me { Decided::of(&result) } else { Decided::Elsewhere };
         let pending = &mut local.cx.requests[id];
         if pending.is_repeat() {
@@ -222,10 +266,10 @@ impl<W: Waiter> Router<W> {
                 self.end_as(id, result, decided, local, now)
             }
             // The set has asked all owners for a good copy.
-            Err(Failure::ValueLost) if USES_LOG && reads => self.end_as(id, result, decided, local, now),
-            // A transaction holds the key, so another coordinator of this read would only wait until the deadline.
+            Err(Failure::ValueLost) if reads => self.end_as(id, result, decided, local, now),
+            // A transaction holds the key, so another owner would only wait until the deadline.
             Err(Failure::PutOff) if reads => self.end_as(id, result, decided, local, now),
-            // Another coordinator of this read may have a better result.
+            // Another owner that has this read may have a better result.
             Err(_) if !is_last => {}
             Err(why) if why.asks_for_repeat() && pending.window.is_some() && !reads => {
                 self.repeat(id, local, now);
@@ -246,25 +290,11 @@ impl<W: Waiter> Router<W> {
             Err(Failure::Declined(_)) if pending.request.window.is_some() => {
                 self.end_as(id, result, decided, local, now);
             }
-            Err(Failure::Declined(Declined::AboveCeiling(stamp))) => {
-                (now.clock)().observe(stamp);
-                pending.router.route.widenings = pending.router.route.widenings.saturating_add(1);
-                self.send(id, from, local, now);
-            }
             Err(Failure::Declined(Declined::Window)) if pending.window.is_some() => {
                 pending.window = None;
                 self.hand_over(id, from, local, now);
             }
             Err(_) => self.end_as(id, result, decided, local, now),
-        }
-    }
-
-    /// Lets the node that has the request's client route it again.
-    pub(crate) fn give_back(&mut self, id: RequestId, why: Failure, local: &mut Local<'_, W>, now: &Now<'_>) {
-        let pending = &mut local.cx.requests[id];
-        pending.place = Place::Router(RouterPlace::Paused(now.moment));
-        if pending.is_routed {
-            self.end(id, Err(why), local, now);
         }
     }
 }

@@ -1,18 +1,13 @@
 //! Timeouts: when a request has waited in the router for too long, and what happens to it then.
 
 use super::{Local, Router, RouterPlace};
-use crate::USES_LOG;
 use crate::coordinator::context::{Context, LONGEST_SILENCE, PING_AFTER, Pending, ReplyTo};
 use crate::coordinator::orchestrator::Orchestrator;
-use crate::coordinator::{Declined, Failure, Now, Operation, RequestId, RoundId, Ticket, Waiter};
+use crate::coordinator::{Failure, Now, Operation, RequestId, Ticket, Waiter};
 use crate::repeat::upload_time;
-use crate::request::question::Ask;
-use crate::request::read::HEDGE;
+use crate::request::HEDGE;
+use crate::request::question::Question;
 use crate::ring::node::{Liveness, NodeId};
-use crate::ring::token::Token;
-
-/// The key of a ping. Its epoch is 0, so a replica of any version refuses it without a look.
-const PING: &[u8] = b"ping";
 
 /// Tells the failure detector which nodes this one waits for, and sends its pings.
 pub(super) fn watch_nodes<W>(cx: &mut Context<W>, now: &Now<'_>) {
@@ -29,8 +24,7 @@ pub(super) fn watch_nodes<W>(cx: &mut Context<W>, now: &Now<'_>) {
         cx.detector.stalled(cx.me, now.moment);
     }
     for node in cx.detector.tick(cx.me, now) {
-        let (ticket, key) = (Ticket { round: RoundId::default(), epoch: 0 }, (PING, Token::of(PING)));
-        cx.out.frame(node).questions.push(ticket, 0, key, (&Ask::Version, &[]), None);
+        cx.out.frame(node).questions.push((Ticket { scan: RequestId::default(), epoch: 0 }, Question::Ping));
     }
 }
 
@@ -43,7 +37,7 @@ impl RouterPlace {
         cx: &Context<W>,
         now: &Now<'_>,
     ) -> bool {
-        let Pending { request, since, deadline, .. } = pending;
+        let Pending { since, deadline, .. } = pending;
         match self {
             _ if now.moment >= *deadline => true,
             // It needs a quarter of its time to run.
@@ -55,19 +49,14 @@ impl RouterPlace {
                 pending.is_early(cx.layout.epoch) && now.moment >= *since + cx.stall.time_to_fetch()
             }
             RouterPlace::Away(node) => !pending.is_wait && leaves(pending, node, orchestrator, cx, now),
-            RouterPlace::SavedTime(_) => {
-                let is_bound_here = matches!(
-                    request.operation,
-                    Operation::Transact(_) | Operation::GetLocal | Operation::Scan(_)
-                );
-                !is_bound_here && cx.gives_way(request.token, now)
+            RouterPlace::Sequence | RouterPlace::Time | RouterPlace::Doubt | RouterPlace::SavedTime(_) => {
+                false
             }
-            RouterPlace::Sequence | RouterPlace::Time | RouterPlace::Doubt => false,
         }
     }
 }
 
-/// Whether a request stops waiting for a coordinator that hangs. A read needs less evidence than a write.
+/// Whether a request stops waiting for a node that hangs. A read needs less evidence than a write.
 fn leaves<W>(
     pending: &Pending<W>,
     node: NodeId,
@@ -86,13 +75,13 @@ fn leaves<W>(
         window.is_some()
             || matches!(reply_to, ReplyTo::Workflow { workflow, .. } if orchestrator.is_small(*workflow))
     };
-    // The coordinator of a large write may fill its own link with the copies, so that its answers are late or dropped.
+    // The leader of a large write may fill its own link with the copies, so that its answers are late or dropped.
     let may_be_sending = || {
         let time = upload_time(request.bytes()).min(LONGEST_SILENCE);
         now.moment < router.route.sent_at() + time || cx.detector.has_heard(node, time, now.moment)
     };
     // A node that gossip has given up gets no pings, so it may never count as silent.
-    let is_down = USES_LOG && (now.liveness)(node) == Liveness::Down;
+    let is_down = (now.liveness)(node) == Liveness::Down;
     (cx.detector.is_silent(node) || is_down)
         && request.operation != Operation::Cancel
         && may_leave()
@@ -122,18 +111,12 @@ impl<W: Waiter> Router<W> {
                 return self.repeat(id, local, now);
             }
             RouterPlace::Away(node) if has_time && pending.request.reads() => {
-                if USES_LOG {
-                    pending.router.route.first_at.get_or_insert(node.low());
-                }
+                pending.router.route.first_at.get_or_insert(node.low());
                 return self.try_next(id, local, now);
             }
             RouterPlace::Away(node) => Failure::CoordinatorSilent(node),
             RouterPlace::Doubt => {
                 pending.router.held.take().and_then(|held| held.err()).unwrap_or(Failure::InDoubt(None))
-            }
-            // Its result changes nothing, so another node can find it again.
-            RouterPlace::SavedTime(_) if has_time => {
-                return self.give_back(id, Failure::Declined(Declined::Stalled), local, now);
             }
             RouterPlace::SavedTime(_) => Failure::SlowDisk,
         };

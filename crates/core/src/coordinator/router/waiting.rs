@@ -2,8 +2,8 @@
 //!
 //! Such a put is a series of requests, each with its own timeout:
 //!
-//! 1. The put, unless it has a ticket. It gets one if the key has a value or a [queue](crate::coordinator::executor).
-//! 2. An [`Operation::Wait`], again and again. It changes nothing, so it can go to any coordinator at any time.
+//! 1. The put, unless it has a ticket. It gets one if the key has a value or a [queue](crate::executor).
+//! 2. An [`Operation::Wait`], again and again. It changes nothing, so it can go to any owner at any time.
 //! 3. At its turn, the put again. It is admitted like a new request, and gets a new window.
 //!
 //! So a put never waits while it is a write, and one that ends with [`Failure::NotYet`] can't take effect any more.
@@ -13,7 +13,6 @@
 
 use super::ending::Decided;
 use super::{Local, Router};
-use crate::USES_LOG;
 use crate::coordinator::context::{Context, Pending, Place, ReplyTo};
 use crate::coordinator::{
     Declined, Failure, Limit, Now, Operation, Reply, Request, RequestId, Wait, WaitResult, Waiter,
@@ -29,13 +28,13 @@ use std::time::Duration;
 /// The longest [`Operation::Wait`]. So the waiters of a node that vanishes hold up the others no longer than this.
 const LONGEST_STEP: Duration = Duration::from_secs(2);
 
-/// How much longer the origin waits for the answer to one, beyond a round trip. An idle coordinator ticks seldom.
+/// How much longer the origin waits for the answer to one, beyond a round trip. An idle executor ticks seldom.
 const MARGIN: Duration = Duration::from_millis(300);
 
 /// The least timeout that the wait of a call leaves to its put. If the call is too short, each gets half of it.
 const LEAST_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How often a node looks whether its waiters are still there, and still have the same coordinator.
+/// How often a node looks whether its waiters are still there, and still have the same leader.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 
 /// How long a call that is kept alive goes on without a sign of life. The node looks after each [`LONGEST_STEP`].
@@ -58,7 +57,7 @@ pub(super) struct WaitingPut {
     ticket: u64,
     never_expires: bool,
     /// The first candidate for its key when its present wait began.
-    coordinator: Option<NodeId>,
+    leader: Option<NodeId>,
     /// How many of its waits it has given up since the last one that was answered. They may still arrive.
     strays: u8,
     /// `None` unless its call is kept alive.
@@ -109,7 +108,7 @@ impl WaitingPut {
             returns: time < wait.time,
             ticket: wait.ticket,
             never_expires: false,
-            coordinator: None,
+            leader: None,
             strays: 0,
             last_sign: waiter.calls_begun().map(|calls_begun| SignOfLife { calls_begun, at: now }),
         }))
@@ -128,7 +127,7 @@ impl WaitingPut {
 
     /// Whether a majority of the key's owners is up, as far as this node knows.
     fn reaches_quorum(&self, now: &Now<'_>) -> bool {
-        let owners = now.layout.coordinators(now.layout.segments.segment(self.put.token));
+        let owners = now.layout.read_owners(now.layout.segments.segment(self.put.token));
         let up = owners.iter().filter(|owner| (now.liveness)(**owner) == Liveness::Up).count();
         2 * up > owners.len()
     }
@@ -154,7 +153,7 @@ impl WaitingPut {
         now: &Now<'_>,
     ) -> (Arc<Request>, Limit) {
         let time = self.until.saturating_sub(now.moment).min(longest);
-        self.coordinator = cx.candidates(self.put.token, now).first().copied();
+        self.leader = cx.candidates(self.put.token, now).first().copied();
         let margin = (MARGIN + now.round_trip()).min(self.timeout);
         (Arc::new(self.request(Operation::Wait, time)), Limit::Deadline(now.moment + time + margin))
     }
@@ -229,12 +228,12 @@ impl WaitingPut {
         Progress::Queued
     }
 
-    /// The result for its client. It leaves the queue at `coordinator`, unless the client may return with the ticket.
+    /// The result for its client. It leaves the queue at `leader`, unless the client may return with the ticket.
     fn end<W>(
         &self,
         progress: Progress,
         may_return: bool,
-        coordinator: Option<NodeId>,
+        leader: Option<NodeId>,
         local: &mut Local<'_, W>,
         now: &Now<'_>,
     ) -> Result<Box<Reply>, Failure> {
@@ -250,18 +249,10 @@ impl WaitingPut {
             return Err(failure);
         }
         if self.ticket > 0 {
-            self.leave_queue(coordinator, local, now);
+            let cancel = self.request(Operation::Cancel, Duration::ZERO);
+            local.cx.ask(cancel, ReplyTo::Nobody, leader, now.moment + LONGEST_STEP);
         }
         Err(failure)
-    }
-
-    /// Gives up its position. A `coordinator` of `None` is this node.
-    fn leave_queue<W>(&self, coordinator: Option<NodeId>, local: &mut Local<'_, W>, now: &Now<'_>) {
-        if coordinator.is_none() && !USES_LOG {
-            return local.executor.leave_queue(&self.put.key, self.ticket, local.cx, now);
-        }
-        let cancel = self.request(Operation::Cancel, Duration::ZERO);
-        local.cx.ask(cancel, ReplyTo::Nobody, coordinator, now.moment + LONGEST_STEP);
     }
 
     /// Its first request.
@@ -326,7 +317,7 @@ impl<W: Waiter> Router<W> {
         None
     }
 
-    /// The waits that should end now: their client has gone, their key has another coordinator, or this node stops.
+    /// The waits that should end now: their client has gone, their key has another leader, or this node stops.
     pub(crate) fn outdated_waits(&mut self, cx: &Context<W>, now: &Now<'_>) -> Vec<RequestId> {
         if cx.waits.total() == 0 || now.moment < self.waits_checked_at + LOOK_EVERY {
             return Vec::new();
@@ -338,13 +329,13 @@ impl<W: Waiter> Router<W> {
             let known = last.filter(|(of, _)| *of == token);
             let (_, first) =
                 *last.insert(known.unwrap_or_else(|| (token, cx.candidates(token, now).first().copied())));
-            first != it.coordinator && !planted(Mutant::WaitStaysAtFormerCoordinator)
+            first != it.leader && !planted(Mutant::WaitStaysAtFormerCoordinator)
         };
         let waits = cx.requests.iter().filter(|(_, it)| it.is_wait);
         let outdated = waits.filter(|(_, it)| {
             self.is_stopping
                 || it.is_waiter_gone()
-                || (USES_LOG && has_lost_leader(it, cx, now))
+                || has_lost_leader(it, cx, now)
                 || it.router.waiting.as_deref().is_some_and(&mut has_moved)
         });
         outdated.map(|(id, _)| id).collect()
@@ -355,11 +346,11 @@ impl<W: Waiter> Router<W> {
         let Some(pending) = local.cx.requests.get(id).filter(|pending| pending.place != Place::Event) else {
             return;
         };
-        if USES_LOG && !self.is_stopping && has_lost_leader(pending, local.cx, now) {
+        if !self.is_stopping && has_lost_leader(pending, local.cx, now) {
             let result = Err(Failure::Declined(Declined::Redirect(local.cx.me)));
             return self.end_as(id, result, Decided::Elsewhere, local, now);
         }
-        if USES_LOG && pending.is_routed && pending.is_waiter_gone() {
+        if pending.is_routed && pending.is_waiter_gone() {
             let cancel = Request { operation: Operation::Cancel, ..Request::clone(&pending.request) };
             local.cx.ask(cancel, ReplyTo::Nobody, pending.away_at(), now.moment + LONGEST_STEP);
         }

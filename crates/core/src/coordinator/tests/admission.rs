@@ -2,7 +2,6 @@
 
 use super::transactions::{edit, transaction};
 use super::*;
-use crate::mutants::plant;
 use crate::record::database::is_internal;
 use crate::record::intent::AttemptId;
 
@@ -30,10 +29,6 @@ fn many(count: usize, request: Request) -> impl Iterator<Item = Request> {
     (0..count).map(move |key| at(key, &request))
 }
 
-fn put_of(bytes: usize) -> Request {
-    change(None, Edit::Put { value: vec![0; bytes].into(), content_type: String::new(), ttl: None })
-}
-
 impl Rig {
     /// A coordinator whose requests hang.
     fn hanging() -> Self {
@@ -43,12 +38,7 @@ impl Rig {
     }
 
     fn has_begun(&self, number: usize) -> bool {
-        self.rounds.iter().any(|round| round.contains(&number))
-    }
-
-    fn recover(&mut self) {
-        self.slow.clear();
-        self.settle();
+        self.begun.contains(&number)
     }
 }
 
@@ -59,7 +49,7 @@ fn a_request_waits_for_half_of_its_time_and_one_under_backpressure_for_as_long_a
     rig.submit_as([put("x")], with(until(40), from(1, 0)));
     rig.submit_as([put("x")], with(Limit::Backpressure(Duration::from_millis(10)), from(1, 0)));
     rig.pass(15);
-    assert_eq!((rig.rounds.len(), &rig.results[FIRST + 1]), (FIRST, &None));
+    assert_eq!((rig.begun.len(), &rig.results[FIRST + 1]), (FIRST, &None));
     rig.pass(5);
     assert_eq!(rig.failure(FIRST + 1), Failure::Overloaded);
     rig.pass(80);
@@ -81,8 +71,8 @@ fn a_request_does_not_begin_late_after_a_pause_of_the_node() {
 #[test]
 fn one_large_value_fills_the_limit_but_keeps_no_small_one_out() {
     let mut rig = Rig::hanging();
-    rig.submit_as(many(2, put_of(100_000)).chain([put("x")]), from(1, 0));
-    assert_eq!(rig.rounds, [[0], [2]]);
+    rig.submit_as(many(2, put_of("k", 100_000)).chain([put("x")]), from(1, 0));
+    assert_eq!(rig.begun, [0, 2]);
     rig.recover();
 }
 
@@ -92,7 +82,7 @@ fn requests_that_hang_keep_out_neither_other_connections_nor_other_classes() {
     rig.submit_as(many(500, put("x")), from(1, 0));
     rig.submit_as([at(500, &put("x"))], from(1, 1));
     rig.submit_as([at(501, &add(1))], from(1, 0));
-    assert_eq!(rig.rounds[FIRST..], [[500], [501]]);
+    assert_eq!(rig.begun[FIRST..], [500, 501]);
     rig.recover();
 }
 
@@ -131,7 +121,7 @@ fn a_flood_leaves_room_for_other_clients_and_for_requests_under_backpressure() {
 
 #[test]
 fn a_sequence_keeps_its_order_across_classes() {
-    let reads_its_write = || {
+    needs(Mutant::QueueReorders, || {
         let mut rig = Rig::hanging();
         rig.submit_as(many(100, put("x")).chain([put("last"), get("k")]), |it| {
             with(BACKPRESSURE, from(1, 0))(it);
@@ -139,39 +129,35 @@ fn a_sequence_keeps_its_order_across_classes() {
         });
         rig.recover();
         rig.results[101].clone().unwrap().is_ok_and(|reply| reply.value == "last")
-    };
-    assert!(reads_its_write());
-    plant(Some(Mutant::QueueReorders));
-    assert!(!reads_its_write(), "this test would not notice the mistake");
-    plant(None);
+    });
 }
 
 #[test]
 fn a_write_that_rewrites_a_large_value_costs_as_much_as_that_value() {
     let mut rig = Rig::at(A);
-    rig.submit(many(20, put_of(100_000)));
+    rig.submit(many(20, put_of("k", 100_000)));
     rig.settle();
     let touch = change(None, Edit::Touch(None));
     rig.submit_as(many(10, touch.clone()), from(1, 0));
     rig.settle();
     // The limit falls again, and the estimate stays, also for a new connection.
     rig.pass(1_000);
-    rig.rounds.clear();
+    rig.begun.clear();
     rig.submit_as(many(20, touch), from(1, 1));
-    assert_eq!(rig.rounds.len(), 1);
+    assert_eq!(rig.begun.len(), 1);
     rig.settle();
 }
 
 #[test]
 fn writes_that_carry_their_large_values_count_for_the_estimate() {
     let mut rig = Rig::at(A);
-    let Operation::Change(put) = put_of(100_000).operation else { unreachable!() };
+    let Operation::Change(put) = put_of("k", 100_000).operation else { unreachable!() };
     rig.submit_as(many(20, change(Some(Condition::Absent), put.edit)), from(1, 0));
     rig.settle();
     rig.pass(1_000);
-    rig.rounds.clear();
+    rig.begun.clear();
     rig.submit_as(many(20, change(None, Edit::Touch(None))), from(1, 0));
-    assert_eq!(rig.rounds.len(), 1);
+    assert_eq!(rig.begun.len(), 1);
     rig.settle();
 }
 
@@ -182,9 +168,9 @@ fn with_little_memory_few_requests_without_an_allowance_read_at_once_but_another
         rig.coordinator.limit_memory(MemoryLimits { reads: 8, ..MemoryLimits::default() });
         let mut requests = many(20, request);
         rig.submit_as(requests.by_ref().take(10), from(1, 0));
-        assert_eq!(rig.rounds.len(), first);
+        assert_eq!(rig.begun.len(), first);
         rig.submit_as(requests, from(2, 0));
-        assert_eq!(rig.rounds.len(), both);
+        assert_eq!(rig.begun.len(), both);
         rig.recover();
         assert!(rig.results.iter().all(Option::is_some));
     }
@@ -194,7 +180,7 @@ fn with_little_memory_few_requests_without_an_allowance_read_at_once_but_another
 fn only_request_of_a_client_begins_beside_others_that_hang_up_to_a_limit() {
     let mut rig = Rig::hanging();
     (0..2 * MOST_EXTRA).for_each(|id| rig.submit_as([at(id, &put("x"))], from(id as u64, 0)));
-    assert_eq!(rig.rounds.len(), FIRST + MOST_EXTRA);
+    assert_eq!(rig.begun.len(), FIRST + MOST_EXTRA);
     rig.recover();
 }
 
@@ -205,14 +191,14 @@ fn requests_under_backpressure_leave_the_queue_at_the_tick_after_their_caller_ha
     rig.are_gone.set(true);
     rig.pass(5);
     (FIRST..FIRST + 100).for_each(|number| assert_eq!(rig.failure(number), Failure::Late));
-    assert_eq!(rig.rounds.len(), FIRST);
+    assert_eq!(rig.begun.len(), FIRST);
     rig.recover();
 }
 
 #[test]
 fn gets_of_unexpectedly_large_values_take_turns_to_ask_again() {
     let mut rig = Rig::at(A);
-    rig.submit(many(FIRST, put_of(1_000_000)));
+    rig.submit(many(FIRST, put_of("k", 1_000_000)));
     rig.settle();
     rig.submit_as(gets(FIRST), from(1, 0));
     while rig.coordinator.bytes() < 1_000_000 {
@@ -226,7 +212,7 @@ fn gets_of_unexpectedly_large_values_take_turns_to_ask_again() {
 #[test]
 fn gets_of_a_known_moderate_size_ask_again_together_on_an_idle_node() {
     let mut rig = Rig::at(A);
-    rig.submit(many(30, put_of(20_000)));
+    rig.submit(many(30, put_of("k", 20_000)));
     rig.settle();
     rig.submit_as(gets(30), from(1, 0));
     let mut most = 0;
@@ -239,9 +225,9 @@ fn gets_of_a_known_moderate_size_ask_again_together_on_an_idle_node() {
 #[test]
 fn gets_that_are_queued_when_values_turn_out_larger_do_not_wait_for_the_cold_start() {
     let mut rig = Rig::at(A);
-    rig.run(put_of(4_000)).unwrap();
+    rig.run(put_of("k", 4_000)).unwrap();
     rig.submit_as([get("k")], from(1, 0));
-    rig.submit(many(30, put_of(20_000)));
+    rig.submit(many(30, put_of("k", 20_000)));
     rig.settle();
     let before = rig.results.len();
     rig.submit_as(gets(30), from(1, 0));
@@ -256,7 +242,7 @@ fn gets_that_are_queued_when_values_turn_out_larger_do_not_wait_for_the_cold_sta
 #[test]
 fn get_that_asks_again_keeps_its_place_in_its_sequence() {
     let mut rig = Rig::at(A);
-    rig.run(put_of(100_000)).unwrap();
+    rig.run(put_of("k", 100_000)).unwrap();
     rig.submit_as([get("k"), put("later"), get("k")], |it| {
         with(BACKPRESSURE, from(1, 0))(it);
         it.sequence = Some(1);
@@ -267,19 +253,22 @@ fn get_that_asks_again_keeps_its_place_in_its_sequence() {
 
 #[test]
 fn small_older_copy_does_not_win_over_a_value_beyond_the_allowance() {
-    let mut rig = Rig::at(A);
-    rig.run(put("old")).unwrap();
-    let newer = Record::value(version(START_MS + 1), vec![0; 100_000]);
-    rig.tell_owners(&[B, C], "k", Ask::Write(newer.into()));
+    let mut rig = Rig::at(C);
+    rig.call(A, put("old")).unwrap();
+    rig.slow = vec![C];
+    rig.call(A, put_of("k", 100_000)).unwrap();
+    rig.messages.clear();
+    rig.slow.clear();
+    rig.serves_forwards = true;
     rig.submit_as([get("k")], from(1, 0));
-    rig.settle();
-    assert_eq!(rig.ok(1).value.len(), 100_000);
+    rig.pass(100);
+    assert_eq!(rig.ok(0).value.len(), 100_000);
 }
 
 #[test]
 fn get_with_its_own_allowance_fails_with_the_size() {
     let mut rig = Rig::at(A);
-    rig.run(put_of(1_001)).unwrap();
+    rig.run(put_of("k", 1_001)).unwrap();
     assert_eq!(rig.run(Request { allowance: Some(1_000), ..get("k") }), Err(Failure::OverAllowance(1_001)));
     assert_eq!(rig.run(Request { allowance: Some(1_001), ..get("k") }).unwrap().value.len(), 1_001);
 }
@@ -287,7 +276,7 @@ fn get_with_its_own_allowance_fails_with_the_size() {
 #[test]
 fn transactions_for_a_busy_key_wait_at_no_cost_and_take_turns_by_client() {
     let increment = |key: &str| transaction([(key, edit(Edit::Increment { by: 1, ttl: None }))]);
-    let mut rig = Rig::transacting(A);
+    let mut rig = Rig::at(A);
     rig.slow = vec![B, C];
     rig.submit_as([increment("busy")], from(1, 0));
     let cost = rig.coordinator.router.cost_in_progress();
@@ -305,7 +294,7 @@ fn transactions_for_a_busy_key_wait_at_no_cost_and_take_turns_by_client() {
 fn transactions_that_have_waited_for_another_key_do_not_starve_one_that_waits_for_theirs() {
     let increments =
         |keys: &[&str]| transaction(keys.iter().map(|key| (key, edit(Edit::Increment { by: 1, ttl: None }))));
-    let mut rig = Rig::transacting(A);
+    let mut rig = Rig::at(A);
     for _ in 0..100 {
         rig.submit_as([increments(&["b", "a"])], from(1, 0));
     }

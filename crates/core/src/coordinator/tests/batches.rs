@@ -1,7 +1,7 @@
 //! Batches of transactions, and further keys. The simulator has the rules that need faults.
 
 use super::admission::from;
-use super::transactions::{edit, increment, needs, transaction, transfer};
+use super::transactions::{edit, increment, transaction, transfer};
 use super::*;
 use crate::transaction::{Item, MAX_MEMBERS, Program, Ran, Step, Transaction, Usage};
 
@@ -59,7 +59,7 @@ fn count_up(Program { text, keys, .. }: Program) -> Ran {
 
 #[test]
 fn transactions_for_one_key_take_the_rounds_of_one() {
-    let mut rig = Rig::transacting(A);
+    let mut rig = Rig::at(A);
     rig.crowd((0..100).map(|_| transfer()));
     assert_eq!(rig.finish(no_program), 1 + 3);
     assert!((0..100).map(|number| rig.last_sum(number)).eq(1..=100));
@@ -70,7 +70,7 @@ fn transactions_for_one_key_take_the_rounds_of_one() {
 
 #[test]
 fn a_batch_has_a_limit() {
-    let mut rig = Rig::transacting(A);
+    let mut rig = Rig::at(A);
     rig.crowd((0..=MAX_MEMBERS).map(|_| transfer()));
     while rig.results[0].is_none() {
         assert!(rig.deliver());
@@ -82,22 +82,18 @@ fn a_batch_has_a_limit() {
 
 #[test]
 fn a_condition_that_fails_concerns_only_its_transaction() {
-    needs(Mutant::BatchLocksWithCondition, || {
-        let mut rig = Rig::transacting(A);
-        rig.run(put("1")).unwrap();
-        rig.crowd([transaction([("k", Item::Require(Condition::Absent)), ("j", increment(5))]), transfer()]);
-        rig.finish(no_program);
-        matches!(rig.failure(1), Failure::UnmetAt(0, ..))
-            && rig.results[2].as_ref().is_some_and(Result::is_ok)
-    });
+    let mut rig = Rig::at(A);
+    rig.run(put("1")).unwrap();
+    rig.crowd([transaction([("k", Item::Require(Condition::Absent)), ("j", increment(5))]), transfer()]);
+    rig.finish(no_program);
+    std::assert_matches!(rig.failure(1), Failure::UnmetAt(0, ..));
+    assert_eq!(rig.last_sum(2), 2);
 }
 
 #[test]
 fn a_key_that_fails_concerns_only_the_transactions_that_use_it() {
     needs(Mutant::FailedKeyFailsBatch, || {
-        let mut rig = Rig::transacting(A);
-        let lost = Record::value(version(START_MS - 1), "x").lost();
-        rig.tell_owners(&[A, B, C], "k", Ask::Write(lost.into()));
+        let mut rig = Rig::having_lost(&[A, B, C], None);
         rig.crowd([transfer(), transaction([("j", increment(1))])]);
         rig.finish(no_program);
         assert_eq!(rig.failure(0), Failure::Undone("k".into(), Box::new(Failure::ValueLost)));
@@ -108,17 +104,17 @@ fn a_key_that_fails_concerns_only_the_transactions_that_use_it() {
 #[test]
 fn a_key_that_is_held_for_long_delays_only_the_transactions_that_use_it() {
     needs(Mutant::SlowKeyHoldsBatch, || {
-        let mut rig = Rig::transacting(A);
+        let mut rig = Rig::at(A);
         rig.lock_for_other();
         rig.crowd([transfer(), transaction([("j", increment(1))])]);
         while rig.ms < 600 {
             rig.step_of_other(Step::Keep { yields: false }).unwrap();
             rig.pass(50);
         }
-        let has_passed = rig.results[1].is_none() && rig.results[2].is_some();
+        let has_passed = rig.results[0].is_none() && rig.results[1].is_some();
         rig.step_of_other(Step::Abort).unwrap();
         rig.finish(no_program);
-        assert_eq!(rig.last_sum(1), 1);
+        assert_eq!(rig.last_sum(0), 1);
         has_passed
     });
 }
@@ -126,7 +122,7 @@ fn a_key_that_is_held_for_long_delays_only_the_transactions_that_use_it() {
 #[test]
 fn a_transaction_that_waits_for_such_a_key_gives_up_its_other_keys() {
     needs(Mutant::SlowKeyHoldsBatch, || {
-        let mut rig = Rig::transacting(A);
+        let mut rig = Rig::at(A);
         rig.lock_for_other();
         rig.crowd([transfer()]);
         rig.pass(5);
@@ -135,17 +131,17 @@ fn a_transaction_that_waits_for_such_a_key_gives_up_its_other_keys() {
             rig.step_of_other(Step::Keep { yields: false }).unwrap();
             rig.pass(50);
         }
-        let has_passed = rig.results[1].is_none() && rig.results[2].is_some();
+        let has_passed = rig.results[0].is_none() && rig.results[1].is_some();
         rig.step_of_other(Step::Abort).unwrap();
         rig.finish(no_program);
-        assert_eq!(rig.last_sum(1), 1);
+        assert_eq!(rig.last_sum(0), 1);
         has_passed
     });
 }
 
 #[test]
 fn a_slow_program_runs_alone_after_the_others() {
-    let mut rig = Rig::transacting(A);
+    let mut rig = Rig::at(A);
     rig.crowd([open("slow"), transaction([("counter", increment(1))])]);
     rig.settle();
     let (workflow, mut draft) = rig.drafts.pop().unwrap();
@@ -158,10 +154,10 @@ fn a_slow_program_runs_alone_after_the_others() {
     rig.finish(count_up);
 }
 
-/// Lets these clients each begin a transaction with a program that doesn't end, on a node whose pools hold four. Returns
-/// the number of programs that run after a while, and whether the transactions of another client then pass.
+/// Lets these clients each begin a transaction with a program that doesn't end, on a node whose pools hold four.
+/// Returns the number of programs that run after a while, and whether the transactions of another client then pass.
 fn beside_endless_programs(clients: impl IntoIterator<Item = u64>) -> (usize, bool) {
-    let mut rig = Rig::transacting(A);
+    let mut rig = Rig::at(A);
     rig.coordinator.limit_memory(MemoryLimits { reads: 8, ..MemoryLimits::default() });
     for (number, client) in clients.into_iter().enumerate() {
         let key = Bytes::from(number.to_string());
@@ -195,26 +191,8 @@ fn a_client_has_only_its_share_of_long_programs() {
 }
 
 #[test]
-fn no_batch_is_shared_with_a_coordinator_that_reserves_one_stamp() {
-    let mut rig = Rig::transacting(OUTSIDER);
-    let locks = |rig: &Rig| {
-        let locks = rig.forwards.iter().filter(|(.., request)| request.key == "k");
-        Vec::from_iter(locks.filter_map(|(.., request)| Some(request.lock()?.1.stamps)))
-    };
-    rig.crowd((0..3).map(|_| transaction([("k", increment(1))])));
-    let mut asked = Vec::new();
-    while rig.results.contains(&None) || !rig.forwards.is_empty() {
-        asked.extend(locks(&rig));
-        for to in rig.away() {
-            rig.reply(to, Ok(Reply::new(RequestKind::Step, version(START_MS), Consistency::Quorum, 1)));
-        }
-    }
-    assert_eq!(asked, [3, 1, 1]);
-}
-
-#[test]
 fn one_run_of_a_batch_finds_the_keys_of_all_its_programs() {
-    let mut rig = Rig::transacting(A);
+    let mut rig = Rig::at(A);
     rig.crowd((0..50).map(|_| open("job:#")));
     let mut runs = 0;
     rig.finish(|program| {
@@ -232,7 +210,7 @@ fn one_run_of_a_batch_finds_the_keys_of_all_its_programs() {
 #[test]
 fn a_further_key_needs_the_permission_of_its_own_client() {
     needs(Mutant::FurtherKeysUnchecked, || {
-        let mut rig = Rig::transacting(A);
+        let mut rig = Rig::at(A);
         rig.crowd([open("job:#"), open(REVOKED), open("job:#")]);
         rig.finish(count_up);
         rig.text(REVOKED).is_none() && rig.failure(1) == Failure::Late && rig.ok(2).value == "job:2"
@@ -242,7 +220,7 @@ fn a_further_key_needs_the_permission_of_its_own_client() {
 #[test]
 fn expiries_are_judged_after_the_last_lock_while_scripts_are_told_one_time() {
     needs(Mutant::FurtherKeysJudgedByFirstTime, || {
-        let mut rig = Rig::transacting(A);
+        let mut rig = Rig::at(A);
         rig.run(transaction([("counter", edit(value("7", Some(30))))])).unwrap();
         rig.pass(10);
         rig.crowd([open("job")]);
@@ -253,13 +231,15 @@ fn expiries_are_judged_after_the_last_lock_while_scripts_are_told_one_time() {
             count_up(program)
         });
         let (_, time, seed) = runs[0];
-        runs == [(true, time, seed), (false, time, seed)]
+        // No lock outlasts the value that it has found, so another attempt follows.
+        assert_eq!(rig.text("counter").unwrap(), "1");
+        runs.starts_with(&[(true, time, seed), (false, time, seed)])
     });
 }
 
 #[test]
 fn a_program_that_meets_new_keys_for_ever_changes_nothing() {
-    let mut rig = Rig::transacting(A);
+    let mut rig = Rig::at(A);
     rig.crowd([open("endless"), open("job:#")]);
     let mut runs = 0;
     rig.finish(|program| {

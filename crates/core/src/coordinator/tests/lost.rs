@@ -2,40 +2,27 @@
 
 use super::*;
 use crate::replica::SnapshotPage;
-use crate::replica::engine::Engine;
-use crate::request::question::{Direction, Stretch};
 
 impl Rig {
     /// The key "k" has the value "1", which these owners have lost.
-    fn having_lost(owners: &[usize], expires_at_ms: Option<u64>) -> Self {
+    pub(super) fn having_lost(owners: &[usize], expires_at_ms: Option<u64>) -> Self {
         let rig = Rig::at(A);
         for node in [A, B, C] {
             let good = Record { expires_at_ms, ..Record::value(version(5), "1") };
             let record = if owners.contains(&node) { good.lost() } else { good };
             let page = SnapshotPage { records: vec![("k".into(), record)], next: None, clock: 0 };
             let slot = rig.layout.slots(rig.nodes[node])[0];
-            rig.replicas[node].absorb(rig.layout.epoch, slot, page).unwrap();
+            rig.hosts[node].replica.absorb(rig.layout.epoch, slot, page).unwrap();
         }
         rig
     }
 
     fn held_by(&self, node: usize) -> Record {
-        self.replicas[node].engine().get(self.layout.slots(self.nodes[node])[0], b"k").unwrap().unwrap()
+        self.records(node).remove(0).1
     }
 
     fn scanned(&mut self, keys_only: bool) -> Record {
-        let (prefix, after) = Default::default();
-        let stretch = Stretch {
-            segment: Segment(0),
-            prefix,
-            after,
-            direction: Direction::Forward,
-            keys_only,
-            max_bytes: 100,
-        };
-        let scanning = Scanning::of(stretch);
-        let reply = self.run(Request { operation: Operation::Scan(Box::new(scanning)), ..get("") });
-        reply.unwrap().page.unwrap().records.remove(0).1
+        self.run(scan(keys_only)).unwrap().page.unwrap().records.remove(0).1
     }
 }
 
@@ -60,7 +47,6 @@ fn a_value_without_a_good_copy_fails_at_once_and_can_be_deleted() {
     assert_eq!([rig.scanned(false).is_lost(), rig.scanned(true).is_lost()], [true, false]);
     let unmet = Failure::Unmet(Unmet::Condition, Some(version(5)));
     assert_eq!(rig.run(change(Some(Condition::Absent), value("2", None))), Err(unmet));
-    assert!(!rig.held_by(B).is_locked());
     rig.run(change(Some(Condition::Present), Edit::Delete)).unwrap();
     assert_eq!(rig.run(get("k")), Err(Failure::NotFound));
 }
@@ -69,6 +55,7 @@ fn a_value_without_a_good_copy_fails_at_once_and_can_be_deleted() {
 fn no_request_waits_for_an_owner_that_is_down() {
     let mut rig = Rig::having_lost(&[A, B], None);
     (rig.down, rig.slow) = (vec![C], vec![C]);
+    rig.tick();
     assert_eq!(rig.run(get("k")), Err(Failure::ValueLost));
     assert!(rig.scanned(false).is_lost());
     rig.run(change(Some(Condition::Present), Edit::Delete)).unwrap();
@@ -80,9 +67,8 @@ fn a_lost_value_expires() {
 }
 
 #[test]
-fn unlocking_a_lost_value_keeps_the_good_copy_of_an_owner_that_is_silent() {
+fn reading_a_lost_value_keeps_the_good_copy_of_an_owner_that_is_silent() {
     let mut rig = Rig::having_lost(&[A, B], None);
-    rig.ask_owners(&Ask::Prepare(version(6)));
     rig.slow = vec![C];
     rig.submit([get("k")]);
     rig.pass(TIMEOUT_MS);

@@ -2,7 +2,7 @@
 
 use super::transactions::{edit, transaction, transfer};
 use super::*;
-use crate::transaction::Item;
+use crate::transaction::{Item, Step};
 
 /// The keys of each transaction.
 const KEYS: usize = 100;
@@ -15,27 +15,35 @@ const BYTES: usize = KEYS * VALUE_BYTES;
 impl Rig {
     /// A node that coordinates the keys of the first `transactions`. Each value has `bytes`.
     fn with_values(transactions: usize, bytes: usize, limits: MemoryLimits) -> Self {
-        let mut rig = Rig::transacting(A);
-        rig.coordinator.context.memory = limits;
-        let write = Ask::Write(Record::value(version(1), vec![b'v'; bytes]).into());
-        (0..transactions).flat_map(keys).for_each(|key| rig.tell_owners(&[A, B, C], key, write.clone()));
+        let mut rig = Rig::at(A);
+        rig.coordinator.limit_memory(limits);
+        let puts = (0..transactions).flat_map(keys).map(|key| put_of(&key, bytes));
+        assert!(rig.call_all(A, puts.collect()).iter().all(Result::is_ok));
         rig
     }
 
-    /// How many such questions one owner has yet to get.
-    fn on_their_way(&self, kind: Kind) -> usize {
-        let items = self.batches.iter().filter(|(to, ..)| *to == B).flat_map(|(_, batch, _)| batch.items());
-        items.filter(|item| item.kind == kind).count()
+    /// How many reads of transactions the executor has.
+    fn looks(&self) -> usize {
+        self.running.iter().filter(|(_, request)| matches!(request.operation, Operation::Look(_))).count()
+    }
+
+    /// How many intents it is writing.
+    fn proposals(&self) -> usize {
+        let proposes = |request: &Request| match &request.operation {
+            Operation::Step(_, step) => matches!(**step, Step::Propose(_)),
+            _ => false,
+        };
+        self.running.iter().filter(|(_, request)| proposes(request)).count()
     }
 
     /// Lets all work end. Returns the highest measure between two round trips.
     fn peak(&mut self, measure: impl Fn(&Rig) -> usize) -> usize {
         let mut peak = 0;
-        while !self.coordinator.is_idle() {
+        while !self.coordinator.is_at_rest() {
             peak = peak.max(measure(self));
             if !self.deliver() {
                 self.ms += 5;
-                self.step(Input::Tick);
+                self.tick();
             }
         }
         peak
@@ -104,9 +112,11 @@ fn a_transaction_waits_for_memory_without_locks() {
         let mut rig =
             Rig::with_values(1, VALUE_BYTES, MemoryLimits { total: BYTES / 2, ..with_budget(BYTES) });
         rig.submit_as([for_each_key(0, &edit(Edit::Touch(None)))], |it| it.limit = limit);
+        rig.pass(100);
+        let steps = rig.begun.len();
         rig.pass(20_000);
-        assert!(rig.results[0].is_none());
-        assert_eq!((rig.coordinator.context.workflow_bytes, rig.coordinator.executor.held_bytes()), (0, 0));
+        assert_eq!((&rig.results[0], rig.begun.len()), (&None, steps), "it makes no further attempt");
+        assert_eq!((rig.coordinator.context.workflow_bytes, rig.hosts[A].executor.held_bytes()), (0, 0));
         assert!(rig.run(get("0/0")).is_ok());
         rig.coordinator.context.memory.total = 4 * BYTES;
         rig.pass(100);
@@ -115,13 +125,14 @@ fn a_transaction_waits_for_memory_without_locks() {
 }
 
 #[test]
-fn an_abort_writes_few_large_values_back_at_once() {
+fn an_abort_writes_no_large_values_back() {
     let mut rig = Rig::with_values(1, 256 << 10, MemoryLimits::default());
     let unmet = ("absent".to_owned(), Item::Require(Condition::Version(version(1))));
     rig.submit([transaction(keys(0).map(|key| (key, edit(Edit::Delete))).chain([unmet]))]);
-    let peak = rig.peak(|rig| rig.on_their_way(Kind::WriteBack));
+    let before = rig.commits();
+    rig.pass(100);
     std::assert_matches!(rig.failure(0), Failure::UnmetAt(KEYS, ..));
-    assert!((16..KEYS / 2).contains(&peak), "{peak}");
+    assert_eq!(rig.commits(), before);
     assert!(keys(0).all(|key| rig.run(get(&key)).is_ok()));
 }
 
@@ -130,7 +141,7 @@ fn an_abort_writes_few_large_values_back_at_once() {
 fn even_the_first_intents_on_their_way_have_only_8_mib() {
     let mut rig = Rig::with_values(1, 256 << 10, MemoryLimits::default());
     rig.submit([for_each_key(0, &edit(Edit::Touch(None)))]);
-    assert_eq!(rig.peak(|rig| rig.on_their_way(Kind::Write)), 16);
+    assert_eq!(rig.peak(Rig::proposals), 16);
     rig.ok(0);
 }
 
@@ -139,7 +150,7 @@ fn fewer_transactions_ask_for_their_keys_at_once_if_values_are_large() {
     let peak = |bytes| {
         let mut rig = Rig::with_values(1, bytes, with_budget(8 << 20));
         rig.submit((0..100).map(|at| transaction(keys(0).skip(at % 90).take(7).map(|key| (key, Item::Get)))));
-        let peak = rig.peak(|rig| rig.on_their_way(Kind::Version) + rig.on_their_way(Kind::Read));
+        let peak = rig.peak(Rig::looks);
         (0..100).for_each(|number| _ = rig.ok(number));
         peak
     };
@@ -155,7 +166,7 @@ fn small_values_do_not_let_more_be_read_at_once_than_fit_into_memory() {
             let mut rig = Rig::with_values(10, 1, MemoryLimits { reads, ..MemoryLimits::default() });
             let read = || transaction((0..10).flat_map(keys).take(each).map(|key| (key, Item::Get)));
             rig.submit((0..transactions).map(|_| read()));
-            let peak = rig.peak(|rig| rig.on_their_way(Kind::Version));
+            let peak = rig.peak(Rig::looks);
             (0..transactions).for_each(|number| _ = rig.ok(number));
             peak
         };
@@ -168,11 +179,11 @@ fn small_values_do_not_let_more_be_read_at_once_than_fit_into_memory() {
 fn a_cancelled_transaction_keeps_its_room_while_its_requests_run() {
     let mut rig = Rig::with_values(3, VALUE_BYTES, with_budget(VALUE_BYTES));
     for key in ["0/0", "1/0"] {
-        rig.tell_owners(&[A, B, C], key, Ask::Prepare(version(2)));
+        rig.propose_for_other(key, "new");
     }
     rig.submit((0..3).map(|number| transaction(keys(number).take(5).map(|key| (key, Item::Get)))));
     rig.settle();
-    assert_eq!(rig.rounds.len(), 2 * 5, "the first is oversized, and the second is cancelled");
+    assert_eq!(rig.begun.len(), 2 * 5, "the first is oversized, and the second is cancelled");
     rig.pass(500);
     (0..3).for_each(|number| _ = rig.ok(number));
 }
@@ -197,11 +208,11 @@ fn the_only_transaction_of_a_client_begins_although_others_fill_the_pool() {
     rig.slow = vec![B, C];
     let read = |number| transaction(keys(number).take(3).map(|key| (key, Item::Get)));
     rig.submit([read(0), read(1)]);
-    assert_eq!(rig.rounds.len(), 3);
+    assert_eq!(rig.begun.len(), 3);
     rig.submit_as([read(2)], |it| it.waiter.2 = Some(Client { id: 1, connection: 1 }));
-    assert_eq!(rig.rounds.len(), 6);
+    assert_eq!(rig.begun.len(), 6);
     rig.slow.clear();
-    rig.settle();
+    rig.pass(10);
 }
 
 #[test]
@@ -209,9 +220,9 @@ fn transactions_that_get_no_replies_do_not_keep_others_out() {
     let mut rig = Rig::with_values(0, 0, with_budget(1 << 20));
     rig.slow = vec![B, C];
     rig.submit([0, 1].map(|number| transaction(keys(number).take(3).map(|key| (key, Item::Get)))));
-    assert_eq!(rig.rounds.len(), 3);
+    assert_eq!(rig.begun.len(), 3);
     rig.pass(1_000);
-    assert_eq!(rig.rounds.len(), 6);
+    assert_eq!(rig.begun.len(), 6);
     rig.slow.clear();
-    rig.settle();
+    rig.pass(10);
 }

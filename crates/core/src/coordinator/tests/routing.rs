@@ -1,32 +1,34 @@
-//! Which node coordinates a request.
+//! Which owner gets a request.
 
 use super::*;
 
 #[test]
-fn a_batch_has_one_frame_for_each_node() {
+fn a_batch_has_one_message_for_each_node() {
     let mut rig = Rig::at(A);
     rig.submit(gets(20).map(|get| Request { operation: put("x").operation, ..get }));
-    assert_eq!(rig.batches.iter().map(|(_, batch, _)| batch.count()).collect::<Vec<_>>(), [20; 3]);
+    rig.work(A);
+    let sent = Vec::from_iter(rig.messages.iter().map(|(_, to, message)| (*to, message.appended().count())));
+    assert_eq!(sent, [(B, 20), (C, 20)]);
     rig.deliver();
     assert!((0..20).all(|number| rig.ok(number).kind == RequestKind::Put));
 
     let mut rig = Rig::at(OUTSIDER);
     rig.submit(gets(2));
-    assert_eq!((rig.batches.len(), rig.away()), (0, vec![A, A]));
+    assert_eq!((rig.begun.len(), rig.away()), (0, vec![A, A]));
     (0..2).for_each(|_| rig.reply(A, Err(Failure::NotFound)));
 }
 
 #[test]
-fn a_request_goes_to_the_first_owner_that_is_up_unless_it_should_stay() {
+fn a_request_goes_to_the_first_owner_that_is_up() {
     let mut rig = Rig::at(C);
-    assert!(rig.run(Request { coordinate_here: true, ..put("x") }).is_ok());
     rig.down = vec![A];
     rig.submit([put("y")]);
     rig.reply(B, found(version(1)));
-    assert_eq!(rig.ok(1).version, version(1));
+    assert_eq!(rig.ok(0).version, version(1));
 
     let mut rig = Rig::at(OUTSIDER);
-    rig.submit_as([get("k")], |it| it.is_routed = true);
+    rig.submit_as([get("k")], routed);
+    rig.settle();
     assert_eq!(rig.failure(0), Failure::PassedBack(rig.layout.epoch));
     rig.down = vec![A, B, C];
     assert_eq!(rig.run(get("k")), Err(Failure::NoOwnerUp));
@@ -45,14 +47,15 @@ fn a_write_that_was_not_sent_goes_to_the_next_owner_until_its_deadline() {
 
 #[test]
 fn a_lost_read_is_sent_again_but_a_lost_or_slow_write_at_all_is_not() {
-    let mut rig = Rig::at(B);
+    let mut rig = Rig::at(OUTSIDER);
     let lost = Failure::CoordinatorLost(rig.nodes[A]);
     rig.submit([get("k"), put("x"), put("y")].map(|it| Request { consistency: Consistency::All, ..it }));
     (0..2).for_each(|_| rig.reply(A, Err(lost.clone())));
+    rig.reply(B, Err(Failure::NotFound));
     rig.pass(TIMEOUT_MS);
     let silent = Failure::CoordinatorSilent(rig.nodes[A]);
     assert_eq!([0, 1, 2].map(|number| rig.failure(number)), [Failure::NotFound, lost, silent]);
-    assert_eq!((rig.away(), &rig.rounds), (vec![A], &vec![vec![0]]));
+    assert_eq!(rig.away(), [A]);
 }
 
 #[test]
@@ -65,21 +68,16 @@ fn a_request_that_is_passed_back_goes_to_the_next_owner() {
 }
 
 #[test]
-fn a_node_whose_disk_hangs_passes_requests_back_until_it_answers() {
+fn a_leader_whose_disk_hangs_hands_over_and_passes_requests_on() {
     let mut rig = Rig::at(A);
-    rig.replicas[A].clock().observe(at_ms(3 * START_MS));
-    rig.submit_as([put("x"), add(1)], |it| it.is_routed = true);
-    rig.submit([put("y")]);
+    rig.hanging_disks = vec![A];
+    rig.run(put("x")).unwrap();
     rig.pass(400);
-    assert_eq!([rig.failure(0), rig.failure(1)], [(); 2].map(|()| Failure::Declined(Declined::Stalled)));
-    rig.reply(B, found(version(1)));
-
-    rig.replicas[A].clock().marked(at_ms(4 * START_MS));
-    rig.needs.dedup();
-    rig.provide(Need::Mark);
-    rig.submit_as([put("z")], |it| it.is_routed = true);
+    rig.submit_as([put("x"), add(1)], routed);
+    rig.submit([put("y")]);
     rig.settle();
-    rig.ok(3);
+    assert_eq!([rig.failure(1), rig.failure(2)], [(); 2].map(|()| rig.redirect_to(B)));
+    rig.reply(B, found(version(1)));
 }
 
 #[test]
@@ -97,10 +95,8 @@ fn a_node_that_is_stalled_is_avoided_for_a_while() {
 #[test]
 fn a_conditional_write_does_without_an_own_copy_that_hangs() {
     let mut rig = Rig::at(A);
-    rig.slow = vec![A];
-    rig.submit([add(1)]);
-    rig.pass(50);
-    assert_eq!(rig.ok(0).sum, 1);
+    rig.hanging_disks = vec![A];
+    assert_eq!(rig.run(add(1)).unwrap().sum, 1);
 }
 
 #[test]
@@ -113,15 +109,6 @@ fn a_request_that_is_passed_back_at_a_newer_epoch_waits_for_that_layout() {
     assert_eq!((rig.away(), rig.fetch), (vec![], Some((rig.nodes[A], newer))));
     rig.install_next();
     rig.reply(A, found(version(1)));
-}
-
-#[test]
-fn a_waiting_write_is_passed_back_if_a_new_layout_has_another_first_owner() {
-    let mut rig = Rig::at(B);
-    rig.submit_as([put("x"), put("y")], |it| it.is_routed = true);
-    rig.install_next();
-    rig.settle();
-    assert_eq!((rig.ok(0).epoch, rig.failure(1)), (rig.layout.epoch, Failure::PassedBack(rig.layout.epoch)));
 }
 
 #[test]
@@ -158,7 +145,7 @@ fn a_request_that_has_failed_on_the_way_is_no_sign_of_life() {
     rig.submit([Request { consistency: Consistency::All, ..put("x") }, get("k")]);
     rig.pass(25);
     rig.reply(A, Err(Failure::CoordinatorLost(rig.nodes[A])));
-    let ticket = Ticket { round: RoundId::default(), epoch: rig.layout.epoch };
+    let ticket = Ticket { scan: RequestId::default(), epoch: rig.layout.epoch };
     rig.step(Input::Answers(rig.nodes[A], vec![(ticket, Answer::Silence)]));
     rig.pass(5);
     assert_eq!(rig.away(), [A, B]);
@@ -167,14 +154,18 @@ fn a_request_that_has_failed_on_the_way_is_no_sign_of_life() {
 
 #[test]
 fn a_read_at_one_that_misses_an_own_write_asks_a_quorum() {
-    let mut rig = Rig::at(A);
+    let mut rig = Rig::at(C);
     let at_one = Request { consistency: Consistency::One, ..get("k") };
-    rig.slow = vec![A];
-    rig.run(put("x")).unwrap();
-    (rig.slow, rig.batches) = (vec![], vec![]);
-    assert_eq!(rig.run(at_one.clone()).unwrap().value, "x");
-    assert_eq!(rig.run(at_one).unwrap().consistency, Consistency::One, "the own copy was repaired");
-    assert_eq!(rig.rounds, [[0], [1], [1], [2]]);
+    rig.serves_forwards = true;
+    rig.submit([put("x")]);
+    rig.work(A);
+    rig.messages.retain(|(_, to, _)| *to != C);
+    rig.settle();
+    rig.ok(0);
+    rig.submit([at_one.clone()]);
+    rig.pass(100);
+    assert_eq!((rig.ok(1).value, rig.ok(1).consistency), ("x".into(), Consistency::Quorum));
+    assert_eq!(rig.run(at_one).unwrap().consistency, Consistency::One, "the own copy has caught up");
 }
 
 #[test]
@@ -186,7 +177,7 @@ fn if_that_quorum_fails_the_first_result_counts_and_the_sequence_goes_on() {
     rig.reply(A, found(version(1)));
     rig.submit_as([get("k")], |it| it.sequence = Some(1));
     assert_eq!((rig.away(), rig.forwards[0].2.consistency), (vec![A], Consistency::Quorum));
-    rig.reply(A, Err(TIMED_OUT));
+    rig.reply(A, Err(Failure::TimedOut));
     assert_eq!(rig.ok(1).version, version(1));
     rig.reply(A, found(version(2)));
 }

@@ -32,16 +32,19 @@ fn ticket(rig: &Rig, number: usize) -> u64 {
 }
 
 #[test]
-fn the_next_put_shares_the_round_of_the_release() {
+fn the_next_put_begins_before_the_release_is_committed() {
     let mut rig = held();
     rig.submit([take("first", 500), take("second", 500)]);
     rig.pass(100);
     let counted = rig.run(Request { operation: Operation::GetWithWaiters, ..get("k") });
     assert_eq!(counted.unwrap().waiters, Some(2));
     assert_eq!(rig.coordinator.tick_every(), router::BEAT);
-    for (release_number, waiter) in [(4, 1), (5, 2)] {
-        rig.run(release()).unwrap();
-        assert_eq!(rig.rounds.last().unwrap(), &[release_number, waiter]);
+    for waiter in [1, 2] {
+        rig.slow = vec![B, C];
+        rig.submit([release()]);
+        rig.settle();
+        rig.slow.clear();
+        rig.deliver();
         assert_eq!(rig.ok(waiter).waited_ms, 99);
     }
 }
@@ -192,7 +195,7 @@ fn a_forwarded_wait_counts_for_its_client() {
     };
     let share = MAX_WAITS / 2;
     let greedy = (1..=share as u64 + 1).map(|ticket| wait_of(7, ticket));
-    rig.submit_as(greedy.chain([wait_of(8, 0)]), |submitted| submitted.is_routed = true);
+    rig.submit_as(greedy.chain([wait_of(8, 0)]), routed);
     assert_eq!(rig.failure(share + 1), Failure::TooManyWaiters);
     assert_eq!(rig.results[share + 2], None);
     rig.pass(300);

@@ -15,17 +15,26 @@ impl Rig {
 }
 
 #[test]
-fn a_slow_write_names_the_owners_and_the_next_one_its_key() {
+fn a_slow_write_names_the_owners_once_they_answer_no_ping() {
     let mut rig = Rig::at(A);
     rig.run(put("quick")).unwrap();
     rig.slow = vec![B, C];
-    rig.submit([put("x"), put("y")]);
+    rig.submit([put("x")]);
     rig.pass(100);
-    rig.slow.clear();
-    rig.settle();
+    rig.recover();
     assert_eq!(rig.waits[0], None);
-    assert_eq!(rig.causes(1), [(rig.owners(&[B, C]), 100)]);
-    assert_eq!(rig.causes(2), [(Cause::Key, 100)]);
+    assert_eq!(rig.causes(1), [(Cause::Coordinator(rig.nodes[A]), 30), (rig.owners(&[B, C]), 70)]);
+}
+
+#[test]
+fn a_write_that_waits_for_a_latch_names_its_key() {
+    let mut rig = keys::latched();
+    rig.submit([put("x")]);
+    rig.pass(100);
+    rig.judge(append);
+    rig.settle();
+    assert_eq!(rig.causes(0), [(Cause::Program, 100)]);
+    assert_eq!(rig.causes(1), [(Cause::Key, 100)]);
 }
 
 #[test]
@@ -34,7 +43,7 @@ fn a_forwarded_request_names_its_coordinator_but_not_for_a_pause_of_this_process
     rig.submit([put("x")]);
     rig.pass(30);
     rig.ms += 500;
-    rig.step(Input::Tick);
+    rig.tick();
     rig.ms += 200;
     rig.reply(A, found(version(1)));
     assert_eq!(rig.causes(0), [(Cause::Coordinator(rig.nodes[A]), 30), (Cause::Process, 700)]);
@@ -43,11 +52,11 @@ fn a_forwarded_request_names_its_coordinator_but_not_for_a_pause_of_this_process
 
 #[test]
 fn a_transaction_pays_once_for_what_its_steps_wait_for() {
-    let mut rig = Rig::transacting(A);
+    let mut rig = Rig::at(A);
     rig.slow = vec![B, C];
     rig.submit([transactions::transfer()]);
     rig.pass(60);
     rig.slow.clear();
     rig.pass(200);
-    assert_eq!(rig.causes(0), [(rig.owners(&[B, C]), 60)]);
+    assert_eq!(rig.causes(0), [(Cause::Coordinator(rig.nodes[A]), 30), (rig.owners(&[B, C]), 30)]);
 }

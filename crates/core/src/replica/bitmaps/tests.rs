@@ -93,7 +93,7 @@ fn only_a_new_or_expired_bitmap_needs_seeks_and_a_dense_one_few() {
     (0..1000).for_each(|number| store(&replica, &format!("dense/{number}")));
     store(&replica, "rare");
     assert_eq!([seeks("dense/"), seeks("rare"), seeks("rare")], [(64, DENSE), (1, 64), (1, 0)]);
-    replica.install(Arc::new(replica.layout().collecting()));
+    replica.install(Arc::new(Layout { epoch: replica.layout().epoch + 1, ..ring_of(1, 1, 64) }));
     assert_eq!(seeks("rare"), (1, 0));
     (0..MAX_AGE).for_each(|_| replica.age_bitmaps());
     assert_eq!(seeks("rare"), (1, 64));
@@ -130,8 +130,8 @@ fn a_segment_is_only_empty_while_the_replica_has_it_whole() {
     healing.healed(&slots[..3]).unwrap();
     assert_eq!(occupied(&healing, "k").len(), 5);
 
-    let mut unreadable = FaultyEngine::default();
-    unreadable.hook.is_unreadable = true;
+    let unreadable = FaultyEngine::default();
+    unreadable.hook.is_unreadable.store(true, Ordering::Relaxed);
     assert_eq!(occupied(&alone(unreadable), "k").len(), 64);
 }
 

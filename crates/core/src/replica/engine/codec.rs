@@ -177,7 +177,7 @@ pub struct Apart<'a> {
 pub struct Head {
     /// Which write it is.
     pub version: Version,
-    /// The version of the conditional write for which it is locked.
+    /// Its [lock](Record::promised).
     pub promised: Option<Version>,
     /// The size of the value, `None` for a tombstone.
     pub value_bytes: Option<usize>,

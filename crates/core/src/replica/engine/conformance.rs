@@ -29,9 +29,8 @@ macro_rules! engine_suite {
             the_newest_record_wins,
             an_equal_record_changes_nothing,
             ties_go_to_the_tombstone_and_then_to_the_greater_value,
-            a_lock_keeps_older_writes_out_until_its_record_arrives,
             copies_of_other_owners_bring_records_and_locks,
-            a_locked_record_is_not_forgotten,
+            an_upgrade_removes_a_lock,
             tombstones_are_records_but_not_keys,
             pages_and_anchors_have_bytes_but_are_no_keys,
             all_fields_are_stored,
@@ -75,7 +74,7 @@ pub fn entry(acquired: u64, key: impl AsRef<[u8]>, hlc: u64, value: Option<&str>
         None => Record::tombstone(version),
     };
     let key = Bytes::copy_from_slice(key.as_ref());
-    Entry { slot: slot(acquired), token: Token::of(&key), key, record, sender: Sender::Coordinator }
+    Entry { slot: slot(acquired), token: Token::of(&key), key, record, sender: Sender::Owner }
 }
 
 /// A version of a key in [`slot`] `acquired`, to be removed.
@@ -159,37 +158,15 @@ pub fn ties_go_to_the_tombstone_and_then_to_the_greater_value(engine: &dyn Engin
     assert_eq!(engine.stats(slot(1)), counted(engine, slot(1)));
 }
 
-/// A coordinator's question that locks the key for the stamp `hlc`.
-fn prepare(key: &str, hlc: u64) -> Entry {
-    let entry = entry(1, key, hlc, None);
-    Entry { record: Record::lock(entry.record.version), ..entry }
-}
-
 /// A record that was copied from another owner.
 fn copied(entry: Entry, promised: Option<u64>) -> Entry {
     let promised = promised.map(|hlc| Version { hlc, node: 1 });
-    Entry { record: entry.record.with_lock(promised), sender: Sender::Owner, ..entry }
-}
-
-pub fn a_lock_keeps_older_writes_out_until_its_record_arrives(engine: &dyn Engine) {
-    let at = |hlc| Version { hlc, node: 1 };
-    assert_eq!(merge(engine, &[prepare("new", 5), prepare("new", 5)]), [Merged::Newer, Merged::Equal]);
-    assert_eq!(engine.get(slot(1), b"new").unwrap(), Some(Record::lock(at(5))));
-    merge(engine, &[entry(1, "k", 3, Some("three"))]);
-    let refused =
-        [prepare("k", 2), prepare("k", 3), prepare("k", 6), prepare("k", 5), entry(1, "k", 4, None)];
-    let [older, locked] = [Merged::Older(at(3)), Merged::Promised(at(6))];
-    assert_eq!(merge(engine, &refused), [older, older, Merged::Newer, locked, locked]);
-    let locked = Record { promised: Some(at(6)), ..Record::value(at(3), "three") };
-    assert_eq!(engine.get(slot(1), b"k").unwrap(), Some(locked));
-    assert_eq!(merge(engine, &[entry(1, "k", 6, Some("six"))]), [Merged::Newer]);
-    assert_eq!(engine.get(slot(1), b"k").unwrap(), Some(Record::value(at(6), "six")));
-    assert_eq!(engine.stats(slot(1)), counted(engine, slot(1)));
+    Entry { record: entry.record.with_lock(promised), ..entry }
 }
 
 pub fn copies_of_other_owners_bring_records_and_locks(engine: &dyn Engine) {
     let at = |hlc| Version { hlc, node: 1 };
-    merge(engine, &[entry(1, "k", 3, Some("three")), prepare("k", 6)]);
+    merge(engine, &[copied(entry(1, "k", 3, Some("three")), Some(6))]);
     let copies = [
         copied(entry(1, "k", 4, Some("four")), None),
         copied(entry(1, "k", 2, None), Some(7)),
@@ -205,13 +182,12 @@ pub fn copies_of_other_owners_bring_records_and_locks(engine: &dyn Engine) {
     assert_eq!(engine.stats(slot(1)), counted(engine, slot(1)));
 }
 
-pub fn a_locked_record_is_not_forgotten(engine: &dyn Engine) {
-    merge(engine, &[entry(1, "k", 3, None), prepare("k", 5)]);
-    engine.forget(&[dead(1, "k", 3)]).unwrap();
-    assert_eq!(version(engine, slot(1), b"k"), Some(Version { hlc: 3, node: 1 }));
-    merge(engine, &[entry(1, "k", 5, None)]);
-    engine.forget(&[dead(1, "k", 5)]).unwrap();
-    assert_eq!(version(engine, slot(1), b"k"), None);
+pub fn an_upgrade_removes_a_lock(engine: &dyn Engine) {
+    let unlocked = entry(1, "k", 3, Some("three"));
+    merge(engine, &[copied(unlocked.clone(), Some(5))]);
+    merge(engine, &[Entry { sender: Sender::Upgrade, ..unlocked.clone() }]);
+    assert_eq!(engine.get(slot(1), b"k").unwrap(), Some(unlocked.record));
+    assert_eq!(engine.stats(slot(1)), counted(engine, slot(1)));
 }
 
 pub fn tombstones_are_records_but_not_keys(engine: &dyn Engine) {

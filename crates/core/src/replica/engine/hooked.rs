@@ -65,9 +65,7 @@ impl<E: Engine, H: Hook> Engine for Hooked<E, H> {
     forward! {
         inner:
         get(slot: Slot, key: &[u8]) -> Done<Option<Record>> => Call::Get;
-        get_within(slot: Slot, key: &[u8], most: usize) -> Done<super::Within<Option<Record>>> => Call::Get;
         head(slot: Slot, key: &[u8]) -> Done<Option<Head>>;
-        warm(keys: &[(Slot, &[u8])]) -> ();
         merge(entries: &[Entry]) -> Done<Vec<Merged>> => Call::Merge;
         sync() -> Done<()> => Call::Sync;
         batches() -> Batches;
@@ -110,25 +108,27 @@ pub type FaultyEngine = Hooked<SimulatedEngine, Faults>;
 pub struct Faults {
     /// Each merge waits here twice: once when it arrives, and once before it continues.
     pub barrier: OnceLock<Arc<Barrier>>,
-    /// Runs during the next read of a record.
+    /// Runs during the next read.
     pub during_read: Mutex<Option<Box<dyn FnOnce() + Send>>>,
     /// Whether the engine's own threads have died.
     pub dead: AtomicBool,
     /// Whether scans find damaged blocks.
-    pub is_unreadable: bool,
+    pub is_unreadable: AtomicBool,
     /// The bytes that scans have asked for.
     pub scanned: AtomicUsize,
 }
 
 impl Hook for Faults {
     fn around<T>(&self, call: Call<'_>, run: impl FnOnce() -> Done<T>) -> Done<T> {
+        let during = self.during_read.lock().unwrap().take_if(|_| matches!(call, Call::Get | Call::Scan(_)));
+        if let Some(during) = during {
+            during();
+        }
         match call {
-            Call::Get => {
-                let during = self.during_read.lock().unwrap().take();
-                during.into_iter().for_each(|during| during());
-            }
             Call::Merge => self.barrier.get().into_iter().for_each(|it| _ = (it.wait(), it.wait())),
-            Call::Scan(_) if self.is_unreadable => return Err(StorageError::corrupt("a block")),
+            Call::Scan(_) if self.is_unreadable.load(Ordering::Relaxed) => {
+                return Err(StorageError::corrupt("a block"));
+            }
             Call::Scan(bytes) => _ = self.scanned.fetch_add(bytes, Ordering::Relaxed),
             Call::Check if self.dead.load(Ordering::Relaxed) => {
                 return Err(StorageError::Poisoned { what: "data/1".into() });

@@ -187,7 +187,7 @@ impl MemoryEngine {
             records.into_iter().for_each(|records| also(at, &records.stats));
             (records.map(|records| &records.table), *key)
         });
-        Table::warm(lookups, |_| {});
+        Table::warm(lookups);
     }
 
     /// Changes a slot, and counts its memory.
@@ -233,25 +233,8 @@ impl Engine for MemoryEngine {
             .unwrap_or(Ok(None))
     }
 
-    fn get_within(
-        &self,
-        slot: Slot,
-        key: &[u8],
-        most: usize,
-    ) -> Result<super::Within<Option<Record>>, StorageError> {
-        let read = |parts: codec::Parts<'_>| match parts.value.map_or(0, <[u8]>::len) {
-            bytes if bytes > most => Ok(Err(bytes)),
-            _ => parts.to_record().map(|record| Ok(Some(record))),
-        };
-        self.look(slot, |records| records.parts(key)?.map_or(Ok(Ok(None)), read)).unwrap_or(Ok(Ok(None)))
-    }
-
     fn head(&self, slot: Slot, key: &[u8]) -> Result<Option<codec::Head>, StorageError> {
         self.look(slot, |records| Ok(records.parts(key)?.map(|parts| parts.head()))).unwrap_or(Ok(None))
-    }
-
-    fn warm(&self, keys: &[(Slot, &[u8])]) {
-        self.warm_with(&Vec::from_iter(keys.iter().map(|(slot, key)| (*slot, Hashed::new(key)))), |_, _| {});
     }
 
     fn merge(&self, entries: &[Entry]) -> Result<Vec<Merged>, StorageError> {

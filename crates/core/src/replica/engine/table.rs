@@ -82,31 +82,25 @@ impl Table {
         self.find(key).map(|at| self.cells[at].record())
     }
 
-    /// Brings the memory for these lookups into the processor's cache. `found` gets the position of each lookup that
-    /// will probably find its key.
+    /// Brings the memory for these lookups into the processor's cache.
     ///
     /// A lookup follows five pointers, and waits for the main memory at each. Here each loop takes one step for all
     /// keys, so the processor waits for all of them at once.
-    pub fn warm<'a>(
-        lookups: impl Iterator<Item = (Option<&'a Self>, Hashed<'a>)>,
-        mut found: impl FnMut(usize),
-    ) {
-        let mut lookups = lookups.enumerate().filter_map(|(at, (table, key))| Some((at, table?, key.hash)));
+    pub fn warm<'a>(lookups: impl Iterator<Item = (Option<&'a Self>, Hashed<'a>)>) {
+        let mut lookups = lookups.filter_map(|(table, key)| Some((table?, key.hash)));
         loop {
             let mut tables = SmallVec::<_, WARMED>::new();
-            tables.extend(lookups.by_ref().take(WARMED).inspect(|(_, table, _)| prefetch(*table)));
+            tables.extend(lookups.by_ref().take(WARMED).inspect(|(table, _)| prefetch(*table)));
             let (mut entries, mut cells) = ([None; WARMED], [None; WARMED]);
-            for (entry, (_, table, hash)) in entries.iter_mut().zip(&tables) {
+            for (entry, (table, hash)) in entries.iter_mut().zip(&tables) {
                 *entry = table.index.iter_hash(spread(*hash)).next().inspect(|it| prefetch(*it));
             }
-            for ((cell, entry), (_, table, hash)) in cells.iter_mut().zip(entries).zip(&tables) {
+            for ((cell, entry), (table, hash)) in cells.iter_mut().zip(entries).zip(&tables) {
                 let entry = entry.filter(|entry| entry.hash == *hash);
                 *cell = entry.and_then(|it| table.cells.get(it.at as usize)).inspect(|it| prefetch(*it));
             }
-            for (cell, (at, ..)) in cells.into_iter().zip(&tables) {
-                let Some(Cell(bytes)) = cell else { continue };
+            for Cell(bytes) in cells.into_iter().flatten() {
                 prefetch(&bytes[..bytes.len().min(WARMED_BYTES)]);
-                found(*at);
             }
             if tables.len() < WARMED {
                 return;

@@ -1,4 +1,4 @@
-//! Snapshots of a replica with [logs](crate::sets): its tails drain behind the barrier.
+//! How the tails of the [logs](crate::sets) drain behind a barrier.
 //!
 //! An acknowledged write may be only in the tails of a majority, and a snapshot has only the engine. So a segment is
 //! **spoiled** if a tail had one of its keys, or if one was appended or copied behind the barrier. A snapshot doesn't

@@ -246,7 +246,6 @@ impl<E: BatchEngine> Engine for Buffer<E> {
 
     forward! {
         lagging:
-        warm(keys: &[(Slot, &[u8])]) -> ();
         newest_at_open() -> Stamp;
         needs_sync() -> bool;
         check() -> Result<(), StorageError>;
@@ -260,7 +259,6 @@ impl<E: BatchEngine> Engine for Buffer<E> {
         merge(entries: &[Entry]) -> Result<Vec<Merged>, StorageError>;
         forget(dead: &[Dead]) -> Result<(), StorageError>;
         drop_slot(slot: Slot) -> Result<(), StorageError>;
-        get_within(slot: Slot, key: &[u8], most: usize) -> Result<Within<Option<Record>>, StorageError>;
         sync() -> Result<(), StorageError>;
         batches() -> Batches;
         outline_backward(slot: Slot, from: Bound<&[u8]>, bytes: usize) -> Result<Vec<(Bytes, Record)>, StorageError>;

@@ -127,17 +127,7 @@ fn of_a_write_with_commits_and_copies_each_new_record_is_one_hint() {
         ]));
         node.store.write(changes).unwrap();
         assert_eq!(node.replica.change_log().as_ref().unwrap().end().changes, 2);
-    }
-}
-
-#[test]
-fn only_the_sets_drop_a_slot() {
-    for mut node in Node::of_each_kind() {
-        let slot = Slot { segment: Segment(0), acquired: 0 };
-        node.store
-            .write(vec![Change::Merge(vec![Entry { slot, ..node.entry("k".into(), value(1)) }])])
-            .unwrap();
-        assert_eq!(node.replica.unneeded(&node.replica.layout()), []);
+        assert_eq!(node.replica.copied_keys(), 1);
     }
 }
 

@@ -1,9 +1,8 @@
+use super::answers::RETRY;
 use super::*;
-use crate::request::machine::{LAST_ANSWERS, RETRY};
 use crate::ring::token::Segment;
 use crate::testing::{member, ring_of};
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 const T0: Moment = Duration::ZERO;
 
@@ -105,8 +104,7 @@ fn pages_of_two_epochs_are_not_merged() {
     let dual = Arc::new(ring.dual(&[member(4)], &BTreeSet::new()).unwrap());
     let mut out = Vec::new();
     scan.installed(dual.clone(), T0, &|_| Liveness::Up, &mut out);
-    assert_eq!(out.len(), 3, "a quorum of each set: {out:?}");
-    assert!(out.iter().all(|action| matches!(action, Action::Ask(_, epoch, _) if *epoch == dual.epoch)));
+    assert_eq!(out, Vec::from_iter(asked.iter().map(|owner| Action::Ask(*owner, dual.epoch))));
     answer(&mut scan, asked[1], page(&[("a", 1)], true));
     assert_eq!(done(&scan), None);
     let mut late = Vec::new();

@@ -1,8 +1,8 @@
-//! Which first owners don't coordinate because of their links. Clients, scans and handoff ask those last.
+//! Which first owners don't coordinate because of their links. Clients and scans ask those last.
 //!
-//! Finding them ranks the owners of all segments, which takes milliseconds. The topology of a large ring may change with
-//! each tick, and nodes that are busy with it make further links seem slow. So the result may lag: the larger the ring,
-//! the longer. Requests don't depend on it, because they rank the owners of their own segment.
+//! Finding them ranks the owners of all segments, which takes milliseconds. The topology of a large ring may change
+//! with each tick, and nodes that are busy with it make further links seem slow. So the result may lag: the larger the
+//! ring, the longer. The replica sets don't depend on it.
 
 use super::Topology;
 use crate::ring::layout::Layout;
@@ -41,11 +41,6 @@ impl Reroutes {
         }
         self.changes += u64::from(passed_over != self.passed_over);
         (self.distant, self.passed_over, self.source) = (distant(&passed_over, layout), passed_over, source);
-    }
-
-    /// Whether some link is slow. Otherwise members are passed over only because of a partial partition.
-    pub(crate) fn has_slow_link(&self) -> bool {
-        self.source.as_ref().is_some_and(|(topology, _)| !topology.round_trip().is_zero())
     }
 }
 

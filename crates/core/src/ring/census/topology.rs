@@ -1,12 +1,12 @@
 //! The topology: what slow and broken links mean for requests.
 //!
-//! The owner that reaches a quorum soonest coordinates. The choice is a pure function of the [vitals](super::Vitals),
-//! so all nodes make the same one, and a busy key keeps one coordinator. Owners that are about equally quick keep the
-//! order of the table. A wrong choice only costs time, because any owner may coordinate.
+//! Timeouts allow for the slowest link. Clients and scans avoid a first owner that is far from a quorum. That follows
+//! from the [vitals](super::Vitals) alone, so all nodes give the same advice. Wrong advice only costs time, because any
+//! owner may coordinate. An owner that is passed over also leaves the lead of its sets to the others.
 
-use super::{Census, Copies, Service};
+use super::{Census, Copies};
 use crate::mutants::{Mutant, planted};
-use crate::request::quorum::majority;
+use crate::request::quorum::{Owners, majority};
 use crate::ring::layout::Layout;
 use crate::ring::node::NodeId;
 use crate::ring::token::Segment;
@@ -16,8 +16,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// An owner is passed over if its quorum takes more than twice as long as the best one's, plus this. It is
-/// small, because a write pays that time up to three times, and no link below 10 ms counts anyway.
+/// An owner is passed over if its quorum takes more than twice as long as the best one's, plus this. It is small,
+/// because no link below 10 ms counts anyway.
 const MARGIN: Duration = Duration::from_millis(5);
 
 /// Timeouts allow for round trips up to this. Requests avoid a link that is slower, or fail anyway.
@@ -28,37 +28,6 @@ const LONGEST_ALLOWED: Duration = Duration::from_millis(300);
 pub struct Topology {
     census: Arc<Census>,
     round_trip: Duration,
-}
-
-/// What a topology says about the coordinators of one segment.
-#[derive(Debug)]
-pub(crate) struct Ranking(SmallVec<Rank, 3>);
-
-#[derive(Debug)]
-struct Rank {
-    id: NodeId,
-    /// How well it can serve the segment, if that is in a partial partition.
-    service: Option<Option<Service>>,
-    is_slow: bool,
-    time_to_quorum: Option<Duration>,
-}
-
-impl Ranking {
-    /// Orders coordinators: first by how well they can serve the segment in a partial partition, then by liveness, then
-    /// by speed. Equal ones keep their order.
-    pub(crate) fn sort(&self, coordinators: &mut [NodeId], is_up: impl Fn(NodeId) -> bool) {
-        let key = |id| self.of(id).map(|it| (Reverse(it.service), !is_up(id), it.is_slow));
-        coordinators.sort_by_key(|id| key(*id));
-    }
-
-    /// The [time](Topology::time_to_quorum) of a node; `None` if it is no coordinator.
-    pub(crate) fn time_to_quorum(&self, id: NodeId) -> Option<Option<Duration>> {
-        self.of(id).map(|it| it.time_to_quorum)
-    }
-
-    fn of(&self, id: NodeId) -> Option<&Rank> {
-        self.0.iter().find(|it| it.id == id)
-    }
 }
 
 impl Topology {
@@ -75,11 +44,6 @@ impl Topology {
         }
         let matters = longest.is_some() || census.has_partial_partition();
         matters.then_some(Topology { census: Arc::new(census), round_trip })
-    }
-
-    /// Only its clones have the same one, as long as one of them exists.
-    pub(crate) fn identity(&self) -> *const Census {
-        Arc::as_ptr(&self.census)
     }
 
     /// The round trip for which timeouts have to allow: that of the slowest link, up to a limit.
@@ -116,35 +80,34 @@ impl Topology {
         among(|copies| copies.good).or_else(|| among(|copies| copies.readable))
     }
 
-    /// Compares the coordinators of a segment. One is slow if it takes far longer to reach a quorum than the best one.
-    pub(crate) fn ranking(&self, layout: &Layout, segment: Segment) -> Ranking {
-        let (census, is_partitioned) = (&self.census, self.census.is_partitioned(layout, segment));
-        let rank = |id| Rank {
-            id,
-            service: is_partitioned.then(|| census.view_of(id, layout, segment).map(|it| it.0)),
-            is_slow: false,
-            time_to_quorum: self.time_to_quorum(id, layout, segment),
-        };
-        let mut ranks: SmallVec<_, _> = layout.coordinators(segment).into_iter().map(rank).collect();
-        let able = ranks.iter().filter(|it: &&Rank| census.can_coordinate(it.id));
-        let mut best = able.filter_map(|it| it.time_to_quorum).min();
+    /// Orders the coordinators of a segment: first by how well they can serve it in a partial partition, then by
+    /// liveness, then by speed. One is slow if it takes far longer to reach a quorum than the best one. Equal ones keep
+    /// their order.
+    pub(super) fn ranked(&self, layout: &Layout, segment: Segment) -> Owners {
+        let census = &self.census;
+        let is_partitioned = census.is_partitioned(layout, segment);
+        let mut owners = layout.coordinators(segment);
+        let time = |id: NodeId| self.time_to_quorum(id, layout, segment);
+        let mut best =
+            owners.iter().filter(|id| census.can_coordinate(**id)).filter_map(|id| time(*id)).min();
         if planted(Mutant::SlowOwnerCoordinates) {
             best = None;
         }
-        for Rank { is_slow, time_to_quorum: time, .. } in &mut ranks {
-            *is_slow = best.is_some_and(|best| time.is_none_or(|time| time > 2 * best + MARGIN));
-        }
-        Ranking(ranks)
+        owners.sort_by_cached_key(|id| {
+            let view = is_partitioned.then(|| census.view_of(*id, layout, segment)).flatten();
+            let is_slow = best.is_some_and(|best| time(*id).is_none_or(|time| time > 2 * best + MARGIN));
+            (Reverse(view.map(|(service, _)| service)), !census.answers(*id), is_slow)
+        });
+        owners
     }
 
     /// The first owners that don't coordinate because of their links, each with the number of such segments.
     pub fn passed_over(&self, layout: &Layout) -> BTreeMap<NodeId, usize> {
         let mut passed_over = BTreeMap::new();
         for segment in layout.segments.all() {
-            let mut owners = layout.coordinators(segment);
-            let Some(first) = owners.first().copied().filter(|id| self.census.answers(*id)) else { continue };
-            self.ranking(layout, segment).sort(&mut owners, |id| self.census.answers(id));
-            if owners[0] != first {
+            let first = layout.coordinators(segment).first().copied();
+            let Some(first) = first.filter(|id| self.census.answers(*id)) else { continue };
+            if self.ranked(layout, segment)[0] != first {
                 *passed_over.entry(first).or_default() += 1;
             }
         }
@@ -156,6 +119,7 @@ impl Topology {
 mod tests {
     use super::*;
     use crate::ring::census::Vitals;
+    use crate::ring::census::tests::ring_in_order;
     use crate::ring::probes::LinkReport;
     use crate::testing::ring_of;
 
@@ -170,15 +134,13 @@ mod tests {
         Census { vitals: [1, 2, 3].map(vitals).into(), ..Census::default() }
     }
 
-    fn ranked(census: Census, silent: u128) -> [u128; 3] {
-        let (topology, mut all) = (Topology::of(census).unwrap(), [1, 2, 3].map(NodeId));
-        topology.ranking(&ring_of(3, 3, 8), Segment(0)).sort(&mut all, |id| id.0 != silent);
-        all.map(|id| id.0)
+    fn ranked(census: Census) -> Vec<u128> {
+        Topology::of(census).unwrap().ranked(&ring_in_order(), Segment(0)).iter().map(|id| id.0).collect()
     }
 
     #[test]
     fn an_owner_comes_last_if_its_quorum_takes_far_longer() {
-        let check = |slow: &[_], expected| assert_eq!(ranked(census(slow), 0), expected, "{slow:?}");
+        let check = |slow: &[_], expected: [u128; 3]| assert_eq!(ranked(census(slow)), expected, "{slow:?}");
         check(&[(1, 2, 10), (3, 1, 100)], [2, 3, 1]);
         check(&[(1, 2, 100)], [1, 2, 3]);
         check(&[(1, 2, 200), (1, 3, 200), (2, 3, 98)], [1, 2, 3]);
@@ -187,16 +149,15 @@ mod tests {
 
     #[test]
     fn speed_comes_after_liveness() {
-        let far = || census(&[(2, 1, 100), (3, 1, 100)]);
-        assert_eq!(ranked(far(), 2), [3, 1, 2]);
-        assert_eq!(ranked(far().without([NodeId(2)]), 2), [1, 3, 2], "no quorum is quick without node 2");
+        let far = census(&[(2, 1, 100), (3, 1, 100)]);
+        assert_eq!(ranked(far.without([NodeId(2)])), [1, 3, 2], "no quorum is quick without node 2");
     }
 
     #[test]
     fn a_full_ring_passes_over_a_far_node_too() {
         let mut far = census(&[(2, 1, 100), (3, 1, 100)]);
         far.vitals.values_mut().for_each(|it| it.is_full = true);
-        assert_eq!(ranked(far, 0), [2, 3, 1]);
+        assert_eq!(ranked(far), [2, 3, 1]);
     }
 
     #[test]

@@ -98,17 +98,6 @@ impl Layout {
         Layout { next: Some(Table::new(self.segments.all().map(row).collect())), ..self.clone() }
     }
 
-    /// The same Dual, in which a joining node has the slots of an earlier attempt, see
-    /// [`leftovers`](crate::replica::leftovers).
-    pub fn with_slots(&self, joiner: NodeId, acquired: Epoch) -> Layout {
-        let cell = |cell: &Cell| match self.members[usize::from(cell.member)].id == joiner {
-            true => Cell { acquired, ..*cell },
-            false => *cell,
-        };
-        let rows = self.next.iter().flat_map(Table::rows).map(|row| row.iter().map(cell).collect());
-        Layout { epoch: self.epoch + 1, next: Some(Table::new(rows.collect())), ..self.clone() }
-    }
-
     /// The ReadNew that follows this Dual.
     pub fn read_new(&self) -> Layout {
         assert_eq!(self.phase, Phase::Dual, "a ReadNew follows a Dual");

@@ -4,11 +4,10 @@
 //! too many owners. An ordinary transition follows, because majorities are counted for each owner set.
 //!
 //! With fewer owners, a write that was on a majority may be on a minority of those that stay. So all of them
-//! [gather](Layout::pullers) the segment, and the owners that go [offer](Layout::offers) what only they hold. While a
-//! member is frozen, segments keep their surplus owners. Otherwise that member would block joins and leaves.
+//! [gather](Layout::pullers) the segment, and the owners that go [offer](Layout::offers_any) what only they hold. While
+//! a member is frozen, segments keep their surplus owners. Otherwise that member would block joins and leaves.
 
 use super::{Layout, Phase, Replicas, Standing};
-use crate::mutants::{Mutant, planted};
 use crate::ring::node::NodeId;
 use crate::ring::token::Segment;
 
@@ -33,19 +32,18 @@ impl Layout {
         self.current.rows().map(<[_]>::len).max().filter(|widest| *widest != self.full_row())
     }
 
-    /// Whether a node has to offer its records of a segment to the owners that stay: it leaves the ring in this Dual, or
-    /// is a surplus owner.
-    pub(crate) fn offers(&self, node: NodeId, segment: Segment) -> bool {
-        let owners = self.current.row(segment).len();
-        let has_surplus = self.next_owners(segment).count() < owners && self.replicas.of(owners) < owners;
-        let is_surplus = || self.givers(segment).any(|id| id == node) && !planted(Mutant::SurplusNotOffered);
-        let leaves = self.member(node).is_some_and(|member| member.standing == Standing::Leaving);
-        (leaves && self.current_owners(segment).any(|id| id == node)) || (has_surplus && is_surplus())
-    }
-
-    /// Whether it [offers](Layout::offers) any segment.
+    /// Whether a node has to offer its deferred writes to the owners that stay: it leaves the ring in this Dual, or is
+    /// a surplus owner of some segment.
     pub(crate) fn offers_any(&self, node: NodeId) -> bool {
         self.segments.all().any(|segment| self.offers(node, segment))
+    }
+
+    fn offers(&self, node: NodeId, segment: Segment) -> bool {
+        let owners = self.current.row(segment).len();
+        let has_surplus = self.next_owners(segment).count() < owners && self.replicas.of(owners) < owners;
+        let is_surplus = || self.givers(segment).any(|id| id == node);
+        let leaves = self.member(node).is_some_and(|member| member.standing == Standing::Leaving);
+        (leaves && self.current_owners(segment).any(|id| id == node)) || (has_surplus && is_surplus())
     }
 }
 

@@ -148,8 +148,7 @@ mod tests {
     use crate::ring::layout::{Kind, Replicas};
     use crate::ring::node::RingId;
     use crate::ring::token::SegmentCount;
-    use crate::ring::transition::RingChange;
-    use crate::testing::{member, ring_of};
+    use crate::testing::{member, renewed, ring_of};
     use proptest::prelude::*;
     use std::collections::BTreeSet;
 
@@ -159,7 +158,7 @@ mod tests {
     fn changed(layout: &Layout, choice: u8) -> Option<Layout> {
         let first = layout.ids().take(1).collect();
         match (choice, layout.phase) {
-            (0, _) => RingChange::Renew.apply(layout, NONE),
+            (0, _) => Some(renewed(layout)),
             (1, _) => Some(layout.with_replicas(Replicas::Count(1 + layout.epoch as u16 % 4))),
             (2, _) => layout.forced(RingId(layout.epoch.into()), &first),
             (3..6, Phase::Stable) => layout.dual(&[], &first),
@@ -196,17 +195,17 @@ mod tests {
     }
 
     #[test]
-    fn only_a_store_of_a_program_with_logs_is_founded_with_stays() {
+    fn only_a_store_is_founded_with_stays() {
         let has_logs = |kind| {
             Layout::first(RingId(1), "r".into(), kind, Replicas::All, SegmentCount::DEFAULT, member(1))
                 .has_logs()
         };
-        assert_eq!([Kind::Store, Kind::Location].map(has_logs), [crate::USES_LOG, false]);
+        assert_eq!([Kind::Store, Kind::Location].map(has_logs), [true, false]);
     }
 
     #[test]
     fn stays_that_do_not_fit_their_layout_are_refused() {
-        let good = ring_of(3, 3, 2).beginning_logs().dual(&[member(4)], NONE).unwrap().read_new();
+        let good = ring_of(3, 3, 2).dual(&[member(4)], NONE).unwrap().read_new();
         let check = |spoil: &dyn Fn(&mut Stays)| {
             let mut bad = good.clone();
             spoil(bad.stays.as_mut().unwrap());

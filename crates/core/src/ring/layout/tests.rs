@@ -167,7 +167,9 @@ fn a_forced_removal_keeps_the_owners_that_answer_reads() {
         }
     };
     check(&dual, &[1, 3, 4], &[1, 3]);
-    check(&dual.read_new(), &[1, 3, 4], &[3, 4]);
+    check(&Layout { kind: Kind::Location, stays: None, ..dual.read_new() }, &[1, 3, 4], &[3, 4]);
+    // A new replica set may still lack records of the old one.
+    check(&dual.read_new(), &[1, 3, 4], &[1, 3, 4]);
     // If no owner that answers reads remains, those in the other table keep the segment.
     check(&dual, &[4, 5], &[4, 5]);
     check(&dual.read_new(), &[1], &[1]);

@@ -1,18 +1,8 @@
 use super::*;
 use crate::ring::layout::Kind;
-use crate::ring::protocol::{COLLECTIONS, CONDITIONAL_WRITES, Protocols, TRANSACTIONS, USERS};
-use crate::testing;
+use crate::ring::protocol::LOGS;
+use crate::testing::{member, of_earlier_release, renewed, ring_of};
 use std::collections::BTreeMap;
-
-/// A node of this program.
-fn member(id: u128) -> Member {
-    Member { protocols: Protocols::OWN, ..testing::member(id) }
-}
-
-/// A ring that uses the newest version, so that its members propose nothing by themselves.
-fn ring_of(count: u128, replicas: u16, segments: u64) -> Layout {
-    testing::ring_of(count, replicas, segments).speaking(COLLECTIONS)
-}
 
 fn answer_calls(node: &mut Membership, now: Moment) {
     for (voter, joiner) in node.due_calls(now, &|_| Liveness::Up) {
@@ -157,7 +147,7 @@ fn a_new_claimant_does_not_abort_a_change_that_makes_progress() {
 fn a_new_claimant_waits_for_the_records_of_a_leaving_node() {
     // Node 1 gains no segments, so the change goes on while it is down.
     let [leaver, frozen] = [4, 1].map(|id| BTreeSet::from([NodeId(id)]));
-    let dual = ring_of(4, 2, 8).dual_around(&[], &leaver, &frozen).unwrap();
+    let dual = ring_of(4, 3, 8).dual_around(&[], &leaver, &frozen).unwrap();
     let stays = Report { installed: dual.epoch, ..Report::default() };
     let synced = Report { synced: dual.epoch, ..stays.clone() };
     let offers = |ms| Report { leaving: true, progress: ms, ..stays.clone() };
@@ -172,33 +162,19 @@ fn a_new_claimant_waits_for_the_records_of_a_leaving_node() {
 }
 
 #[test]
-fn a_member_that_is_restarted_with_another_program_is_listed_anew_unless_that_is_too_old() {
-    // What happens if all members of the ring are listed with the version `used`, and one of them now speaks `newest`.
-    let check = |used: u32, newest: u32, expected: (bool, bool)| {
-        let (mut ring, up) = (ring_of(3, 3, 8), &|_| Liveness::Up);
-        ring.members.iter_mut().for_each(|member| member.protocols.newest = used);
-        // A store would propose transactions.
-        ring.kind = Kind::Location;
+fn a_member_that_is_restarted_with_another_program_only_gets_the_layout() {
+    for newest in [LOGS - 1, LOGS + 1] {
+        let (ring, up) = (ring_of(3, 3, 8), &|_| Liveness::Up);
         let mut node = Membership::new(NodeId(1), Arc::new(ring), Vote::default(), Patience::default());
         for id in [2, 3] {
             node.handle(NodeId(id), Message::Report(Report::default()), Duration::ZERO, up);
         }
         let second = Member { protocols: Protocols { oldest: 0, newest }, ..member(2) };
         let said = node.handle(NodeId(2), Message::Join(second), Duration::ZERO, up);
-        let told = said.iter().any(|output| matches!(output, Output::Send(NodeId(2), Message::Install(_))));
+        std::assert_matches!(said[..], [Output::Send(NodeId(2), Message::Install(_))], "{newest}");
         let later: Vec<Output> = (0..5).flat_map(|s| node.tick(Duration::from_secs(s), up)).collect();
-        let proposes = later.iter().any(|output| matches!(output, Output::Send(_, Message::Prepare { .. })));
-        assert_eq!((told, proposes), expected, "{used} {newest}");
-    };
-    let (gets_the_layout, is_listed_anew) = ((true, false), (false, true));
-    check(USERS, USERS - 1, gets_the_layout);
-    check(USERS, USERS + 1, gets_the_layout);
-    check(0, USERS, is_listed_anew);
-    check(CONDITIONAL_WRITES, USERS, gets_the_layout);
-    check(USERS, TRANSACTIONS, gets_the_layout);
-    check(TRANSACTIONS, USERS, gets_the_layout);
-    check(TRANSACTIONS, COLLECTIONS, gets_the_layout);
-    check(COLLECTIONS, TRANSACTIONS, gets_the_layout);
+        assert_eq!(later, [], "{newest}");
+    }
 }
 
 #[test]
@@ -228,79 +204,13 @@ fn other_users_are_agreed_on_in_every_phase() {
 }
 
 #[test]
-fn any_voter_of_a_store_proposes_transactions_in_every_phase() {
-    let stable = testing::ring_of(3, 3, 8);
-    let dual = stable.dual(&[testing::member(9)], &BTreeSet::new()).unwrap();
-    for layout in [stable, dual.read_new(), dual] {
-        let mut second = StandIn::new(layout.clone());
-        let changes = second.run(0, 1, &|_| Vec::new());
-        let next = changes[0].apply(&layout, &BTreeSet::new()).unwrap();
-        assert!(next.speaks(TRANSACTIONS) && next.phase == layout.phase && next.next == layout.next);
-        second.node.installed(Arc::new(next), Duration::from_secs(1));
-        assert_eq!(second.run(1, 5, &|_| Vec::new()), []);
-    }
-}
-
-#[test]
-fn a_ring_of_the_location_service_gets_no_transactions() {
-    let ring = Layout { kind: Kind::Location, ..testing::ring_of(3, 3, 8) };
-    assert_eq!(StandIn::new(ring).run(0, 5, &|_| Vec::new()), []);
-}
-
-#[test]
-fn a_voter_proposes_no_transactions_while_another_node_proposes() {
-    let ring = testing::ring_of(3, 3, 8);
-    let prepare = Message::Prepare { target: ring.epoch + 1, ballot: Ballot::new(1, NodeId(3)) };
+fn a_ring_of_the_location_service_keeps_its_version() {
+    let ring = Layout { kind: Kind::Location, ..of_earlier_release(ring_of(3, 3, 8)) };
+    let report = Report { installed: ring.epoch, newest_protocol: LOGS, ..Report::default() };
     let mut second = StandIn::new(ring);
-    second.node.handle(NodeId(3), prepare, Moment::ZERO, &|_| Liveness::Up);
-    assert_eq!(second.run(0, 3, &|_| Vec::new()), []);
-    assert_eq!(second.run(3, 4, &|_| Vec::new())[0], RingChange::Speak(TRANSACTIONS));
-}
-
-/// A claimant of a store of 0.7.0, which has heard what these members speak. Returns the version that it proposes at
-/// this second.
-fn proposed_version(ring: &Layout, reports: &[(u128, u32)], second: u64, view: View) -> Option<u32> {
-    let mut claimant =
-        Membership::new(NodeId(1), Arc::new(ring.clone()), Vote::default(), Patience::default());
-    for &(id, newest_protocol) in reports {
-        let report = Report { installed: ring.epoch, newest_protocol, ..Report::default() };
-        claimant.handle(NodeId(id), Message::Report(report), Moment::ZERO, view);
-    }
-    claimant.tick(Moment::ZERO, view);
-    claimant.attempt = None;
-    claimant.tick(Moment::from_secs(second), view);
-    match claimant.attempt?.change {
-        RingChange::Speak(version) => Some(version),
-        _ => None,
-    }
-}
-
-#[test]
-fn a_store_gets_collections_only_while_every_member_reports_them() {
-    let ring = testing::ring_of(3, 3, 8).speaking(TRANSACTIONS);
-    let up: View = &|_| Liveness::Up;
-    let upgraded = [(2, COLLECTIONS), (3, COLLECTIONS)];
-    assert_eq!(proposed_version(&ring, &upgraded, 1, up), Some(COLLECTIONS));
-    assert_eq!(proposed_version(&ring, &[(2, COLLECTIONS), (3, 0)], 1, up), None, "node 3 is old");
-    assert_eq!(proposed_version(&ring, &upgraded[..1], 4, up), None, "node 3 is silent");
-    assert_eq!(proposed_version(&ring, &upgraded, 4, up), None, "the reports have expired");
-    let went_back = [(3, COLLECTIONS), (3, 0), (2, COLLECTIONS)];
-    assert_eq!(proposed_version(&ring, &went_back, 1, up), None);
-    for liveness in [Liveness::Suspect, Liveness::Down] {
-        let view: View = &|id| if id.0 == 3 { liveness } else { Liveness::Up };
-        assert_eq!(proposed_version(&ring, &upgraded, 1, view), None, "{liveness:?}");
-    }
-    let locations = Layout { kind: Kind::Location, ..ring };
-    assert_eq!(proposed_version(&locations, &upgraded, 1, up), None);
-}
-
-#[test]
-fn a_joining_node_has_to_report_collections_too() {
-    let dual = testing::ring_of(2, 3, 8).dual(&[testing::member(9)], &BTreeSet::new()).unwrap();
-    let dual = dual.speaking(TRANSACTIONS);
-    let with_joiner =
-        |newest| proposed_version(&dual, &[(2, COLLECTIONS), (9, newest)], 1, &|_| Liveness::Up);
-    assert_eq!([0, COLLECTIONS].map(with_joiner), [None, Some(COLLECTIONS)]);
+    second.first_is_down = true;
+    second.node.ask_seat(member(2));
+    assert_eq!(second.run(0, 10, &|_| vec![(3, report.clone())]), []);
 }
 
 #[test]
@@ -317,8 +227,8 @@ fn replicas_are_not_proposed_for_members_that_were_not_checked() {
 
 #[test]
 fn an_older_node_that_asked_to_join_before_the_ring_got_a_version_stays_out() {
-    let ring = testing::ring_of(3, 3, 8);
-    let (raised, up): (_, View) = (Arc::new(ring.speaking(TRANSACTIONS)), &|_| Liveness::Up);
+    let ring = ring_of(3, 3, 8);
+    let (raised, up): (_, View) = (Arc::new(ring.speaking(LOGS + 1)), &|_| Liveness::Up);
     let mut claimant = Membership::new(NodeId(1), Arc::new(ring), Vote::default(), Patience::default());
     let asks = |claimant: &mut Membership, from: u128, protocols: Protocols| {
         claimant.handle(NodeId(from), Message::Join(Member { protocols, ..member(9) }), Duration::ZERO, up);
@@ -326,12 +236,11 @@ fn an_older_node_that_asked_to_join_before_the_ring_got_a_version_stays_out() {
         let admitted = claimant.planner.joins.admitted(&claimant.layout, Duration::ZERO, up);
         admitted.first().map(|join| join.member.protocols.newest)
     };
-    let older = Protocols { oldest: 0, newest: USERS };
-    assert_eq!(asks(&mut claimant, 9, older), Some(CONDITIONAL_WRITES));
+    assert_eq!(asks(&mut claimant, 9, Protocols::OWN), Some(LOGS));
     claimant.installed(raised, Duration::ZERO);
     // Node 2 still has the earlier layout, and passes the request on.
-    assert_eq!(asks(&mut claimant, 2, older), None);
-    assert_eq!(asks(&mut claimant, 9, Protocols::OWN), Some(TRANSACTIONS));
+    assert_eq!(asks(&mut claimant, 2, Protocols::OWN), None);
+    assert_eq!(asks(&mut claimant, 9, Protocols { oldest: 0, newest: LOGS + 1 }), Some(LOGS + 1));
 }
 
 #[test]
@@ -352,7 +261,7 @@ fn a_node_misses_a_layout_while_members_keep_mentioning_it() {
     assert!(misses(&mut node, 1, Some(1)));
     assert!(!misses(&mut node, 5, None));
     assert!(misses(&mut node, 6, Some(1)));
-    node.installed(Arc::new(ring.collecting()), Duration::from_secs(26));
+    node.installed(Arc::new(renewed(&ring)), Duration::from_secs(26));
     assert!(!node.misses_layout());
 }
 
@@ -387,7 +296,7 @@ fn a_replacement_joins_only_if_a_majority_considers_its_predecessor_down() {
 
 #[test]
 fn a_new_owner_reports_its_arrivals_until_the_next_layout() {
-    let dual = ring_of(3, 3, 8).beginning_logs().dual(&[member(4)], &BTreeSet::new()).unwrap();
+    let dual = ring_of(3, 3, 8).dual(&[member(4)], &BTreeSet::new()).unwrap();
     let read_new = Arc::new(dual.read_new());
     let mut node = Membership::new(NodeId(4), read_new.clone(), Vote::default(), Patience::default());
     node.pull_ended(read_new.epoch, true);
@@ -395,12 +304,4 @@ fn a_new_owner_reports_its_arrivals_until_the_next_layout() {
         let sent = node.tick(Duration::from_secs(seconds), &|_| Liveness::Up);
         std::assert_matches!(&sent[..], [Output::Send(_, Message::Report(said))] if said.synced == read_new.epoch);
     }
-}
-
-#[test]
-fn a_joiner_of_a_ring_with_logs_does_not_resume_an_earlier_attempt() {
-    let dual = Arc::new(ring_of(3, 3, 8).beginning_logs().dual(&[member(4)], &BTreeSet::new()).unwrap());
-    let mut node = Membership::new(NodeId(4), dual.clone(), Vote::default(), Patience::default());
-    node.needs_layout(Some((dual.epoch, RingChange::Resume(NodeId(4), 1))));
-    assert_eq!(node.own_change(Moment::ZERO), None);
 }

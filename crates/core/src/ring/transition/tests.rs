@@ -25,45 +25,6 @@ fn nodes_that_join_together_share_one_transition() {
 }
 
 #[test]
-fn tombstones_are_collected_regularly_while_all_members_are_up() {
-    let ring = ring_of(3, 3, 8);
-    let check = |at: f64, reports: [Report; 3], liveness: &dyn Fn(NodeId) -> Liveness, expected: bool| {
-        let mut planner = ChangePlanner::new(Patience::default());
-        for (id, report) in (1..).map(NodeId).zip(reports) {
-            planner.hear_report(id, report, secs(at));
-        }
-        assert_eq!(planner.next(&ring, secs(at), liveness), expected.then_some(RingChange::Collect));
-        planner
-    };
-    let plain = || report(ring.epoch, 0);
-    let found = || Report { found: Found::All, ..plain() };
-    let full = || Report { found: Found::Full, ..plain() };
-    check(3600.0, [plain(), found(), plain()], UP, true);
-    check(3600.0, [plain(), plain(), plain()], UP, false);
-    check(359.0, [plain(), found(), plain()], UP, false);
-    check(360.0, [plain(), found(), plain()], UP, true);
-    check(59.0, [found(), full(), plain()], UP, false);
-    check(60.0, [found(), full(), plain()], UP, true);
-    check(3600.0, [plain(), found(), report(ring.epoch - 1, 0)], UP, false);
-    for away in [Liveness::Down, Liveness::Suspect] {
-        let away: &dyn Fn(NodeId) -> Liveness = &|id| if id.0 == 3 { away } else { Liveness::Up };
-        check(3600.0, [plain(), found(), plain()], away, false);
-    }
-    let mut planner = check(3600.0, [plain(), found(), plain()], UP, true);
-    let collecting = RingChange::Collect.apply(&ring, &BTreeSet::new()).unwrap();
-    assert_eq!(collecting, ring.collecting());
-    assert_eq!(RingChange::Collect.apply(&ring, &BTreeSet::from([NodeId(3)])), None);
-    planner.installed(&ring, &collecting, secs(3601.0));
-    for (at, expected) in [(7200.0, None), (7201.0, Some(RingChange::Collect))] {
-        let again = Report { found: Found::All, ..report(collecting.epoch, 0) };
-        (1..=3).for_each(|id| planner.hear_report(NodeId(id), again.clone(), secs(at)));
-        assert_eq!(planner.next(&collecting, secs(at), UP), expected);
-    }
-    planner.hear_join(member(9), secs(7201.0));
-    assert_eq!(planner.next(&collecting, secs(7201.1), UP), None, "joins go first");
-}
-
-#[test]
 fn a_dual_ends_when_its_pullers_have_synced_this_epoch() {
     let mut planner = ChangePlanner::new(Patience::default());
     let dual = ring_of(3, 3, 8).dual(&[member(4)], &BTreeSet::new()).unwrap();
@@ -140,9 +101,9 @@ fn a_leaver_that_is_up_is_awaited_even_without_a_report() {
 }
 
 #[test]
-fn a_read_new_ends_when_no_old_read_can_succeed() {
+fn a_read_new_of_locations_ends_when_no_old_read_can_succeed() {
     let mut planner = ChangePlanner::new(Patience::default());
-    let read_new = ring_of(3, 3, 8).dual(&[member(4)], &BTreeSet::new()).unwrap().read_new();
+    let read_new = locations(3, 3).dual(&[member(4)], &BTreeSet::new()).unwrap().read_new();
     planner.hear_report(NodeId(1), report(read_new.epoch, 0), secs(1.0));
     assert_eq!(planner.next(&read_new, secs(1.0), UP), None);
     planner.hear_report(NodeId(3), report(read_new.epoch - 1, 0), secs(1.0));
@@ -204,10 +165,9 @@ fn balanced(ring: &Layout, liveness: &dyn Fn(NodeId) -> Liveness) -> Option<Layo
 
 #[test]
 fn segments_with_too_few_owners_get_more_even_while_a_member_is_in_trouble() {
-    let ring = ring_of(6, 3, 32).forced(RingId(2), &BTreeSet::from([NodeId(6)])).unwrap();
-    let full = balanced(&ring, UP).unwrap().read_new().settled();
-    assert_eq!((full.short(), balanced(&full, UP)), (0, None));
-    for state in [Liveness::Suspect, Liveness::Down] {
+    let check = |ring: Layout, state: Liveness| {
+        let full = balanced(&ring, UP).unwrap().read_new().settled();
+        assert_eq!((full.short(), balanced(&full, UP)), (0, None));
         let liveness: &dyn Fn(NodeId) -> Liveness = &|id| if id.0 == 3 { state } else { Liveness::Up };
         let dual = balanced(&ring, liveness).unwrap();
         assert!(!dual.all_pullers().contains(&NodeId(3)), "{state:?}");
@@ -215,7 +175,12 @@ fn segments_with_too_few_owners_get_more_even_while_a_member_is_in_trouble() {
         assert_eq!(balanced(&around, liveness), None, "no more is possible without it");
         let all = balanced(&around, UP).unwrap().read_new().settled();
         assert_eq!((all.short(), balanced(&all, UP)), (0, None));
-    }
+    };
+    let short = |replicas| ring_of(6, replicas, 32).forced(RingId(2), &[NodeId(6)].into()).unwrap();
+    check(short(3), Liveness::Suspect);
+    check(short(4), Liveness::Down);
+    check(Layout { kind: Kind::Location, stays: None, ..short(3) }, Liveness::Down);
+    assert_eq!(balanced(&short(3), &down(&[3])), None, "a set of two can't move while one owner is down");
 }
 
 fn down(ids: &'static [u128]) -> impl Fn(NodeId) -> Liveness {
@@ -333,23 +298,6 @@ fn a_full_member_gives_up_segments_that_would_have_no_quorum_without_a_leaver() 
 }
 
 #[test]
-fn a_leave_that_waits_for_space_delays_no_collection() {
-    let (ring, mut planner) = (ring_of(3, 3, 16), ChangePlanner::new(Patience::default()));
-    let change = [3600.0, 3600.5].into_iter().find_map(|at| {
-        for id in ring.ids() {
-            let (leaving, full) = (id.0 == 2, id.0 == 3);
-            planner.hear_report(
-                id,
-                Report { leaving, full, found: Found::All, ..report(ring.epoch, 0) },
-                secs(at),
-            );
-        }
-        planner.next(&ring, secs(at), UP)
-    });
-    assert_eq!(change, Some(RingChange::Collect));
-}
-
-#[test]
 fn an_impossible_leave_delays_no_join() {
     // Node 3 is full, so two nodes can't take over the segments of three.
     let ring = ring_of(3, 3, 16);
@@ -445,7 +393,7 @@ fn a_member_gets_the_zone_and_the_weight_that_it_asks_for() {
 
 /// A ring of location nodes that has not heard yet whether they keep data.
 fn locations(members: u128, replicas: u16) -> Layout {
-    Layout { kind: Kind::Location, ..ring_of(members, replicas, 16) }
+    Layout { kind: Kind::Location, stays: None, ..ring_of(members, replicas, 16) }
 }
 
 fn no_data(layout: &Layout) -> Report {
@@ -528,8 +476,8 @@ fn a_restarted_process_joins_a_ring_without_data_only_in_place_of_its_former_sel
 }
 
 #[test]
-fn a_read_new_with_logs_ends_when_a_majority_of_each_new_set_has_synced_it() {
-    let ring = ring_of(3, 3, 8).beginning_logs();
+fn a_read_new_of_a_store_ends_when_a_majority_of_each_new_set_has_synced_it() {
+    let ring = ring_of(3, 3, 8);
     let read_new = ring.dual(&[member(4)], &[NodeId(1)].into()).unwrap().read_new();
     let settles = |synced: [Epoch; 4]| {
         let mut planner = ChangePlanner::new(Patience::default());
@@ -544,12 +492,4 @@ fn a_read_new_with_logs_ends_when_a_majority_of_each_new_set_has_synced_it() {
     assert!(!settles([now, 0, 0, now]), "the node that leaves is in no new set");
     assert_eq!([1, 2, 3, 4].map(|id| read_new.awaits_gathering(NodeId(id))), [false, true, true, true]);
     assert!(!Layout { stays: None, ..read_new }.awaits_gathering(NodeId(4)));
-}
-
-#[test]
-fn a_ring_with_logs_needs_no_collecting_layout() {
-    let ring = ring_of(1, 3, 8).beginning_logs();
-    let mut planner = ChangePlanner::new(Patience::default());
-    planner.hear_report(NodeId(1), Report { found: Found::Full, ..report(ring.epoch, 0) }, secs(3600.0));
-    assert_eq!(planner.next(&ring, secs(3600.0), UP), None);
 }

@@ -1,7 +1,7 @@
 //! Checks: what a node makes sure of before a copy is deleted that may be the last good one.
 //!
-//! - In a Dual that leaves a segment with fewer owners, those that stay **mend** their damaged values. They ask all other
-//!   owners for each. The Dual waits for that.
+//! - In a Dual that leaves a segment with fewer owners, those that stay **mend** their damaged values. They ask all
+//!   other owners for each. The Dual waits for that.
 //! - A full node can't heal while its damaged files take the space. It **probes** whether enough other owners have each
 //!   segment that it has lost. Only then does it delete these files.
 

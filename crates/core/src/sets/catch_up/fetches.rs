@@ -27,8 +27,8 @@ use crate::sets::data::Data;
 use crate::sets::outbox::Outbox;
 use crate::sets::replica::Replica;
 use crate::sets::{
-    Body, Config, Fetch, FetchId, Fetched, Key, Now, Partition, Placement, Reach, Scope, Set, SetId, Store,
-    floors,
+    Body, Config, Coverage, Fetch, FetchId, Fetched, Key, Now, Partition, Placement, Reach, Scope, Set,
+    SetId, Store, floors,
 };
 use bytes::Bytes;
 use std::collections::btree_map::Entry;
@@ -89,6 +89,8 @@ struct Running {
     partition: Partition,
     scope: Scope,
     floor: Stamp,
+    /// Whether the asker's own copy is [salvaged](Coverage::Salvaged).
+    is_salvaged: bool,
     /// The set that serves the partition, and the one that has served it before, if that is still needed.
     own: Asked,
     old: Option<Asked>,
@@ -201,6 +203,7 @@ impl Fetches {
             partition,
             scope,
             floor,
+            is_salvaged: data.holding(partition).coverage == Coverage::Salvaged,
             own,
             old,
             records: Vec::new(),
@@ -291,6 +294,7 @@ impl Fetches {
         outbox: &mut Outbox,
         now: &Now<'_>,
     ) -> Vec<Page> {
+        self.note_lost_keys(active, data);
         let mut pages = Vec::new();
         for id in std::mem::take(&mut self.answered) {
             let Entry::Occupied(mut entry) = self.running.entry(id) else { continue };
@@ -331,6 +335,19 @@ impl Fetches {
             pages.extend(self.end(running, reach, data));
         }
         pages
+    }
+
+    /// Finds the keys whose fetches have heard all owners that are up, and have got no good copy.
+    fn note_lost_keys<S: Store>(&self, active: &mut BTreeSet<SetId>, data: &mut Data<S>) {
+        data.lost_keys.clear();
+        for (id, running) in &self.running {
+            if let Scope::Key(key) = &running.scope
+                && running.is_in_vain(self.me, &self.down, data.placement())
+            {
+                data.lost_keys.insert(key.clone());
+                active.extend(self.answered.contains(id).then(|| running.own.set.id()));
+            }
+        }
     }
 
     fn end<S: Store>(&mut self, running: Running, reach: Reach, data: &mut Data<S>) -> Option<Page> {
@@ -386,6 +403,10 @@ impl Running {
             }
             Purpose::Probe => return self.own.has_overlap().then_some(Reach::End),
         }
+        // A salvaged copy may lack any record, so a better one has to be awaited.
+        if self.is_salvaged && self.own.complete.is_none() && !self.own.has_heard_others(me, is_needed) {
+            return None;
+        }
         // The only owner has skipped nothing. Its copy may be lost, but only from before the move.
         let is_only_owner = self.old.is_some() && self.own.set.nodes() == [me];
         let own = if is_only_owner { Reach::End } else { self.own.reach(is_needed)? };
@@ -393,6 +414,15 @@ impl Running {
             Some(old) if self.own.complete.is_none() => Some(own.min(old.reach(is_needed)?)),
             _ => Some(own),
         }
+    }
+
+    /// Whether it is for requests, and all owners that are up have answered without ending it.
+    fn is_in_vain(&self, me: NodeId, down: &BTreeSet<NodeId>, placement: &Placement) -> bool {
+        let has_heard_all = |asked: &Asked| asked.has_heard_all(|node| !down.contains(&node));
+        self.purpose == Purpose::Exact
+            && has_heard_all(&self.own)
+            && self.old.iter().all(has_heard_all)
+            && self.reach(me, down, placement).is_none()
     }
 
     /// Whether a fetch that needs all owners also waits for this one, which is down.
@@ -462,6 +492,12 @@ impl Asked {
         let has_answered =
             |node: &NodeId| self.answers.contains_key(node) || self.without_copy.contains(node);
         self.set.nodes().iter().all(|node| has_answered(node) || !is_needed(*node))
+    }
+
+    /// Whether all needed owners have answered, and at least one beside the asker if there is any.
+    fn has_heard_others(&self, me: NodeId, is_needed: impl Fn(NodeId) -> bool) -> bool {
+        let has_heard_one = self.answers.keys().chain(&self.without_copy).any(|node| *node != me);
+        self.has_heard_all(is_needed) && (has_heard_one || self.set.nodes() == [me])
     }
 
     fn reach(&self, is_needed: impl Fn(NodeId) -> bool) -> Option<Reach> {

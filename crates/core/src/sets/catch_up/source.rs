@@ -5,6 +5,7 @@ use crate::record::Record;
 use crate::record::clock::Stamp;
 use crate::replica::digest::fingerprint;
 use crate::replica::engine::{Engine, StorageError, codec};
+use crate::ring::layout::Phase;
 use crate::ring::node::NodeId;
 use crate::ring::token::{Slot, Token};
 use crate::sets::data::Data;
@@ -16,7 +17,9 @@ use std::ops::Bound;
 type Records = Vec<(Bytes, Record)>;
 
 /// The answer of an owner whose replica `has_reached` the fetch's proof, or has not. `None` if the asker has to catch
-/// up first. A node that asks itself needs no records, and only counts.
+/// up first, or to wait for a read error that may pass.
+///
+/// A node that asks itself needs no records, and only counts.
 pub(crate) fn answer<S: Store>(
     fetch: &Fetch,
     asker: NodeId,
@@ -56,8 +59,19 @@ pub(crate) fn answer<S: Store>(
             missing_records(engine, slot, (after, until), fingerprints, page_bytes)?
         }
     };
+    // After the move, this node would delete a value that may be whole.
+    if has_damaged_value(&records) && engine.may_recover() && gives_up(fetch.partition, replica.me, data) {
+        return Ok(None);
+    }
     let is_complete = is_complete && !has_damaged_value(&records);
     Ok(Some(Body::Fetched(Fetched { id: fetch.id, is_complete, records, reach })))
+}
+
+/// Whether the present Dual plans to take a partition from this node.
+fn gives_up<S: Store>(partition: Partition, me: NodeId, data: &Data<S>) -> bool {
+    let Partition::Segment(segment) = partition else { return false };
+    let layout = data.placement().layout();
+    layout.phase == Phase::Dual && layout.next_owners(segment).all(|owner| owner != me)
 }
 
 pub(crate) fn has_damaged_value(records: &[(Bytes, Record)]) -> bool {

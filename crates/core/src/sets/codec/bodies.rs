@@ -2,7 +2,6 @@
 
 use crate::log::{self, Append, Checkpoint, Entry, Prepare, Promise, ReadIndex, Round, Suffix};
 use crate::record::{MAX_KEY_BYTES, Record};
-use crate::replica::batch::LARGE;
 use crate::replica::digest::Digest;
 use crate::replica::engine::codec;
 use crate::sets::store::encoding::{decode_command, put_command};
@@ -199,8 +198,11 @@ impl<K: Part + Ord, V: Part> Part for BTreeMap<K, V> {
     }
 }
 
+/// A longer value isn't copied out of its message. A shorter one would keep much more memory alive than it needs.
+pub(super) const MAX_COPIED_BYTES: usize = 12 << 10;
+
 /// A list of bytes. Only a large one shares the memory of the input.
 fn get_bytes(from: &mut Bytes) -> Result<Bytes, Malformed> {
     let bytes = take(get_length(from)?, from)?;
-    Ok(if bytes.len() > LARGE { bytes } else { Bytes::copy_from_slice(&bytes) })
+    Ok(if bytes.len() > MAX_COPIED_BYTES { bytes } else { Bytes::copy_from_slice(&bytes) })
 }

@@ -1,8 +1,8 @@
 //! The encoding of [messages](Message) between nodes, and of the promises in a node's vault.
 //!
-//! Commands, tenures, histories and numbers have the same bytes as on disk, which `store::encoding` describes. A message
-//! is its epoch, its set's id, the list of that set's nodes, and its body. An enum is a byte for its kind, and then its
-//! fields. `bodies` has the numbers of the kinds and the order of the fields.
+//! Commands, tenures, histories and numbers have the same bytes as on disk, which `store::encoding` describes. A
+//! message is its epoch, its set's id, the list of that set's nodes, and its body. An enum is a byte for its kind, and
+//! then its fields. `bodies` has the numbers of the kinds and the order of the fields.
 //!
 //! Messages come from outside. So [`decode`] allocates at most a fixed multiple of its input, computes the tokens of
 //! keys itself, and refuses what `checks` finds wrong. It can't see whether a message fits the receiver's log. The sets

@@ -1,7 +1,7 @@
+use super::bodies::MAX_COPIED_BYTES;
 use super::*;
 use crate::log::{History, Position, Suffix};
 use crate::record::{MAX_KEY_BYTES, MAX_STORED_BYTES, Version};
-use crate::replica::batch::LARGE;
 use crate::ring::layout::Layout;
 use crate::ring::token::Segment;
 use crate::sets::{Action, Command, Reach, Writes};
@@ -98,7 +98,7 @@ fn each_kind_survives_its_encoding_and_a_shorter_or_longer_one_is_refused() {
 
 #[test]
 fn only_large_values_share_the_memory_of_their_frame() {
-    for (value_bytes, is_shared) in [(100, false), (LARGE + 1, true)] {
+    for (value_bytes, is_shared) in [(100, false), (MAX_COPIED_BYTES + 1, true)] {
         for sample in [samples::append, samples::fetched] {
             let frame = encoded(&sample(&RING, vec![record("k", value_bytes)]));
             let message = decoded(frame.clone()).unwrap();

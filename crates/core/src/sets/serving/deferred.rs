@@ -157,7 +157,6 @@ impl<T> Backlog<T> {
         &mut self,
         key: &Key,
         edit: &Edit,
-        floor: Option<Stamp>,
         replicas: &BTreeMap<SetId, Replica>,
         data: &mut Data<S>,
         now: &Now<'_>,
@@ -176,14 +175,8 @@ impl<T> Backlog<T> {
         let record = change::Change { condition: None, edit: edit.clone() }
             .apply(None, version, now.time)
             .expect("it needs no record");
-        let floor = floor.filter(|_| !planted(Mutant::DeferredRepeatIgnoresFloor)).unwrap_or(Stamp::MAX);
-        let write = Deferred {
-            key: key.name.clone(),
-            record,
-            committed: committed.min(floor),
-            uncommitted: uncommitted
-                .filter(|version| version.hlc <= floor && !planted(Mutant::DeferredIgnoresTail)),
-        };
+        let uncommitted = uncommitted.filter(|_| !planted(Mutant::DeferredIgnoresTail));
+        let write = Deferred { key: key.name.clone(), record, committed, uncommitted };
         let slot = deferred_slot(key.segment);
         if data.engine()?.head(slot, &key.name)?.is_none() {
             *self.counts.entry(key.segment).or_default() += 1;

@@ -50,8 +50,8 @@ pub(crate) struct Draft<'a, S> {
     missing: Vec<Key>,
     /// The keys whose replacements wait.
     replacing: QuickSet<Bytes>,
-    /// Whether the present request waits for good copies of damaged values.
-    is_patient: bool,
+    /// The [patience](Request::patience) of the present request.
+    patience: Moment,
     /// The last entry that the present request has seen.
     seen: Option<Position>,
 }
@@ -106,7 +106,7 @@ impl<'a, S: Store> Draft<'a, S> {
             receipts: Vec::new(),
             missing: Vec::new(),
             replacing: QuickSet::default(),
-            is_patient: true,
+            patience: Moment::MAX,
             seen: None,
         }
     }
@@ -115,7 +115,7 @@ impl<'a, S: Store> Draft<'a, S> {
     /// move.
     pub(crate) fn evaluate(&mut self, request: &Request) -> Result<Option<Evaluation>, StorageError> {
         self.seen = None;
-        self.is_patient = self.moment < request.patience;
+        self.patience = request.patience;
         let logged_bytes = self.record_bytes + self.receipts.len();
         let keys = &request.keys;
         let result = match &request.operation {
@@ -135,7 +135,7 @@ impl<'a, S: Store> Draft<'a, S> {
             Operation::Offer(write, attempt) => {
                 self.once(keys, *attempt, |draft| draft.take_offer(&keys[0], write, attempt.floor))
             }
-            Operation::ReadAlone | Operation::Defer(..) => unreachable!("these need no log"),
+            Operation::ReadAlone | Operation::Defer(_) => unreachable!("these need no log"),
         };
         match result {
             Ok(outcome) => {
@@ -493,13 +493,15 @@ impl<'a, S: Store> Draft<'a, S> {
     fn stored(&mut self, key: &Key) -> Result<Option<Record>, Blocked> {
         let slot = self.data.slot(Partition::Segment(key.segment)).expect("a node owns what it serves");
         let record = self.data.engine()?.get(slot, &key.name)?;
-        if record.as_ref().is_some_and(|record| record.is_lost_at(self.replica.committed.time_ms)) {
-            self.missing.push(key.clone());
-            if self.is_patient {
-                return Err(Blocked::Waits);
-            }
+        if record.as_ref().is_none_or(|record| !record.is_lost_at(self.replica.committed.time_ms)) {
+            return Ok(record);
         }
-        Ok(record)
+        // Waiting would bring no further answer.
+        if self.patience < Moment::MAX && self.data.lost_keys.contains(&key.name) {
+            return Ok(record);
+        }
+        self.missing.push(key.clone());
+        if self.moment < self.patience { Err(Blocked::Waits) } else { Ok(record) }
     }
 
     /// Whether a record has a value that has not expired. An expiry is final, although the next leader's clock may be

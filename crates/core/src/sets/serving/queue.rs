@@ -4,10 +4,12 @@
 //! a reply without one needs a round. A follower does it the other way round: it first catches up with the leader. It
 //! passes on all writes, and each read for which it would have to wait.
 
+use super::bulk::{BulkWindow, bulk_bytes};
 use super::draft::{Draft, Evaluation};
 use super::receipts::{self, Index, Sizes};
 use crate::log::{Log, Owner, ReadId, Route, Status};
 use crate::mutants::{Mutant, planted};
+use crate::quick::QuickSet;
 use crate::replica::engine::StorageError;
 use crate::ring::node::Moment;
 use crate::sets::catch_up::fetches::Fetches;
@@ -29,6 +31,7 @@ pub(crate) struct Queue<T> {
     ended: Vec<(T, Outcome)>,
     index: Option<Index>,
     sizes: Sizes,
+    bulk: BulkWindow,
 }
 
 #[derive(Debug)]
@@ -36,6 +39,10 @@ struct Call<T> {
     caller: T,
     request: Request,
     arrived: Moment,
+    /// When it was last evaluated.
+    evaluated: Moment,
+    /// See [`bulk_bytes`].
+    bulk_bytes: usize,
 }
 
 impl<T> Queue<T> {
@@ -48,11 +55,13 @@ impl<T> Queue<T> {
             ended: Vec::new(),
             index: None,
             sizes: Sizes::default(),
+            bulk: BulkWindow::new(),
         }
     }
 
     pub(crate) fn push(&mut self, caller: T, request: Request, now: &Now<'_>) {
-        self.waiting.push(Call { caller, request, arrived: now.moment });
+        let bulk_bytes = bulk_bytes(request.value_bytes());
+        self.waiting.push(Call { caller, request, arrived: now.moment, evaluated: now.moment, bulk_bytes });
     }
 
     /// Takes all calls as far as they can go, and adds those that have ended to `results`.
@@ -232,9 +241,26 @@ impl<T> Queue<T> {
             return Ok(None);
         }
         let mut draft = Draft::new(self.config.me, replica, data, &mut self.index, now);
+        // Most drafts have no large write, and needn't count.
+        let mut uncommitted = None;
+        // The keys of large writes that wait. Nothing but reads overtakes them there.
+        let mut held_back = QuickSet::default();
         for call in calls {
+            let Request { keys, operation, .. } = &call.request;
+            let count = || self.evaluated.iter().map(|(call, ..)| call.bulk_bytes).sum();
+            let lacks_room = call.bulk_bytes > 0 && !self.bulk.admits(*uncommitted.get_or_insert_with(count));
+            let is_behind = !matches!(operation, Operation::Read | Operation::Inspect(_))
+                && keys.iter().any(|key| held_back.contains(&key.token));
+            if lacks_room || is_behind {
+                held_back.extend(keys.iter().map(|key| key.token));
+                self.waiting.push(call);
+                continue;
+            }
             match draft.evaluate(&call.request)? {
-                Some(evaluation) => self.evaluated.push((call, evaluation, None)),
+                Some(evaluation) => {
+                    uncommitted = uncommitted.map(|bytes| bytes + call.bulk_bytes);
+                    self.evaluated.push((Call { evaluated: now.moment, ..call }, evaluation, None));
+                }
                 None => self.waiting.push(call),
             }
         }
@@ -260,11 +286,18 @@ impl<T> Queue<T> {
             status => status,
         };
         let is_over = |(call, evaluation, round): &mut (Call<T>, Evaluation, Option<ReadId>)| {
-            status(call, evaluation, *round) != Status::Pending || now.moment >= call.request.deadline
+            let Request { deadline, commit_deadline, .. } = call.request;
+            let deadline = if evaluation.is_logged { deadline.max(commit_deadline) } else { deadline };
+            status(call, evaluation, *round) != Status::Pending || now.moment >= deadline
         };
         for (call, evaluation, round) in self.evaluated.extract_if(.., is_over) {
             match status(&call, &evaluation, round) {
-                Status::Done => self.ended.push((call.caller, evaluation.outcome)),
+                Status::Done => {
+                    if call.bulk_bytes > 0 && evaluation.is_logged {
+                        self.bulk.committed(call.bulk_bytes, now.moment.saturating_sub(call.evaluated));
+                    }
+                    self.ended.push((call.caller, evaluation.outcome));
+                }
                 _ if evaluation.is_logged => self.ended.push((call.caller, Outcome::Unknown)),
                 _ => self.waiting.push(call),
             }

@@ -32,8 +32,11 @@ pub struct Request {
     pub operation: Operation,
     /// It doesn't begin after this moment.
     pub deadline: Moment,
+    /// Once it is in an entry, it waits for the commit until this moment, if that is later.
+    pub commit_deadline: Moment,
     /// Until this moment, it waits for a good copy of a damaged value. A peek or an inspection then shows the value as
-    /// [lost](Record::lost), and a write that needs it is refused.
+    /// [lost](Record::lost), and a write that needs it is refused. That happens sooner if all owners that are up have
+    /// answered, unless this is [`Moment::MAX`].
     pub patience: Moment,
     /// Whether the reply to a write waits until every owner has it on disk.
     pub needs_all: bool,
@@ -78,16 +81,13 @@ pub enum Operation {
     ReadAlone,
     /// Puts or deletes the one key at this owner alone, because the set has no majority. The write is lost if the key
     /// has a record that this owner doesn't know of.
-    ///
-    /// If an earlier attempt may be in the log, this has the floor of that. It then replaces no record above the floor,
-    /// so it can't take effect twice.
-    Defer(Edit, Option<Stamp>),
+    Defer(Edit),
 }
 
 /// The state of a leader at a [peek](Operation::Peek).
 ///
-/// It holds for a key while the term lasts, the key stays in its set and gets no record, and its value doesn't expire. So
-/// the caller can lock keys in its memory alone: a lock that was lost only makes a replacement fail.
+/// It holds for a key while the term lasts, the key stays in its set and gets no record, and its value doesn't expire.
+/// So the caller can lock keys in its memory alone: a lock that was lost only makes a replacement fail.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Basis {
     /// The [stay](Key::since) of the key's segment. The terms of two sets may be equal.
@@ -128,6 +128,18 @@ pub struct Attempt {
 }
 
 impl Request {
+    /// The size of the values that it brings.
+    pub(super) fn value_bytes(&self) -> usize {
+        let of_change =
+            |change: &Change| if let Edit::Put { value, .. } = &change.edit { value.len() } else { 0 };
+        match &self.operation {
+            Operation::Write { changes, .. } => changes.iter().map(of_change).sum(),
+            Operation::Replace(replacement) => replacement.record.as_ref().map_or(0, Record::value_bytes),
+            Operation::Offer(write, _) => write.record.value_bytes(),
+            _ => 0,
+        }
+    }
+
     /// A request for the set that has these keys at this placement. `None` unless they are all in one set.
     pub fn new(
         placement: &Placement,
@@ -154,7 +166,7 @@ impl Request {
             | Operation::Replace(_)
             | Operation::Offer(..)
             | Operation::ReadAlone => keys.len() == 1,
-            Operation::Defer(edit, _) => keys.len() == 1 && matches!(edit, Edit::Put { .. } | Edit::Delete),
+            Operation::Defer(edit) => keys.len() == 1 && matches!(edit, Edit::Put { .. } | Edit::Delete),
         };
         assert!(fits, "an operation fits its keys");
         assert!(keys.len() <= MAX_KEYS, "the caller has checked the number of keys");
@@ -164,6 +176,7 @@ impl Request {
             keys,
             operation,
             deadline,
+            commit_deadline: Moment::ZERO,
             patience: Moment::MAX,
             needs_all: false,
         })

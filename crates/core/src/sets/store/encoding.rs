@@ -6,7 +6,7 @@
 //! | key | value |
 //! | --- | --- |
 //! | `e`, set, position | an entry of the tail: a byte for its kind, from 0 to 4; unless that is 0, its clock, time, horizon and action |
-//! | `h`, and `r` with a set or `s` with a segment | a holding: its epoch, whether it is released, and 0 for complete, 1 for incomplete, or 2 and the lost slot |
+//! | `h`, and `r` with a set or `s` with a segment | a holding: its epoch, whether it is released, and 0 for complete, 1 for incomplete, 2 and the lost slot, or 3 for salvaged |
 //! | `s`, set | its nodes, its commit position, its head's clock, time, horizon and highest repeated floor, the number of its tenures in 4 bytes, its loss, and its history |
 //! | `t`, set, segment | a tenure: its epoch, whether it is released, its floor, and the proof of its release by another set |
 //!
@@ -85,6 +85,7 @@ pub(super) fn encode_holding(Holding { since, is_released, coverage }: Holding) 
         Coverage::Complete => encoded(&(since, is_released, 0_u8)),
         Coverage::Incomplete => encoded(&(since, is_released, 1_u8)),
         Coverage::Lost(slot) => encoded(&(since, is_released, (2_u8, slot.segment, slot.acquired))),
+        Coverage::Salvaged => encoded(&(since, is_released, 3_u8)),
     }
 }
 
@@ -95,6 +96,7 @@ pub(super) fn decode_holding(value: Bytes) -> Result<Holding, Malformed> {
             0_u8 => Coverage::Complete,
             1 => Coverage::Incomplete,
             2 => Coverage::Lost(Slot { segment: get(from)?, acquired: get(from)? }),
+            3 => Coverage::Salvaged,
             _ => return Err(Malformed),
         };
         Ok(Holding { since, is_released, coverage })

@@ -3,8 +3,10 @@
 mod durable;
 pub(super) mod encoding;
 pub(super) mod parts;
+mod salvage;
 
 pub use durable::DurableStore;
+pub use salvage::{Metadata, Salvage};
 
 use super::{Assignment, Floor, Head, Placement, Set, SetId, Tenure};
 use crate::log::{Checkpoint, History, Position, State, Write};
@@ -115,6 +117,9 @@ pub enum Coverage {
     /// Damage may have taken any from this slot. It counts for nothing until it is complete again. If the node has
     /// another slot by now, that is only incomplete.
     Lost(Slot),
+    /// Those that a [salvage](Salvage) could read. It counts as incomplete, but this node's own fetches wait for the
+    /// other owners.
+    Salvaged,
 }
 
 /// The result of all changes, apart from the records. A start reads it from the journal.

@@ -103,8 +103,8 @@ impl Tool for Backup {
 }
 
 impl Cluster {
-    /// Makes a backup in one attempt, and checks it. `meanwhile` runs in each millisecond. Returns for how many of these
-    /// any node has paused its writes.
+    /// Makes a backup in one attempt, and checks it. `meanwhile` runs in each millisecond. Returns for how many of
+    /// these any node has paused its writes.
     fn back_up(&mut self, mut meanwhile: impl FnMut(&mut Cluster)) -> u64 {
         let replicas = self.nodes.iter().filter_map(|(id, node)| Some((*id, node.replica.clone()?)));
         let tool = Backup {

@@ -48,6 +48,10 @@ fn large_values_and_receipts_are_written_once() {
 
 fn large_writes_are_divided_among_entries() {
     let mut cluster = ring(GENEROUS, &[A, B, C], 12);
+    // The window for large writes has to grow first.
+    for _ in 0..3 {
+        cluster.fill(A, 0..12, vec![7; MAX_VALUE_BYTES]);
+    }
     let ([entries], _) =
         cluster.cost([Event::Entry], |cluster| cluster.fill(A, 0..12, vec![7; MAX_VALUE_BYTES]));
     assert_eq!(entries, 3);

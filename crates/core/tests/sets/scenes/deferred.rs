@@ -4,7 +4,6 @@ use super::*;
 
 scenes! {
     read_at_one_owner_shows_a_write_that_all_have_acknowledged,
-    deferred_repeat_replaces_no_write_after_its_first_attempt,
     one_owner_takes_writes_and_the_set_gets_them_later,
     a_deferred_write_replaces_one_that_its_owner_has_in_its_tail,
     a_deferred_write_replaces_no_later_one_whatever_the_clocks_say,
@@ -113,7 +112,7 @@ fn a_deferred_write_of_a_former_owner_replaces_no_forgotten_delete() {
 fn a_deferred_write_does_not_begin_after_its_deadline() {
     let mut cluster = ring(GENEROUS, &[A, B, C], 1);
     cluster.faults.are_requests_late = true;
-    cluster.call(C, cluster.key(0), Operation::Defer(put("x"), None));
+    cluster.call(C, cluster.key(0), Operation::Defer(put("x")));
     cluster.pass(RESEND_MS);
     assert!(cluster.counted(Event::Late) > 0 && cluster.stored_keys(C).is_empty());
 }
@@ -188,17 +187,4 @@ fn read_at_one_owner_shows_a_write_that_all_have_acknowledged() {
     assert!(matches!(cluster.outcome(call), Outcome::Evaluated(Verdict::Written { .. })));
     assert!(!cluster.has_record(C, 0));
     assert_eq!(cluster.value(C, 0, Operation::ReadAlone).unwrap(), "new");
-}
-
-fn deferred_repeat_replaces_no_write_after_its_first_attempt() {
-    let mut cluster = ring(GENEROUS, &[A, B, C], 1);
-    cluster.write(A, 0, put("first attempt"));
-    let floor = cluster.record(A, 0).unwrap().version.hlc - 1;
-    cluster.write(A, 0, put("later"));
-    cluster.become_idle();
-
-    let repeat = cluster.call(C, cluster.key(0), Operation::Defer(put("first attempt"), Some(floor)));
-    assert!(matches!(cluster.outcome(repeat), Outcome::Deferred(_)));
-    cluster.become_idle();
-    assert_eq!(cluster.read(A, 0).unwrap(), "later");
 }

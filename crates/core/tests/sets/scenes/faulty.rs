@@ -9,11 +9,11 @@ use thrifty_core::ring::layout::Phase;
 use thrifty_core::sets::{Attempt, Body, Message, Now, Request, codec};
 
 scenes! {
-    a_leader_ignores_the_acknowledgement_of_an_entry_that_it_lacks,
+    a_leader_drops_and_reports_the_acknowledgement_of_an_entry_that_it_lacks,
     garbled_messages_stop_no_node,
 }
 
-fn a_leader_ignores_the_acknowledgement_of_an_entry_that_it_lacks() {
+fn a_leader_drops_and_reports_the_acknowledgement_of_an_entry_that_it_lacks() {
     let mut cluster = ring(GENEROUS, &[A, B, C], 1);
     let (set, state) = cluster.nodes[&A].disk.stored().logs[&cluster.home()].clone();
     let body = log::Body::Ack { last: state.last().index + 1, commit: 0 };
@@ -22,6 +22,8 @@ fn a_leader_ignores_the_acknowledgement_of_an_entry_that_it_lacks() {
     cluster.node(A).inbox.push(Input::Message(B, message));
     cluster.pass(1);
     cluster.write(A, 0, put("x"));
+    let signals = cluster.node(A).sets.as_ref().unwrap().signals();
+    assert_eq!(signals.counts.faulty_messages, BTreeMap::from([(B, 1)]));
 }
 
 fn garbled_messages_stop_no_node() {

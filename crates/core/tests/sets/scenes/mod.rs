@@ -151,7 +151,7 @@ impl Cluster {
 
     #[track_caller]
     fn defer(&mut self, node: NodeId, key: usize, edit: Edit) {
-        let call = self.call(node, self.key(key), Operation::Defer(edit, None));
+        let call = self.call(node, self.key(key), Operation::Defer(edit));
         assert!(matches!(self.outcome(call), Outcome::Deferred(_)), "a write isn't deferred");
     }
 

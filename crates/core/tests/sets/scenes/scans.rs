@@ -192,7 +192,6 @@ fn a_lost_copy_answers_nothing_until_it_has_healed() {
         assert!(!cluster.is_empty_at(C, "other"));
         assert_eq!(cluster.count_at(C), None);
         std::assert_matches!(cluster.poll(C, None, true), Err(Refusal::Lost(_)));
-        assert_eq!(cluster.nodes[&C].replica().needs_layout(), None);
         cluster.without(C, |_| ());
     }
     cluster.network.heal();

@@ -6,6 +6,7 @@ scenes! {
     an_even_set_releases_its_segment_without_its_dead_half,
     only_one_half_of_an_even_set_goes_on,
     a_fetch_waits_for_the_tie_breaker,
+    a_tie_breaker_without_a_copy_waits_for_the_other_owner,
 }
 
 fn an_even_set_releases_its_segment_without_its_dead_half() {
@@ -45,6 +46,21 @@ fn a_fetch_waits_for_the_tie_breaker() {
     cluster.call(A, cluster.key(0), always(put("x")));
     cluster.pass(2);
     cluster.network.held.push(to(A, Kind::PageFetch));
+    cluster.begin_dual(&[C, D], &[B]);
+    cluster.begin_read_new();
+    cluster.pass(10 * RESEND_MS);
+    cluster.network.heal();
+    cluster.finish_transition(LIMIT_MS);
+    assert_eq!(cluster.read(C, 0).unwrap(), "x");
+}
+
+/// B leaves, and has the only copy. If A released the segment alone, B would have to skip, and would be incomplete.
+fn a_tie_breaker_without_a_copy_waits_for_the_other_owner() {
+    let mut cluster = ring(UNBUFFERED, &[A, B], 1);
+    cluster.write(A, 0, put("x"));
+    cluster.become_idle();
+    cluster.network.cuts.extend([[A, B], [B, C], [B, D]]);
+    cluster.without(A, |cluster| cluster.damage_slots(A, 1000));
     cluster.begin_dual(&[C, D], &[B]);
     cluster.begin_read_new();
     cluster.pass(10 * RESEND_MS);

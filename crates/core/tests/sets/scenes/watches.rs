@@ -96,5 +96,4 @@ fn receipts_and_deferred_writes_are_no_keys() {
     let replica = cluster.nodes[&A].replica();
     assert_eq!(cluster.log_end(A).changes, position.changes + 1);
     assert_eq!(replica.totals().records, 1);
-    assert_eq!(replica.unneeded(&replica.layout()), []);
 }

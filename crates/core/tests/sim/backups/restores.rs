@@ -16,7 +16,7 @@ use futures_util::FutureExt;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use thrifty_core::backup::restore::{self, Difference, Mode, Outcome, Replaces, Restores, Target};
-use thrifty_core::record::clock::{Clock, Stamp};
+use thrifty_core::record::clock::{Stamp, at_ms};
 use thrifty_core::record::{Record, Version};
 
 /// How far a wrong clock is off. Nodes ignore one that is off by more than an hour.
@@ -51,8 +51,8 @@ impl<'a> Ring<'a> {
 
     /// Writes through one member, which has seen no version but that of this key.
     fn put(&mut self, member: usize, key: &Bytes, value: Option<Bytes>) {
-        let mut clock = Clock::resume(self.values.get(key).map_or(0, |record| record.version.hlc));
-        let hlc = clock.tick(self.true_ms.saturating_add_signed(self.skews_ms[member])).expect("a stamp");
+        let last = self.values.get(key).map_or(0, |record| record.version.hlc);
+        let hlc = at_ms(self.true_ms.saturating_add_signed(self.skews_ms[member])).max(last + 1);
         self.values.insert(key.clone(), Record { value, ..Record::tombstone(Version { hlc, node: 1 }) });
     }
 

@@ -8,9 +8,8 @@ use crate::faults::{CALMED, Plan};
 use crate::repeats::Repeats;
 use crate::schedule::Schedule;
 use crate::transactions::account;
-use crate::unconfirmed::{check, check_per_key};
+use crate::unconfirmed::check;
 use check::rng::Rng;
-use thrifty_core::USES_LOG;
 use thrifty_core::mutants::Mutant;
 use thrifty_core::record::ttl::Ttl;
 use thrifty_core::record::wall::JUMP_MS;
@@ -32,7 +31,7 @@ fn ring(seed: u64, nodes: usize, replicas: u16) -> Result<Cluster, String> {
         sync_delay: MS,
         detect: 2 * SECOND,
         patience: Default::default(),
-        repeats: Repeats { notes: 1000, breaks: 0, by_clients: 0 },
+        repeats: Repeats { breaks: 0, by_clients: 0 },
         ..plan
     });
     ring.env.replies_have_time = true;
@@ -41,7 +40,7 @@ fn ring(seed: u64, nodes: usize, replicas: u16) -> Result<Cluster, String> {
 }
 
 impl Cluster {
-    fn coordinator(&self) -> Index {
+    fn leader(&self) -> Index {
         let layout = self.env.checker.newest().expect("a ring has a layout");
         owners_in_order(layout, &self.env.plan.keys[KEY])[0]
     }
@@ -141,7 +140,7 @@ fn correction_of_all_clocks(seed: u64) -> Result<(), String> {
 fn pause_of_the_only_owner(seed: u64, wish: Wish) -> Result<(), String> {
     const TTL: Micros = 60 * SECOND;
     let mut ring = ring(seed, 3, 1)?;
-    let owner = ring.coordinator();
+    let owner = ring.leader();
     ring.pause_machine(owner, 600_000);
     // It may not be able to ask the first member that it tries.
     if seed % 2 == 1 {
@@ -180,7 +179,7 @@ fn transaction_after_a_pause_of_the_only_owner(seed: u64, is_internal: bool) -> 
 fn lonely_start_with_a_slow_clock(seed: u64, wish: Wish) -> Result<(), String> {
     const TTL: Micros = 60 * SECOND;
     let mut ring = ring(seed, 3, 1)?;
-    let owner = ring.coordinator();
+    let owner = ring.leader();
     for node in 0..3 {
         ring.crash(node);
     }
@@ -191,31 +190,24 @@ fn lonely_start_with_a_slow_clock(seed: u64, wish: Wish) -> Result<(), String> {
     if ring.writes(owner, wish, TTL)? { ring.check_expiry(sent_ms, TTL, TOLERANCE / MS) } else { Ok(()) }
 }
 
-/// A coordinator stores a put just after a short pause of its machine, and dies. Another node repeats the put.
+/// A leader appends a put just after a short pause of its machine, and dies. Another node repeats the put.
 fn repeat_after_a_short_pause(seed: u64) -> Result<(), String> {
     const TTL: Micros = 60 * SECOND;
     let mut ring = ring(seed, 3, 3)?;
-    let paused = ring.coordinator();
+    let paused = ring.leader();
     let origin = (paused + 1) % 3;
     // A takeover would bring the time.
-    if USES_LOG {
-        ring.writes(paused, Wish::Put, 1000 * TTL)?;
-        ring.pass(SECOND)?;
-    }
-    // After a longer pause, the window of the put would be so far ahead that it takes the lock.
+    ring.writes(paused, Wish::Put, 1000 * TTL)?;
+    ring.pass(SECOND)?;
     ring.pause_machine(paused, 1_300);
     let sent_ms = ring.env.wall_ms(0);
     let number = ring.begin_write(origin, Wish::Put, TTL);
-    if USES_LOG {
-        // The engine gets the record only after the reply.
-        ring.run_until_checking(1, |ring| {
-            ring.seats[paused].process.as_ref().is_some_and(|it| !it.is_at_rest())
-        })?;
-        let dies_at = ring.env.now + Rng::new(seed).range(1, 2 * MS);
-        ring.run_until_checking(1, |ring| ring.env.now >= dies_at)?;
-    } else {
-        ring.run_until_checking(1, |ring| ring.record_at(origin, KEY).is_some())?;
-    }
+    // The engine gets the record only after the reply.
+    ring.run_until_checking(1, |ring| {
+        ring.seats[paused].process.as_ref().is_some_and(|it| !it.is_at_rest())
+    })?;
+    let dies_at = ring.env.now + Rng::new(seed).range(1, 2 * MS);
+    ring.run_until_checking(1, |ring| ring.env.now >= dies_at)?;
     ring.crash(paused);
     if ring.is_acknowledged(number)? {
         ring.pass(SECOND)?;
@@ -270,5 +262,4 @@ fn only_owner_acknowledges_no_time_to_live_by_its_own_clock_alone() {
 #[test]
 fn repeat_acknowledges_no_early_expiry_after_a_short_pause() {
     check(repeat_after_a_short_pause, Mutant::RepeatIgnoresEarlyExpiry);
-    check_per_key(repeat_after_a_short_pause, Mutant::RepeatForgetsItsAge);
 }

@@ -1,4 +1,4 @@
-//! The coordinator of a list fails or leaves, or another node joins. The workers of the other nodes lose no job, and
+//! The leader of a list fails or leaves, or another node joins. The workers of the other nodes lose no job, and
 //! none stays behind.
 
 use super::{LISTS, key, scripted_seeds};
@@ -136,7 +136,7 @@ fn busy_workers_lose_no_job_when_another_node_fails() {
 }
 
 #[test]
-fn job_arrives_whenever_its_coordinator_fails() {
+fn job_arrives_whenever_its_leader_fails() {
     check(run_at_each_moment, &[Trouble::Killed, Trouble::Hangs, Trouble::DiskHangs, Trouble::LinkCut]);
 }
 

@@ -89,15 +89,10 @@ impl KeyWatch {
                     process.wake_after(env.plan.ask_timeout, timer, env);
                 }
             }
-            WatchAction::Read { number, optimistic, .. } => {
+            WatchAction::Read { number, .. } => {
                 env.count(Kind::QueueWatchRead);
                 self.reads.insert(id, number);
-                process.submit_for_queue(
-                    id,
-                    self.key.clone(),
-                    Operation::GetRecord { optimistic },
-                    Rc::default(),
-                );
+                process.submit_for_queue(id, self.key.clone(), Operation::GetRecord, Rc::default());
             }
         }
     }

@@ -83,7 +83,7 @@ impl Program {
     }
 }
 
-/// Runs the programs of a round.
+/// Runs the programs for a key.
 pub(crate) fn judge(judging: &Judging) -> Judged {
     judging.judge(|text, there| {
         let Ran { output, mut edits, .. } = Program::parse(text).run(&[elements(there)]);

@@ -90,8 +90,8 @@ impl Cluster {
     }
 }
 
-/// After any faults, all nodes come to name the same running node. If most clocks were wrong, the nodes' times differ, and
-/// each of them may pass on a failure for a further minute.
+/// After any faults, all nodes come to name the same running node. If most clocks were wrong, the nodes' times differ,
+/// and each of them may pass on a failure for a further minute.
 pub(super) fn await_agreement(cluster: &mut Cluster) -> Result<(), String> {
     let agrees = |cluster: &Cluster| {
         let masters = cluster.masters();

@@ -14,7 +14,7 @@ use check::rng::Rng;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use std::sync::Arc;
-use thrifty_core::coordinator::{Draft, Failure, Input, Operation, Request, RoundId, WorkflowId};
+use thrifty_core::coordinator::{Draft, Failure, Input, Operation, Request, WorkflowId};
 use thrifty_core::executor;
 use thrifty_core::record::Record;
 use thrifty_core::record::structure::{Kind as Structure, Member};
@@ -151,13 +151,8 @@ fn put(at: usize, value: Bytes, content_type: &str) -> Edit {
 }
 
 impl Trees {
-    /// Runs the programs of a round, one after the other.
-    pub(crate) fn judge(
-        &self,
-        shell: Arc<Shell>,
-        round: Option<RoundId>,
-        judging: Judging,
-    ) -> BoxFuture<'static, ()> {
+    /// Runs the programs for a key, one after the other.
+    pub(crate) fn judge(&self, shell: Arc<Shell>, judging: Judging) -> BoxFuture<'static, ()> {
         let to_executor = shell.clone();
         let (node, working) = (Node::new(shell, self.clone()), self.ledger().work.clone());
         let judge = async move {
@@ -172,12 +167,9 @@ impl Trees {
                 });
                 let Some((text, there)) = next else {
                     let key = judging.key;
-                    break match round {
-                        Some(round) => node.hand_back(move || Input::Judged(round, judged)),
-                        None => to_executor.queue(|process, _| {
-                            process.driver().hand_back(executor::Input::Judged(key, judged))
-                        }),
-                    };
+                    break to_executor.queue(|process, _| {
+                        process.driver().hand_back(executor::Input::Judged(key, judged))
+                    });
                 };
                 let Ran { output, mut edits, .. } = program(&node, &text, there).await;
                 results.push((output, edits.pop().flatten()));

@@ -163,7 +163,7 @@ impl tree::Driver for Node {
         if key.starts_with(tree::anchor_prefix().as_bytes()) {
             self.reach(Point::BeforeAnchorRead).await?;
         }
-        match self.call(key, Operation::GetRecord { optimistic: false }).await {
+        match self.call(key, Operation::GetRecord).await {
             Ok(reply) => Ok(reply.into_record()),
             Err(Failure::NotFound) => Ok(Record::as_read(None, 0)),
             Err(Failure::ValueLost) => Ok(Record::tombstone(Version::ABSENT).lost()),

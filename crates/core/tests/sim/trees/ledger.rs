@@ -182,7 +182,8 @@ impl Ledger {
         !self.deleted.is_empty()
     }
 
-    /// The keys of the pages that a root reaches. This knows no format: a page points to each one whose number it contains.
+    /// The keys of the pages that a root reaches. This knows no format: a page points to each one whose number it
+    /// contains.
     pub(super) fn reached(&self, root: &Collection) -> Vec<Bytes> {
         let (mut reached, mut unread) = (Vec::new(), vec![root.value()]);
         while let Some(bytes) = unread.pop() {

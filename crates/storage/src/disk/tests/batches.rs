@@ -152,8 +152,8 @@ fn a_salvage_copies_shared_values_and_no_metadata() {
     engine.write(&append(&engine, &entries[2..])).unwrap();
     set_metadata(&engine, "tail", Some(noise(1, 5 << 20)));
     drop(engine);
-    let salvaged = DiskEngine::salvage(folder.path()).unwrap();
-    assert_eq!((salvaged.keys, salvaged.lost_keys.len(), salvaged.has_lost_logs), (4, 0, true));
+    let salvaged = DiskEngine::salvage(folder.path(), None).unwrap();
+    assert_eq!((salvaged.keys, salvaged.lost_keys.len()), (4, 0));
     check_values(&open(folder.path()).unwrap(), &entries);
 }
 

@@ -152,5 +152,5 @@ fn a_salvage_finds_the_other_records_of_a_lost_segment_in_the_damaged_files() {
     flip(&folder.join(table), stored.length(table) / 2);
     drop(DiskEngine::give_up(folder, Some(&Lost { epoch: 7, slots: slots().collect() })).unwrap());
     let (all, in_a_block) = (stored.records.concat().len() as u64, 8);
-    assert!(DiskEngine::salvage(folder).unwrap().keys >= all - in_a_block);
+    assert!(DiskEngine::salvage(folder, None).unwrap().keys >= all - in_a_block);
 }

@@ -119,7 +119,7 @@ fn a_damaged_value_is_replaced_by_a_copy_of_another_owner() {
     // A lock and an older copy don't mend it.
     let locked_for = Version { hlc: 9, node: 1 };
     let lock = Entry { record: Record::lock(locked_for), ..damaged.clone() };
-    let older = Entry { sender: Sender::Owner, ..large(2, 0, 10) };
+    let older = large(2, 0, 10);
     std::assert_matches!(engine.merge(&[lock, older]).unwrap()[..], [Merged::Newer, Merged::Older(_)]);
     assert_eq!(engine.damaged(), [(slot(1), damaged.key.clone())]);
     // The damaged frame was the last one, so a start needs a checkpoint after it.
@@ -130,7 +130,7 @@ fn a_damaged_value_is_replaced_by_a_copy_of_another_owner() {
     let engine = DiskEngine::reopen(folder.path()).unwrap();
     scrub(&engine).unwrap();
     assert_eq!(engine.damaged(), [(slot(1), damaged.key.clone())]);
-    let copy = Entry { sender: Sender::Owner, ..damaged.clone() };
+    let copy = damaged.clone();
     assert_eq!(engine.merge(&[copy]).unwrap(), [Merged::Newer]);
     assert_eq!(engine.damaged(), []);
     assert_eq!(
@@ -148,8 +148,8 @@ fn a_value_that_was_locked_while_it_could_not_be_read_comes_back_with_its_lock()
     FLIP(&folder.path().join(FIRST));
     let [first, second] = [8, 9].map(|hlc| Version { hlc, node: 1 });
     let of_another = whole.record.clone().lost().with_lock(Some(second));
-    for (record, sender) in [(Record::lock(first), Sender::Coordinator), (of_another, Sender::Owner)] {
-        assert_eq!(engine.merge(&[Entry { record, sender, ..whole.clone() }]).unwrap(), [Merged::Newer]);
+    for record in [Record::lock(first), of_another] {
+        assert_eq!(engine.merge(&[Entry { record, ..whole.clone() }]).unwrap(), [Merged::Newer]);
     }
     FLIP(&folder.path().join(FIRST));
     let check = |engine: &DiskEngine| {
@@ -225,7 +225,7 @@ fn a_replacement_that_was_interrupted_is_finished() {
 
 /// Salvages a folder, and checks that no value has changed.
 fn salvaged(folder: &Path) -> Salvaged {
-    let said = DiskEngine::salvage(folder).unwrap();
+    let said = DiskEngine::salvage(folder, None).unwrap();
     let engine = DiskEngine::reopen(folder).unwrap();
     let records = all(&engine, slot(1), 1 << 20);
     for (_, Record { version, value, .. }) in &records {

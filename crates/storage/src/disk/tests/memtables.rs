@@ -12,7 +12,7 @@ fn some_entry(rng: &mut StdRng, now: u64) -> Entry {
     match rng.random_range(0..8) {
         0 | 1 => {}
         2 => entry.record = Record::lock(lock),
-        3 => (entry.record, entry.sender) = (entry.record.with_lock(Some(lock)), Sender::Owner),
+        3 => entry.record = entry.record.with_lock(Some(lock)),
         _ => entry.record.value = Some(noise(hlc, [1, 50, 1024][rng.random_range(0..3)])),
     }
     entry
@@ -102,11 +102,11 @@ fn a_deferred_read_is_done_before_stats_or_digests_are_shown() {
 
 #[test]
 fn a_write_that_may_lose_reads_the_tree_also_after_a_restart() {
-    let lock = Version { hlc: 9, node: 2 };
-    let locks = Entry { record: Record::lock(lock), ..large(1, 1, 1) };
-    let (mut engine, folder) = flushed(&[large(1, 1, 10), locks]);
+    let stored = large(1, 9, 10);
+    let older = Merged::Older(stored.record.version);
+    let (mut engine, folder) = flushed(&[stored]);
     for _life in 0..2 {
-        assert_eq!(engine.merge(&[large(1, 5, 10), large(1, 9, 10)]).unwrap(), [Merged::Promised(lock); 2]);
+        assert_eq!(engine.merge(&[large(1, 5, 10), large(1, 8, 10)]).unwrap(), [older; 2]);
         drop(engine);
         engine = without_threads(folder.path());
     }

@@ -52,7 +52,6 @@ use thrifty_core::backup::restore::Replaces;
 use thrifty_core::record::clock::Stamp;
 use thrifty_core::request::quorum::Consistency;
 use thrifty_core::ring::layout::Layout;
-use thrifty_core::ring::protocol::COLLECTIONS;
 use thrifty_core::ring::token::Token;
 use thrifty_wire::text::counted;
 use thrifty_wire::text::of_step;
@@ -298,17 +297,11 @@ impl Import {
     }
 
     /// Reads the input after this place in a thread.
-    fn read(
-        &self,
-        input: Box<dyn Read + Send>,
-        place: LinePosition,
-        layout: &Layout,
-    ) -> mpsc::Receiver<Chunk> {
+    fn read(&self, input: Box<dyn Read + Send>, place: LinePosition) -> mpsc::Receiver<Chunk> {
         let ((sender, receiver), from, versions) = (mpsc::channel(1), self.from.clone(), self.only_newer);
         let certificates = self.certificates.clone();
         let purpose = Purpose { is_exact: self.exactly, is_trial: self.trial, is_dry_run: self.dry_run };
-        let chunks =
-            Chunks::new(sender, place, self.unit(), self.keep_going).takes_pieces(layout.speaks(COLLECTIONS));
+        let chunks = Chunks::new(sender, place, self.unit(), self.keep_going);
         std::thread::spawn(move || {
             chunks.fill(|chunks| match from {
                 Some(from) => from.read(input, &certificates, purpose, chunks),
@@ -388,7 +381,7 @@ impl Import {
         source: Option<&Source>,
         length: Option<u64>,
     ) {
-        let mut chunks = self.read(input, state.place, &client.layout());
+        let mut chunks = self.read(input, state.place);
         let rules = Rules {
             clock,
             replaces: self.replaces(),

@@ -218,7 +218,7 @@ impl Nodes for RemoteNodes<'_> {
             };
             match convert::refused(&status) {
                 tried if status::nothing_done(&status) => return Err(tried),
-                // Another node may be newer. Versions up to 0.7.0 take snapshots only for administrators.
+                // Another node may be newer.
                 Refused::ForGood(text) => why = Some(Refused::ForGood(format!("{address}: {text}"))),
                 Refused::ForNow(text) => why = why.or(Some(Refused::ForNow(format!("{address}: {text}")))),
             }

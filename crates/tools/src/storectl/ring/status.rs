@@ -109,7 +109,7 @@ impl Status {
 fn report(status: &StatusResponse, layout: &Layout) -> String {
     let mut lines = vec![headline(status, layout), table(status).to_string()];
     lines.extend(status.nodes.iter().filter_map(outdated));
-    lines.extend(unfinished_upgrade(status, layout));
+    lines.extend(unfinished_upgrade(status));
     lines.extend(shortage(status, layout));
     match zone_problems(status, layout) {
         Some(problems) if problems.is_empty() => lines.push(SURVIVES_ZONE.into()),

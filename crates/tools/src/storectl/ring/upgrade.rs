@@ -1,26 +1,16 @@
 //! `storectl finish-upgrade`: waits until a ring of an earlier version is upgraded.
 
 use crate::cli::{self, Failure};
-use crate::storectl::shared::agreement::{ask_any, timed};
+use crate::storectl::shared::agreement::timed;
 use crate::storectl::shared::node_name::{self, NodeName};
 use crate::storectl::shared::target::Target;
 use clap::Args;
 use thrifty_client::client::{Client, ClientError};
-use thrifty_core::USES_LOG;
 use thrifty_core::ring::layout::Kind;
 use thrifty_wire::location::FinishUpgradeRequest;
 
-const TRANSACTIONS_HELP: &str = "\
-Examples:
-  storectl finish-upgrade
-
-A ring that version 0.2.0 or older has founded gets transactions by itself, as soon as a majority of its nodes is
-up. This command only waits for that. No ring needs it.
-
-Exit codes: 0 the ring has transactions, 2 wrong usage, 3 no node answers, 5 no majority has agreed yet (run it
-again).";
-
-const LOGS_HELP: &str = "\
+#[derive(Args)]
+#[command(after_help = "\
 Examples:
   storectl finish-upgrade                   only waits, or says what the upgrade waits for
   storectl finish-upgrade --without 3fa9    goes on without a node that is down
@@ -28,14 +18,11 @@ Examples:
 A ring of version 0.8.0 or older upgrades its data by itself, as soon as all its nodes run this version.
 
 Exit codes: 0 the ring is upgraded, 2 wrong usage, 3 no node answers, 4 the upgrade waits for you, 5 it has not ended
-yet (run this again).";
-
-#[derive(Args)]
-#[command(after_help = if USES_LOG { LOGS_HELP } else { TRANSACTIONS_HELP })]
+yet (run this again).")]
 pub(crate) struct FinishUpgrade {
     /// Go on without this node, which is down. The writes at ONE that only it has are lost. If it comes back, it
     /// deletes its keys and copies them from the others
-    #[arg(long, value_name = "NODE", hide = !USES_LOG)]
+    #[arg(long, value_name = "NODE")]
     without: Vec<NodeName>,
 
     /// Has no effect: the command asks for no confirmation
@@ -51,16 +38,7 @@ impl FinishUpgrade {
         if layout.kind == Kind::Location {
             return cli::print(format!("ring {ring} stores no keys, so there is nothing to finish"));
         }
-        if USES_LOG {
-            return cli::print(format!("ring {ring} {}", self.finish(&client).await?));
-        }
-        if !layout.lacks_transactions() {
-            return cli::print(format!("ring {ring} has transactions already"));
-        }
-        let request = || timed(FinishUpgradeRequest::default());
-        let finished = ask_any(&client, async |mut node| node.finish_upgrade(request()).await);
-        finished.await.map_err(ClientError::from)?;
-        cli::print(format!("ring {ring} has transactions now"))
+        cli::print(format!("ring {ring} {}", self.finish(&client).await?))
     }
 
     /// Asks a node that waits for the upgrade. One with an earlier program would say that there is nothing to do.

@@ -244,9 +244,6 @@ impl News {
                 line += &format!("  {id:.8} {what}{at}");
             }
         }
-        if layout.collected == layout.epoch {
-            line += "  forgets deleted keys";
-        }
         line
     }
 

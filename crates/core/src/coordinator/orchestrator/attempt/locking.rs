@@ -1,8 +1,8 @@
 //! The locks of an attempt.
 //!
 //! A key that can't be locked, or not soon, concerns only the members that use it. They leave, and the attempt goes on
-//! with the others. So it always gets further, whichever transactions have joined it. If all members wait for such a key,
-//! they give up their other keys for the transactions that are still to come, and then wait for that key first.
+//! with the others. So it always gets further, whichever transactions have joined it. If all members wait for such a
+//! key, they give up their other keys for the transactions that are still to come, and then wait for that key first.
 
 use super::{Attempt, DECISION, Failed, Lock, Locking};
 use crate::coordinator::context::PutOff;
@@ -102,7 +102,7 @@ impl Attempt {
     }
 
     fn granted(&mut self, at: usize, node: NodeId, reply: Reply) -> Result<(), Failure> {
-        let Reply { version, epoch, value_bytes, stamps, .. } = reply;
+        let Reply { version, epoch, value_bytes, .. } = reply;
         let lacks_value = value_bytes > 0 && self.members.keys().get(at).is_some_and(|key| !key.needs_value);
         *self.locking_mut(at) =
             Locking::Granted(Lock { node, version, epoch, bytes: value_bytes, lacks_value });
@@ -110,12 +110,7 @@ impl Attempt {
         if at == DECISION {
             return Ok(());
         }
-        let found = self.found.set(at, reply);
-        if self.members.all().len() > usize::from(stamps.max(1)) {
-            self.put_off_after(0);
-            self.out.push(Next::NoStampsReserved);
-        }
-        found
+        self.found.set(at, reply)
     }
 
     /// The lock of a key has failed.

@@ -5,13 +5,12 @@
 //! | `locking` | which keys it waits for, and which members it goes on without |
 //! | `judging` | whether it writes what was judged, or locks further keys first |
 //!
-//! No member is answered before the commit, not even one that has failed or only read: it was judged by changes that may
-//! never take effect.
+//! No member is answered before the commit, not even one that has failed or only read: it was judged by changes that
+//! may never take effect.
 //!
 //! Until it has sent its commit, an attempt may abort for any reason. Afterwards it never says that nothing was done,
 //! unless the commit was refused with that promise, or the decision is [aborted]. A missing decision proves nothing,
-//! because a [sweep](super::sweep) may have deleted it. An internal transaction that changes one key has no decision.
-//! Its commit has a receipt, and a [repeat](crate::repeat) that changes nothing asks for that.
+//! because a [sweep](super::sweep) may have deleted it.
 
 mod judging;
 mod locking;
@@ -21,16 +20,13 @@ use super::found::Found;
 use super::members::{Member, Members};
 use super::plan::{Exit, FIRST_IN_FLIGHT, InFlight, Next, Part, Plan, Times};
 use super::{Batch, sweep};
-use crate::USES_LOG;
 use crate::coordinator::context::{PutOff, Written};
 use crate::coordinator::{Excess, Failure, Operation, Reply, Request, RequestId};
 use crate::mutants::{Mutant, planted};
 use crate::record::intent::{AttemptId, aborted};
 use crate::record::wall::Time;
 use crate::record::{Record, Version};
-use crate::repeat;
-use crate::request::change::{Change, Condition, Edit};
-use crate::request::machine::Outcome;
+use crate::request::change::{Change, Edit};
 use crate::request::quorum::Consistency;
 use crate::ring::node::{Moment, NodeId};
 use crate::ring::token::Epoch;
@@ -47,8 +43,9 @@ const KEEP_EVERY: Duration = LEASE.checked_div(4).unwrap();
 /// When it first does so, if it still waits for locks. Transactions that wait in a circle stand still until then.
 const FIRST_KEEP: Duration = Duration::from_millis(10);
 
-/// The timeout of a renewal, beyond two round trips. A small attempt aborts if that coordinator is silent. Otherwise a node that hangs would
-/// block the keys of other nodes until the deadline. A large one has too much to lose, and waits until a step times out.
+/// The timeout of a renewal, beyond two round trips. A small attempt aborts if that leader is silent. Otherwise a node
+/// that hangs would block the keys of other nodes until the deadline. A large one has too much to lose, and waits until
+/// a step times out.
 const KEEP_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// The number of the requests that renew leases.
@@ -62,12 +59,12 @@ enum Stage {
     Lock,
     /// The programs run. If they meet further keys, the attempt goes back to lock these.
     Judge,
-    /// Intents and old contents are written.
+    /// The intents are written.
     Write,
     /// Each key confirms that it is as the attempt has found or left it.
     Confirm,
     Commit,
-    /// The commit may have failed, so the decision or the receipt is read.
+    /// The commit may have failed, so the decision is read.
     Verify,
     /// The intents are replaced.
     Finish,
@@ -85,10 +82,8 @@ pub(super) struct Attempt {
     members: Members,
     /// Whether it has begun with more than one member.
     is_shared: bool,
-    /// Whether its only member is [internal](crate::transaction::Transaction::is_internal).
-    is_internal: bool,
-    /// Whether it may give up its keys when another one is slow. A large transaction has too much to lose, and the ring's
-    /// own must not wait behind those of clients.
+    /// Whether it may give up its keys when another one is slow. A large transaction has too much to lose, and the
+    /// ring's own must not wait behind those of clients.
     may_give_way: bool,
     /// The memory of the keys that its programs have met. The senders of the other keys are charged for those.
     further_bytes: usize,
@@ -105,8 +100,8 @@ pub(super) struct Attempt {
     first_time: Option<Time>,
     /// `None` while it locks, and while the node runs the programs.
     draft: Option<Box<Draft>>,
-    /// The key whose write is the commit; `None` if nothing changes.
-    commits: Option<usize>,
+    /// Whether it changes any key, and so needs a decision.
+    has_intents: bool,
     /// The nodes that have got its steps, each with the [`Step::Keep`] that it has not answered yet.
     nodes: BTreeMap<NodeId, Option<Keeping>>,
     keep_at: Moment,
@@ -138,7 +133,7 @@ struct Keeping {
     yields: bool,
 }
 
-/// A key that a coordinator has locked, and holds.
+/// A key that a leader has locked, and holds.
 #[derive(Clone, Copy, Debug)]
 struct Lock {
     node: NodeId,
@@ -185,7 +180,6 @@ impl Attempt {
             age,
             members,
             is_shared,
-            is_internal,
             may_give_way,
             further_bytes: 0,
             decision: id.decision(),
@@ -198,7 +192,7 @@ impl Attempt {
             runs: 0,
             first_time: None,
             draft: None,
-            commits: None,
+            has_intents: false,
             nodes: BTreeMap::new(),
             keep_at: now + FIRST_KEEP,
             failure: None,
@@ -208,7 +202,7 @@ impl Attempt {
             out: Vec::new(),
         };
         let may_grow = attempt.members.all().iter().any(|member| member.transaction.is_open());
-        if attempt.needs_decision(written) || may_grow {
+        if written > 0 || may_grow {
             attempt.decision_lock = Locking::Unasked;
         }
         if planted(Mutant::DecisionUnlocked) {
@@ -219,15 +213,6 @@ impl Attempt {
             None => attempt.begin(Stage::Lock, attempt.unasked()),
         }
         attempt
-    }
-
-    /// Whether it needs intents and a decision to change so many keys.
-    fn needs_decision(&self, changes: usize) -> bool {
-        if planted(Mutant::OnlyChangeCommitsItself) {
-            return changes > 1;
-        }
-        // Reads don't see the locks of a log, so only an intent keeps them out between the confirmations and the commit.
-        changes > usize::from(self.is_internal && !USES_LOG)
     }
 
     fn key(&self, at: usize) -> Bytes {
@@ -247,15 +232,6 @@ impl Attempt {
         self.locks.get_mut(at).unwrap_or(&mut self.decision_lock)
     }
 
-    /// The condition for a key that may fail without a lock, with the position of its item. In a shared batch, that would
-    /// fail the other members, too, and an earlier one may make it hold.
-    fn condition(&self, at: usize) -> Option<(usize, Condition)> {
-        if self.is_shared && !planted(Mutant::BatchLocksWithCondition) {
-            return None;
-        }
-        self.members.all().first()?.transaction.keys().get(at)?.condition
-    }
-
     fn change(&self, at: usize) -> Option<&Record> {
         self.draft.as_ref()?.change(at)
     }
@@ -265,10 +241,6 @@ impl Attempt {
         (0..self.locks.len()).filter(|at| self.change(*at).is_some())
     }
 
-    fn has_intents(&self) -> bool {
-        self.commits == Some(DECISION)
-    }
-
     fn step(&self, at: usize, step: Step) -> Request {
         Request::new(self.key(at), Operation::Step(self.id, Box::new(step)), Consistency::Quorum)
     }
@@ -276,7 +248,7 @@ impl Attempt {
     /// The request of this stage for a key.
     fn request(&self, at: usize, Times { now, deadline, .. }: Times) -> Next {
         let lock = self.locking(at).granted();
-        let (version, epoch) = lock.map_or((Version::ABSENT, 0), |lock| (lock.version, lock.epoch));
+        let version = lock.map_or(Version::ABSENT, |lock| lock.version);
         let deadline = match self.stage {
             Stage::Lock => deadline,
             Stage::Write | Stage::Confirm | Stage::Commit => deadline.min(now + STEP_TIMEOUT),
@@ -289,12 +261,10 @@ impl Attempt {
                 position: at as u32,
                 stamps: self.members.all().len() as u16,
                 needs_value: self.members.keys().get(at).is_some_and(|key| key.needs_value),
-                condition: self.condition(at).map(|(_, condition)| condition),
             }),
             (Stage::Write, Some(record)) => Step::Propose(record.clone()),
             (Stage::Write, None) | (Stage::Confirm, _) => Step::Release(version),
-            (Stage::Commit, Some(record)) => Step::Commit(record.clone()),
-            (Stage::Commit, None) if planted(Mutant::DecisionUnlocked) => {
+            (Stage::Commit, _) if planted(Mutant::DecisionUnlocked) => {
                 let edit = Edit::Put { value: decision(), content_type: String::new(), ttl: None };
                 return Next::ask(
                     at,
@@ -303,16 +273,8 @@ impl Attempt {
                     deadline,
                 );
             }
-            (Stage::Commit, None) => Step::Commit(Record::value(version, decision())),
-            (Stage::Verify, Some(_)) => {
-                let (floor, ceiling) = (version.hlc.saturating_sub(1), version.hlc);
-                let window =
-                    Some(repeat::Window { id: self.id.commit(), epoch, floor, ceiling, is_repeat: true });
-                let request =
-                    Request { window, ..Request::new(self.key(at), Operation::Unlock, Consistency::Quorum) };
-                return Next::Ask { number: at, request, to: None, deadline };
-            }
-            (Stage::Verify, None) => return Next::ask(at, self.key(at), Operation::Look(false), deadline),
+            (Stage::Commit, _) => Step::Commit(Record::value(version, decision())),
+            (Stage::Verify, _) => return Next::ask(at, self.key(at), Operation::Look(false), deadline),
             (Stage::Finish, _) => Step::Finish,
             (Stage::Settle, _) => return Next::ask(at, self.key(at), Operation::Unlock, deadline),
             (Stage::Delete, _) => return sweep::delete(self.decision.clone(), now),
@@ -341,28 +303,23 @@ impl Attempt {
 
     /// Begins to write what the draft says.
     fn begin_writes(&mut self) {
-        let commits = match self.needs_decision(self.changed().count()) {
-            true => Some(DECISION),
-            false => self.changed().next(),
-        };
-        self.commits = commits;
-        let written = if USES_LOG { self.changed().collect() } else { self.locked() };
-        self.begin(Stage::Write, written);
+        let changed = Vec::from_iter(self.changed());
+        self.has_intents = !changed.is_empty();
+        self.begin(Stage::Write, changed);
     }
 
-    /// The numbers of the keys that it has locked, except the one whose write is the commit.
-    fn locked(&self) -> Vec<usize> {
-        self.numbers()
-            .filter(|at| self.locking(*at).granted().is_some() && Some(*at) != self.commits)
-            .collect()
+    /// The number of its decision, if it writes one.
+    fn commits(&self) -> Option<usize> {
+        self.has_intents.then_some(DECISION)
     }
 
     /// Begins to confirm its keys, now that all intents are committed. It takes effect at this moment.
     ///
-    /// A key that it only reads must not have changed before, or a client could see that change and then miss an intent.
-    /// The same goes for an intent that a put has replaced. A single intent needs no such moment.
+    /// A key that it only reads must not have changed before, or a client could see that change and then miss an
+    /// intent. The same goes for an intent that a put has replaced. A single intent needs no such moment.
     fn begin_confirmations(&mut self) {
-        let mut keys = self.locked();
+        let is_locked = |at: &usize| self.locking(*at).granted().is_some() && Some(*at) != self.commits();
+        let mut keys = Vec::from_iter(self.numbers().filter(is_locked));
         if keys.len() == 1 || planted(Mutant::IntentsUnconfirmed) {
             keys.retain(|at| self.change(*at).is_none());
         }
@@ -377,8 +334,8 @@ impl Attempt {
                 unasked => self.begin(Stage::Lock, unasked),
             },
             (Stage::Judge, _) => self.conclude(),
-            (Stage::Write, _) if USES_LOG => self.begin_confirmations(),
-            (Stage::Write | Stage::Confirm, _) => self.begin(Stage::Commit, self.commits),
+            (Stage::Write, _) => self.begin_confirmations(),
+            (Stage::Confirm, _) => self.begin(Stage::Commit, self.commits()),
             // It has committed, but the client must not rely on its time to live.
             (Stage::Commit, Some(Failed { why: why @ Failure::ExpiresEarly, .. })) => {
                 self.out.push(Next::Reply(Err(why)));
@@ -386,7 +343,7 @@ impl Attempt {
             }
             (Stage::Commit, Some(failure)) => {
                 self.failure = Some(failure);
-                self.begin(Stage::Verify, self.commits);
+                self.begin(Stage::Verify, [DECISION]);
             }
             (Stage::Verify, Some(Failed { at, why })) => {
                 self.out.push(Next::Reply(Err(Failure::Undecided(self.key(at), Box::new(why)))));
@@ -424,7 +381,7 @@ impl Attempt {
         if planted(Mutant::DecisionDeletedEarly) {
             self.begin(Stage::Delete, [0]);
         }
-        self.has_intents()
+        self.has_intents
     }
 
     /// Whether the attempt has failed, and certainly has not committed.
@@ -450,20 +407,19 @@ impl Attempt {
     fn is_passing(&self, Failed { at, why }: &Failed) -> bool {
         match why {
             Failure::NotHeld | Failure::Unsent | Failure::KeyBusy | Failure::Late => true,
-            // Pauses of this node or of the key's coordinator have used up a step's timeout. The client's may be longer.
+            // Pauses of this node or of the key's leader have used up a step's timeout. The client's may be longer.
             Failure::NoOwnerReached => self.stage != Stage::Lock,
             // The next decision may have other owners.
-            Failure::Owners(Outcome::NoSpace, _) => *at == DECISION,
+            Failure::NoSpace(_) => *at == DECISION,
             why => why.is_unknown(),
         }
     }
 
     /// What a member hears of this failure.
     fn explain(&self, Failed { at, why }: Failed) -> Failure {
-        match (why, self.condition(at)) {
-            (Failure::Unmet(why, current), Some((position, _))) => Failure::UnmetAt(position, why, current),
-            (why @ (Failure::TooLarge(_) | Failure::SlowProgram | Failure::KeyBusy), _) => why,
-            (why, _) => Failure::Undone(self.key(at), Box::new(why)),
+        match why {
+            Failure::TooLarge(_) | Failure::SlowProgram | Failure::KeyBusy => why,
+            why => Failure::Undone(self.key(at), Box::new(why)),
         }
     }
 
@@ -508,8 +464,7 @@ impl Attempt {
 
     /// The same if it may still commit.
     fn undecided(&self) -> Failure {
-        let why = Failure::Owners(Outcome::TimedOut, Vec::new());
-        Failure::Undecided(self.key(self.commits.unwrap_or(DECISION)), Box::new(why))
+        Failure::Undecided(self.decision.clone(), Box::new(Failure::TimedOut))
     }
 
     /// Fails the attempt, or replies that its outcome is unknown, because the deadlines of all members have passed.
@@ -543,8 +498,8 @@ impl Attempt {
         }
     }
 
-    /// Takes the decision, read after a commit that may have failed. At a later epoch or a higher floor, even one that says "aborted" may
-    /// have been committed, deleted and collected before.
+    /// Takes the decision, read after a commit that may have failed. At a later epoch or a higher floor, even one that
+    /// says "aborted" may have been committed, deleted and collected before.
     fn verified(&mut self, at: usize, Reply { record, epoch, version: floor, .. }: &Reply) {
         let is_current = self
             .locking(at)
@@ -653,12 +608,8 @@ impl Plan for Attempt {
             {
                 None
             }
-            (Stage::Verify, Ok(receipt)) if !self.has_intents() => {
-                self.is_refuted = receipt.version == Version::ABSENT;
-                return self.failure = self.failure.take().filter(|_| self.is_refuted);
-            }
             (Stage::Verify, Ok(decision)) => return self.verified(at, &decision),
-            (Stage::Verify, Err(Failure::ValueLost)) if self.has_intents() => return self.failure = None,
+            (Stage::Verify, Err(Failure::ValueLost)) => return self.failure = None,
             (Stage::Finish, Err(_)) if planted(Mutant::RefusedIntentLeftAlone) => None,
             (Stage::Finish, Err(_)) => return self.unsettled.push(at),
             (_, result) => result.err(),

@@ -5,7 +5,7 @@
 //! requests has a limit of its own. Their [allowances] keep reads within it. Conditional writes have none, so their
 //! [number](MemoryLimits::reads) is limited, too.
 //!
-//! Only the node that has the client admits a request. If its coordinator did so too, two nodes that forward to each
+//! Only the node that has the client admits a request. If its leader did so too, two nodes that forward to each
 //! other could block each other. Each node sees the load of the others in the latency of its own requests.
 //!
 //! The [queue] orders the requests that wait, and the [policy] says whether one may begin.
@@ -48,7 +48,7 @@ use throttle::{Sample, Throttle};
 /// So many of the [most requests](MOST_REQUESTS) of a node are reserved for flows that have few requests waiting.
 pub(crate) const RESERVED: usize = MOST_REQUESTS / 4;
 
-/// The most requests of one class that begin in their turn. Several nodes may forward theirs to one coordinator.
+/// The most requests of one class that begin in their turn. Several nodes may forward theirs to one leader.
 const MOST_RUNNING: usize = MOST_REQUESTS / CLASSES;
 
 /// The most [extra](Grant::Extra) requests of one class. Thousands of new clients would overload a slow disk.

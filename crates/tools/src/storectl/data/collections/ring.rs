@@ -34,9 +34,6 @@ const STAGED_MEMBERS: usize = 2048;
 /// How often the reading of a collection begins, if clients replace it each time.
 const READINGS: u32 = 10;
 
-const OLD_RING: &str =
-    "the ring is too old for collections above 1 MiB: upgrade all its nodes; the key is as it was";
-
 /// What a key has, without its value.
 pub(crate) struct Head {
     pub(crate) version: Version,
@@ -47,7 +44,7 @@ pub(crate) struct Head {
 /// `None` if the key has no value.
 pub(crate) async fn head(client: &Client, key: &Bytes) -> Result<Option<Head>, ClientError> {
     let request = ReadMembersRequest { key: key.clone(), head_only: true, ..Default::default() };
-    let found = read(client, request).await.map_err(read_error)?;
+    let found = read(client, request).await.map_err(ClientError::of_read)?;
     Ok(found.map(|found| Head { version: convert::version(found.version), is_tree: !found.tree.is_empty() }))
 }
 
@@ -96,7 +93,7 @@ impl<'a> Reading<'a> {
                     let lost = Cut { value: Bytes::new(), content_type: LOST_CONTENT_TYPE.into() };
                     self.push(lost, &ReadMembersResponse::default());
                 }
-                Err(status) => return Err(read_error(status)),
+                Err(status) => return Err(ClientError::of_read(status)),
             }
         }
         Ok(self.ready.pop_front())
@@ -196,7 +193,7 @@ pub(crate) async fn stage(
         };
         let staged = call(client, request, async |mut node, request| node.stage_members(request).await);
         // Whatever has happened, the key is as it was.
-        staged.await.map_err(read_error)?;
+        staged.await.map_err(ClientError::of_read)?;
     }
     Ok(())
 }
@@ -238,14 +235,6 @@ async fn read(client: &Client, request: ReadMembersRequest) -> Result<Option<Rea
         Err(status) if status.code() == Code::NotFound => Ok(None),
         found => found.map(Some),
     }
-}
-
-/// The error of a call that changes no key.
-fn read_error(status: Status) -> ClientError {
-    if status.code() == Code::Unimplemented {
-        return ClientError::Refused(OLD_RING.into());
-    }
-    ClientError::of_read(status)
 }
 
 /// Makes a call at any node, with retries.

@@ -62,29 +62,13 @@ pub(super) struct Chunks {
     sequence: Sequence,
     /// That of the last piece.
     upload: Option<Arc<Upload>>,
-    /// Whether the ring has large collections.
-    pub(super) takes_pieces: bool,
 }
 
 impl Chunks {
     /// Chunks of the entries after `from`.
     pub(super) fn new(sender: Sender<Chunk>, from: LinePosition, unit: Unit, keep_going: bool) -> Self {
         let chunk = Chunk { end: from, ..Chunk::default() };
-        Chunks {
-            sender,
-            unit,
-            keep_going,
-            chunk,
-            begun: from,
-            sequence: Sequence::default(),
-            upload: None,
-            takes_pieces: true,
-        }
-    }
-
-    /// Says whether the ring has large collections.
-    pub(super) fn takes_pieces(self, takes_pieces: bool) -> Self {
-        Chunks { takes_pieces, ..self }
+        Chunks { sender, unit, keep_going, chunk, begun: from, sequence: Sequence::default(), upload: None }
     }
 
     /// Lets `read` add the entries of an input. Its failure ends the import after the entries before it.

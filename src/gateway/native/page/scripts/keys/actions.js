@@ -2,7 +2,7 @@
 
 import { $, setText } from "../dom.js";
 import { Draft, canEdit } from "./draft.js";
-import { hasFormOfLock, isLarge, lockOf } from "./item.js";
+import { isLarge, lockOf } from "./item.js";
 
 let openKey = null;
 // It is null while the editor is closed.
@@ -110,9 +110,7 @@ async function store(replaced) {
 function deleteQuestion(name, item) {
   const danger = "If its holder still runs, two holders may then run at the same time.";
   if (lockOf(item)) return `Delete the lock ${name}? That frees it at once. ${danger}`;
-  if (!hasFormOfLock(item)) return `Delete ${name}?`;
-  const remedy = "`storectl unlock --force` breaks such a lock safely.";
-  return `Delete ${name}? It may be the lock of an older client. ${danger} ${remedy}`;
+  return `Delete ${name}?`;
 }
 
 $("newText").onclick = () => edit(Draft.newText());

@@ -40,9 +40,6 @@ export const isPlainText = (item) => "value" in item && !hasControls(item.value)
 
 export const isBinary = (item) => !isPlainText(item) || BINARY_TYPES.some((type) => type.test(item.content_type ?? ""));
 
-// Whether the item could be a lock of a client of version 0.7.0, which sets no content type.
-export const hasFormOfLock = (item) => Boolean(item.expires_at_ms) && LOCK_VALUE.test(item.value ?? "");
-
 // Returns null unless the item is a lock. A lock without an `id` has a value that cannot be unlocked.
 export function lockOf(item) {
   if (!item?.expires_at_ms || item.content_type !== LOCK_TYPE) return null;

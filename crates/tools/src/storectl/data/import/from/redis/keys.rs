@@ -31,10 +31,6 @@ const HYPERLOGLOG: &str = "it is a HyperLogLog, which thrifty can't count";
 
 pub(super) const EXPIRING_FIELDS: &str = "its fields have an expiry of their own, which thrifty can't store";
 
-const OLD_RING: &str = "it has more than 1 MiB, and the ring is too old for that: upgrade all its nodes";
-
-const OLD_RING_FOR_SEQUENCES: &str = "the ring is too old for lists and streams: upgrade all its nodes";
-
 /// The result of reading a key.
 pub(super) enum Content {
     /// The value and its content type.
@@ -182,7 +178,6 @@ impl Copier<'_, '_> {
             let (reply, left_ms) = (self.server.receive()?, self.server.receive()?.integer("PTTL")?);
             match first_content(listed, reply)? {
                 Content::Unfinished | Content::TooLarge(Some(_)) => unfinished.push(*key),
-                Content::Rest(_) if !self.checks.takes_pieces => unfinished.push(*key),
                 Content::Value(value, kind) if self.may_have_expiring_fields(kind) => {
                     if value.len() > MAX_WAITING_HASH_BYTES {
                         unfinished.push(*key);
@@ -223,14 +218,10 @@ impl Copier<'_, '_> {
         self.withdraw(key)?;
         let type_name = type_name(self.server.ask(Command::new(&[&"TYPE", &key]))?)?;
         if let Some(kind) = kind(&type_name).filter(|kind| kind.is_sequence()) {
-            // A ring gets these kinds together with large collections.
-            if !self.checks.takes_pieces {
-                return Ok(Content::Unfit(OLD_RING_FOR_SEQUENCES.into()));
-            }
             return self.copy_in_pieces(key, kind);
         }
         match whole_content(self.server, key, &type_name)? {
-            Content::TooLarge(Some(kind)) if self.checks.takes_pieces => self.copy_in_pieces(key, kind),
+            Content::TooLarge(Some(kind)) => self.copy_in_pieces(key, kind),
             Content::Value(value, kind) if self.may_have_expiring_fields(kind) => {
                 let reply = self.server.ask(fields::request(key, &decode_hash(&value)?))?;
                 checked_hash(&value, reply)
@@ -298,8 +289,7 @@ impl Copier<'_, '_> {
             Content::Rest(Cut { value, content_type }) => return add(value, &content_type),
             Content::Unfit(why) => (why, None),
             Content::Changing(how) => (how.into(), None),
-            Content::TooLarge(None) => ("it has more than 1 MiB".into(), Some(MAX_VALUE_BYTES as u64)),
-            Content::TooLarge(Some(_)) => (OLD_RING.into(), Some(MAX_VALUE_BYTES as u64)),
+            Content::TooLarge(_) => ("it has more than 1 MiB".into(), Some(MAX_VALUE_BYTES as u64)),
             Content::Unfinished => ("its type has changed each time that it was read".into(), None),
         };
         self.unfit.push((key.to_vec(), LeftOut::new(self.database, key, why, least_bytes)));

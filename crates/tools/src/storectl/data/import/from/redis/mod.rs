@@ -58,8 +58,6 @@ pub(in super::super) struct Purpose {
 #[derive(Clone, Copy)]
 struct Checks {
     purpose: Purpose,
-    /// Whether the ring has large collections.
-    takes_pieces: bool,
     /// Whether a field of a hash can have its own expiry on this server.
     field_expiry: bool,
 }
@@ -91,8 +89,7 @@ fn copy(
     if purpose.is_exact {
         source.must_have_all_keys()?;
     }
-    let checks =
-        Checks { purpose, takes_pieces: chunks.takes_pieces, field_expiry: fields::can_expire(server)? };
+    let checks = Checks { purpose, field_expiry: fields::can_expire(server)? };
     let mut reading = Reading::default();
     let first = database.unwrap_or(0);
     if first > 0 {
