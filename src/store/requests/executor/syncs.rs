@@ -99,6 +99,10 @@ impl Syncer {
     ) -> Result<Option<SyncId>, StorageError> {
         self.has_unsaved_promises |= !promises.is_empty();
         self.promises.extend(promises.into_iter().map(|promise| (promise.0.id(), promise)));
+        // Memory has no flush that would look. Copies ask for no sync, and can fill it within a few steps.
+        if self.jobs.is_none() {
+            requests.owner.space.look(self.committer.replica());
+        }
         let Some(id) = id else { return Ok(None) };
         let promises = std::mem::take(&mut self.has_unsaved_promises).then(|| {
             let layout = self.committer.replica().layout();
@@ -107,7 +111,6 @@ impl Syncer {
         });
         let Some(jobs) = &self.jobs else {
             promises.map_or(Ok(()), |promises: Promises| save_promises(&*requests.owner.vault, &promises))?;
-            requests.owner.space.look(self.committer.replica());
             return Ok(Some(id));
         };
         self.running.push_back((id, requests.ring.now()));
