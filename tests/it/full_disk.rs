@@ -150,6 +150,7 @@ fn node_on_a_full_disk_refuses_values_and_accepts_deletes() {
     // A node on a completely full disk keeps running, and can still save its votes and layouts. Here it takes in
     // another node.
     disk.fill();
+    node.says("deletes are refused, too");
     rig.tool("storectl", &["--peer", &address, "del", "a"]).fails(3, &["disks are full"]);
     let other = rig.join("2", &address);
     let nodes = [node, other];
