@@ -1,6 +1,9 @@
 //! Finds out whether the other members have the same layout.
 //!
-//! An operator's change of the ring returns only then, because the next request may go to any node.
+//! The ring agrees on each layout by vote, so they should. But a mistake in one node, or a wrong message, must not make
+//! others delete their data. So a node asks before it deletes anything because of a layout.
+//!
+//! An operator's change of the ring also waits for that, because the next request may go to any node.
 
 use super::Location;
 use crate::core::ring::layout::Layout;
@@ -22,24 +25,57 @@ const SHORT_PAUSE: Duration = Duration::from_millis(20);
 const AT_ONCE: usize = 16;
 
 impl Location {
+    /// Waits until a majority of the members reports this layout. Returns `false` if a newer one is installed here
+    /// meanwhile.
+    #[cfg(feature = "store")]
+    pub(crate) async fn is_agreed(&self, layout: &Layout) -> bool {
+        /// The longest pause before the members are asked again.
+        const MAX_PAUSE: Duration = Duration::from_secs(60);
+        /// So many failed rounds are normal, while the others install the layout.
+        const QUIET_ROUNDS: u32 = 5;
+        let enough = crate::core::request::quorum::majority(layout.members.len());
+        let mut pause = Duration::from_millis(250);
+        for round in 1.. {
+            if self.reporting(layout, enough).await >= enough {
+                return true;
+            }
+            // This layout itself may not be published yet.
+            if self.layout().is_some_and(|now| now.ring != layout.ring || now.epoch > layout.epoch) {
+                return false;
+            }
+            if round == QUIET_ROUNDS {
+                news!(
+                    "this node keeps the keys that others own now, because no majority of the members reports the same \
+                     owners (epoch {})",
+                    layout.epoch
+                );
+            }
+            tokio::time::sleep(pause).await;
+            pause = (pause * 2).min(MAX_PAUSE);
+        }
+        false
+    }
+
     /// Waits until all members that are up report this layout, or a newer one is installed here.
     pub(crate) async fn is_known_to_all(&self, layout: &Layout) {
         let is_up = |id: &NodeId| *id == self.me() || self.liveness(*id) != Liveness::Down;
         while self.layout().is_some_and(|now| now.epoch == layout.epoch)
-            && self.reporting(layout).await < layout.ids().filter(is_up).count()
+            && self.reporting(layout, usize::MAX).await < layout.ids().filter(is_up).count()
         {
             tokio::time::sleep(SHORT_PAUSE).await;
         }
     }
 
-    /// How many members report this layout, this node included.
-    async fn reporting(&self, layout: &Layout) -> usize {
+    /// How many members report this layout, this node included. Stops when there are `enough`.
+    async fn reporting(&self, layout: &Layout, enough: usize) -> usize {
         let digest = id_bytes(layout.digest());
         let others: Vec<NodeId> = layout.ids().filter(|id| *id != self.me()).collect();
         let asked = others.into_iter().map(|id| self.digest_of(id, layout.epoch));
         let mut answers = futures_util::stream::iter(asked).buffer_unordered(AT_ONCE);
         let mut same = usize::from(layout.is_member(self.me()));
-        while let Some(answer) = answers.next().await {
+        while same < enough
+            && let Some(answer) = answers.next().await
+        {
             same += usize::from(answer.is_some_and(|theirs| theirs == digest));
         }
         same
@@ -92,10 +128,11 @@ mod tests {
         // This very node answers where it looks for the others.
         let server = Server::builder().add_service(location_service(location.clone()));
         tokio::spawn(server.serve_with_incoming(incoming));
-        assert_eq!(location.reporting(&layout).await, 3);
+        assert_eq!(location.reporting(&layout, 9).await, 3);
+        assert!(location.is_agreed(&layout).await);
         // The same epoch, but other owners.
         let changed = layout.dual(&[member(9)], &BTreeSet::new()).unwrap().read_new().settled();
         let wrong = Layout { epoch: layout.epoch, ..changed };
-        assert_eq!(location.reporting(&wrong).await, 1);
+        assert_eq!(location.reporting(&wrong, 9).await, 1);
     }
 }

@@ -397,11 +397,11 @@ fn two_owners_that_have_lost_their_logs_heal_after_one_is_salvaged() {
         fs::remove_dir_all(rig.data("2").join("engine")).unwrap();
         let behind = nodes.split_off(2);
         let mut nodes: Vec<_> = nodes.into_iter().map(Node::start_again).collect();
-        nodes.iter_mut().for_each(|node| node.says("can't go on"));
+        nodes.extend(behind.into_iter().map(Node::start_again));
+        nodes.iter_mut().take(2).for_each(|node| node.says("can't go on"));
         nodes[0].stop();
         nodes[0] = rig.node("1", &nodes[0].address(), &["--salvage"]);
         nodes[0].says("salvaged");
-        nodes.extend(behind.into_iter().map(Node::start_again));
         nodes[1].says("healed: copied");
         expected.check(&rig, &client);
         whole(&rig, &nodes);

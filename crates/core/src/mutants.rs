@@ -677,6 +677,8 @@ mutants! {
         LossTrusted,
         /// A replica that has lost the end of its journal stays in its term.
         LossKeepsTerm,
+        /// A candidate leads with the logs of a damaged majority and of an owner that may be behind.
+        DamagedMajorityHealsFromAnyLog,
         /// A leader accepts commands however many are uncommitted.
         TailUnbounded,
         /// A leader sends entries to a follower however many are unacknowledged.
@@ -922,6 +924,8 @@ mutants! {
         BudgetUnshared,
         /// A node deletes all segments that it has given up in one step.
         UnusedSlotsDroppedAtOnce,
+        /// A node deletes the segments that it has given up before a majority has reported the same layout.
+        DeletesUnagreed,
         /// A leader believes a follower that claims entries which don't exist.
         AckBeyondLogTrusted,
         /// An owner with hardly any space keeps the lead among full ones.

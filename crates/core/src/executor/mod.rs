@@ -158,6 +158,8 @@ pub enum Input {
     Synced(SyncId),
     /// See [`sets::Input::Install`]. It comes before all calls of that epoch.
     Install(Arc<Placement>),
+    /// See [`sets::Input::Agreed`].
+    Agreed(Epoch),
     /// See [`sets::Input::Collect`].
     Collect {
         /// See there.
@@ -323,6 +325,7 @@ impl<S: Store> Executor<S> {
                 self.step_sets(now)?;
                 self.dispatch_parked(now);
             }
+            Input::Agreed(epoch) => self.inputs.push(sets::Input::Agreed(epoch)),
             Input::Collect { lag } => self.inputs.push(sets::Input::Collect { lag }),
             Input::Check(epoch) => self.inputs.push(sets::Input::Check(epoch)),
             Input::Stop => self.inputs.push(sets::Input::Stop),

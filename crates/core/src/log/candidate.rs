@@ -4,7 +4,9 @@ use super::journal::{Journal, Unfit};
 use super::outbox::Outbox;
 use super::state::entry_bytes;
 use super::timer::Timer;
-use super::{Body, Config, Head, Index, Now, Owner, Position, Prepare, Promise, Suffix, SyncPoint};
+use super::{
+    Body, Condition, Config, Head, Index, Now, Owner, Position, Prepare, Promise, Suffix, SyncPoint,
+};
 use crate::mutants::{Mutant, planted};
 
 /// The time between two requests to an owner doubles this often. A promise can be large, and each request gets one.
@@ -19,10 +21,12 @@ pub(super) struct Candidate<H: Head> {
     best: Option<(Owner, Position, Suffix<H>)>,
 }
 
-#[derive(Clone, Copy, Debug)]
-enum Answer {
-    Awaited { requests: u32, resend: Timer },
-    Promised { is_damaged: bool },
+#[derive(Clone, Copy, Default, Debug)]
+struct Answer {
+    requests: u32,
+    resend: Timer,
+    /// What its promise has said, if that has arrived.
+    condition: Option<Condition>,
 }
 
 impl<H: Head> Candidate<H> {
@@ -35,17 +39,21 @@ impl<H: Head> Candidate<H> {
         now: &Now<'_>,
     ) -> Self {
         let prepare = Prepare { commit: journal.state().commit().index, last: journal.state().last() };
-        let answers = vec![Answer::Awaited { requests: 0, resend: Timer::default() }; config.owners];
+        let answers = vec![Answer::default(); config.owners];
         let mut candidate = Candidate { prepare, answers, best: None };
         promise(prepare, config, journal, outbox);
         candidate.ask(config, outbox, now);
         candidate
     }
 
-    /// Sends the request to the owners that have not answered in time.
+    /// Sends the request to the owners that have not answered in time. A damaged one may have been salvaged since.
     pub(super) fn ask(&mut self, config: &Config, outbox: &mut Outbox<H>, now: &Now<'_>) {
+        let awaits_salvage = self.awaits_salvage(config);
         for owner in config.others().filter(|owner| now.reaches(*owner)) {
-            let Answer::Awaited { requests, resend } = &mut self.answers[owner] else { continue };
+            let Answer { requests, resend, condition } = &mut self.answers[owner];
+            if condition.is_some_and(|condition| condition != Condition::Damaged || !awaits_salvage) {
+                continue;
+            }
             if resend.fire(now.moment, config.resend_interval * (1 << MAX_BACKOFF_DOUBLINGS.min(*requests))) {
                 *requests += 1;
                 outbox.send(owner, Body::Prepare(self.prepare));
@@ -58,7 +66,7 @@ impl<H: Head> Candidate<H> {
         if promise.prepare != self.prepare && !planted(Mutant::PromiseOfEarlierStart) {
             return;
         }
-        self.answers[from] = Answer::Promised { is_damaged: promise.is_damaged };
+        self.answers[from].condition = Some(promise.condition);
         if let Some((last, suffix)) = promise.better
             && self.best.as_ref().is_none_or(|(_, best, _)| is_better(last, *best))
         {
@@ -67,9 +75,8 @@ impl<H: Head> Candidate<H> {
     }
 
     pub(super) fn has_won(&self, config: &Config, now: &Now<'_>) -> bool {
-        let has_promised = |owner: Owner| matches!(self.answers[owner], Answer::Promised { .. });
-        let is_undamaged =
-            |owner: Owner| matches!(self.answers[owner], Answer::Promised { is_damaged: false });
+        let has_promised = |owner: Owner| self.answers[owner].condition.is_some();
+        let is_whole = |owner: Owner| self.answers[owner].condition == Some(Condition::Whole);
 
         // Without its own promise on disk, a replica could lead the same term again after a crash.
         if !has_promised(config.me) && !planted(Mutant::LeadsWithoutOwnPromise) {
@@ -81,7 +88,17 @@ impl<H: Head> Candidate<H> {
         }
         // Each committed entry must be in one of the logs. If all owners have answered, there is no better one to wait
         // for.
-        !config.is_quorum(|owner| !is_undamaged(owner)) || (0..config.owners).all(has_promised)
+        !config.is_quorum(|owner| !is_whole(owner))
+            || ((0..config.owners).all(has_promised) && !self.awaits_salvage(config))
+    }
+
+    /// Whether a majority has lost entries that the other owners may never have had. If all are damaged, none has data
+    /// for the others, so there is no false success to prevent.
+    fn awaits_salvage(&self, config: &Config) -> bool {
+        let count = |wanted| self.answers.iter().filter(|answer| answer.condition == Some(wanted)).count();
+        (config.majority()..config.owners).contains(&count(Condition::Damaged))
+            && count(Condition::Salvaged) == 0
+            && !planted(Mutant::DamagedMajorityHealsFromAnyLog)
     }
 
     /// Returns whether its log is now the best one.
@@ -108,7 +125,12 @@ pub(super) fn promise<H: Head>(
 ) {
     let last = journal.state().last();
     let better = is_better(last, prepare.last).then(|| (last, suffix_after(prepare.commit, config, journal)));
-    let promise = Promise { prepare, is_damaged: journal.state().is_damaged(), better };
+    let condition = match (journal.state().is_damaged(), config.accepts_loss) {
+        (false, _) => Condition::Whole,
+        (true, false) => Condition::Damaged,
+        (true, true) => Condition::Salvaged,
+    };
+    let promise = Promise { prepare, condition, better };
     let point = if planted(Mutant::PromiseBeforeSync) { SyncPoint::default() } else { journal.written() };
     outbox.send_after_sync(point, Body::Promise(promise));
 }

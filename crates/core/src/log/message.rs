@@ -119,10 +119,21 @@ pub struct Prepare {
 pub struct Promise<H: Head> {
     /// The request that it answers.
     pub prepare: Prepare,
-    /// Whether the sender's log [is damaged](super::State::is_damaged).
-    pub is_damaged: bool,
+    /// The condition of the sender's log.
+    pub condition: Condition,
     /// The sender's log with its last position, if that is better than the candidate's.
     pub better: Option<(Position, Suffix<H>)>,
+}
+
+/// Whether a log has all entries that its replica has acknowledged.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Condition {
+    /// It has.
+    Whole,
+    /// It [is damaged](super::State::is_damaged).
+    Damaged,
+    /// It is damaged, and an operator [accepts the loss](super::Log::accept_loss).
+    Salvaged,
 }
 
 /// The proof that a log is committed up to an index. It stays true for ever, so any replica of the set can

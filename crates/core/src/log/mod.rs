@@ -51,6 +51,9 @@
 //! damaged log is still a true earlier log, so the candidate adopts it if it is the best. The replica may lack any
 //! committed entry, so it counts for no data until the caller has copied that again.
 //!
+//! If a majority is damaged, the remaining logs may lack committed entries without any sign. The set then has no
+//! leader until an operator [accepts that loss](Log::accept_loss).
+//!
 //! # Ties
 //!
 //! Half of an even set has each committed entry, but is no majority. A set that is about to end may get a
@@ -98,7 +101,7 @@ mod timer;
 
 pub use election::Route;
 pub use history::History;
-pub use message::{Append, Body, CommitProof, Message, Prepare, Promise, ReadIndex, Suffix};
+pub use message::{Append, Body, CommitProof, Condition, Message, Prepare, Promise, ReadIndex, Suffix};
 pub use position::{Index, Owner, Position, Term};
 pub use rounds::{ReadId, Round};
 pub use state::{Checkpoint, Entry, Head, State, Write};
@@ -156,6 +159,8 @@ pub struct Config {
     pub tie_breaker: Option<Owner>,
     /// See [`Log::avoid_ties`].
     pub avoids_ties: bool,
+    /// See [`Log::accept_loss`].
+    pub accepts_loss: bool,
 }
 
 impl Config {
@@ -303,17 +308,16 @@ impl<H: Head> Log<H> {
         if !planted(Mutant::LossTrusted) {
             self.journal.note_loss(term);
         }
-        if planted(Mutant::LossKeepsTerm) {
-            return;
+        if !planted(Mutant::LossKeepsTerm) {
+            self.revoke_acknowledgements();
         }
-        self.revoke_acknowledgements();
     }
 
-    /// Makes the leader take over again, because it may count on entries that this replica has lost. Unlike after
-    /// [`Log::report_loss`], the rest of the log still counts in takeovers. So committed entries may be lost.
-    pub fn revoke_acknowledgements(&mut self) {
-        let term = self.term();
-        self.enter(term.next(term.leader));
+    /// Reports that an operator has salvaged this replica, and accepts that committed entries are lost. The caller does
+    /// that at each start, before any message, until the replica has copied the set's data.
+    pub fn accept_loss(&mut self) {
+        self.config.accepts_loss = true;
+        self.revoke_acknowledgements();
     }
 
     /// Names the owner that breaks [ties](self#ties), for the rest of the set's life. All replicas get the same one. A
@@ -486,6 +490,12 @@ impl<H: Head> Log<H> {
 
     fn term(&self) -> Term {
         self.state().promised()
+    }
+
+    /// Makes the leader take over again, because it may count on entries that this replica has lost.
+    fn revoke_acknowledgements(&mut self) {
+        let term = self.term();
+        self.enter(term.next(term.leader));
     }
 
     /// Promises a higher term, and forgets all that belongs to the earlier one.

@@ -40,6 +40,8 @@ pub(super) struct Data<S> {
     unwritten: Vec<Change>,
     /// The slots that it has yet to delete, with their sizes.
     unused: Vec<(Slot, usize)>,
+    /// Those of the segments that it has given up, until the placement is [agreed](super::Input::Agreed).
+    given_up: Vec<(Slot, usize)>,
 }
 
 /// The keys of an incomplete partition that are exact, because they were fetched since its last skip.
@@ -69,6 +71,7 @@ impl<S: Store> Data<S> {
             changed: BTreeSet::new(),
             unwritten: Vec::new(),
             unused: Vec::new(),
+            given_up: Vec::new(),
         }
     }
 
@@ -323,8 +326,19 @@ impl<S: Store> Data<S> {
         slots.retain(|(slot, _)| self.slots[slot.segment.index()] != Some(*slot) && !others.contains(slot));
         slots.retain(|(slot, _)| !is_deferred_slot(*slot));
         let size = |stats: &SlotStats| (stats.bytes + stats.records * RECORD_BYTES as u64) as usize;
-        self.unused = slots.iter().map(|(slot, stats)| (*slot, size(stats))).collect();
+        let waits = |(slot, _): &(Slot, usize)| is_segment_slot(*slot) && !planted(Mutant::DeletesUnagreed);
+        (self.given_up, self.unused) =
+            slots.iter().map(|(slot, stats)| (*slot, size(stats))).partition(waits);
         Ok(())
+    }
+
+    pub(super) fn has_given_up(&self) -> bool {
+        !self.given_up.is_empty()
+    }
+
+    /// Lets it delete the segments that it has given up.
+    pub(super) fn agreed(&mut self) {
+        self.unused.append(&mut self.given_up);
     }
 
     /// Deletes the receipts of other sets than these at once. After a start, such a set may begin again.
@@ -334,9 +348,7 @@ impl<S: Store> Data<S> {
     ) -> Result<(), StorageError> {
         self.find_unused(sets)?;
         for (slot, _) in std::mem::take(&mut self.unused) {
-            if !is_segment_slot(slot) {
-                self.engine()?.drop_slot(slot)?;
-            }
+            self.engine()?.drop_slot(slot)?;
         }
         Ok(())
     }

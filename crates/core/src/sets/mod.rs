@@ -201,6 +201,9 @@ pub enum Input<T> {
     Synced(SyncId),
     /// A newer placement, which the caller has made durable. It may leave some out.
     Install(Arc<Placement>),
+    /// A majority of the members has reported the layout of this epoch, too. The node deletes the segments that it has
+    /// [given up](Sets::awaits_agreement) only then, so one wrong layout destroys no data.
+    Agreed(Epoch),
     /// It is time to forget the tombstones and expired values that are older than `lag`. A full node also frees the
     /// space of deleted and expired values, without waiting for a floor.
     Collect {

@@ -108,7 +108,7 @@ impl<S: Store, T> Sets<S, T> {
         for (id, replica) in &mut sets.replicas {
             // This repeats at each start until the receipts are copied. The new term is on disk by then.
             if sets.data.holding(Partition::Receipts(*id)).coverage == Coverage::Salvaged {
-                replica.log.revoke_acknowledgements();
+                replica.log.accept_loss();
             }
         }
         if let Some(damage) = damage {
@@ -224,6 +224,11 @@ impl<S: Store, T> Sets<S, T> {
         self.data.has_unused()
     }
 
+    /// Whether it keeps segments that it has given up, until its layout is [agreed](Input::Agreed).
+    pub fn awaits_agreement(&self) -> bool {
+        self.data.has_given_up()
+    }
+
     /// The size of the tails of all its logs, and that of their buffers.
     pub fn log_bytes(&self) -> (usize, usize) {
         let logs = self.replicas.values().map(|replica| &replica.log);
@@ -274,7 +279,8 @@ impl<S: Store, T> Sets<S, T> {
             Input::Check(epoch) if epoch == self.outbox.epoch => {
                 self.checks.begin(self.config.me, &mut self.data)?
             }
-            Input::Check(_) => {}
+            Input::Agreed(epoch) if epoch == self.outbox.epoch => self.data.agreed(),
+            Input::Check(_) | Input::Agreed(_) => {}
             Input::Down(nodes) => self.fetches.down = nodes,
             Input::Stop => {
                 self.balancer.stop(&mut self.replicas, now);

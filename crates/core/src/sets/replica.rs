@@ -49,6 +49,7 @@ impl Replica {
             max_buffer_bytes: config.max_buffer_bytes,
             tie_breaker: placement.tie_breaker(&set),
             avoids_ties: false,
+            accepts_loss: false,
         };
         let mut replica = Replica {
             me,

@@ -51,6 +51,7 @@ scenes! {
     a_leader_refuses_commands_while_its_tail_is_full,
     a_set_of_one_or_two_heals_after_damage,
     a_damaged_owner_does_not_help_one_that_is_behind_to_take_over,
+    a_damaged_majority_waits_for_a_salvage,
     a_leader_does_not_count_on_what_a_follower_has_lost,
     a_read_at_a_follower_waits_for_a_write_whose_outcome_is_unknown,
     a_late_answer_confirms_no_read_of_a_later_start,
@@ -351,6 +352,21 @@ fn a_damaged_owner_does_not_help_one_that_is_behind_to_take_over() {
         take_over(&mut world, candidate, without(A));
         assert_eq!(world.with(candidate, |log, now| log.route(now)), Route::Wait);
     }
+}
+
+fn a_damaged_majority_waits_for_a_salvage() {
+    let mut world = led_by_a(ROOMY).world;
+    for node in [A, B] {
+        world.crash(node, 0, 0);
+        world.nodes[node].disk.damage(1);
+        world.start(node);
+    }
+    // C has missed nothing, but no replica can know that.
+    take_over(&mut world, C, |_| true);
+    assert_eq!(world.with(C, |log, now| log.route(now)), Route::Wait);
+    world.with(A, |log, _| log.accept_loss());
+    take_over(&mut world, A, |_| true);
+    assert_eq!(world.with(A, |log, now| log.route(now)), Route::Lead);
 }
 
 fn a_leader_does_not_count_on_what_a_follower_has_lost() {

@@ -20,6 +20,7 @@ pub(crate) const ROOMY: Config = Config {
     max_buffer_bytes: 1 << 20,
     tie_breaker: None,
     avoids_ties: false,
+    accepts_loss: false,
 };
 
 /// The number of a client's request. Each attempt has the same one.

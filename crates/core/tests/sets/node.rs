@@ -22,6 +22,8 @@ pub(crate) struct Node {
     pub(crate) placement: Arc<Placement>,
     pub(crate) may_rot: bool,
     pub(crate) has_been_full: bool,
+    /// Whether it learns at once that the members agree on each layout.
+    pub(crate) hears_agreement: bool,
     pub(crate) inbox: Vec<Input<Ticket>>,
     /// The syncs that have begun, each with the time at which it can end.
     pub(crate) syncs: VecDeque<(u64, SyncId, Mark)>,
@@ -47,6 +49,7 @@ impl Node {
             placement,
             may_rot: false,
             has_been_full: false,
+            hears_agreement: true,
             inbox: Vec::new(),
             syncs: VecDeque::new(),
             open: BTreeMap::new(),
@@ -71,7 +74,12 @@ impl Node {
         let (store, replica) = self.disk.mount(self.id(), &self.placement);
         self.sets = Some(Sets::open(self.config, store, recovered).unwrap());
         self.replica = Some(replica);
+        self.agree();
         self.inbox.push(Input::Tick);
+    }
+
+    pub(crate) fn agree(&mut self) {
+        self.inbox.extend(self.hears_agreement.then_some(Input::Agreed(self.placement.epoch())));
     }
 
     /// Ends the process. Returns the requests that it has not answered.
@@ -88,6 +96,7 @@ impl Node {
             self.placement = placement.clone();
             self.replica().install(placement.layout().clone());
             self.inbox.push(Input::Install(placement.clone()));
+            self.agree();
         }
     }
 

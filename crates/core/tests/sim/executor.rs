@@ -199,7 +199,7 @@ impl Driver {
         Driver {
             executor: Executor::open(config, store, recovered, env.fresh()).expect("no engine fails here"),
             seen,
-            inputs: vec![Input::Tick],
+            inputs: vec![Input::Agreed(replica.layout().epoch), Input::Tick],
             judgings: Vec::new(),
             sync: None,
             promises: Vec::new(),
@@ -304,6 +304,7 @@ impl Process {
         let driver = self.driver();
         driver.gathering = None;
         driver.inputs.push(Input::Install(Arc::new(Placement::new(layout.clone()))));
+        driver.inputs.push(Input::Agreed(layout.epoch));
         self.step_executor(env);
     }
 

@@ -19,7 +19,9 @@ use crate::core::coordinator::{self, MemoryLimits};
 use crate::core::executor::{Input, Now, Outputs};
 use crate::core::replica::store::Buffer;
 use crate::core::ring::node::NodeId;
+use crate::core::ring::token::Epoch;
 use crate::core::sets::{self, Body, Message};
+use crate::location::tasks;
 use crate::storage::StorageError;
 use crate::storage::memory_limit::shares;
 use crate::store::blocking;
@@ -66,6 +68,8 @@ struct Running {
     held: Held,
     /// The last fetch of a layout.
     fetching: Option<JoinHandle<()>>,
+    /// The last epoch for which it has asked the members whether they agree.
+    compared: Epoch,
     publisher: Publisher,
 }
 
@@ -97,6 +101,7 @@ impl Requests {
                 awaited: BTreeSet::new(),
                 held: self.budget.nothing(),
                 fetching: None,
+                compared: 0,
                 publisher: Publisher::default(),
             });
             running.run(&self, events).await
@@ -166,6 +171,7 @@ impl Running {
             self.carry_out(outputs, requests)?;
         }
         self.received.clear();
+        self.compare_layout(requests);
         if has_ticked {
             self.syncer.flush_unless_busy();
         }
@@ -266,6 +272,25 @@ impl Running {
             self.fetch_layout(from, requests);
         }
         Ok(())
+    }
+
+    /// Asks the members for their layouts, if the sets wait for that to delete segments.
+    fn compare_layout(&mut self, requests: &Requests) {
+        let sets = self.executor.sets();
+        let layout = sets.placement().layout();
+        if !sets.awaits_agreement() || self.compared == layout.epoch {
+            return;
+        }
+        self.compared = layout.epoch;
+        let (location, owner) = (requests.ring.location().clone(), Arc::downgrade(&requests.owner));
+        let layout = layout.clone();
+        tasks::spawn(async move {
+            if location.is_agreed(&layout).await
+                && let Some(owner) = owner.upgrade()
+            {
+                owner.executor.send(Event::Inputs(vec![Input::Agreed(layout.epoch)]));
+            }
+        });
     }
 
     fn fetch_layout(&mut self, from: NodeId, requests: &Requests) {

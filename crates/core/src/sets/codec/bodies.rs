@@ -1,6 +1,6 @@
 //! The bytes of each kind of message. [`checks`](super::checks) looks at their meaning.
 
-use crate::log::{self, Append, Checkpoint, Entry, Prepare, Promise, ReadIndex, Round, Suffix};
+use crate::log::{self, Append, Checkpoint, Condition, Entry, Prepare, Promise, ReadIndex, Round, Suffix};
 use crate::record::{MAX_KEY_BYTES, Record};
 use crate::replica::digest::Digest;
 use crate::replica::engine::codec;
@@ -93,6 +93,11 @@ enums! {
         12 => Promise(promise),
         13 => Stale,
     }
+    Condition {
+        0 => Whole,
+        1 => Damaged,
+        2 => Salvaged,
+    }
     Partition {
         0 => Receipts(set),
         1 => Segment(segment),
@@ -112,7 +117,7 @@ enums! {
 structs! {
     LogMessage { term, body }
     LogAppend { suffix, sent, attempt, committed_by_all, needs_ack, round }
-    LogPromise { prepare, is_damaged, better }
+    LogPromise { prepare, condition, better }
     LogSuffix { history, commit, skip, entries }
     LogCheckpoint { position, head }
     Head { clock, time_ms, horizon, repeated, tenures }

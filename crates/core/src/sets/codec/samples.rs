@@ -59,7 +59,7 @@ fn of_log() -> Vec<log::Body<Head>> {
     };
     let skip = || Some(Checkpoint { position: position(8), head: head() });
     let prepare = Prepare { commit: 8, last: position(8) };
-    let promise = |better| log::Body::Promise(Promise { prepare, is_damaged: false, better });
+    let promise = |better| log::Body::Promise(Promise { prepare, condition: log::Condition::Whole, better });
     vec![
         appended(suffix(None, Vec::new())),
         appended(suffix(None, actions())),

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 scenes! {
     a_node_deletes_the_segments_that_it_has_given_up_bit_by_bit,
+    a_node_deletes_no_segment_until_its_layout_is_agreed,
     the_sets_of_a_node_share_one_budget,
     writes_that_arrive_together_share_one_entry_and_one_round,
     reads_need_no_sync,
@@ -176,5 +177,20 @@ fn a_node_deletes_the_segments_that_it_has_given_up_bit_by_bit() {
         cluster.stored_keys(A).into_iter().partition(|(_, key)| cluster.keys.contains(key));
     assert!(keys.len() > 50 && receipts.len() > 50, "one step deletes all");
     cluster.until(LIMIT_MS, "a segment stays", |cluster| !cluster.sets(A).has_unused_slots());
+    assert_eq!(cluster.stored_keys(A), []);
+}
+
+fn a_node_deletes_no_segment_until_its_layout_is_agreed() {
+    let layout = reassigned(&ring_of(2, 1, 16), |_| vec![A]).read_new().settled();
+    let mut cluster = Cluster::new(GENEROUS, layout, 1, Rng::new(0));
+    cluster.write(A, 0, put("x"));
+    cluster.node(A).hears_agreement = false;
+    cluster.begin_dual(&[B], &[A]);
+    cluster.finish_transition(LIMIT_MS);
+    cluster.pass(100);
+    assert_eq!(cluster.stored_keys(A).len(), 1);
+    cluster.node(A).hears_agreement = true;
+    cluster.node(A).agree();
+    cluster.pass(100);
     assert_eq!(cluster.stored_keys(A), []);
 }
