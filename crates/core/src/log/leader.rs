@@ -6,6 +6,8 @@
 //! The leader never sends entries again because time has passed, since a narrow link may still carry them. It *probes*
 //! with an empty append instead. The follower acknowledges that, or reports a gap.
 //!
+//! The first round after each tick goes to all followers. The others go only to those that were needed for the last one.
+//!
 //! The leader's own disk counts like that of a follower, and need not be among the majority.
 
 use super::journal::Journal;
@@ -13,7 +15,9 @@ use super::outbox::Outbox;
 use super::rounds::{self, Rounds};
 use super::state::entry_bytes;
 use super::timer::Timer;
-use super::{Append, Body, Config, Head, Health, Index, Now, Owner, Quorum, ReadIndex, Round, State, Suffix};
+use super::{
+    Append, Body, Config, Head, Health, Index, Now, Owner, Quorum, ReadIndex, Round, State, Status, Suffix,
+};
 use crate::mutants::{Mutant, planted};
 use smallvec::SmallVec;
 use std::collections::VecDeque;
@@ -38,6 +42,8 @@ struct Progress {
     committed: Index,
     /// The latest round in which it has confirmed the term.
     confirmed: Option<Round>,
+    /// Whether a round was confirmed without it since the last tick. Rounds then get no message of their own to it.
+    is_outrun: bool,
 
     /// The last index that was sent to it.
     sent: Index,
@@ -140,6 +146,7 @@ impl Leader {
         }
         for progress in &mut self.progress {
             progress.has_ticked = true;
+            progress.is_outrun = false;
         }
     }
 
@@ -195,8 +202,11 @@ impl Leader {
         now: &Now<'_>,
     ) {
         let confirmed = self.reached_by_majority(config, now, |progress| progress.confirmed);
-        if let Some(round) = confirmed {
+        if let Some(round) = confirmed.filter(|round| rounds.status(*round) != Status::Done) {
             rounds.confirm(round);
+            for progress in &mut self.progress {
+                progress.is_outrun = progress.confirmed < confirmed;
+            }
         }
         for (follower, progress) in self.progress.iter_mut().enumerate() {
             let due = progress.reads.partition_point(|read| read.after <= confirmed);
@@ -261,7 +271,7 @@ impl Progress {
         let needs_probe = self.acknowledged < self.sent && self.probe.is_due(now.moment);
         let commit = journal.state().commit().index;
         let has_new_commit = has_ticked && self.sent_commit < commit.min(self.sent);
-        if !(has_entries || needs_probe || has_new_commit || round.is_some()) {
+        if !(has_entries || needs_probe || has_new_commit || (round.is_some() && !self.is_outrun)) {
             return None;
         }
 

@@ -33,6 +33,7 @@ macro_rules! scenes {
 scenes! {
     requests_that_arrive_together_share_one_round_trip_and_one_sync_at_each_owner,
     a_read_takes_one_round_trip_and_no_sync_at_each_of_three_owners,
+    a_leader_asks_only_the_quicker_follower_until_the_next_tick,
     a_write_does_not_wait_for_the_disk_of_the_leader,
     the_death_of_the_leader_of_an_idle_set_causes_no_takeover,
     a_voter_finds_out_that_the_leader_of_an_idle_set_is_dead,
@@ -150,6 +151,19 @@ fn a_read_takes_one_round_trip_and_no_sync_at_each_of_three_owners() {
     cluster.world.counts.clear();
     assert_eq!([A, B, C].map(|origin| time(&mut cluster, origin, Kind::Read)), [3; 3]);
     assert_eq!(cluster.world.count(Event::Sync), 0);
+}
+
+fn a_leader_asks_only_the_quicker_follower_until_the_next_tick() {
+    let mut world = led_by_a(ROOMY).world;
+    let asks_c = |world: &mut World, call| {
+        world.read(A, call);
+        !settle(world, without(C)).is_empty()
+    };
+    assert!(asks_c(&mut world, 0));
+    assert!(!asks_c(&mut world, 1));
+    assert_eq!(last_status(&world), Some(Status::Done));
+    world.with(A, |log, now| log.tick(now));
+    assert!(asks_c(&mut world, 2));
 }
 
 fn a_write_does_not_wait_for_the_disk_of_the_leader() {
