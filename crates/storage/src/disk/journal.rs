@@ -255,6 +255,9 @@ impl Unsynced {
             return Ok(());
         }
         let file = File::options().write(true).open(path(folder, self.start.file))?;
+        // ext4 takes the cached pages of a failed sync for initialized. Written again, they would read as zeros later.
+        #[cfg(target_os = "linux")]
+        rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed)?;
         file.write_all_at(&self.bytes, self.start.at.into())
     }
 }
