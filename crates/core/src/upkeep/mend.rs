@@ -23,6 +23,9 @@ const PAUSE_SHARE: u32 = 10;
 /// So many values are asked for at once. That is up to as many megabytes.
 const AT_ONCE: usize = 32;
 
+/// How long it waits before it first looks for the good copy. Each further pause is twice as long.
+const FIRST_PAUSE: Duration = Duration::from_millis(4);
+
 /// Mends the values that reads have found damaged, for as long as the node runs.
 pub async fn run(node: &impl Driver) {
     let (mut took, mut unmended) = (Duration::ZERO, 0);
@@ -114,12 +117,17 @@ async fn mend_one(node: &impl Driver, slot: Slot, key: &Bytes) -> Outcome {
     }
     // The sets fetch a damaged value for each read that meets one, also if they pass the read on.
     node.look_up(key.clone()).await;
-    sleep(node, node.settings().retry_after).await;
-    let key = key.clone();
-    match node.with_replica(move |replica| Ok(replica.engine().get(slot, &key)?)).await {
-        Ok(own) if own.as_ref().is_none_or(|own| !own.is_lost()) => Outcome::Mended,
-        _ => Outcome::Damaged,
+    let mut pause = FIRST_PAUSE;
+    while pause < node.settings().retry_after {
+        sleep(node, pause).await;
+        pause *= 2;
+        let key = key.clone();
+        let own = node.with_replica(move |replica| Ok(replica.engine().get(slot, &key)?)).await;
+        if own.is_ok_and(|own| own.is_none_or(|own| !own.is_lost())) {
+            return Outcome::Mended;
+        }
     }
+    Outcome::Damaged
 }
 
 fn store_again(replica: &Replica<impl Engine>, slot: Slot, key: Bytes) -> Result<Outcome, Refusal> {
