@@ -292,10 +292,15 @@ impl<S: Store> Executor<S> {
 
     /// Whether it has no calls, no locks and no segments to delete. It needs few ticks then.
     pub fn is_idle(&self) -> bool {
-        if self.sets.has_unused_slots() {
-            return false;
-        }
-        self.calls.is_empty() && self.paused.is_empty() && self.holds.is_empty() && self.queues.is_empty()
+        !self.is_busy() && self.calls.is_empty() && self.queues.is_empty()
+    }
+
+    /// Whether it has more to do than to let puts wait, which may go on for days.
+    pub fn is_busy(&self) -> bool {
+        self.sets.has_unused_slots()
+            || !self.paused.is_empty()
+            || !self.holds.is_empty()
+            || self.calls.iter().any(|pending| pending.place != Place::Queue)
     }
 
     /// The memory for the values of locked keys.

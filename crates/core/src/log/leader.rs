@@ -49,6 +49,8 @@ struct Progress {
     sent: Index,
     /// The last commit index that was sent to it.
     sent_commit: Index,
+    /// Its reads may wait for the commit of the entries up to here, so it learns of that at once.
+    awaited_commit: Index,
     /// The last index and the size of each append that it has not acknowledged.
     in_flight: VecDeque<(Index, usize)>,
     in_flight_bytes: usize,
@@ -215,6 +217,9 @@ impl Leader {
                 outbox.send(follower, Body::Behind(round));
             } else {
                 let answer = ReadIndex { round, commit: state.commit().index, last: state.last() };
+                if answer.commit < answer.last.index {
+                    progress.awaited_commit = answer.last.index;
+                }
                 outbox.send(follower, Body::ReadIndex(answer));
             }
         }
@@ -270,7 +275,8 @@ impl Progress {
         let has_entries = self.sent < journal.state().last().index && has_window && !self.is_spared;
         let needs_probe = self.acknowledged < self.sent && self.probe.is_due(now.moment);
         let commit = journal.state().commit().index;
-        let has_new_commit = has_ticked && self.sent_commit < commit.min(self.sent);
+        let is_awaited = self.sent_commit < self.awaited_commit;
+        let has_new_commit = (has_ticked || is_awaited) && self.sent_commit < commit.min(self.sent);
         if !(has_entries || needs_probe || has_new_commit || (round.is_some() && !self.is_outrun)) {
             return None;
         }

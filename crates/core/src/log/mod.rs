@@ -376,7 +376,7 @@ impl<H: Head> Log<H> {
     }
 
     /// Lets time pass. The caller does this several times in each [`Config::resend_interval`]. Followers learn the
-    /// commit index with the next entries, or at a tick.
+    /// commit index with the next entries or at a tick, unless their reads wait for it.
     pub fn tick(&mut self, now: &Now<'_>) {
         self.tick_election(now);
         // The health of the owners may have caused a tie.

@@ -34,6 +34,7 @@ scenes! {
     requests_that_arrive_together_share_one_round_trip_and_one_sync_at_each_owner,
     a_read_takes_one_round_trip_and_no_sync_at_each_of_three_owners,
     a_leader_asks_only_the_quicker_follower_until_the_next_tick,
+    a_follower_whose_read_waits_learns_of_the_commit_without_a_tick,
     a_write_does_not_wait_for_the_disk_of_the_leader,
     the_death_of_the_leader_of_an_idle_set_causes_no_takeover,
     a_voter_finds_out_that_the_leader_of_an_idle_set_is_dead,
@@ -164,6 +165,17 @@ fn a_leader_asks_only_the_quicker_follower_until_the_next_tick() {
     assert_eq!(last_status(&world), Some(Status::Done));
     world.with(A, |log, now| log.tick(now));
     assert!(asks_c(&mut world, 2));
+}
+
+fn a_follower_whose_read_waits_learns_of_the_commit_without_a_tick() {
+    let mut world = led_by_a(ROOMY).world;
+    world.propose(A, 0, 0).unwrap();
+    world.read(B, 1);
+    let acknowledgements = settle(&mut world, |packet| !matches!(packet.message.body, Body::Ack { .. }));
+    world.sent.extend(acknowledgements);
+    settle(&mut world, |_| true);
+    assert_eq!(world.state(B).commit(), world.state(A).commit());
+    assert!(world.state(C).commit() < world.state(A).commit());
 }
 
 fn a_write_does_not_wait_for_the_disk_of_the_leader() {

@@ -43,7 +43,7 @@ const TICK: Micros = 10 * MS;
 const BARRIER_TICK: Micros = MS;
 
 /// An executor is idle after this time without work.
-const IDLE_AFTER: Micros = 250 * MS;
+const IDLE_AFTER: Micros = 70 * MS;
 
 /// That of the servers, like the other times here.
 const RESEND_INTERVAL: Duration = Duration::from_millis(50);
@@ -432,7 +432,7 @@ impl Process {
         };
         let has_work = driver.inputs.iter().any(|input| !matches!(input, Input::Tick));
         let result = driver.executor.step(take(&mut driver.inputs), &now);
-        if has_work || !driver.executor.is_idle() || result.as_ref().is_ok_and(|out| !out.messages.is_empty())
+        if has_work || driver.executor.is_busy() || result.as_ref().is_ok_and(|out| !out.messages.is_empty())
         {
             driver.busy_until = env.now + IDLE_AFTER;
         }

@@ -27,12 +27,11 @@ impl Members {
         let (location, now) = (requests.ring.location(), requests.ring.now());
         let Some(layout) = location.layout().filter(|_| now >= self.refresh_at) else { return };
         let vitals = location.census(&layout).vitals;
-        let passed_over = location.topology().map(|known| known.topology.passed_over(&layout));
         *self = Members {
             refresh_at: now + REFRESH_EVERY,
             full: vitals.iter().filter(|(_, it)| it.is_full).map(|(id, _)| *id).collect(),
             stalled: vitals.iter().filter(|(_, it)| it.disk_hangs).map(|(id, _)| *id).collect(),
-            distant: passed_over.unwrap_or_default().into_keys().collect(),
+            distant: location.reroutes().passed_over.keys().copied().collect(),
         };
     }
 

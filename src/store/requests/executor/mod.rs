@@ -177,7 +177,7 @@ impl Running {
         }
         let now = requests.ring.now();
         self.pace.took(now.saturating_sub(began));
-        self.activity.end_step(has_worked || !self.executor.is_idle(), now);
+        self.activity.end_step(has_worked, &self.executor, now);
         self.publisher.end_step(has_worked, &self.executor, &requests.owner.executor, now);
         for look in self.inspections.drain(..) {
             look(&self.executor);

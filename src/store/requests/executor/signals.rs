@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// A change of the sets shows after this time. Each update looks at all segments, so an idle node makes none.
-const DELAY: Duration = Duration::from_millis(100);
+const DELAY: Duration = Duration::from_millis(250);
 
 #[derive(Default)]
 pub(super) struct Publisher {

@@ -1,8 +1,8 @@
-//! Which first owners don't coordinate because of their links. Clients and scans ask those last.
+//! Which first owners don't coordinate because of their links. Clients and scans ask those last, and they don't lead.
 //!
 //! Finding them ranks the owners of all segments, which takes milliseconds. The topology of a large ring may change
 //! with each tick, and nodes that are busy with it make further links seem slow. So the result may lag: the larger the
-//! ring, the longer. The replica sets don't depend on it.
+//! ring, the longer. That only delays the choice of a nearer leader.
 
 use super::Topology;
 use crate::ring::layout::Layout;
