@@ -331,7 +331,7 @@ impl Rig {
             host.sync = Some((sync, host.sync.map_or(self.ms, |(_, since)| since)));
         }
         for (to, message) in out.messages {
-            self.awaited.extend((node == self.me).then_some(to));
+            self.awaited.extend((node == self.me && message.needs_answer()).then_some(to));
             self.messages.push((node, self.index(to), message));
         }
         self.judgings.extend(out.judgings);

@@ -62,6 +62,17 @@ pub enum Body<H: Head> {
     Stale,
 }
 
+impl<H: Head> Body<H> {
+    /// Whether its receiver should answer, so that the failure detector has to watch that.
+    pub fn needs_answer(&self) -> bool {
+        match self {
+            Body::Append(append) => append.needs_ack || append.round.is_some(),
+            Body::Ack { .. } | Body::Confirm(_) | Body::ReadIndex(_) | Body::Behind(_) => false,
+            _ => true,
+        }
+    }
+}
+
 /// The end of a log.
 #[derive(Clone, Debug)]
 pub struct Suffix<H: Head> {

@@ -212,8 +212,8 @@ enum Quorum {
 pub struct Now<'a> {
     /// The time by a clock that never goes back.
     pub moment: Moment,
-    /// The health of each owner, this one included. The failure detector has to watch each owner that gets a message,
-    /// and has to notice by itself when an unreachable one is back.
+    /// The health of each owner, this one included. The failure detector has to watch each owner that gets a message
+    /// which [needs an answer](Body::needs_answer), and has to notice by itself when an unreachable one is back.
     pub health: &'a [Health],
 }
 

@@ -23,6 +23,11 @@ pub struct Message {
 }
 
 impl Message {
+    /// See [`log::Body::needs_answer`].
+    pub fn needs_answer(&self) -> bool {
+        if let Body::Log(message) = &self.body { message.body.needs_answer() } else { true }
+    }
+
     /// The records of the entries that a leader sends with it.
     pub fn appended(&self) -> impl Iterator<Item = &Written> {
         let entries = match &self.body {

@@ -270,7 +270,9 @@ impl Cluster {
     }
 
     fn send(&mut self, from: Owner, to: Owner, payload: Payload) {
-        self.unanswered.entry((from, to)).or_insert(self.world.ms);
+        if !matches!(&payload, Payload::Log(packet) if !packet.message.body.needs_answer()) {
+            self.unanswered.entry((from, to)).or_insert(self.world.ms);
+        }
         if self.faults.cuts.contains(&(from, to)) || self.rng.chance(self.faults.loss) {
             return;
         }

@@ -455,7 +455,8 @@ impl Process {
     fn carry_out_step(&mut self, mut out: Outputs, env: &mut Env) {
         let driver = self.executor.as_mut().expect("the ring has logs");
         driver.promises.append(&mut out.promises);
-        driver.awaited.extend(out.messages.iter().map(|(to, _)| *to));
+        let asked = out.messages.iter().filter(|(_, message)| message.needs_answer());
+        driver.awaited.extend(asked.map(|(to, _)| *to));
         if let Some(sync) = out.sync {
             driver.sync = Some((sync, driver.sync.map_or(env.now, |(_, since)| since)));
             self.sync_soon(env);

@@ -62,7 +62,7 @@ struct Running {
     /// The memory of the messages among them.
     received: Vec<Held>,
     inspections: Vec<Inspection>,
-    /// The nodes that have got a message, and have sent none since.
+    /// The nodes that have got a message which needs an answer, and have sent none since.
     awaited: BTreeSet<NodeId>,
     /// The memory of the keys that are locked.
     held: Held,
@@ -243,7 +243,7 @@ impl Running {
             frames.entry(to).or_default().push(message);
         }
         for (to, frame) in frames {
-            self.awaited.insert(to);
+            self.awaited.extend(frame.iter().any(Message::needs_answer).then_some(to));
             let traces = self.traces.of(&frame);
             requests.owner.sending.count(&frame);
             requests.links.replicate(to, frame, traces);
