@@ -4,6 +4,7 @@
 use crate::cluster::{Cluster, DETECTION_MS, Kind, REPEAT_MS, WRITE};
 use crate::world::{Event, Packet, RESEND_MS, ROOMY, World};
 use check::rng::Rng;
+use std::cell::Cell;
 use thrifty_core::log::{Body, Config, Health, Owner, ProposeError, Route, Status};
 
 const A: Owner = 0;
@@ -54,6 +55,7 @@ scenes! {
     a_set_of_one_or_two_heals_after_damage,
     a_damaged_owner_does_not_help_one_that_is_behind_to_take_over,
     a_damaged_majority_waits_for_a_salvage,
+    an_entry_of_an_earlier_term_is_not_committed_alone,
     a_leader_does_not_count_on_what_a_follower_has_lost,
     a_read_at_a_follower_waits_for_a_write_whose_outcome_is_unknown,
     a_late_answer_confirms_no_read_of_a_later_start,
@@ -393,6 +395,23 @@ fn a_damaged_majority_waits_for_a_salvage() {
     world.with(A, |log, _| log.accept_loss());
     take_over(&mut world, A, |_| true);
     assert_eq!(world.with(A, |log, now| log.route(now)), Route::Lead);
+}
+
+/// Figure 8 of the paper on Raft.
+fn an_entry_of_an_earlier_term_is_not_committed_alone() {
+    let mut world = led_by_a(Config { max_in_flight_bytes: 1, ..ROOMY }).world;
+    world.propose(A, 0, 0).unwrap();
+    settle(&mut world, |_| false);
+    let entry = world.state(A).last();
+    take_over(&mut world, B, |packet| without(A)(packet) && !is_append(packet));
+    // The first append meets a gap, and the second one has only the old entry.
+    let appends = Cell::new(0);
+    take_over(&mut world, A, |packet| {
+        without(B)(packet) && (!is_append(packet) || appends.replace(appends.get() + 1) < 2)
+    });
+    assert_eq!(world.state(C).last(), entry);
+    take_over(&mut world, B, without(A));
+    assert!(world.state(B).commit().term > entry.term && world.state(A).commit() < entry);
 }
 
 fn a_leader_does_not_count_on_what_a_follower_has_lost() {

@@ -35,8 +35,12 @@ impl Disk {
         Disk { engine: Arc::default(), layout, vote: Vote::default(), marks: Marks::default() }
     }
 
-    /// Loses a segment, or all with the logs. Returns `false` if the node couldn't start with that.
+    /// Loses a segment, or all with the logs. Returns `false` if no other copy counts, so that the node couldn't start
+    /// or the upgrade would have to refuse.
     pub(crate) fn damage(&self, me: NodeId, segment: Segment) -> bool {
+        if self.layout.segments.all().any(|segment| self.layout.read_owners(segment)[..] == [me]) {
+            return false;
+        }
         let Some(mut lost) = Lost::all(&self.layout, me) else { return false };
         if segment == METADATA_SLOT.segment {
             lost.slots.insert(METADATA_SLOT);
