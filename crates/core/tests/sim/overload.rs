@@ -794,10 +794,12 @@ fn work_gets_done_and_modest_clients_are_served() {
 #[test]
 #[ignore = "long"]
 fn each_rule_of_the_queue_is_needed_by_a_scene() {
+    // A scene that fails without a planted bug would find every one.
+    let scenes = Vec::from_iter(SCENES.into_iter().filter(|scene| scene.run(0).is_ok()));
     let missed =
         Vec::from_iter(Mutant::OVERLOAD.into_iter().filter(|it| crate::is_chosen(*it)).filter(|mutant| {
             plant(Some(*mutant));
-            let broken = SCENES.into_iter().find_map(|scene| scene.run(0).err());
+            let broken = scenes.iter().find_map(|scene| scene.run(0).err());
             plant(None);
             eprintln!("{mutant:?}: {broken:?}");
             broken.is_none()

@@ -7,25 +7,33 @@
 //!
 //! The window follows the time of a commit, like that of TCP.
 
+use crate::log::{Position, Status};
 use crate::mutants::{Mutant, planted};
+use crate::ring::node::Moment;
+use std::collections::VecDeque;
 use std::time::Duration;
 
-/// A write of so many bytes is *large*.
+/// The smallest *large* write, and the smallest window. So one large write may always be uncommitted.
 const LARGE: usize = 32 << 10;
 
-/// The smallest window. One large write may always be uncommitted.
-const MIN_BYTES: usize = 1 << 20;
-
-/// How long a commit should take, unless the quickest one takes half of that.
+/// A commit may always take this long.
 const SHORT: Duration = Duration::from_millis(50);
+
+/// It may also take this multiple of the quickest one. A disk that needs twice as long for two writes gains nothing.
+const SLOWDOWN: f64 = 1.9;
 
 #[derive(Debug)]
 pub(super) struct BulkWindow {
     bytes: usize,
     /// The time of a commit that doesn't wait for others. It includes the sync and the round trip.
     quickest: Duration,
+    /// The time of the last commit.
+    last: Duration,
     /// Whether the window has held a write back since the last commit. Otherwise it needn't grow.
     is_limiting: bool,
+    /// The entry, the size and the beginning of each large write that is not committed. Its call may have ended.
+    uncommitted: VecDeque<(Position, usize, Moment)>,
+    uncommitted_bytes: usize,
 }
 
 /// The bytes with which a write of this size counts.
@@ -35,23 +43,54 @@ pub(super) fn bulk_bytes(bytes: usize) -> usize {
 
 impl BulkWindow {
     pub(super) fn new() -> Self {
-        BulkWindow { bytes: MIN_BYTES, quickest: Duration::ZERO, is_limiting: false }
+        BulkWindow {
+            bytes: LARGE,
+            quickest: Duration::ZERO,
+            last: Duration::ZERO,
+            is_limiting: false,
+            uncommitted: VecDeque::new(),
+            uncommitted_bytes: 0,
+        }
     }
 
-    /// Whether a further large write may begin beside so many uncommitted bytes of others.
-    pub(super) fn admits(&mut self, uncommitted: usize) -> bool {
+    /// Whether a further large write may begin.
+    pub(super) fn admits(&mut self) -> bool {
         if planted(Mutant::SmallWritesWaitInLine) {
             return true;
         }
-        self.is_limiting = uncommitted >= self.bytes;
+        self.is_limiting = self.uncommitted_bytes >= self.bytes;
         !self.is_limiting
     }
 
-    /// Notes the commit of a large write.
-    pub(super) fn committed(&mut self, bytes: usize, took: Duration) {
-        self.quickest = if self.bytes == MIN_BYTES { took } else { self.quickest.min(took) };
-        if took > SHORT.max(2 * self.quickest) {
-            self.bytes = MIN_BYTES.max(self.bytes.saturating_sub(bytes / 2));
+    /// Whether a large write would probably time out before its commit, with an unknown outcome. A new one that is alone
+    /// always begins, because the last commit may have been long ago.
+    pub(super) fn is_too_late(&self, time_left: Duration, has_waited: bool) -> bool {
+        time_left < 2 * self.last && (has_waited || !self.uncommitted.is_empty())
+    }
+
+    /// Notes a large write in the entry at this position.
+    pub(super) fn add(&mut self, position: Position, bytes: usize, now: Moment) {
+        self.uncommitted.push_back((position, bytes, now));
+        self.uncommitted_bytes += bytes;
+    }
+
+    /// Removes the writes whose entries are no longer pending.
+    pub(super) fn advance(&mut self, status: impl Fn(Position) -> Status, now: Moment) {
+        while let Some((position, bytes, began)) =
+            self.uncommitted.pop_front_if(|(position, ..)| status(*position) != Status::Pending)
+        {
+            self.uncommitted_bytes -= bytes;
+            if status(position) == Status::Done {
+                self.committed(bytes, now.saturating_sub(began));
+            }
+        }
+    }
+
+    fn committed(&mut self, bytes: usize, took: Duration) {
+        self.last = took;
+        self.quickest = if self.bytes == LARGE { took } else { self.quickest.min(took) };
+        if took > SHORT.max(self.quickest.mul_f64(SLOWDOWN)) {
+            self.bytes = LARGE.max(self.bytes.saturating_sub(bytes / 2));
         } else if self.is_limiting {
             self.bytes += bytes;
         }
@@ -69,9 +108,12 @@ mod tests {
     fn settled(sync_ms: u64, ms_per_mb: u64) -> Vec<usize> {
         let mut window = BulkWindow::new();
         let commit = |_| {
-            let count = (0..64).take_while(|count| window.admits(count * MB)).count();
-            let took = Duration::from_millis(sync_ms + ms_per_mb * count as u64);
-            (0..count).for_each(|_| window.committed(MB, took));
+            let mut count = 0;
+            while count < 64 && window.admits() {
+                window.add(Position::default(), MB, Moment::ZERO);
+                count += 1;
+            }
+            window.advance(|_| Status::Done, Duration::from_millis(sync_ms + ms_per_mb * count as u64));
             count
         };
         Vec::from_iter((0..100).map(commit)).split_off(50)

@@ -39,8 +39,6 @@ struct Call<T> {
     caller: T,
     request: Request,
     arrived: Moment,
-    /// When it was last evaluated.
-    evaluated: Moment,
     /// See [`bulk_bytes`].
     bulk_bytes: usize,
 }
@@ -61,7 +59,7 @@ impl<T> Queue<T> {
 
     pub(crate) fn push(&mut self, caller: T, request: Request, now: &Now<'_>) {
         let bulk_bytes = bulk_bytes(request.value_bytes());
-        self.waiting.push(Call { caller, request, arrived: now.moment, evaluated: now.moment, bulk_bytes });
+        self.waiting.push(Call { caller, request, arrived: now.moment, bulk_bytes });
     }
 
     /// Takes all calls as far as they can go, and adds those that have ended to `results`.
@@ -78,6 +76,7 @@ impl<T> Queue<T> {
             (index.is_of_other_term(replica.term()) && !planted(Mutant::IndexOutlivesTerm))
                 || index.is_wasteful(replica.tip.horizon, now.moment)
         });
+        self.bulk.advance(|position| replica.log.entry_status(position), now.moment);
         self.reply(replica, now);
         self.refuse_hopeless(data, now);
         if let Some(arrived) = self.calls().map(|call| call.arrived).min() {
@@ -241,14 +240,14 @@ impl<T> Queue<T> {
             return Ok(None);
         }
         let mut draft = Draft::new(self.config.me, replica, data, &mut self.index, now);
-        // Most drafts have no large write, and needn't count.
-        let mut uncommitted = None;
         // The keys of large writes that wait. Nothing but reads overtakes them there.
         let mut held_back = QuickSet::default();
         for call in calls {
-            let Request { keys, operation, .. } = &call.request;
-            let count = || self.evaluated.iter().map(|(call, ..)| call.bulk_bytes).sum();
-            let lacks_room = call.bulk_bytes > 0 && !self.bulk.admits(*uncommitted.get_or_insert_with(count));
+            let Request { keys, operation, deadline, commit_deadline, .. } = &call.request;
+            let lacks_room = call.bulk_bytes > 0 && {
+                let time_left = deadline.max(commit_deadline).saturating_sub(now.moment);
+                self.bulk.is_too_late(time_left, now.moment > call.arrived) || !self.bulk.admits()
+            };
             let is_behind = !matches!(operation, Operation::Read | Operation::Inspect(_))
                 && keys.iter().any(|key| held_back.contains(&key.token));
             if lacks_room || is_behind {
@@ -258,8 +257,12 @@ impl<T> Queue<T> {
             }
             match draft.evaluate(&call.request)? {
                 Some(evaluation) => {
-                    uncommitted = uncommitted.map(|bytes| bytes + call.bulk_bytes);
-                    self.evaluated.push((Call { evaluated: now.moment, ..call }, evaluation, None));
+                    if let Some(position) =
+                        evaluation.after.filter(|_| evaluation.is_logged && call.bulk_bytes > 0)
+                    {
+                        self.bulk.add(position, call.bulk_bytes, now.moment);
+                    }
+                    self.evaluated.push((call, evaluation, None));
                 }
                 None => self.waiting.push(call),
             }
@@ -292,12 +295,7 @@ impl<T> Queue<T> {
         };
         for (call, evaluation, round) in self.evaluated.extract_if(.., is_over) {
             match status(&call, &evaluation, round) {
-                Status::Done => {
-                    if call.bulk_bytes > 0 && evaluation.is_logged {
-                        self.bulk.committed(call.bulk_bytes, now.moment.saturating_sub(call.evaluated));
-                    }
-                    self.ended.push((call.caller, evaluation.outcome));
-                }
+                Status::Done => self.ended.push((call.caller, evaluation.outcome)),
                 _ if evaluation.is_logged => self.ended.push((call.caller, Outcome::Unknown)),
                 _ => self.waiting.push(call),
             }
