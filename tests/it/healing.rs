@@ -1,6 +1,7 @@
 //! Nodes that were down catch up by themselves, and `storectl` can verify it.
 
-use crate::rig::{Node, Rig, addresses};
+use crate::rig::http::metrics;
+use crate::rig::{Node, Rig, addresses, until};
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use thrifty::client::ClientConfig;
@@ -69,6 +70,8 @@ fn damaged_value_is_copied_from_another_owner() {
     let mut nodes = rig.ring_of(2);
     let value = "the bytes of this value change on the disk ".repeat(100);
     rig.wait(rig.client(&addresses(&nodes)).put("k", value.clone())).unwrap();
+    // Until then, a read gets the value from memory.
+    until("the engine has the value", || (metrics(&nodes[1])["thrifty_keys"] == 1.0).then_some(()));
     damage(&rig, "2", &value);
     // A scan reads the value from both owners.
     let peer = nodes[0].address();

@@ -11,7 +11,7 @@ from typing import Any
 
 import grpc
 import pytest
-from rings import TIMEOUT, Ring, storectl, value
+from rings import TIMEOUT, Ring, storectl, value, wait_until
 
 from thrifty import (
     AsyncClient,
@@ -90,8 +90,9 @@ def test_lost_value_has_its_own_error(ring: Ring, tmp_path: Path) -> None:
     with (tmp_path / "data/engine/journal/00000001").open("r+b") as journal:
         journal.seek(journal.read().index(b"precious"))
         journal.write(b"x")
+    # The node has the good value in memory until it has written the commit.
     with pytest.raises(ValueLostError, match="cold"):
-        client.get("cold")
+        wait_until(lambda: value(client, "cold") != b"precious" * 256)
     with pytest.raises(ValueLostError, match="cold"):
         client.increment("cold")
 
