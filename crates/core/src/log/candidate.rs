@@ -92,11 +92,12 @@ impl<H: Head> Candidate<H> {
             || ((0..config.owners).all(has_promised) && !self.awaits_salvage(config))
     }
 
-    /// Whether a majority has lost entries that the other owners may never have had. If all are damaged, none has data
-    /// for the others, so there is no false success to prevent.
+    /// Whether a majority has lost entries that the other owners may never have had. A salvage may find them, but its
+    /// log would lose against that of a later term.
     fn awaits_salvage(&self, config: &Config) -> bool {
         let count = |wanted| self.answers.iter().filter(|answer| answer.condition == Some(wanted)).count();
-        (config.majority()..config.owners).contains(&count(Condition::Damaged))
+        config.owners > 1
+            && count(Condition::Damaged) >= config.majority()
             && count(Condition::Salvaged) == 0
             && !planted(Mutant::DamagedMajorityHealsFromAnyLog)
     }

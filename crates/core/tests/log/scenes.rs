@@ -383,18 +383,20 @@ fn a_damaged_owner_does_not_help_one_that_is_behind_to_take_over() {
 }
 
 fn a_damaged_majority_waits_for_a_salvage() {
-    let mut world = led_by_a(ROOMY).world;
-    for node in [A, B] {
-        world.crash(node, 0, 0);
-        world.nodes[node].disk.damage(1);
-        world.start(node);
+    // A third owner has missed nothing, but no replica can know that.
+    for owners in [2, 3] {
+        let mut world = led_by_a(Config { owners, ..ROOMY }).world;
+        for node in [A, B] {
+            world.crash(node, 0, 0);
+            world.nodes[node].disk.damage(1);
+            world.start(node);
+        }
+        take_over(&mut world, owners - 1, |_| true);
+        assert_eq!(world.with(owners - 1, |log, now| log.route(now)), Route::Wait);
+        world.with(A, |log, _| log.accept_loss());
+        take_over(&mut world, A, |_| true);
+        assert_eq!(world.with(A, |log, now| log.route(now)), Route::Lead);
     }
-    // C has missed nothing, but no replica can know that.
-    take_over(&mut world, C, |_| true);
-    assert_eq!(world.with(C, |log, now| log.route(now)), Route::Wait);
-    world.with(A, |log, _| log.accept_loss());
-    take_over(&mut world, A, |_| true);
-    assert_eq!(world.with(A, |log, now| log.route(now)), Route::Lead);
 }
 
 /// Figure 8 of the paper on Raft.
