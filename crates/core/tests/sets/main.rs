@@ -76,15 +76,21 @@ fn catch_by_scene(mutant: Mutant) -> Option<String> {
     scenes::all().find_map(|(name, scene)| Some(format!("{name}: {}", failure_with(mutant, scene)?)))
 }
 
-/// `THRIFTY_SETS_MUTANT` may name a single one.
+/// `THRIFTY_SETS_MUTANT` may name some, with commas between.
 #[test]
 #[ignore = "long"]
 fn every_mutant_of_the_sets_is_caught() {
     let only = std::env::var("THRIFTY_SETS_MUTANT").ok();
-    for mutant in
-        Mutant::SETS.into_iter().filter(|it| only.as_ref().is_none_or(|only| *only == format!("{it:?}")))
+    let mut missed = Vec::new();
+    for mutant in Mutant::SETS
+        .into_iter()
+        .filter(|it| only.as_ref().is_none_or(|only| only.split(',').any(|name| name == format!("{it:?}"))))
     {
-        let caught = catch_by_scene(mutant).or_else(|| catch_by_seed(mutant, 0..3_000));
-        eprintln!("{mutant:?}, by {}", caught.unwrap_or_else(|| panic!("{mutant:?} was not caught")));
+        let seeds = 0..setting("THRIFTY_SETS_MUTANT_SEEDS", 3_000);
+        match catch_by_scene(mutant).or_else(|| catch_by_seed(mutant, seeds)) {
+            Some(why) => eprintln!("{mutant:?}, by {why}"),
+            None => missed.push(mutant),
+        }
     }
+    assert_eq!(missed, [], "these were not caught");
 }

@@ -22,13 +22,16 @@ const SHORT: Duration = Duration::from_millis(50);
 /// It may also take this multiple of the quickest one. A disk that needs twice as long for two writes gains nothing.
 const SLOWDOWN: f64 = 1.9;
 
+/// The time of an older commit says nothing about the next one.
+const RECENT: Duration = Duration::from_secs(1);
+
 #[derive(Debug)]
 pub(super) struct BulkWindow {
     bytes: usize,
     /// The time of a commit that doesn't wait for others. It includes the sync and the round trip.
     quickest: Duration,
-    /// The time of the last commit.
-    last: Duration,
+    /// The time that the last commits took, and when the last one ended. One slow commit only doubles it.
+    usual: Option<(Duration, Moment)>,
     /// Whether the window has held a write back since the last commit. Otherwise it needn't grow.
     is_limiting: bool,
     /// The entry, the size and the beginning of each large write that is not committed. Its call may have ended.
@@ -46,7 +49,7 @@ impl BulkWindow {
         BulkWindow {
             bytes: LARGE,
             quickest: Duration::ZERO,
-            last: Duration::ZERO,
+            usual: None,
             is_limiting: false,
             uncommitted: VecDeque::new(),
             uncommitted_bytes: 0,
@@ -62,10 +65,9 @@ impl BulkWindow {
         !self.is_limiting
     }
 
-    /// Whether a large write would probably time out before its commit, with an unknown outcome. A new one that is alone
-    /// always begins, because the last commit may have been long ago.
-    pub(super) fn is_too_late(&self, time_left: Duration, has_waited: bool) -> bool {
-        time_left < 2 * self.last && (has_waited || !self.uncommitted.is_empty())
+    /// Whether a large write would probably miss this deadline. Its outcome would then be unknown.
+    pub(super) fn is_too_late(&self, deadline: Moment, now: Moment) -> bool {
+        self.usual.is_some_and(|(took, at)| now < at + RECENT && deadline < now + 2 * took)
     }
 
     /// Notes a large write in the entry at this position.
@@ -76,18 +78,20 @@ impl BulkWindow {
 
     /// Removes the writes whose entries are no longer pending.
     pub(super) fn advance(&mut self, status: impl Fn(Position) -> Status, now: Moment) {
+        let most = self.usual.map_or(Duration::MAX, |(took, _)| SHORT.max(2 * took));
         while let Some((position, bytes, began)) =
             self.uncommitted.pop_front_if(|(position, ..)| status(*position) != Status::Pending)
         {
             self.uncommitted_bytes -= bytes;
             if status(position) == Status::Done {
-                self.committed(bytes, now.saturating_sub(began));
+                let took = now.saturating_sub(began);
+                self.usual = Some((took.min(most), now));
+                self.committed(bytes, took);
             }
         }
     }
 
     fn committed(&mut self, bytes: usize, took: Duration) {
-        self.last = took;
         self.quickest = if self.bytes == LARGE { took } else { self.quickest.min(took) };
         if took > SHORT.max(self.quickest.mul_f64(SLOWDOWN)) {
             self.bytes = LARGE.max(self.bytes.saturating_sub(bytes / 2));
@@ -125,6 +129,21 @@ mod tests {
         assert!(are_few(), "{:?}", settled(1, 10));
         plant(Some(Mutant::SmallWritesWaitInLine));
         assert!(!are_few());
+    }
+
+    #[test]
+    fn only_lasting_slowness_holds_back_a_write_with_little_time() {
+        let (mut window, mut now) = (BulkWindow::new(), Moment::ZERO);
+        let mut is_too_late_after = |ms| {
+            window.add(Position::default(), MB, now);
+            now += Duration::from_millis(ms);
+            window.advance(|_| Status::Done, now);
+            let deadline = now + RECENT + Duration::from_millis(100);
+            assert!(!window.is_too_late(deadline, now + RECENT));
+            window.is_too_late(deadline, now)
+        };
+        let commits = [5, 900, 900, 900, 900, 900, 5];
+        assert_eq!(commits.map(&mut is_too_late_after), [false, false, false, false, false, true, false]);
     }
 
     #[test]

@@ -244,10 +244,8 @@ impl<T> Queue<T> {
         let mut held_back = QuickSet::default();
         for call in calls {
             let Request { keys, operation, deadline, commit_deadline, .. } = &call.request;
-            let lacks_room = call.bulk_bytes > 0 && {
-                let time_left = deadline.max(commit_deadline).saturating_sub(now.moment);
-                self.bulk.is_too_late(time_left, now.moment > call.arrived) || !self.bulk.admits()
-            };
+            let lacks_room = call.bulk_bytes > 0
+                && (self.bulk.is_too_late(*deadline.max(commit_deadline), now.moment) || !self.bulk.admits());
             let is_behind = !matches!(operation, Operation::Read | Operation::Inspect(_))
                 && keys.iter().any(|key| held_back.contains(&key.token));
             if lacks_room || is_behind {

@@ -450,16 +450,21 @@ fn no_race_loses_a_page_or_leaves_one() {
 #[test]
 #[ignore = "long"]
 fn scenes_find_every_mutant_of_trees() {
+    let mut missed = Vec::new();
     for (at, (scene, mutants)) in SCENES.into_iter().enumerate() {
         for mutant in mutants {
             plant(Some(*mutant));
             let result = play(scene);
             plant(None);
-            let why = result.expect_err(&format!("scene {at} finds {mutant:?}"));
+            let Err(why) = result else {
+                missed.push((at, mutant));
+                continue;
+            };
             eprintln!("{:<28} scene {at:>2}  {why}", format!("{mutant:?}"));
             assert!(why.contains("page"), "scene {at} fails for another reason");
         }
     }
+    assert_eq!(missed, []);
     for mutant in Mutant::TREES {
         assert!(SCENES.iter().any(|(_, mutants)| mutants.contains(&mutant)), "{mutant:?} has no scene");
     }
