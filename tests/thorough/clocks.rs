@@ -384,9 +384,10 @@ fn cache_of_a_node_with_a_slow_clock_returns_nothing_that_has_expired() {
 
 /// Restarts all nodes with these options.
 fn again<'r>(rig: &'r Rig, nodes: Vec<Node<'r>>, options: &[&str]) -> Vec<Node<'r>> {
-    let places: Vec<_> = nodes.iter().map(|node| (node.name().to_owned(), node.address())).collect();
+    let places = addresses(&nodes);
     drop(nodes);
-    let nodes = places.iter().map(|(name, address)| rig.node(name, address, options)).collect::<Vec<_>>();
+    let start = |(name, address): (&str, &String)| rig.node(name, address, options);
+    let nodes = Vec::from_iter(["1", "2", "3"].into_iter().zip(&places).map(start));
     rig.settled(&nodes);
     nodes
 }

@@ -145,6 +145,6 @@ fn a_ring_of_three_removes_a_member_before_garbage_fills_a_node() {
     rig.wait(join_all((0..8).map(delete)));
     nodes[0].says("deleted keys threaten to fill this node");
     nodes[0].says("was removed, as it is down");
-    nodes[0].says("forgot ");
+    until("it forgets the deleted keys", || (metrics(&nodes[0])["thrifty_data_bytes"] == 0.0).then_some(()));
     assert!(!nodes[0].stderr().contains("nearly full"), "{}", nodes[0].stderr());
 }

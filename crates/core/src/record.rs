@@ -196,8 +196,12 @@ impl Record {
 
     /// The value at the time `now_ms`; `None` if it is deleted or expired.
     pub fn visible(&self, now_ms: u64) -> Option<&Bytes> {
-        let expired = self.expires_at_ms.is_some_and(|at| at <= now_ms);
-        self.value.as_ref().filter(|_| !expired)
+        self.value.as_ref().filter(|_| self.expired_at(now_ms).is_none())
+    }
+
+    /// When its value has expired, if that is over at the time `now_ms`.
+    pub fn expired_at(&self, now_ms: u64) -> Option<u64> {
+        self.expires_at_ms.filter(|at_ms| *at_ms <= now_ms)
     }
 
     /// Whether it expires, and at another time than the value that it has replaced.

@@ -215,8 +215,8 @@ impl Connection {
         }
     }
 
-    /// Goes on without the client while its commands have messages, or wait for earlier ones. Those may commit in any
-    /// case, and some clients never wait for their replies.
+    /// Goes on without the client while its commands have messages, or its writes wait for earlier ones. Those may
+    /// commit in any case, and some clients never wait for their replies.
     async fn finish_without_client(mut self: Box<Self>) {
         (self.subscriber, self.blocked) = (None, None);
         if !self.pipeline.may_publish() {
@@ -224,8 +224,8 @@ impl Connection {
             self.pipeline.node.has_sent_all.send_replace(true);
         }
         self.close();
-        let had_waiting = self.pipeline.has_waiting();
-        while self.pipeline.may_publish() || (had_waiting && !self.pipeline.is_idle()) {
+        let last_write = self.pipeline.last_waiting_write();
+        while self.pipeline.may_publish() || last_write >= Some(self.pipeline.undelivered().start) {
             self.output = Output::new();
             self = self.advance_on_thread().await;
             if self.pipeline.is_running() {

@@ -46,6 +46,7 @@ impl Requests {
         };
         match failure {
             Failure::NotFound => StoreError::NotFound,
+            Failure::Expired(_, why) => self.explain(*why, request, layout),
             Failure::ValueLost => StoreError::ValueLost(status::lost_value(
                 &request.key,
                 request.operation == Operation::GetLocal,

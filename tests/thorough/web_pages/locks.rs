@@ -65,7 +65,7 @@ fn deleting_a_lock_warns_and_the_list_shows_its_next_holder() {
 
     browser.run("opened.value = 'old'; opening.requestSubmit()");
     browser.click("document.getElementById('delete')");
-    browser.until("asked.includes('storectl unlock --force')", json!(true));
+    browser.until("asked.includes('two holders')", json!(false));
     browser.until("facts.textContent.includes('has no value')", json!(true));
     // The searches have seen another value under this key.
     put("old", OF_LOCK, "Cid");

@@ -455,6 +455,9 @@ pub enum Failure {
     NotFound,
     /// Fewer owners answered than the client asked for, and they have no value. The others may have one.
     PerhapsNotFound,
+    /// This node's executor has read alone, and the value has expired at this time. No log has that time, so the router
+    /// saves it before it ends the request with the other failure.
+    Expired(u64, Box<Failure>),
     /// The key's value is [lost](Record::lost) on all owners that answered.
     ValueLost,
     /// The value or the page has this size, which exceeds the [allowance](Request::allowance).

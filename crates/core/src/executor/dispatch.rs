@@ -270,6 +270,7 @@ impl<S: Store> Executor<S> {
                 replies::inspected(&request, record, floor, epoch, self.queues.waiters(&request.key))
             }
             Outcome::Read(mut records) => replies::read_alone(pending, records.pop().flatten(), epoch, now),
+            Outcome::Expired(at_ms) => Err(replies::not_found_alone(&request, Some(at_ms))),
             Outcome::Evaluated(verdict) => {
                 self.queues.written(&request.key, now);
                 let start = verdict.ttl_start_ms().map(|at_ms| Start { at_ms, arrived: pending.since });

@@ -67,15 +67,25 @@ pub(super) fn read_alone(pending: &Pending, record: Option<Record>, epoch: Epoch
     let request = &pending.request;
     // The old content of an intent is as good as any other that is stale.
     let record = record.map(|record| record.intent().map_or(record, |intent| intent.old));
+    let expired_at_ms = record.as_ref().and_then(|record| record.expired_at(now.sets.time.now_ms));
     let Some(record) = record.filter(|record| record.visible(now.sets.time.now_ms).is_some()) else {
-        let is_sure = request.consistency == Consistency::One || request.operation == Operation::GetLocal;
-        return Err(if is_sure { Failure::NotFound } else { Failure::PerhapsNotFound });
+        return Err(not_found_alone(request, expired_at_ms));
     };
     if pending.allowance.is_some_and(|allowance| record.value_bytes() > allowance as usize) {
         return Err(Failure::OverAllowance(record.value_bytes() as u32));
     }
     let reply = inspected(request, Some(Box::new(record)), 0, epoch, 0)?;
     Ok(Box::new(Reply { consistency: Consistency::One, ..*reply }))
+}
+
+/// The result of such a read if it finds no value, or one that has expired at this time.
+pub(super) fn not_found_alone(request: &Request, expired_at_ms: Option<u64>) -> Failure {
+    let is_sure = request.consistency == Consistency::One || request.operation == Operation::GetLocal;
+    let failure = if is_sure { Failure::NotFound } else { Failure::PerhapsNotFound };
+    match expired_at_ms {
+        Some(at_ms) => Failure::Expired(at_ms, failure.into()),
+        None => failure,
+    }
 }
 
 /// The result of a write that has this verdict.

@@ -159,6 +159,7 @@ impl Cluster {
             Outcome::Read(_) | Outcome::Damaged
                 if matches!(state.request.operation, Operation::ReadAlone) => {}
             Outcome::Damaged => panic!("a damaged value isn't fetched"),
+            Outcome::Expired(_) => std::assert_matches!(state.request.operation, Operation::ReadAlone),
             Outcome::Read(values) => self.checker.check_read(&state.request.keys, values, start),
             Outcome::Redirect(to) => return self.send(call, Some(*to), is_repeat),
             Outcome::Unknown if is_write && !is_repeat && self.rng.chance(self.clients.resignation) => {

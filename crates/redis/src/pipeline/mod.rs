@@ -244,8 +244,13 @@ impl<N: Node> Pipeline<N> {
     }
 
     /// Whether some requests wait for earlier commands.
-    pub fn has_waiting(&self) -> bool {
+    fn has_waiting(&self) -> bool {
         !self.waiting.is_empty()
+    }
+
+    /// If some requests wait for earlier commands, the number of the last reply to a command that may write.
+    pub fn last_waiting_write(&self) -> Option<u64> {
+        self.has_waiting().then(|| self.undelivered().rfind(|slot| self.replies.slots[*slot].writes))?
     }
 
     /// The number of requests that have neither begun nor are waiting.

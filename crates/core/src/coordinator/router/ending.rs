@@ -2,9 +2,9 @@
 //!
 //! Usually it gives the result to the request's recipient. In seven cases the request goes on instead:
 //!
-//! - A transaction shows that a value has expired, and the node has to save the ring's time first. So the value stays
-//!   expired after a restart, even if clocks are set back meanwhile. One save is enough for all values that have expired
-//!   by then.
+//! - A transaction or a read at ONE shows that a value has expired, and the node has to save the ring's time first. So
+//!   the value stays expired after a restart, even if clocks are set back meanwhile. One save is enough for all values
+//!   that have expired by then.
 //! - It is a [repeat](super::repeats) with an unknown outcome, and an earlier attempt may still know more.
 //! - It is under [backpressure](Limit::Backpressure), and has only waited for others.
 //! - It is a get whose value exceeds the allowance that this node has chosen.

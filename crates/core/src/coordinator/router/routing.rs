@@ -253,6 +253,9 @@ impl<W: Waiter> Router<W> {
         let route = &mut pending.router.route;
         route.away = route.away.saturating_sub(1);
         let was_first = route.first_at.take_if(|node| *node == from.low()).is_some();
+        if let Err(Failure::Expired(at_ms, why)) = result {
+            return self.end_once_saved(id, Err(*why), Some(at_ms), local, now);
+        }
         let Some(result) = self.unless_redirected(id, from, result, local, now) else { return };
         let decided = if from == local.cx.me { Decided::of(&result) } else { Decided::Elsewhere };
         let pending = &mut local.cx.requests[id];

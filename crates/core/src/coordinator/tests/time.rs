@@ -57,6 +57,20 @@ fn with_clock_ahead_of_leader() -> Rig {
 }
 
 #[test]
+fn no_read_at_one_shows_that_a_value_has_expired_before_that_time_is_saved() {
+    let mut rig = Rig::at(A);
+    rig.saved_ms = START_MS;
+    rig.run(put_for(10)).unwrap();
+    rig.pass(100);
+    rig.submit([Request { consistency: Consistency::One, ..get("k") }]);
+    rig.settle();
+    assert_eq!((&rig.results[1], &rig.needs), (&None, &vec![Need::SavedTime]));
+    rig.saved_ms = START_MS + 100;
+    rig.provide(Need::SavedTime);
+    assert_eq!(rig.failure(1), Failure::NotFound);
+}
+
+#[test]
 fn no_transaction_shows_that_a_value_has_expired_before_that_time_is_saved() {
     let mut rig = with_clock_ahead_of_leader();
     rig.pass(10);

@@ -39,6 +39,9 @@ use std::time::Duration;
 /// The time between two resends doubles this often. An answer can be large, and each request gets one.
 const MAX_BACKOFF_DOUBLINGS: u32 = 3;
 
+/// A copy asks distant owners only after this many resend intervals, unless the others have answered.
+const DISTANT_INTERVALS: u32 = 40;
+
 /// The most single keys that a node fetches at a time.
 const MAX_KEY_FETCHES: usize = 1_024;
 
@@ -99,6 +102,8 @@ struct Running {
     newest: Stamp,
     resends: u32,
     resend_at: Moment,
+    /// Until then, it spares the distant owners. A page would fill a narrow link for seconds.
+    spares_until: Moment,
 }
 
 /// One set's part in a fetch.
@@ -198,6 +203,7 @@ impl Fetches {
         let id = FetchId { generation: self.generation, number: self.next_number };
         self.next_number += 1;
         let resend_at = now.moment + self.resend_interval;
+        let intervals = if matches!(scope, Scope::Key(_)) { 0 } else { DISTANT_INTERVALS };
         let running = Running {
             purpose,
             partition,
@@ -210,6 +216,7 @@ impl Fetches {
             newest: 0,
             resends: 0,
             resend_at,
+            spares_until: now.moment + self.resend_interval * intervals,
         };
         running.send(id, sources, outbox, now);
         self.running.insert(id, running);
@@ -442,11 +449,23 @@ impl Running {
         for (asked, source) in
             std::iter::once((&self.own, sources.own)).chain(old.map(|old| (old, sources.old)))
         {
+            let is_awaited = |node: &NodeId| {
+                (now.health)(*node) == Health::Healthy
+                    && !asked.answers.contains_key(node)
+                    && !asked.without_copy.contains(node)
+            };
+            let spares = now.moment < self.spares_until
+                && source.is_none()
+                && asked.set.nodes().iter().any(is_awaited);
             let is_due = |node: &&NodeId| {
                 source.is_none_or(|source| source == **node)
                     && asked.complete.is_none()
                     && !asked.answers.contains_key(node)
-                    && (now.health)(**node) != Health::Unreachable
+                    && match (now.health)(**node) {
+                        Health::Unreachable => false,
+                        Health::Distant => !spares,
+                        _ => true,
+                    }
             };
             for node in asked.set.nodes().iter().filter(is_due) {
                 let fetch = Fetch {

@@ -221,7 +221,10 @@ impl<T> Backlog<T> {
         {
             record = Some(write.record);
         }
-        let value = record.filter(|record| record.visible(now.time.now_ms).is_some());
+        if let Some(at_ms) = record.as_ref().and_then(|record| record.expired_at(now.time.now_ms)) {
+            return Ok(Outcome::Expired(at_ms));
+        }
+        let value = record.filter(|record| record.value.is_some());
         Ok(if value.as_ref().is_some_and(Record::is_lost) {
             Outcome::Damaged
         } else {

@@ -205,6 +205,8 @@ pub enum Outcome {
     /// The record of the key, as [a read shows it](Record::as_read), and the clock of its segment's floor. While that
     /// stays the same, no record of the key is forgotten.
     Inspected(Option<Box<Record>>, Stamp),
+    /// The value that this owner has read [alone](Operation::ReadAlone) has expired at this time.
+    Expired(u64),
     /// The value has this size, which is more than the inspection wants.
     OverAllowance(usize),
     /// The record of the key, which may have expired, and the basis for its replacement.

@@ -216,6 +216,9 @@ fn rename_comes_before_the_fence(ring: &mut Cluster) -> Result<(), String> {
 fn late_pages_outlive_their_anchor(ring: &mut Cluster) -> Result<(), String> {
     let late = ring.hold_too_long(Command::Change(0, MANY), Point::BeforePageWrite)?;
     ring.sweep()?;
+    // The other owners of the anchor use up their clues, too.
+    ring.trees().ledger().activity = Activity::Sweeps;
+    ring.pass(5 * SECOND)?;
     ring.open_gate(late, true)
 }
 
