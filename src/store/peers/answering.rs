@@ -111,6 +111,11 @@ impl Peers {
         let answers = AnswerSender::new(queue.clone());
         let questions = async {
             while let Some(frame) = queue.next(&mut frames).await? {
+                // A node that was removed by force may still run. The survivors keep their links.
+                let layout = self.ring.layout()?;
+                if !layout.is_member(from) {
+                    self.greeted_at(&layout, &hello.from, &hello.to, &hello.ring_id)?;
+                }
                 self.answer_all(from, frame, &answers).await?;
             }
             Ok(())

@@ -144,15 +144,16 @@ fn can_go_on(layout: &Layout, view: View) -> bool {
 
 impl Process {
     /// Whether this node handles a packet, given the sender's ring. Calls name the ring. A connection names it only
-    /// when it is opened, so a connection from before a forced removal still delivers requests. Replies always count. A
+    /// when it is opened, so that of a survivor still delivers requests after a forced removal. Replies always count. A
     /// sender that isn't a member yet names no ring.
-    pub(crate) fn concerns(&self, ring: Option<RingId>, packet: &Packet) -> bool {
+    pub(crate) fn concerns(&self, sender: NodeId, ring: Option<RingId>, packet: &Packet) -> bool {
         let layout = self.membership.layout();
         let same = ring.is_none_or(|ring| ring == layout.ring);
         let former = ring.is_some_and(|ring| layout.succeeds(ring));
         match packet {
             _ if packet.is_reply() => true,
-            Packet::Ask { .. } | Packet::Forward(_) | Packet::GetLayout | Packet::Forced(_) => same || former,
+            Packet::Ask { .. } | Packet::Forward(_) => same || (former && layout.is_member(sender)),
+            Packet::GetLayout | Packet::Forced(_) => same || former,
             _ => same,
         }
     }

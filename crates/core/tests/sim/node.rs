@@ -326,7 +326,7 @@ impl Process {
         env: &mut Env,
     ) {
         let layout = self.layout();
-        if !self.concerns(ring, &packet) {
+        if !self.concerns(sender, ring, &packet) {
             if ring.is_some_and(|ring| layout.succeeds(ring)) {
                 env.send(self.index, from, Packet::Layout(layout));
             }
