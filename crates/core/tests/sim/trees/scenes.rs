@@ -12,7 +12,7 @@ use thrifty_core::mutants::{Mutant, plant};
 use thrifty_core::record::Record;
 use thrifty_core::ring::node::RingId;
 use thrifty_core::tree::sweep::{self, Pace, Sweeper};
-use thrifty_core::tree::{Anchor, Collection, PageId};
+use thrifty_core::tree::{Anchor, Collection, PageId, TreeId};
 
 /// So many changed fields flush the root.
 const MANY: u64 = 8;
@@ -215,8 +215,10 @@ fn rename_comes_before_the_fence(ring: &mut Cluster) -> Result<(), String> {
 
 fn late_pages_outlive_their_anchor(ring: &mut Cluster) -> Result<(), String> {
     let late = ring.hold_too_long(Command::Change(0, MANY), Point::BeforePageWrite)?;
-    ring.sweep()?;
-    // The other owners of the anchor use up their clues, too.
+    // The program keeps its latch, so only a sweep at another leader could delete the anchor.
+    let anchor = ring.newest_records().into_keys().find(|key| TreeId::of_anchor(key).is_some());
+    ring.tamper(&anchor.ok_or("the tree has no anchor")?, |record| Record::tombstone(record.version));
+    // Its owners use up their clues.
     ring.trees().ledger().activity = Activity::Sweeps;
     ring.pass(5 * SECOND)?;
     ring.open_gate(late, true)
