@@ -36,7 +36,8 @@ impl BatchEngine for DiskEngine {
                 });
             }
         }
-        self.commit_with(&mut writer, &changes, &shared, batch.may_use_spare)?;
+        // A replica can't refuse what is in a log, so it may use the spare.
+        self.commit_with(&mut writer, &changes, &shared, true)?;
         Ok(merged)
     }
 }

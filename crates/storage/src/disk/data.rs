@@ -243,8 +243,8 @@ impl Data {
         self.check_poison().map(|()| turn)
     }
 
-    /// Writes changes of different keys as one batch. They are visible on return. `frees` says that they free space,
-    /// so that they may use the spare.
+    /// Writes changes of different keys as one batch. They are visible on return. `frees` says that they free space
+    /// or belong to a log, so that they may use the spare.
     pub(super) fn commit(
         &self,
         writer: &mut Turn<'_>,

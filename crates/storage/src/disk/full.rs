@@ -5,7 +5,8 @@
 //! they fit. Its own threads wait for space.
 //!
 //! Freeing space takes some space first: for the frame that removes records, for a flush, and for the values that the
-//! cleaner moves. This work may use the engine's [`Spare`].
+//! cleaner moves. This work may use the engine's [`Spare`]. So may the entries of logs that are on their way when the
+//! disk fills up, because a node that can't store one has to stop.
 //!
 //! A *sync* that finds the disk full can't be undone, so it poisons the engine like any other failed sync.
 
@@ -89,6 +90,7 @@ impl Data {
         if !matches!(first, Err(StorageError::NoSpace { .. })) || !self.has_room_for(bytes)? {
             return first;
         }
+        self.note_refusal();
         let _no_refill = self.shortage.using_spare.read();
         if self.shortage.spare.release(bytes + OVERHEAD) { work() } else { first }
     }

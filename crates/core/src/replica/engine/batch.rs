@@ -29,9 +29,6 @@ pub struct Batch {
     pub shared: BTreeMap<usize, SharedValue>,
     /// The new metadata; `None` removes a key. Its values have no limit.
     pub metadata: BTreeMap<Bytes, Option<Bytes>>,
-    /// Whether it may use the last space of a disk. It then has no values of users but those of entries that it
-    /// commits, which can't be refused any more.
-    pub may_use_spare: bool,
 }
 
 /// A value that is a part of some metadata, if that exists before the batch.

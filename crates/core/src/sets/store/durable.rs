@@ -39,7 +39,6 @@ struct Pending {
     summaries: BTreeSet<SetId>,
     /// The entry that the change before has committed.
     committed: Option<(SetId, LogEntry)>,
-    has_values: bool,
 }
 
 impl<E: Engine> DurableStore<E> {
@@ -83,8 +82,7 @@ impl<E: Engine> DurableStore<E> {
             let (set, state) = &self.stored.logs[&id];
             pending.put(MetadataKey::Summary(id), encoding::encode_summary(set, state));
         }
-        let batch = Batch { may_use_spare: !pending.has_values, ..pending.batch };
-        write(&self.engine, &batch).inspect_err(|_| self.has_failed = true)
+        write(&self.engine, &pending.batch).inspect_err(|_| self.has_failed = true)
     }
 
     /// Adds a change to a batch, and to `stored`.
@@ -104,7 +102,6 @@ impl<E: Engine> DurableStore<E> {
                 pending.batch.entries.extend(entries);
             }
             Change::Merge(entries) => {
-                pending.has_values |= entries.iter().any(|entry| entry.record.value.is_some());
                 pending.batch.entries.extend(entries);
             }
             Change::Hold(partition, holding) => {
@@ -127,7 +124,6 @@ impl<E: Engine> DurableStore<E> {
     fn add_log_write(&self, set: SetId, write: &Write<Head>, pending: &mut Pending) {
         match write {
             Write::Append(entry) => {
-                pending.has_values |= writes_values(entry);
                 pending.appended.insert((set, entry.position), entry.clone());
             }
             Write::Commit(entry) => {
@@ -221,10 +217,6 @@ impl Pending {
 fn writes_of(entry: &LogEntry) -> Option<&Writes> {
     let Action::Write(writes) = &entry.command.as_ref()?.action else { return None };
     Some(writes)
-}
-
-fn writes_values(entry: &LogEntry) -> bool {
-    writes_of(entry).is_some_and(|writes| writes.records.iter().any(|written| written.record.value.is_some()))
 }
 
 /// The metadata that a start has read.

@@ -30,7 +30,6 @@ fn append(engine: &DiskEngine, entries: &[Entry]) -> Batch {
         entries: entries.to_vec(),
         shared: (0..entries.len()).map(|at| (at, shared(at))).collect(),
         metadata: [("entry".into(), None)].into(),
-        may_use_spare: false,
     }
 }
 
