@@ -152,6 +152,8 @@ impl Process {
         let former = ring.is_some_and(|ring| layout.succeeds(ring));
         match packet {
             _ if packet.is_reply() => true,
+            // Its link would name the ring of its layout, which may be a former one.
+            Packet::Ask { .. } | Packet::Forward(_) if ring.is_none() => layout.former.is_empty(),
             Packet::Ask { .. } | Packet::Forward(_) => same || (former && layout.is_member(sender)),
             Packet::GetLayout | Packet::Forced(_) => same || former,
             _ => same,
