@@ -16,7 +16,17 @@ use thrifty_core::quick::QuickMap;
 use thrifty_core::ring::token::Token;
 
 impl BatchEngine for DiskEngine {
+    /// A log can't go on behind a write that was refused. So that poisons the engine, and the node opens it again.
     fn write(&self, batch: &Batch) -> Result<Vec<Merged>, StorageError> {
+        match self.write_batch(batch) {
+            refused @ Err(StorageError::NoSpace { .. }) => self.data.written(refused),
+            result => result,
+        }
+    }
+}
+
+impl DiskEngine {
+    fn write_batch(&self, batch: &Batch) -> Result<Vec<Merged>, StorageError> {
         check(&batch.entries)?;
         let mut writer = self.data.turn()?;
         let (merged, mut changes) = self.decide_all(&writer, &batch.entries)?;
@@ -40,9 +50,7 @@ impl BatchEngine for DiskEngine {
         self.commit_with(&mut writer, &changes, &shared, true)?;
         Ok(merged)
     }
-}
 
-impl DiskEngine {
     /// The pointers for the changes whose values are in the last file of the journal.
     fn shared_values(
         &self,
