@@ -326,8 +326,8 @@ fn node_whose_join_was_aborted_brings_no_deleted_key_back() {
     let peer = first.address();
     rig.settled(std::slice::from_ref(&first));
     let client = rig.client(std::slice::from_ref(&peer));
-    (0..200).for_each(|key| _ = rig.wait(client.put(key.to_string(), vec![b'v'; 200_000])).unwrap());
-    // That is room for about half of them.
+    (0..200).for_each(|key| _ = rig.wait(client.put(key.to_string(), vec![b'v'; 400_000])).unwrap());
+    // That is room for a third of them. Another third may be on its way to the disk when the joiner notices.
     disk.fill_up_to(505);
     let mut joiner = rig.node("disk/2", &rig.any_port(), &[&["--peer", &peer], &RESERVE[..]].concat());
     joiner.says("is nearly full");
@@ -335,7 +335,7 @@ fn node_whose_join_was_aborted_brings_no_deleted_key_back() {
     until("the join is aborted", || rig.layout(&peer).filter(|layout| layout.members.len() == 1));
     // The first segments have arrived for certain. Every second key is deleted.
     (0..200).step_by(2).for_each(|key| _ = rig.wait(client.delete(key.to_string())).unwrap());
-    until_collected(&first, (1..200).step_by(2).map(|key| key.to_string().len() + 200_000).sum());
+    until_collected(&first, (1..200).step_by(2).map(|key| key.to_string().len() + 400_000).sum());
 
     disk.make_room();
     let mut joiner = joiner.start_again();
