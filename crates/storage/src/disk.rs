@@ -45,7 +45,8 @@
 //!
 //! # Failures
 //!
-//! A write that finds the disk full has changed nothing, and the engine goes on: see `disk/full.rs`.
+//! A write that finds the disk full has changed nothing, and the engine goes on, unless it is a batch of the logs: see
+//! `disk/full.rs`.
 //!
 //! After any other failed write, and after every failed sync, the engine is poisoned: each later `merge`, `sync` and
 //! `drop_slot` fails at once. The engine's own threads can fail as well, which poisons it, too. Reads still work, since

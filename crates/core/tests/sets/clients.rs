@@ -44,7 +44,7 @@ pub(crate) struct Ticket {
 }
 
 impl Ticket {
-    /// For a request whose reply nobody looks at.
+    /// For a request whose reply no scene checks.
     pub(crate) fn unchecked(checker: &Checker) -> Self {
         Ticket { number: 0, call: 0, id: 0, is_repeat: false, start: checker.start(0) }
     }

@@ -6,7 +6,7 @@
 //!
 //! Freeing space takes some space first: for the frame that removes records, for a flush, and for the values that the
 //! cleaner moves. This work may use the engine's [`Spare`]. So may the entries of logs that are on their way when the
-//! disk fills up, because a node that can't store one has to stop.
+//! disk fills up. If one still doesn't fit, that poisons the engine, and the node opens it again.
 //!
 //! A *sync* that finds the disk full can't be undone, so it poisons the engine like any other failed sync.
 
