@@ -886,6 +886,8 @@ mutants! {
         ExpiredValuesKept,
         /// A full owner doesn't complete its copy of a segment that is moving.
         FullOwnerBlocksMove,
+        /// An owner with hardly any space doesn't even compare that copy.
+        ExhaustedOwnerBlocksMove,
         /// An even set that loses a dead owner gets no tie-breaker.
         TieUnbroken,
         /// Either half of a set with a tie-breaker commits by itself.

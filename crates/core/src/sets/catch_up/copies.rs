@@ -59,18 +59,26 @@ struct Copy {
     set: Arc<Set>,
     origin: Origin,
     purpose: Purpose,
+    /// Whether it has compared the digests. Only the pages after that bring records.
+    has_compared: bool,
 }
 
 impl Copy {
+    fn new(partition: Partition, set: &Arc<Set>, origin: Origin, purpose: Purpose) -> Self {
+        Copy { partition, set: set.clone(), origin, purpose, has_compared: false }
+    }
+
     fn needed_space(&self) -> FreeSpace {
         let [home, current] = self.origin;
         match self.partition {
             // They have a limit, and repeats need them.
             Partition::Receipts(_) => FreeSpace::Scarce,
             Partition::Segment(_) if self.purpose == Purpose::Recovery => FreeSpace::Reserve,
-            // A ReadNew can't be given up, and its end may be what frees space.
+            // A ReadNew can't be given up, and its end may be what frees space. An owner that stays may lack nothing
+            // but the release.
             Partition::Segment(_) if home != current && !planted(Mutant::FullOwnerBlocksMove) => {
-                FreeSpace::Reserve
+                let stores = self.has_compared || planted(Mutant::ExhaustedOwnerBlocksMove);
+                if stores { FreeSpace::Reserve } else { FreeSpace::Scarce }
             }
             Partition::Segment(_) => FreeSpace::Plenty,
         }
@@ -164,6 +172,7 @@ impl Copies {
         let mut next_pages = Vec::new();
         for Page { partition, reach, sources } in pages {
             let copy = self.running.remove(&partition).expect("only a copy fetches pages");
+            let copy = Copy { has_compared: true, ..copy };
             match partition {
                 Partition::Segment(segment) if copy.purpose == Purpose::Ahead && reach == Reach::End => {
                     self.copied_ahead.insert(segment);
@@ -227,12 +236,7 @@ impl Copies {
         let is_incomplete = |partition| data.holding(partition).coverage != Coverage::Complete;
         let mut needed = Vec::new();
         for (id, replica) in replicas.iter().filter(|(id, _)| is_incomplete(Partition::Receipts(**id))) {
-            needed.push(Copy {
-                partition: Partition::Receipts(*id),
-                set: replica.set.clone(),
-                origin: [*id; 2],
-                purpose: Purpose::Exact,
-            });
+            needed.push(Copy::new(Partition::Receipts(*id), &replica.set, [*id; 2], Purpose::Exact));
         }
         let placement = data.placement();
         let is_own = |set: &Set| set.owner(self.me).is_some();
@@ -248,19 +252,14 @@ impl Copies {
             let current = placement.current(segment);
             let origin = [home.set.id(), current.set.id()];
             if will_get && !self.copied_ahead.contains(&segment) {
-                needed.push(Copy { partition, set: home.set.clone(), origin, purpose: Purpose::Ahead });
+                needed.push(Copy::new(partition, &home.set, origin, Purpose::Ahead));
             } else if self.recovering.contains(&current.set.id()) && data.awaits_recovery(segment) {
                 if !self.recovered.contains_key(&segment) {
-                    let origin = [current.set.id(); 2];
-                    needed.push(Copy {
-                        partition,
-                        set: current.set.clone(),
-                        origin,
-                        purpose: Purpose::Recovery,
-                    });
+                    needed.push(Copy::new(partition, &current.set, [current.set.id(); 2], Purpose::Recovery));
                 }
             } else if let Some(set) = data.serving_set(segment).filter(|_| is_incomplete(partition)) {
-                needed.push(Copy { partition, set: set.clone(), origin, purpose: Purpose::Exact });
+                let has_compared = data.copied(partition).is_some();
+                needed.push(Copy { has_compared, ..Copy::new(partition, set, origin, Purpose::Exact) });
             }
         }
         for copy in needed {

@@ -9,6 +9,8 @@ scenes! {
     a_read_shows_no_delete_without_the_rest_of_its_write,
     full_owners_free_expired_values_while_one_is_down,
     a_move_ends_although_the_owners_that_stay_are_full,
+    an_exhausted_owner_may_adopt_before_it_has_applied_the_release,
+    an_exhausted_owner_that_stays_compares_its_copy_and_takes_no_values,
     an_exhausted_owner_leaves_the_lead_to_a_full_one,
 }
 
@@ -89,6 +91,43 @@ fn a_move_ends_although_the_owners_that_stay_are_full() {
     cluster.write(A, 0, put("x"));
     cluster.move_to(&[C, D]);
     assert_eq!(cluster.read(C, 0).unwrap(), "x");
+}
+
+fn an_exhausted_owner_may_adopt_before_it_has_applied_the_release() {
+    for delay_ms in 0..8 {
+        let mut cluster = ring(GENEROUS, &[B, A], 1);
+        cluster.write(B, 0, put("x"));
+        cluster.faults.spaces.insert(A, FreeSpace::Scarce);
+        cluster.begin_dual(&[A], &[]);
+        cluster.begin_read_new();
+        cluster.pass(delay_ms);
+        cluster.network.held.push(to(A, Kind::Append));
+        cluster.pass(RESEND_MS);
+        cluster.network.heal();
+        cluster.finish_transition(LIMIT_MS);
+        assert_eq!(cluster.read(A, 0).unwrap(), "x");
+    }
+}
+
+fn an_exhausted_owner_that_stays_compares_its_copy_and_takes_no_values() {
+    let mut cluster = ring(UNBUFFERED, &[A, B, C], 2);
+    cluster.write(A, 0, put("x"));
+    cluster.become_idle();
+    cluster.faults.spaces.insert(C, FreeSpace::Scarce);
+    cluster.move_to(&[A, C]);
+    cluster.faults.spaces.clear();
+    cluster.move_to(&[A, B, C]);
+    cluster.become_idle();
+
+    cluster.faults.spaces.insert(C, FreeSpace::Scarce);
+    cluster.write(A, 1, put("missed"));
+    cluster.begin_dual(&[A, C], &[]);
+    cluster.begin_read_new();
+    cluster.pass(5 * RESEND_MS);
+    assert!(!cluster.has_record(C, 1) && !cluster.is_complete(C));
+    cluster.faults.spaces.clear();
+    cluster.finish_transition(LIMIT_MS);
+    assert!(cluster.has_record(C, 1));
 }
 
 fn an_exhausted_owner_leaves_the_lead_to_a_full_one() {
