@@ -315,6 +315,7 @@ impl<S: Store> Executor<S> {
             Outcome::Damaged => Failure::ValueLost,
             Outcome::OverAllowance(bytes) => Failure::OverAllowance(bytes as u32),
             Outcome::NoSpace => self.no_space(id, now),
+            Outcome::Overloaded => Failure::Overloaded,
             outcome => unreachable!("{outcome:?} is no failure of a request for one key"),
         };
         self.end(id, Err(failure));

@@ -179,8 +179,10 @@ impl Cluster {
                     return self.begin_again(call, from, floor, &outcome);
                 }
             }
-            Outcome::NoSpace | Outcome::TooLarge if !is_repeat => self.checker.check_void(id),
-            Outcome::NoSpace | Outcome::TooLarge => {}
+            Outcome::NoSpace | Outcome::TooLarge | Outcome::Overloaded if !is_repeat => {
+                self.checker.check_void(id)
+            }
+            Outcome::NoSpace | Outcome::TooLarge | Outcome::Overloaded => {}
             // Only scenes get these, and check them.
             Outcome::Inspected(..)
             | Outcome::OverAllowance(_)

@@ -769,6 +769,7 @@ impl Scene {
     /// Runs the scene, and returns the rule that it has broken.
     fn run(self, seed: u64) -> Result<(), String> {
         let tally = World::new(self, seed).run();
+        eprintln!("{}, seed {seed}: {tally:?}", self.name);
         let broken = match () {
             () if tally.greedy_bytes * SECOND / JUDGED < self.least_rate => "too little work was done",
             () if tally.greedy_unknown * 100 > tally.greedy_begun => "too many outcomes are unknown",
@@ -781,13 +782,16 @@ impl Scene {
     }
 }
 
+/// `THRIFTY_SIM_SCENE` may have a part of the names of some.
 #[test]
 #[ignore = "long"]
 fn work_gets_done_and_modest_clients_are_served() {
     let first = setting("THRIFTY_SIM_FIRST_SEED", 0);
     let seeds = first..first + setting("THRIFTY_SIM_OVERLOAD_SEEDS", 2);
+    let part = std::env::var("THRIFTY_SIM_SCENE").unwrap_or_default();
+    let scenes = SCENES.iter().filter(|scene| scene.name.contains(&part));
     let broken =
-        Vec::from_iter(seeds.flat_map(|seed| SCENES.into_iter().filter_map(move |it| it.run(seed).err())));
+        Vec::from_iter(seeds.flat_map(|seed| scenes.clone().filter_map(move |it| it.run(seed).err())));
     assert!(broken.is_empty(), "{broken:#?}");
 }
 

@@ -226,7 +226,7 @@ impl<T> Queue<T> {
         self.ended.extend(self.waiting.drain(..).map(|call| (call.caller, outcome.clone())));
     }
 
-    /// Moves each of these calls to `evaluated` or to `waiting`. Returns the command that they need, if any.
+    /// Evaluates each of these calls, lets it wait, or refuses it. Returns the command that they need, if any.
     fn evaluate<S: Store>(
         &mut self,
         calls: Vec<Call<T>>,
@@ -244,8 +244,12 @@ impl<T> Queue<T> {
         let mut held_back = QuickSet::default();
         for call in calls {
             let Request { keys, operation, deadline, commit_deadline, .. } = &call.request;
-            let lacks_room = call.bulk_bytes > 0
-                && (self.bulk.is_too_late(*deadline.max(commit_deadline), now.moment) || !self.bulk.admits());
+            // A refusal at its deadline would reach its origin too late.
+            if call.bulk_bytes > 0 && self.bulk.is_too_late(*deadline.max(commit_deadline), now.moment) {
+                self.ended.push((call.caller, Outcome::Overloaded));
+                continue;
+            }
+            let lacks_room = call.bulk_bytes > 0 && !self.bulk.admits();
             let is_behind = !matches!(operation, Operation::Read | Operation::Inspect(_))
                 && keys.iter().any(|key| held_back.contains(&key.token));
             if lacks_room || is_behind {

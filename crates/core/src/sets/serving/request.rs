@@ -239,6 +239,8 @@ pub enum Outcome {
     TooLarge,
     /// This attempt has done nothing, because the owners' disks are too [full](crate::sets::FreeSpace) for it.
     NoSpace,
+    /// This attempt has done nothing, because large writes now take too long for its deadline.
+    Overloaded,
     /// This attempt has done nothing before its deadline.
     Late,
     /// The write may have taken effect, or may still do so. A repeat finds out, unless it was deferred.
