@@ -24,7 +24,7 @@ pub use topology::Topology;
 use crate::request::quorum::{everyone, majority};
 use crate::ring::layout::{Kind, Layout, Replicas};
 use crate::ring::node::{Liveness, NodeId};
-use crate::ring::probes::LinkReport;
+use crate::ring::probes::{LOAD, LinkReport};
 use crate::ring::room::Limit;
 use crate::ring::token::Segment;
 use std::collections::{BTreeMap, BTreeSet};
@@ -216,7 +216,11 @@ impl Census {
 
     /// See [`Topology::distance`].
     fn distance(&self, one: NodeId, other: NodeId) -> Duration {
-        let measured = |from, to| self.vitals.get(&from)?.links.as_ref()?.slow.get(&to).copied();
+        let links = |id| self.vitals.get(&id)?.links.as_deref();
+        let measured = |from, to| {
+            let may_be_load = |took| took < LOAD && links(to).is_some_and(|it| it.is_loaded);
+            links(from)?.slow.get(&to).copied().filter(|took| !may_be_load(*took))
+        };
         measured(one, other).max(measured(other, one)).unwrap_or_default()
     }
 

@@ -6,7 +6,8 @@
 //!
 //! A link fails while no probe is answered, not even late, and while its queue overflows. A link *lags* if its records
 //! take far longer than its probes. While most links of a node lag, the cause is its load. Then an overflow doesn't
-//! count, and neither does a small increase of a round trip.
+//! count, and neither does a small increase of a round trip. A leader's followers see that increase, too, but not the
+//! load. So the node reports it.
 //!
 //! The node publishes what it finds in its [`Vitals`](super::census::Vitals). Routing follows that, so a time is
 //! published only after a large change. A longer time also has to last for some seconds.
@@ -44,7 +45,7 @@ const SLOW: Duration = Duration::from_millis(10);
 
 /// A busy machine can also add up to this much to all probes of a few seconds. So a smaller increase is published only
 /// when it has lasted for [`LASTING`].
-const LOAD: Duration = Duration::from_millis(100);
+pub(crate) const LOAD: Duration = Duration::from_millis(100);
 
 /// With the two seconds until the first probe, a ring of three still adapts within ten.
 const LASTING: Duration = Duration::from_secs(7);
@@ -73,6 +74,8 @@ pub struct LinkReport {
     pub slow: BTreeMap<NodeId, Duration>,
     /// The members that no probe reaches, although they are not down.
     pub broken: BTreeSet<NodeId>,
+    /// Whether most of them have lately lagged.
+    pub is_loaded: bool,
 }
 
 /// A probe to send. [`Prober::ended`] has to follow within [`PROBE_TIMEOUT`].
@@ -218,8 +221,11 @@ impl Prober {
     /// What the node publishes.
     pub fn report(&mut self, now: Moment) -> LinkReport {
         let slow = self.links.iter().map(|(id, link)| (*id, link.published)).filter(|(_, it)| !it.is_zero());
-        let found =
-            LinkReport { slow: slow.take(MOST_SLOW).collect(), broken: self.reachability.unreachable() };
+        let found = LinkReport {
+            slow: slow.take(MOST_SLOW).collect(),
+            broken: self.reachability.unreachable(),
+            is_loaded: now < self.drains_until,
+        };
         if found != self.report && now >= self.next_report {
             (self.report, self.next_report) = (found, now + self.report_pause);
         }
@@ -406,6 +412,7 @@ mod tests {
     fn a_small_increase_does_not_count_while_most_links_lag() {
         let mut it = Probing { overflowing: vec![NodeId(2), FAR], ..Probing::new() };
         assert_eq!([30, 300].map(|ms| it.run(20, ms, Liveness::Up)), [None, Some(300)]);
+        assert!(it.report().is_loaded);
     }
 
     #[test]

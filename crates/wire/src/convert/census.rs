@@ -45,19 +45,23 @@ pub fn vitals(vitals: Option<&pb::Vitals>, is_full: bool) -> Vitals {
     }
 }
 
-fn links(pb::Links { slow, broken }: &pb::Links) -> LinkReport {
+fn links(pb::Links { slow, broken, is_loaded }: &pb::Links) -> LinkReport {
     let time = |ms: u32| Duration::from_millis(ms.into()).min(LONGEST);
     let slow =
         slow.iter().take(MOST_SLOW).filter_map(|it| Some((node_id(&it.to).ok()?, time(it.round_trip_ms))));
     let broken = broken.iter().take(MOST_UNREACHABLE).filter_map(|id| node_id(id).ok());
-    LinkReport { slow: slow.collect(), broken: broken.collect() }
+    LinkReport { slow: slow.collect(), broken: broken.collect(), is_loaded: *is_loaded }
 }
 
-fn links_to(LinkReport { slow, broken }: &LinkReport) -> pb::Links {
+fn links_to(LinkReport { slow, broken, is_loaded }: &LinkReport) -> pb::Links {
     let slow = slow
         .iter()
         .map(|(to, time)| pb::SlowLink { to: id_bytes(to.0), round_trip_ms: time.as_millis() as u32 });
-    pb::Links { slow: slow.collect(), broken: broken.iter().map(|id| id_bytes(id.0)).collect() }
+    pb::Links {
+        slow: slow.collect(),
+        broken: broken.iter().map(|id| id_bytes(id.0)).collect(),
+        is_loaded: *is_loaded,
+    }
 }
 
 /// The protobuf form.

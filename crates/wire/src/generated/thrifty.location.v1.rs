@@ -505,6 +505,9 @@ pub struct Links {
     /// The ids of the members that no probe of several packets reaches, although they are not down. At most 256.
     #[prost(bytes = "bytes", repeated, tag = "2")]
     pub broken: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// Whether the node's own records have lately filled most of them. That also delays the probes of the others.
+    #[prost(bool, tag = "3")]
+    pub is_loaded: bool,
 }
 /// A link with a long round trip.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -51,7 +51,8 @@ impl Topology {
         self.round_trip
     }
 
-    /// The round trip between two members; zero unless one of them calls the link slow.
+    /// The round trip between two members; zero unless one of them calls the link slow. A short time doesn't count if
+    /// the load of the other one may be its cause.
     pub fn distance(&self, one: NodeId, other: NodeId) -> Duration {
         self.census.distance(one, other)
     }
@@ -145,6 +146,17 @@ mod tests {
         check(&[(1, 2, 100)], [1, 2, 3]);
         check(&[(1, 2, 200), (1, 3, 200), (2, 3, 98)], [1, 2, 3]);
         check(&[(1, 2, 200), (1, 3, 200), (2, 3, 97)], [2, 3, 1]);
+    }
+
+    #[test]
+    fn a_leader_is_not_passed_over_for_what_its_own_load_adds() {
+        let ranked_at = |ms| {
+            let mut ring = census(&[(2, 1, ms), (3, 1, ms)]);
+            let links = Some(LinkReport { is_loaded: true, ..LinkReport::default() }.into());
+            ring.vitals.insert(NodeId(1), Vitals { links, ..Vitals::default() });
+            ranked(ring)
+        };
+        assert_eq!([30, 300].map(ranked_at), [[1, 2, 3], [2, 3, 1]]);
     }
 
     #[test]
