@@ -5,17 +5,18 @@
 //! operations are already in order and on the value that the key then holds, so no such state is searched twice. The
 //! search looks at values only. The other check looks at versions, so the two can't share a bug.
 //!
-//! A write with an unknown outcome may take effect at any time after its start, or never. Three observations keep the
+//! A write with an unknown outcome may take effect at any time after its start, or never. Four observations keep the
 //! search short:
 //!
 //! - A read that returned the current value can come next at once, because it changes nothing.
+//! - A value that only one operation writes must stay until all operations that found it are in order.
 //! - Writes with unknown outcomes matter only if they lead to the value that the next operation found. No value is
 //!   needed twice on the way there.
 //! - Among several deletes with unknown outcomes that have begun, it is enough to try one.
 //!
 //! The number of steps is limited. At the limit nothing is proven, and the caller must not treat that as a pass.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 
 /// A value; `None` is absence.
 pub type Value = Option<u64>;
@@ -76,13 +77,36 @@ pub fn check(history: &[Operation], most_steps: usize) -> Verdict {
     certain.sort_by_key(|operation| operation.begun);
     let mut uncertain: Vec<Operation> = history.iter().copied().filter(|op| op.ended.is_none()).collect();
     uncertain.sort_by_key(|operation| operation.begun);
-    let mut search = Search { certain, uncertain, seen: HashSet::new(), most_steps };
+    let finders = finders(history, &certain);
+    let mut search = Search { certain, uncertain, finders, seen: HashSet::new(), most_steps };
     search.run()
+}
+
+/// For each value that only one operation writes, the positions of the `certain` operations that found it.
+fn finders(history: &[Operation], certain: &[Operation]) -> HashMap<Value, Vec<usize>> {
+    // The key is absent at first, which counts like a delete.
+    let mut writes = HashMap::from([(None, 1)]);
+    for operation in history {
+        if let What::Write(value) | What::Update(_, value) = operation.what {
+            *writes.entry(value).or_default() += 1;
+        }
+    }
+    let mut finders = HashMap::<Value, Vec<usize>>::new();
+    for (at, operation) in certain.iter().enumerate() {
+        if let What::Read(value) | What::Update(value, _) = operation.what
+            && writes.get(&value) == Some(&1)
+        {
+            finders.entry(value).or_default().push(at);
+        }
+    }
+    finders
 }
 
 struct Search {
     certain: Vec<Operation>,
     uncertain: Vec<Operation>,
+    /// See [`finders`].
+    finders: HashMap<Value, Vec<usize>>,
     seen: HashSet<State>,
     most_steps: usize,
 }
@@ -99,10 +123,19 @@ impl Search {
                 return Verdict::Undecided;
             }
             if self.seen.insert(state.clone()) {
-                self.expand(&state, &mut open);
+                let mut next = Vec::new();
+                self.expand(&state, &mut next);
+                open.extend(next.into_iter().filter(|then| !self.misses(state.holds, then)));
             }
         }
         Verdict::Not
+    }
+
+    /// Whether a value that has just been replaced is still needed, and can't return.
+    fn misses(&self, replaced: Value, state: &State) -> bool {
+        let is_open = |at: &usize| *at >= state.low && !state.beyond.contains(at);
+        replaced != state.holds
+            && self.finders.get(&replaced).is_some_and(|finders| finders.iter().any(is_open))
     }
 
     /// The operations that may come next: those that began before any remaining operation ended. Also returns that end.
