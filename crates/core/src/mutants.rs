@@ -115,8 +115,6 @@ mutants! {
         UnfencedReads,
         /// A Dual ends before the new owners have gathered their segments.
         ReadNewBeforeSynced,
-        /// `synced` of another Dual counts for this one.
-        SyncedOfAnotherDual,
         /// An installed layout is not made durable.
         LayoutNotDurable,
         /// Votes are not made durable.
@@ -141,8 +139,6 @@ mutants! {
         PageOfOne,
         /// A scan merges pages of two epochs.
         PagesOfTwoEpochs,
-        /// A scan returns records beyond the end of its shortest page.
-        ShortPagesTrusted,
         /// The time that a member was down counts from the first time that it was, although it has been up since.
         OutagesAddedUp,
         /// A new claimant decides before it has heard how far a change is.
@@ -251,16 +247,12 @@ mutants! {
         SnapshotReadsOnce,
         /// An orchestrator says that nothing was done because it finds no decision, which a sweep may have deleted.
         MissingDecisionTakenAsAbort,
-        /// A sweep deletes a decision because a scan shows no intent.
-        SweptByScanAlone,
         /// Two reads that find no record count as equal, although the ring has collected in between.
         SnapshotIgnoresCollection,
     }
 
     /// The bugs that the simulator has to find while it takes backups.
     BACKUPS {
-        /// A snapshot counts although its node has written behind the barrier.
-        BrokenBarrierCounted,
         /// A snapshot counts that was taken after other barriers were lifted.
         LateBarrierCounted,
         /// A node takes a snapshot at another epoch than that of the backup.
@@ -734,8 +726,8 @@ mutants! {
         TailsEmptyAtStart,
         /// In a ReadNew, a scan, a count or a backup needs a majority of only one set.
         ScanOfOneSet,
-        /// A scan shows an intent, although a tail has a newer record of its key.
-        ReplacedIntentShown,
+        /// A scan takes an intent in a tail for a committed one.
+        UncommittedIntentShown,
         /// A segment stays empty in a bitmap when its first record is appended.
         BitmapMissesAppends,
         /// A new bitmap calls a segment empty that has a record in a tail.
@@ -744,6 +736,8 @@ mutants! {
         CountIgnoresTail,
         /// A copy that the sets have lost answers scans, counts, watches and backups.
         LostCopyScanned,
+        /// A snapshot counts although its node has installed a layout behind the barrier.
+        BrokenBarrierCounted,
         /// A replica tells watches nothing of the records that it appends.
         AppendGivesNoHint,
         /// The same for those that it copies.
@@ -916,6 +910,8 @@ mutants! {
         RecoveredWithoutClock,
         /// A copy counts in scans before it is recovered.
         UnrecoveredCopyScanned,
+        /// A Dual waits for a copy from a set that can recover only with a tie-breaker.
+        UnrecoveredTieBlocksDual,
         /// A recovery ends although the copies of its owners differ.
         RecoveredCopiesDiffer,
         /// A leader hands over without waiting for its tail.
@@ -945,6 +941,12 @@ mutants! {
     }
     // Each of these has a test of its own.
     _ {
+        /// `synced` of another Dual counts for this one.
+        SyncedOfAnotherDual,
+        /// A scan returns records beyond the end of its shortest page.
+        ShortPagesTrusted,
+        /// A sweep deletes a decision because a scan shows no intent.
+        SweptByScanAlone,
         /// A transaction whose program runs for long keeps its room in its pool and in the fair queue.
         LongProgramKeepsRoom,
         /// A read may not overdraw while its own connection keeps replies back for it.

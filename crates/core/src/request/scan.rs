@@ -330,10 +330,11 @@ impl Scan {
     fn without_locks(&self, mut page: ScanPage) -> ScanPage {
         for (at, (_, record)) in page.records.iter_mut().enumerate() {
             let Some(version) = record.promised.take() else { continue };
-            if planted(Mutant::ReplacedIntentShown) {
+            if planted(Mutant::UncommittedIntentShown) {
                 continue;
             }
-            // The caller would look up the decision of an intent instead of reading its key, and miss the newer record.
+            // The caller would look up the decision instead of reading the key. But the intent's old record may be
+            // uncommitted, too.
             if record.is_intent() && self.unconfirmed.binary_search(&at).is_ok() {
                 *record = Record::tombstone(version);
             }

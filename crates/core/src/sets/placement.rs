@@ -194,12 +194,16 @@ impl Placement {
     /// The [tie-breaker](crate::log#ties) of an even set that ends with this ReadNew: its first owner that stays a
     /// member. So a set of two can release its segments after the ring has given one owner up.
     pub fn tie_breaker(&self, set: &Set) -> Option<Owner> {
-        let is_ending =
-            self.layout.phase == Phase::ReadNew && set.nodes.iter().any(|node| self.is_leaving(*node));
-        if !is_ending || !set.nodes.len().is_multiple_of(2) || planted(Mutant::TieUnbroken) {
+        if self.layout.phase != Phase::ReadNew || !self.gets_tie_breaker(set) {
             return None;
         }
         set.nodes.iter().position(|node| !self.is_leaving(*node))
+    }
+
+    /// Whether a set has one in the ReadNew of this transition.
+    pub(super) fn gets_tie_breaker(&self, set: &Set) -> bool {
+        let is_ending = set.nodes.iter().any(|node| self.is_leaving(*node));
+        is_ending && set.nodes.len().is_multiple_of(2) && !planted(Mutant::TieUnbroken)
     }
 
     /// The owner that should lead each set that serves segments, so that the nodes share the work.

@@ -30,10 +30,19 @@ pub(crate) fn answer<S: Store>(
 ) -> Result<Option<Body>, StorageError> {
     let is_own = asker == replica.me;
     let no_copy = || (!planted(Mutant::LostCopyIsSilent)).then_some(Body::NoCopy(fetch.id));
-    // A recovery takes whatever is left.
-    let is_recovered = fetch.proof.is_none()
-        && replica.set.owner(asker).is_some()
+    let awaits_recovery = fetch.proof.is_none()
         && matches!(fetch.partition, Partition::Segment(segment) if data.awaits_recovery(segment));
+    // A recovery takes whatever is left.
+    let is_recovered = awaits_recovery && replica.set.owner(asker).is_some();
+    // The set may have no leader for its recovery before the ReadNew. So there is nothing to copy ahead.
+    if awaits_recovery
+        && !is_recovered
+        && data.placement().gets_tie_breaker(&replica.set)
+        && !planted(Mutant::UnrecoveredTieBlocksDual)
+    {
+        let nothing = Fetched { id: fetch.id, is_complete: true, records: Vec::new(), reach: Reach::End };
+        return Ok(Some(Body::Fetched(nothing)));
+    }
     if data.is_lost(fetch.partition) && !is_recovered && !planted(Mutant::LostCopyAnswers) {
         return Ok(no_copy());
     }

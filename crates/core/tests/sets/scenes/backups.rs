@@ -21,6 +21,7 @@ scenes! {
     a_backup_succeeds_while_one_of_two_owners_copies,
     a_snapshot_does_not_count_for_a_segment_in_a_tail,
     an_append_or_a_copy_behind_the_barrier_spoils_its_segment,
+    a_snapshot_does_not_count_after_its_segment_has_moved_on,
     a_snapshot_that_a_late_entry_spoils_is_taken_again,
     a_purge_behind_the_barrier_spoils_nothing,
     requests_renew_a_barrier_only_for_a_limited_time,
@@ -239,6 +240,17 @@ fn an_append_or_a_copy_behind_the_barrier_spoils_its_segment() {
     cluster.network.heal();
     cluster.until(LIMIT_MS, "it doesn't copy", |cluster| cluster.is_complete(C));
     assert!(!cluster.lift(C));
+}
+
+/// The write passes no log of B, so it spoils nothing there.
+fn a_snapshot_does_not_count_after_its_segment_has_moved_on() {
+    let mut cluster = ring(GENEROUS, &[A, B, C], 1);
+    assert!(!cluster.raise(B, 0) && cluster.raise(B, 0));
+    cluster.begin_dual(&[C, D, E], &[]);
+    cluster.begin_read_new();
+    cluster.write(D, 0, put("x"));
+    let (lift, now) = (SnapshotAsk::Lift(SnapshotId(1)), Moment::from_millis(cluster.ms));
+    assert!(cluster.nodes[&B].replica().answer_backup(&lift, SnapshotId(1), Duration::ZERO, now).is_err());
 }
 
 fn a_snapshot_that_a_late_entry_spoils_is_taken_again() {

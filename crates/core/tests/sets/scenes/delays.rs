@@ -4,6 +4,7 @@ use super::*;
 
 scenes! {
     an_answer_to_an_earlier_start_completes_no_copy,
+    a_copy_is_complete_only_when_it_is_on_disk,
     a_late_old_log_leaves_no_gap_in_a_complete_copy,
     a_late_old_log_brings_back_no_deleted_value,
     a_tombstone_stays_until_all_owners_have_it_on_disk,
@@ -21,6 +22,18 @@ fn an_answer_to_an_earlier_start_completes_no_copy() {
     cluster.network.heal();
     cluster.become_idle();
     assert!(cluster.is_complete(C) && cluster.has_record(C, 0));
+}
+
+fn a_copy_is_complete_only_when_it_is_on_disk() {
+    let mut cluster = ring(UNBUFFERED, &[A, B, C], 1);
+    cluster.without(C, |cluster| cluster.write(A, 0, put("x")));
+    cluster.faults.hanging.insert(C, cluster.ms);
+    cluster.until(LIMIT_MS, "nothing is copied", |cluster| cluster.has_record(C, 0));
+    cluster.pass(RESEND_MS);
+    assert!(!cluster.is_complete(C));
+    cluster.faults.hanging.clear();
+    cluster.become_idle();
+    assert!(cluster.is_complete(C));
 }
 
 /// Moves the segment from A, B and C to C, D and E, after a put that C has missed. All that the old set sends to C

@@ -12,6 +12,7 @@ scenes! {
     a_read_new_without_a_majority_of_the_new_set_loses_nothing,
     a_new_write_replaces_one_whose_clock_was_ahead,
     a_recovery_ends_without_an_owner_that_the_ring_removes,
+    a_set_of_two_recovers_without_an_owner_that_the_ring_removes,
 }
 
 impl Cluster {
@@ -122,6 +123,16 @@ fn a_recovery_ends_without_an_owner_that_the_ring_removes() {
     cluster.force(&[E]);
     cluster.kill(C);
     cluster.begin_dual(&[A, B, D], &[C]);
+    cluster.finish_transition(LIMIT_MS);
+    assert_eq!(cluster.read(D, 0).unwrap(), "x");
+}
+
+fn a_set_of_two_recovers_without_an_owner_that_the_ring_removes() {
+    let mut cluster = ring(GENEROUS, &[A, B, C], 1);
+    cluster.write(A, 0, put("x"));
+    cluster.force(&[C]);
+    cluster.kill(B);
+    cluster.begin_dual(&[A, D, E], &[B]);
     cluster.finish_transition(LIMIT_MS);
     assert_eq!(cluster.read(D, 0).unwrap(), "x");
 }

@@ -13,7 +13,7 @@ scenes! {
     pages_have_the_keys_of_the_tails_in_order_at_any_size,
     a_scan_at_one_shows_acknowledged_writes_that_are_only_in_tails,
     a_scan_shows_deferred_writes_at_one_and_reads_them_again_at_quorum,
-    a_scan_shows_no_intent_that_a_tail_replaces,
+    a_scan_shows_no_intent_of_a_key_that_is_in_a_tail,
     a_replaced_tail_leaves_no_trace,
     a_segment_with_a_record_in_a_tail_is_neither_empty_nor_counted,
     an_incomplete_copy_counts_in_a_scan,
@@ -125,16 +125,18 @@ fn a_scan_shows_deferred_writes_at_one_and_reads_them_again_at_quorum() {
     assert_eq!(cluster.count_at(C), Some(3));
 }
 
-fn a_scan_shows_no_intent_that_a_tail_replaces() {
-    let mut cluster = ring(GENEROUS, &[A, B, C], 1);
+fn a_scan_shows_no_intent_of_a_key_that_is_in_a_tail() {
     let content = Record::value(Version { hlc: 1, node: 1 }, "x");
     let intent = Intent { attempt: AttemptId(1), old: content.clone(), new: content }.to_record();
-    let edit = Edit::Put { value: intent.value.unwrap(), content_type: intent.content_type, ttl: None };
-    cluster.write(A, 0, edit);
-    cluster.become_idle();
-    assert!(cluster.scan_by(&[B, C]).unwrap().records[&cluster.keys[0]].is_intent());
-    cluster.write_to_tails(&[0], &put("later"));
-    assert!(!cluster.scan_by(&[B, C]).unwrap().unconfirmed[&cluster.keys[0]].is_intent());
+    let intent = Edit::Put { value: intent.value.unwrap(), content_type: intent.content_type, ttl: None };
+    for later in [put("later"), intent.clone()] {
+        let mut cluster = ring(GENEROUS, &[A, B, C], 1);
+        cluster.write(A, 0, intent.clone());
+        cluster.become_idle();
+        assert!(cluster.scan_by(&[B, C]).unwrap().records[&cluster.keys[0]].is_intent());
+        cluster.write_to_tails(&[0], &later);
+        assert!(!cluster.scan_by(&[B, C]).unwrap().unconfirmed[&cluster.keys[0]].is_intent());
+    }
 }
 
 fn a_replaced_tail_leaves_no_trace() {
