@@ -9,8 +9,8 @@ use crate::repeat::WriteId;
 use crate::request::change::{Change, Edit};
 use crate::request::quorum::Consistency;
 use crate::ring::node::Moment;
-use crate::ring::token::{Epoch, Token};
-use crate::sets::Attempt;
+use crate::ring::token::{Epoch, Segment, Token};
+use crate::sets::{Assignment, Attempt, Placement};
 use slotmap::SlotMap;
 use std::ops::{Index, IndexMut};
 use std::sync::Arc;
@@ -182,6 +182,21 @@ impl Pending {
             return request.consistency == Consistency::One || request.fallback_to_one;
         }
         (request.consistency == Consistency::One || request.fallback_to_one) && !request.is_conditional()
+    }
+
+    /// Where its key was in the epoch of its window, unless the placement has forgotten that. A repeat looks for the
+    /// receipt there.
+    pub(super) fn home_of_window<'a>(
+        &self,
+        segment: Segment,
+        placement: &'a Placement,
+    ) -> Option<&'a Assignment> {
+        let mutant =
+            if self.attempt.is_repeat { Mutant::RepeatGoesHome } else { Mutant::MovedWindowAccepted };
+        match self.window_epoch.filter(|_| !planted(mutant)) {
+            Some(epoch) => placement.home_at(segment, epoch),
+            None => Some(placement.home(segment)),
+        }
     }
 
     /// When a write or its transaction began. One without an age keeps its place among those that wait.

@@ -45,10 +45,7 @@ impl<S: Store> Executor<S> {
         }
         let segment = placement.layout().segments.segment(pending.request.token);
         let home = placement.home(segment);
-        let first = pending.window_epoch.map_or(Some(home), |epoch| placement.home_at(segment, epoch));
-        let target = match (first, pending.attempt.is_repeat) {
-            (_, true) if planted(Mutant::RepeatGoesHome) => home,
-            (_, false) if planted(Mutant::MovedWindowAccepted) => home,
+        let target = match (pending.home_of_window(segment, &placement), pending.attempt.is_repeat) {
             (Some(first), true) => first,
             (None, true) => return self.end(id, Err(Failure::InDoubt(None))),
             (first, false) if first == Some(home) => home,
@@ -336,9 +333,7 @@ impl<S: Store> Executor<S> {
     pub(super) fn has_left_window(&self, id: CallId) -> bool {
         let (pending, placement) = (&self.calls[id], self.sets.placement());
         let segment = placement.layout().segments.segment(pending.request.token);
-        pending
-            .window_epoch
-            .is_some_and(|epoch| placement.home_at(segment, epoch) != Some(placement.home(segment)))
+        pending.home_of_window(segment, placement) != Some(placement.home(segment))
     }
 
     fn retry(&mut self, id: CallId, need: Need, now: &Now<'_>) {

@@ -421,7 +421,7 @@ fn theme_of(mutant: thrifty_core::mutants::Mutant) -> Option<faults::Theme> {
             Some(Theme::Rivals)
         }
         Mutant::MissingDecisionTakenAsAbort => Some(Theme::Stragglers(Straggler::Commit)),
-        Mutant::SweptByScanAlone => Some(Theme::Stragglers(Straggler::Replacement)),
+        Mutant::RowsLeftShort => Some(Theme::Survivors),
         Mutant::SnapshotIgnoresCollection => Some(Theme::Stragglers(Straggler::Look)),
         Mutant::OutagesAddedUp | Mutant::ClaimantUninformed => Some(Theme::Veterans),
         _ => None,
@@ -433,7 +433,14 @@ fn theme_of(mutant: thrifty_core::mutants::Mutant) -> Option<faults::Theme> {
 fn first_seed_of(mutant: thrifty_core::mutants::Mutant) -> u64 {
     use thrifty_core::mutants::Mutant;
     match mutant {
-        Mutant::VotesNotDurable => 3_919,
+        Mutant::VotesNotDurable => 4_875,
+        Mutant::ClaimantUninformed => 9_126,
+        Mutant::SnapshotIgnoresCollection => 624,
+        Mutant::PagesOfTwoEpochs => 217,
+        Mutant::LeaverNotAwaited => 209,
+        Mutant::ExpiryUnwatched => 207,
+        Mutant::LostSegmentEmpty => 195,
+        Mutant::ReadNewBeforeSynced => 153,
         _ => 0,
     }
 }

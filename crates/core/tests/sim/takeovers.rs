@@ -20,33 +20,33 @@ type Kind = fn(u64) -> Schedule;
 /// the search goes on from there, and prints the new seed.
 const FINDERS: &[(Mutant, Kind, u64)] = &[
     (Mutant::RepeatGoesHome, Schedule::with_takeovers, 2),
-    (Mutant::MovedWindowAccepted, Schedule::repeating, 28),
-    (Mutant::LostRelayUndone, Schedule::repeating, 14),
+    (Mutant::MovedWindowAccepted, Schedule::with_takeovers, 102),
     (Mutant::UncommittedWriteUndone, Schedule::repeating, 0),
-    (Mutant::UncommittedBatchRunsAgain, Schedule::with_takeovers, 8),
-    (Mutant::AttemptsShareBatch, Schedule::with_takeovers, 6),
-    (Mutant::ReservedStampsIgnoreSet, Schedule::with_takeovers, 5),
-    (Mutant::BasisOutlivesStay, Schedule::with_queues, 68),
-    (Mutant::LatchOutlivesMove, Schedule::with_takeovers, 142),
-    (Mutant::LeaverDefers, Schedule::of, 5),
-    (Mutant::ConditionDeferred, Schedule::repeating, 11),
-    (Mutant::RepeatGoesAlone, Schedule::rotting, 24),
-    (Mutant::IntentInspectedAsOld, Schedule::with_takeovers, 13),
-    (Mutant::UnreadDecisionAborts, Schedule::transacting, 19),
+    (Mutant::UncommittedBatchRunsAgain, Schedule::with_takeovers, 26),
+    (Mutant::AttemptsShareBatch, Schedule::with_takeovers, 10),
+    (Mutant::ReservedStampsIgnoreSet, Schedule::with_takeovers, 6),
+    (Mutant::BasisOutlivesStay, Schedule::with_queues, 158),
+    (Mutant::LatchOutlivesMove, Schedule::with_takeovers, 157),
+    (Mutant::LeaverDefers, Schedule::of, 65),
+    (Mutant::ConditionDeferred, Schedule::repeating, 20),
+    (Mutant::RepeatGoesAlone, Schedule::rotting, 146),
+    (Mutant::IntentInspectedAsOld, Schedule::with_takeovers, 27),
+    (Mutant::UnreadDecisionAborts, Schedule::transacting, 21),
     (Mutant::SilentAttemptAborts, Schedule::transacting, 0),
-    (Mutant::ReadKeysUnchecked, Schedule::transacting, 4),
+    (Mutant::ReadKeysUnchecked, Schedule::transacting, 12),
     (Mutant::ReplacementIgnoresReceipts, Schedule::repeating, 3),
-    (Mutant::TermUnconfirmed, Schedule::with_takeovers, 16),
+    (Mutant::TermUnconfirmed, Schedule::with_takeovers, 21),
     (Mutant::TailShownUncommitted, Schedule::repeating, 0),
     (Mutant::LostWriteForwardedAgain, Schedule::repeating, 0),
-    (Mutant::FirstAttemptBelieved, Schedule::repeating, 11),
+    (Mutant::FirstAttemptBelieved, Schedule::repeating, 48),
     (Mutant::RepeatSaysNothingDone, Schedule::repeating, 1),
 ];
 
 type Scene = fn(u64) -> Result<(), String>;
 
 /// The other planted bugs, each with the scene that finds it.
-const SCENES: [(Mutant, Scene); 3] = [
+const SCENES: [(Mutant, Scene); 4] = [
+    (Mutant::LostRelayUndone, scenes::crash_behind_a_relay),
     (Mutant::IntentsUnconfirmed, scenes::put_between_two_intents),
     (Mutant::MissingDecisionUnfenced, scenes::get_before_the_commit),
     (Mutant::DoubtForgotten, scenes::fallback_at_a_full_leader),

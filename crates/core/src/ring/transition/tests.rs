@@ -1,4 +1,5 @@
 use super::*;
+use crate::mutants::plant;
 use crate::ring::node::RingId;
 use crate::testing::{member, ring_of};
 
@@ -30,6 +31,9 @@ fn a_dual_ends_when_its_pullers_have_synced_this_epoch() {
     let dual = ring_of(3, 3, 8).dual(&[member(4)], &BTreeSet::new()).unwrap();
     planner.hear_report(NodeId(4), report(dual.epoch, dual.epoch - 2), secs(1.0));
     assert_eq!(planner.next(&dual, secs(1.0), UP), None, "that was another Dual");
+    plant(Some(Mutant::SyncedOfAnotherDual));
+    assert_eq!(planner.next(&dual, secs(1.0), UP), Some(RingChange::ReadNew));
+    plant(None);
     planner.hear_report(NodeId(4), report(dual.epoch, dual.epoch), secs(1.0));
     assert_eq!(planner.next(&dual, secs(1.0), UP), Some(RingChange::ReadNew));
 }

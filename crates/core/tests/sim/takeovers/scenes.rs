@@ -108,3 +108,32 @@ pub(super) fn fallback_at_a_full_leader(seed: u64) -> Result<(), String> {
         _ => Ok(()),
     }
 }
+
+/// The origin of a write doesn't reach the leader, so the third owner relays it. The leader crashes around its commit.
+pub(super) fn crash_behind_a_relay(seed: u64) -> Result<(), String> {
+    let mut ring = Cluster::without_other_faults(seed, 3);
+    ring.pass(SECOND)?;
+    let owners =
+        owners_in_order(ring.env.checker.newest().expect("a ring has a layout"), &ring.env.plan.keys[0]);
+    let (leader, origin) = (owners[0], owners[2]);
+    let put = |ring: &mut Cluster, node| {
+        let (number, wish, consistency) = (ring.env.fresh(), Wish::Put, Consistency::Quorum);
+        ring.submit(
+            node,
+            Command { number, key: 0, wish, ttl: None, consistency, fallback: false, patience: 2 * SECOND },
+        );
+        number
+    };
+    let first = put(&mut ring, leader);
+    ring.await_end(first)?;
+    ring.env.gossip.cut(Broken::Link(leader, origin), false, ring.env.now);
+    let second = put(&mut ring, origin);
+    ring.await_end(second)?;
+    let third = put(&mut ring, origin);
+    // Only the relay notices that its call has broken.
+    (ring.env.plan.repeats.breaks, ring.env.plan.ask_timeout) = (1000, 10 * MS);
+    let crash_at = ring.env.now + MS / 2 + seed % 10 * MS / 5;
+    ring.run_until_checking(1, |ring| ring.env.now >= crash_at)?;
+    ring.crash(leader);
+    ring.await_end(third)
+}
