@@ -1,7 +1,8 @@
 //! Redirects: how a request finds the leader of its [replica set](crate::sets).
 //!
 //! An owner that doesn't lead names the one that does, and the origin sends the request there. If it doesn't reach that
-//! node, it asks the owner to *relay* the request. So one broken link needs no takeover.
+//! node, it asks the owner to *relay* the request. So one broken link needs no takeover. If the leader then dies or hangs,
+//! the relay gives the request back, and its origin decides what follows.
 
 use super::ending::Decided;
 use super::routing::{ROUTE_AGAIN, wait_for_time};
@@ -31,8 +32,9 @@ impl<W: Waiter> Router<W> {
     ) -> Option<Result<Box<Reply>, Failure>> {
         let cx = &mut *local.cx;
         let pending = &mut cx.requests[id];
-        // It has gone to another node since.
-        if pending.away_at() != Some(from) {
+        // It has gone to another node since. But that may have refused a read already.
+        let is_last_of_read = pending.request.reads() && pending.router.route.away == 0;
+        if !pending.away_at().is_some_and(|node| node == from || is_last_of_read) {
             return Some(result);
         }
         match result {
@@ -46,9 +48,10 @@ impl<W: Waiter> Router<W> {
             }
             // Its origin decides what follows.
             result if pending.is_routed => {
+                let reads = pending.request.reads();
                 let result = result.map_err(|why| match why {
                     Failure::Unsent => Failure::PassedBack(cx.layout.epoch),
-                    Failure::CoordinatorLost(_) if planted(Mutant::LostRelayUndone) => {
+                    Failure::CoordinatorLost(_) if reads || planted(Mutant::LostRelayUndone) => {
                         Failure::PassedBack(cx.layout.epoch)
                     }
                     Failure::CoordinatorLost(_) => Failure::Declined(Declined::Unfinished),

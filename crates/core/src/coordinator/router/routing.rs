@@ -103,6 +103,17 @@ fn may_go_to_follower(request: &Request) -> bool {
     matches!(request.operation, Operation::Get | Operation::GetRecord | Operation::Look(_))
 }
 
+/// Whether a failure says only that a read has gone to the wrong node.
+fn asks_for_another_owner(why: &Failure) -> bool {
+    matches!(
+        why,
+        Failure::Unsent
+            | Failure::CoordinatorLost(_)
+            | Failure::PassedBack(_)
+            | Failure::Declined(Declined::Stalled)
+    )
+}
+
 /// Whether the result of a request is sure to depend on the ring's time.
 fn needs_time(request: &Request) -> bool {
     let expires =
@@ -264,6 +275,9 @@ impl<W: Waiter> Router<W> {
         }
         let is_last = pending.router.route.away == 0 && pending.away_at().is_some();
         let (reads, may_move) = (pending.request.reads(), pending.pinned_to.is_none());
+        // An earlier owner that still has this read may hang.
+        let goes_on =
+            reads && pending.away_at() == Some(from) && result.as_ref().is_err_and(asks_for_another_owner);
         match result {
             Ok(_) | Err(Failure::NotFound | Failure::OverAllowance(_)) => {
                 self.end_as(id, result, decided, local, now)
@@ -273,7 +287,7 @@ impl<W: Waiter> Router<W> {
             // A transaction holds the key, so another owner would only wait until the deadline.
             Err(Failure::PutOff) if reads => self.end_as(id, result, decided, local, now),
             // Another owner that has this read may have a better result.
-            Err(_) if !is_last => {}
+            Err(_) if !is_last && !goes_on => {}
             Err(why) if why.asks_for_repeat() && pending.window.is_some() && !reads => {
                 self.repeat(id, local, now);
             }

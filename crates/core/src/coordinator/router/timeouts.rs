@@ -65,7 +65,8 @@ fn leaves<W>(
     now: &Now<'_>,
 ) -> bool {
     let Pending { request, reply_to, router, window, .. } = pending;
-    if window.is_none() && request.reads() {
+    let is_relayed = pending.is_routed && node != cx.me;
+    if window.is_none() && request.reads() && !is_relayed {
         let hedge = HEDGE + 2 * now.distance(cx.me, node);
         return now.moment >= router.route.sent_at() + hedge
             && router.route.has_untried()
@@ -73,6 +74,7 @@ fn leaves<W>(
     }
     let may_leave = || {
         window.is_some()
+            || (is_relayed && (request.reads() || matches!(request.operation, Operation::Step(..))))
             || matches!(reply_to, ReplyTo::Workflow { workflow, .. } if orchestrator.is_small(*workflow))
     };
     // The leader of a large write may fill its own link with the copies, so that its answers are late or dropped.
@@ -107,6 +109,10 @@ impl<W: Waiter> Router<W> {
             // The other node forwards it again if its client still waits.
             RouterPlace::Paused(_) if pending.is_routed => Failure::PassedBack(local.cx.layout.epoch),
             RouterPlace::Paused(_) | RouterPlace::Layout => return self.route(id, local, now),
+            // Its origin sees only this relay, which answers.
+            RouterPlace::Away(node) if has_time && pending.is_routed && node != local.cx.me => {
+                return self.forward_ended(id, node, Err(Failure::CoordinatorLost(node)), local, now);
+            }
             RouterPlace::Away(_) if has_time && pending.window.is_some() => {
                 return self.repeat(id, local, now);
             }

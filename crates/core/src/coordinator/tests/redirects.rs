@@ -1,6 +1,8 @@
 //! How a request finds the leader of its set, and which reads need none.
 
+use super::transactions::{LOCK, step};
 use super::*;
+use crate::transaction::Step;
 
 impl Rig {
     pub(super) fn redirect_to(&self, node: usize) -> Failure {
@@ -49,6 +51,60 @@ fn the_origin_follows_a_redirect_and_remembers_the_leader() {
     rig.submit([put("y")]);
     assert_eq!(rig.away(), [C, C]);
     (0..2).for_each(|_| rig.reply(C, found(version(1))));
+}
+
+/// A read that has gone to A, which answers nothing, and then to B.
+fn hedged_read() -> Rig {
+    let mut rig = Rig::at(OUTSIDER);
+    rig.slow = vec![A];
+    rig.submit_as([get("k")], |submitted| submitted.limit = until(TIMEOUT_MS));
+    rig.pass(35);
+    assert_eq!(rig.away(), [A, B]);
+    rig
+}
+
+#[test]
+fn a_read_follows_a_late_redirect_after_its_second_owner_has_refused_it() {
+    let mut rig = hedged_read();
+    rig.reply(B, Err(Failure::CoordinatorOverloaded));
+    rig.reply(A, Err(rig.redirect_to(C)));
+    rig.reply(C, found(version(1)));
+    assert_eq!(rig.ok(0).version, version(1));
+}
+
+#[test]
+fn a_read_goes_to_a_third_owner_if_the_first_hangs_and_the_second_passes_it_back() {
+    let mut rig = hedged_read();
+    rig.reply(B, Err(Failure::PassedBack(rig.layout.epoch)));
+    rig.reply(C, found(version(1)));
+    assert_eq!(rig.ok(0).version, version(1));
+}
+
+#[test]
+fn a_relay_gives_a_request_back_to_its_origin_if_the_leader_dies_or_hangs() {
+    let read = || Request { operation: Operation::GetWithWaiters, ..get("k") };
+    let lock = || step("k".into(), Step::Lock(LOCK));
+    for hangs in [false, true] {
+        for request in [read(), put("x"), lock()] {
+            let mut rig = Rig::at(B);
+            let mut expected = Failure::Declined(Declined::Unfinished);
+            if request.reads() {
+                expected = Failure::PassedBack(rig.layout.epoch);
+            }
+            rig.submit_as([Request { may_relay: true, ..request }], |submitted| {
+                (submitted.is_routed, submitted.limit) = (true, until(TIMEOUT_MS));
+            });
+            rig.settle();
+            assert_eq!(rig.away(), [A]);
+            if hangs {
+                rig.slow = vec![A];
+                rig.pass(300);
+            } else {
+                rig.reply(A, Err(Failure::CoordinatorLost(rig.nodes[A])));
+            }
+            assert_eq!(rig.failure(0), expected);
+        }
+    }
 }
 
 #[test]

@@ -7,10 +7,10 @@ use crate::transaction::{Item, LEASE, LockStep, Number, STEP_TIMEOUT, Step, Tran
 /// An attempt of another orchestrator.
 const OTHER: AttemptId = AttemptId(7);
 
-const LOCK: LockStep =
+pub(super) const LOCK: LockStep =
     LockStep { age: Version { hlc: 1, node: 99 }, position: 0, needs_value: true, stamps: 1 };
 
-fn step(key: Bytes, step: Step) -> Request {
+pub(super) fn step(key: Bytes, step: Step) -> Request {
     Request::new(key, Operation::Step(OTHER, Box::new(step)), Consistency::Quorum)
 }
 
