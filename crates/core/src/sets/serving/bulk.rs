@@ -25,6 +25,9 @@ const SLOWDOWN: f64 = 1.9;
 /// The time of an older commit says nothing about the next one.
 const RECENT: Duration = Duration::from_secs(1);
 
+/// A refusal needs time to reach the origin of its write. But an earlier one would only bring the write back sooner.
+const REFUSAL: Duration = Duration::from_millis(200);
+
 #[derive(Debug)]
 pub(super) struct BulkWindow {
     bytes: usize,
@@ -68,6 +71,11 @@ impl BulkWindow {
     /// Whether a large write would probably miss this deadline. Its outcome would then be unknown.
     pub(super) fn is_too_late(&self, deadline: Moment, now: Moment) -> bool {
         self.usual.is_some_and(|(took, at)| now < at + RECENT && deadline < now + 2 * took)
+    }
+
+    /// Whether such a write should wait no longer.
+    pub(super) fn refuses(&self, deadline: Moment, now: Moment) -> bool {
+        self.is_too_late(deadline, now) && deadline < now + REFUSAL
     }
 
     /// Notes a large write in the entry at this position.

@@ -244,12 +244,13 @@ impl<T> Queue<T> {
         let mut held_back = QuickSet::default();
         for call in calls {
             let Request { keys, operation, deadline, commit_deadline, .. } = &call.request;
-            // A refusal at its deadline would reach its origin too late.
-            if call.bulk_bytes > 0 && self.bulk.is_too_late(*deadline.max(commit_deadline), now.moment) {
+            let deadline = *deadline.max(commit_deadline);
+            if call.bulk_bytes > 0 && self.bulk.refuses(deadline, now.moment) {
                 self.ended.push((call.caller, Outcome::Overloaded));
                 continue;
             }
-            let lacks_room = call.bulk_bytes > 0 && !self.bulk.admits();
+            let lacks_room =
+                call.bulk_bytes > 0 && (self.bulk.is_too_late(deadline, now.moment) || !self.bulk.admits());
             let is_behind = !matches!(operation, Operation::Read | Operation::Inspect(_))
                 && keys.iter().any(|key| held_back.contains(&key.token));
             if lacks_room || is_behind {
