@@ -29,10 +29,11 @@ fn digests(rig: &Rig, client: &Client, node: &Node<'_>) -> Option<Vec<Vec<u8>>> 
     Some(answer.segments.into_iter().map(|segment| segment.digest.to_vec()).collect())
 }
 
-fn alone(rig: &Rig, nodes: &[Node<'_>]) -> Client {
-    let config =
-        ClientConfig { fallback_to_one: true, timeout: Duration::from_secs(5), ..ClientConfig::default() };
-    rig.client_with(&addresses(nodes), config)
+fn client_of(rig: &Rig, nodes: &[Node<'_>]) -> Client {
+    rig.client_with(
+        &addresses(nodes),
+        ClientConfig { timeout: Duration::from_secs(5), ..ClientConfig::default() },
+    )
 }
 
 fn write(rig: &Rig, client: &Client, name: &str, count: usize) {
@@ -47,7 +48,7 @@ fn write(rig: &Rig, client: &Client, name: &str, count: usize) {
 fn deleted_and_expired_records_are_collected_and_others_kept() {
     let rig = Rig::new();
     let nodes = ring_of_three(&rig);
-    let client = alone(&rig, &nodes);
+    let client = client_of(&rig, &nodes);
     write(&rig, &client, "kept", 20);
     rig.identical(&nodes[0].address());
     let before = digests(&rig, &client, &nodes[0]).unwrap();
@@ -70,7 +71,7 @@ fn deleted_and_expired_records_are_collected_and_others_kept() {
     // After a restart the deleted records are still gone, and new versions are above theirs.
     let nodes: Vec<_> = nodes.into_iter().map(Node::start_again).collect();
     rig.settled(&nodes);
-    let client = alone(&rig, &nodes);
+    let client = client_of(&rig, &nodes);
     rig.wait(async {
         for key in ["deleted 7", "expired 7"] {
             assert!(client.get(key).await.unwrap().is_none());

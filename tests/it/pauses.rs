@@ -213,19 +213,11 @@ fn tools_work_around_a_hanging_node() {
 /// Pauses a process for so long that this is an interruption, and runs `meanwhile` first.
 fn interrupt<T>(process: &Node<'_>, meanwhile: impl FnOnce() -> T) -> T {
     process.signal(Signal::STOP);
-    // The signal reaches one thread after the other.
-    until("all its threads have stopped", || is_stopped(process).then_some(()));
     let stopped = Instant::now();
     let result = meanwhile();
     until("the pause is long enough", || (stopped.elapsed() >= INTERRUPTION).then_some(()));
     process.signal(Signal::CONT);
     result
-}
-
-fn is_stopped(process: &Node<'_>) -> bool {
-    let threads = std::fs::read_dir(format!("/proc/{}/task", process.pid())).into_iter().flatten();
-    let mut states = threads.flatten().filter_map(|it| std::fs::read_to_string(it.path().join("stat")).ok());
-    states.all(|state| state.contains(") T "))
 }
 
 #[test]

@@ -15,8 +15,9 @@ fn ring_gets_five_replicas_and_three_again_under_load() {
     load.goes_on(100);
     tool(&["replicas", "6"]).fails(4, &["nothing was done", "start 1 more node"]);
     for _ in 0..2 {
-        assert!(tool(&["replicas", "5"]).ok().ends_with("5 nodes, 5 replicas, may lose 2\n"));
+        assert!(tool(&["replicas", "5"]).ok().contains("5 nodes, 5 replicas, may lose 2"));
     }
+    rig.headline_ends_with(&peers[0], "5 nodes, 5 replicas, may lose 2");
     nodes[4].says("has 5 replicas now");
 
     nodes[3..].iter_mut().for_each(|node| node.kill());
@@ -33,7 +34,8 @@ fn ring_gets_five_replicas_and_three_again_under_load() {
 
     let lowered = tool(&["replicas", "3"]);
     assert!(lowered.stderr.contains("deletes 2 of the 5 copies"), "{}", lowered.stderr);
-    assert!(lowered.ok().ends_with("5 nodes, 3 replicas, may lose 1\n"));
+    assert!(lowered.ok().contains("5 nodes, 3 replicas, may lose 1"));
+    rig.headline_ends_with(&peers[0], "5 nodes, 3 replicas, may lose 1");
     let status = rig.settled(&nodes);
     assert_eq!(status.nodes.iter().map(|node| node.segments).sum::<u32>(), 3 * status.segments);
     load.finish(&rig).nothing_missing(&rig, &addresses(&nodes));

@@ -182,8 +182,7 @@ fn three_nodes_without_flags_form_a_ring_and_a_fourth_joins_under_load() {
     for node in status["nodes"].as_array().unwrap() {
         assert_eq!((&node["state"], &node["segments"]), (&json!("up"), &json!(1024)), "{node:#}");
     }
-    let table = rig.tool("storectl", &["status"]).silent();
-    assert!(table.starts_with("ring thrifty: 3 nodes, 3 replicas, may lose 1\n"), "{table}");
+    rig.headline_ends_with(&nodes[0].address(), "ring thrifty: 3 nodes, 3 replicas, may lose 1");
 
     assert_eq!(rig.tool("storectl", &["prime"]).silent(), "stored 26 keys, A = Alpha to Z = Zulu\n");
     assert_eq!(rig.tool("storeget", &["N"]).silent(), "November");

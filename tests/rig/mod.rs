@@ -407,6 +407,15 @@ impl Rig {
         self.settled_at(&addresses(nodes))
     }
 
+    /// Waits until the headline of `storectl status` ends like this. In a settled ring, a node may still catch up.
+    #[track_caller]
+    pub(crate) fn headline_ends_with(&self, peer: &str, end: &str) {
+        until(format!("the headline ends with {end:?}"), || {
+            let status = self.tool("storectl", &["--peer", peer, "status"]).silent();
+            status.lines().next().is_some_and(|line| line.ends_with(end)).then_some(()).ok_or(status)
+        });
+    }
+
     /// See [`Rig::settled`].
     #[track_caller]
     pub(crate) fn settled_at(&self, addresses: &[String]) -> StatusResponse {

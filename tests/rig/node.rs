@@ -81,6 +81,17 @@ impl Node<'_> {
     pub(crate) fn signal(&self, signal: Signal) {
         let sent = rustix::process::kill_process(Pid::from_child(&self.child), signal);
         assert!(sent.is_ok(), "{signal:?} could not be sent to {}: {sent:?}", self.log.name);
+        if signal == Signal::STOP {
+            // It reaches one thread after the other.
+            until(format!("{} has stopped", self.log.name), || self.is_stopped().then_some(()));
+        }
+    }
+
+    fn is_stopped(&self) -> bool {
+        let threads = std::fs::read_dir(format!("/proc/{}/task", self.pid())).into_iter().flatten();
+        let mut states =
+            threads.flatten().filter_map(|it| std::fs::read_to_string(it.path().join("stat")).ok());
+        states.all(|state| state.contains(") T ") || state.contains(") Z "))
     }
 
     /// Sends SIGINT, like Ctrl-C.

@@ -421,9 +421,9 @@ fn renewal_through_a_node_whose_clock_is_ahead_keeps_the_lock() {
         return redis.call('pexpire', KEYS[1], 600000) end return 0";
     let rig = Rig::new();
     let Some(clocks) = Clocks::new(&rig) else { return };
-    let nodes = clocks.ring(&[0, 0, 1]);
+    let nodes = clocks.ring(&[0, 0, 1, 0]);
     let (mut right, mut ahead) = (connect(&nodes[0]), connect(&nodes[2]));
-    // A renewal is too late for the keys that this node coordinates itself, so each attempt has another key.
+    // A renewal is too late in a set that this node leads. So there are several sets, and each attempt has another key.
     let mut keys = (0..).map(|number| format!("lock {number}"));
     for _ in 0..4 {
         let key = until("a lock is renewed in its last moment", || {

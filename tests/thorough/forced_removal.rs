@@ -97,8 +97,7 @@ fn every_segment_regains_all_owners_after_a_forced_removal() {
     });
     assert!(layout.segments.all().all(|segment| layout.read_owners(segment).len() == 3));
     assert_eq!(rig.settled(&nodes).may_lose, 1);
-    let status = rig.tool("storectl", &["--peer", &peer, "status"]).silent();
-    assert!(status.contains(", may lose 1\n"), "{status}");
+    rig.headline_ends_with(&peer, ", may lose 1");
     let said = rig.identical(&peer);
     assert!(said.ends_with("segments, on 3 nodes\n"), "{said}");
 

@@ -302,7 +302,9 @@ fn tools_fall_back_to_the_survivor_of_two_nodes_if_asked_and_say_so() {
     let dead = nodes.pop().unwrap();
     nodes.push(dead.start_again());
     rig.settled(&nodes);
-    // A read has copied the survivor's value to the restarted node.
-    let found = rig.wait(rig.client(&[gone]).get("a")).unwrap().unwrap();
-    assert!(["apricot", "avocado"].iter().any(|newer| found.value == newer), "{found:?}");
+    let client = rig.client(&[gone]);
+    until("the survivor has offered its value to the log", || {
+        let found = rig.wait(client.get("a")).unwrap().unwrap();
+        ["apricot", "avocado"].iter().any(|newer| found.value == newer).then_some(())
+    });
 }

@@ -375,8 +375,11 @@ fn http_status_and_ring_equal_the_json_of_storectl() {
         }
         status
     };
-    let status = steady(told(&ends(&nodes[0], "GET /v1/status", &[], "", 200)));
-    assert_eq!(status, steady(printed("status")));
+    // After the join, the set still gets a leader, and its owners report their copies.
+    let status = until("both agree", || {
+        let both = [told(&ends(&nodes[0], "GET /v1/status", &[], "", 200)), printed("status")].map(steady);
+        if both[0] == both[1] { Ok(both[0].clone()) } else { Err(both) }
+    });
     assert_eq!((&status["nodes"][1]["state"], &status["nodes"][1]["keys"]), (&json!("up"), &json!(0)));
     assert_eq!(ends(&nodes[0], "HEAD /v1/status", &[], "", 200).text(), "");
 }
