@@ -94,8 +94,6 @@ mutants! {
         UnmergedRecordsKept,
         /// It keeps the logs of a merge that was given up.
         AbandonedLogsKept,
-        /// A participant sends records before it has installed the layout of the merge.
-        SnapshotBeforeInstall,
         /// A merge doesn't copy tombstones.
         TombstonesNotPulled,
         /// Owners that compare their segments never find a difference.
@@ -104,8 +102,6 @@ mutants! {
         HealedFromTooFew,
         /// A node serves a lost segment again before its copy is durable.
         HealedUnsynced,
-        /// A node sends a segment that it has lost to other nodes.
-        LostSegmentSent,
         /// A segment whose fingerprints take several requests is copied with the last one only.
         OnlyLastPartsPulled,
     }
@@ -947,6 +943,10 @@ mutants! {
         ShortPagesTrusted,
         /// A sweep deletes a decision because a scan shows no intent.
         SweptByScanAlone,
+        /// A participant sends records before it has installed the layout of the merge.
+        SnapshotBeforeInstall,
+        /// A node sends a segment that it has lost to other nodes.
+        LostSegmentSent,
         /// A transaction whose program runs for long keeps its room in its pool and in the fair queue.
         LongProgramKeepsRoom,
         /// A read may not overdraw while its own connection keeps replies back for it.

@@ -68,8 +68,11 @@ impl<E: Engine> Replica<E> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::mutants::plant;
     use crate::record::clock::Clock;
+    use crate::replica::Wanted;
     use crate::replica::change_log::ChangeLog;
+    use crate::replica::digest::Digest;
     use crate::replica::engine::simulated::SimulatedEngine;
     use crate::testing::ring_of;
     use crate::watch::hint::{Poll, RING_START, Scope};
@@ -80,6 +83,26 @@ mod tests {
     fn a_node_can_heal_only_if_each_of_its_segments_has_another_owner() {
         let heals = |nodes, replicas| Lost::all(&ring_of(nodes, replicas, 8), ME).is_some();
         assert_eq!([heals(1, 3), heals(3, 1), heals(2, 3), heals(5, 2)], [false, false, true, true]);
+    }
+
+    #[test]
+    fn a_node_sends_no_segment_that_it_has_lost_or_whose_layout_it_lacks() {
+        for (mutant, is_lost, later) in
+            [(Mutant::LostSegmentSent, true, 0), (Mutant::SnapshotBeforeInstall, false, 1)]
+        {
+            let (layout, engine) = (ring_of(3, 3, 4), SimulatedEngine::new());
+            if is_lost {
+                engine.lose(Lost::all(&layout, ME).unwrap());
+            }
+            let epoch = layout.epoch + later;
+            let replica = Replica::new(ME, engine, Arc::new(layout), Clock::resume(0)).unwrap();
+            let wanted = Wanted { segment: Segment(0), digest: Digest(1), missing: None };
+            let sends = || replica.page_for(epoch, &wanted, None, 1000).is_ok();
+            assert!(!sends(), "{mutant:?}");
+            plant(Some(mutant));
+            assert!(sends(), "{mutant:?}");
+            plant(None);
+        }
     }
 
     #[test]

@@ -393,6 +393,12 @@ fn calm(cluster: &mut Cluster) {
         }
     }
     use_all_keys(cluster, FIRST_CALLS_MS);
+    // A repeat waits until its leader has copied the receipts, which later writes may need, too.
+    cluster.until(FIRST_CALLS_MS, "a repeat of the storm doesn't end", |cluster| {
+        let placement = cluster.placement();
+        let is_at_home = |request: &Request| placement.home(request.keys[0].segment).set == request.set;
+        !cluster.clients.calls.values().any(|call| is_at_home(&call.request))
+    });
     use_all_keys(cluster, LATER_CALLS_MS);
 }
 
