@@ -1,5 +1,6 @@
 //! How a request finds the leader of its set, and which reads need none.
 
+use super::repeats::window;
 use super::transactions::{LOCK, step};
 use super::*;
 use crate::transaction::Step;
@@ -85,7 +86,7 @@ fn a_relay_gives_a_request_back_to_its_origin_if_the_leader_dies_or_hangs() {
     let read = || Request { operation: Operation::GetWithWaiters, ..get("k") };
     let lock = || step("k".into(), Step::Lock(LOCK));
     for hangs in [false, true] {
-        for request in [read(), put("x"), lock()] {
+        for request in [read(), Request { window: window(false), ..put("x") }, lock()] {
             let mut rig = Rig::at(B);
             let mut expected = Failure::Declined(Declined::Unfinished);
             if request.reads() {

@@ -10,7 +10,7 @@ impl Rig {
     }
 }
 
-fn window(is_repeat: bool) -> Option<Window> {
+pub(super) fn window(is_repeat: bool) -> Option<Window> {
     let floor = at_ms(START_MS);
     Some(Window { id: 7, epoch: ring_of(4, 3, 1).epoch, floor, ceiling: floor, is_repeat })
 }
