@@ -32,7 +32,9 @@ fn metrics_follow_what_happens() {
         let name = format!("thrifty_request_duration_seconds_count{labels}");
         after.iter().filter_map(|metrics| metrics.get(&name)).sum::<f64>()
     };
-    assert_eq!((count("put", "answered"), count("get", "answered")), (10.0, 1.0));
+    assert_eq!(count("put", "answered"), 10.0);
+    // A slow read also goes to the next owner, and each one that answers counts it.
+    std::assert_matches!(count("get", "answered") as u32, 1..=3);
     assert_eq!(count("put", "unknown"), 0.0);
     until("every node has synced its disk", || {
         let synced = |node: &Node<'_>| metrics(node)["thrifty_sync_duration_seconds_count"] > 0.0;
