@@ -117,8 +117,12 @@ fn leader_whose_writes_hang_hands_over_and_keeps_serving_its_clients() {
         assert_eq!(redis[first].say("GET count"), count.to_string());
         (metric(&nodes[first], "disk_hangs") == 1.0).then_some(())
     });
-    assert_ne!(leader(&nodes), first);
+    // While a step of its executor hangs, its own metrics are those from before.
+    let mut hung = nodes.remove(first);
+    leader(&nodes);
     fs::remove_file(hangs).unwrap();
-    nodes[first].says("the disk responds again");
-    rig.identical(&nodes[first].address());
+    hung.says("the disk responds again");
+    rig.identical(&hung.address());
+    nodes.push(hung);
+    leader(&nodes);
 }
