@@ -172,6 +172,7 @@ mod tests {
     use crate::core::ring::layout::Replicas;
     use crate::storage::engine::simulated::SimulatedEngine;
     use crate::store::commit::free_space::FreeSpace;
+    use crate::wire::store::{DeleteRequest, PutRequest};
     use std::sync::atomic::{AtomicBool, Ordering};
 
     #[tokio::test]
@@ -203,7 +204,7 @@ mod tests {
     /// A store whose disk accepts no writes while `hangs` is set. Reads still work.
     fn with_disk(hangs: Arc<AtomicBool>) -> Role {
         let bytes = move || {
-            while hangs.load(Ordering::Relaxed) && std::thread::current().name() == Some("committer") {
+            while hangs.load(Ordering::Relaxed) && std::thread::current().name() == Some("syncs") {
                 std::thread::sleep(Duration::from_millis(1));
             }
             Ok(u64::MAX)
@@ -232,8 +233,12 @@ mod tests {
             while client.get_local(&slow, key.clone()).await.unwrap().is_none() {}
         }
         hangs.store(true, Ordering::Relaxed);
-        client.put(keys[0].clone(), "new").await.unwrap();
-        client.delete(keys[1].clone()).await.unwrap();
+        // The client would send its writes to the leader.
+        let mut node = client.store_at(&slow);
+        node.put(PutRequest { key: keys[0].clone().into(), value: "new".into(), ..PutRequest::default() })
+            .await
+            .unwrap();
+        node.delete(DeleteRequest { key: keys[1].clone().into(), ..DeleteRequest::default() }).await.unwrap();
         let there = at_one.get(keys[0].clone()).await;
         let deleted = at_one.get(keys[1].clone()).await;
         hangs.store(false, Ordering::Relaxed);
@@ -259,8 +264,11 @@ mod tests {
             for (key, address) in
                 keys.iter().flat_map(|key| ring.addresses().into_iter().map(move |a| (key, a)))
             {
-                let held = client.get_local(&address, key.clone()).await.unwrap();
-                assert!(held.is_some(), "{key} at {address} after change {change}");
+                // A change needs only a majority of complete copies.
+                let held =
+                    async { while client.get_local(&address, key.clone()).await.unwrap().is_none() {} };
+                let held = tokio::time::timeout(SETTLED, held).await;
+                assert!(held.is_ok(), "{key} at {address} after change {change}");
             }
         }
     }

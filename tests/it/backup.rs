@@ -20,7 +20,7 @@ fn backup_reads_what_has_changed_and_restores_a_lost_ring() {
     let lines: String = (0..500).map(|n| format!("{{\"key\":\"k{n}\",\"value\":\"{n}\"}}\n")).collect();
     rig.tool_fed("storectl", &["--peer", &at, "import"], lines.as_bytes()).ok();
     // A write at QUORUM may miss one owner, which catches up later. Until then its parts differ.
-    tool(&at, &["repair"]).ok();
+    rig.identical(&at);
     assert_eq!(tool(&at, &["backup", "b"]).ok(), "b has 500 keys; 64 of 64 parts had changed\n");
     assert_eq!(tool(&at, &["backup", "b"]).ok(), "b has 500 keys; 0 of 64 parts had changed\n");
 
@@ -214,6 +214,7 @@ fn snapshot_is_dropped_before_it_makes_a_node_refuse_values() {
     fill(&rig, &peer, "a");
     let tool = paused_backup(&rig, &peer);
     fill(&rig, &peer, "b");
+    rig.identical(&peer);
     assert!(nodes.iter().all(|node| !node.stderr().contains("new values are refused")));
     assert!(resumed(tool).contains("its snapshot is gone"));
     has_only(&rig, "b");

@@ -50,6 +50,9 @@ fn deleted_and_expired_records_are_collected_and_others_kept() {
     let nodes = ring_of_three(&rig);
     let client = client_of(&rig, &nodes);
     write(&rig, &client, "kept", 20);
+    until("all nodes have applied the writes", || {
+        rig.status(&nodes[0].address())?.nodes.iter().all(|node| node.keys == Some(20)).then_some(())
+    });
     rig.identical(&nodes[0].address());
     let before = digests(&rig, &client, &nodes[0]).unwrap();
     write(&rig, &client, "deleted", 100);

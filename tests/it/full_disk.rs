@@ -312,7 +312,11 @@ fn set_with_a_full_majority_refuses_values_and_serves_reads() {
     }
     let get = |key: &String| rig.tool("storeget", &["--peer", &peer, "--strict", key]).silent();
     // The leader refuses a value as soon as it knows, so that no owner has it.
-    until("the leader knows it", || (put("other", "new").code == Some(3)).then_some(()));
+    until("the node with room leads, and knows it", || {
+        let leads = metrics(&nodes[2])["thrifty_sets_led"] == 1.0;
+        let is_refused = put("other", "new").stderr.contains("disks are full");
+        (leads && is_refused).then_some(())
+    });
     keys.iter().for_each(|key| put(key, "new").fails(3, &["disks are full", "nothing was done"]));
     assert!(keys.iter().map(get).all(|value| value == "old"));
 }
@@ -409,6 +413,9 @@ fn full_ring_does_not_report_a_free_lock_as_held() {
     let client = rig.client(&[nodes[0].address()]);
     let mut puts = (0..100).map(|key| rig.wait(client.put(format!("key {key}"), vec![b'v'; 100_000])));
     assert!(puts.any(|put| matches!(put, Err(ClientError::Exhausted(_)))));
+    until("all nodes are full", || {
+        rig.status(&nodes[0].address())?.nodes.iter().all(|node| node.full).then_some(())
+    });
     let ran =
         rig.tool("storectl", &["--peer", &nodes[0].address(), "lock", "--no-wait", "job", "--", "true"]);
     assert!(matches!(ran.code, Some(3 | 5)) && ran.stderr.contains("memory is full"), "{ran:?}");

@@ -39,7 +39,7 @@ fn restarted_node_catches_up_by_itself() {
     rig.tool("storectl", &["--peer", &peer, "verify"]).silent();
     let mut away = nodes.pop().unwrap();
     away.kill();
-    rig.sees_down(&peer, &away.address());
+    nodes.iter().for_each(|node| rig.sees_down(&node.address(), &away.address()));
     let partly = rig.tool("storectl", &["--peer", &peer, "repair", "--json"]);
     let told: serde_json::Value = serde_json::from_slice(&partly.stdout).unwrap();
     assert_eq!((partly.code, &told["nodes"], &told["unreachable"]), (Some(3), &2.into(), &2.into()));

@@ -76,7 +76,6 @@ fn named(text: &str) -> BTreeSet<&str> {
 fn alerts_and_dashboard_use_metrics_that_exist() {
     let rig = Rig::new();
     let nodes = rig.ring_of(2);
-    // So many keys that each node coordinates some of them.
     rig.tool("storectl", &["--peer", &nodes[0].address(), "prime"]).ok();
     rig.tool("storectl", &["--peer", &nodes[0].address(), "scrub"]).ok();
     rig.tool("storectl", &["--peer", &nodes[0].address(), "backup", "b"]).ok();
@@ -84,8 +83,10 @@ fn alerts_and_dashboard_use_metrics_that_exist() {
         .ok();
     let answer = until("the node has compared its clock with the other's, and manages the group", || {
         ask(&nodes[0].address(), "GET /v1/groups/g", &[], b"").unwrap();
+        // Only the leader counts writes, but any owner counts its reads.
+        ask(&nodes[0].address(), "GET /v1/kv/A", &[], b"").unwrap();
         let answer = ask(&nodes[0].address(), "GET /metrics", &[], b"").unwrap();
-        ["thrifty_clock_ahead_seconds", "thrifty_group_"]
+        ["thrifty_clock_ahead_seconds", "thrifty_group_", "thrifty_request_duration_seconds"]
             .iter()
             .all(|it| answer.text().contains(it))
             .then_some(answer)

@@ -176,7 +176,10 @@ fn three_nodes_without_flags_form_a_ring_and_a_fourth_joins_under_load() {
     nodes[2].says("joined ring thrifty of 3");
     rig.settled(&nodes);
 
-    let status = rig.tool("storectl", &["status", "--json"]).json();
+    let status = until("all nodes answer in time", || {
+        let status = rig.tool("storectl", &["status", "--json"]).json();
+        if status["may_lose"] == 1 { Ok(status) } else { Err(status) }
+    });
     let seen = json!([status["ring"], status["phase"], status["replicas"], status["may_lose"]]);
     assert_eq!(seen, json!(["thrifty", "stable", 3, 1]), "{status:#}");
     for node in status["nodes"].as_array().unwrap() {

@@ -53,6 +53,8 @@ describe("when nodes and connections fail", { concurrency: 4 }, () => {
     for (const at of [0, 1]) {
       await client.increment("n");
       await ring.add();
+      // A repeat with the epoch from before the join would have an unknown outcome.
+      await client.get("n");
       await client.increment("n");
       await stop(ring.nodes[at], "SIGINT");
     }

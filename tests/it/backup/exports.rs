@@ -243,7 +243,14 @@ fn user_gains_nothing_by_the_key_of_a_page_or_the_id_of_a_snapshot() {
     let own_tree = rig.wait(store(jobs).read_members(head)).unwrap().into_inner().tree;
 
     // An administrator lists all pages, and tells the user their keys.
-    let snapshots = take(jobs);
+    let snapshots = until("no late entry of the import has spoiled a segment of a snapshot", || {
+        let taken = take(jobs);
+        let are_whole = taken.ids.iter().all(|(&node, &id)| {
+            let digests = ask(admin, node, SnapshotAsk::Digests(id, Bytes::new()));
+            matches!(digests, Ok(SnapshotAnswer::Digests(all)) if all.len() == taken.layout.slots(node).len())
+        });
+        are_whole.then_some(taken)
+    });
     let mut served = 0;
     let mut refused = 0;
     for (&node, &id) in &snapshots.ids {

@@ -27,8 +27,8 @@ fn shows(node: &Node<'_>, what: &str) {
 fn page_follows_a_join_a_crash_and_a_lost_quorum() {
     let rig = Rig::new();
     let mut nodes = rig.ring_of(2);
+    shows(&nodes[0], "2 nodes, 2 replicas, no further node may fail");
     let page = ends(&nodes[0], "GET /", &[], "", 200);
-    assert!(page.text().contains("2 nodes, 2 replicas, no further node may fail"), "{}", page.text());
     let policy = page.header("content-security-policy").unwrap();
     assert!(policy.starts_with("default-src 'none'; script-src 'self';"), "{policy}");
     for file in ["/scripts/ring.js", "/scripts/dom.js", "/page.css"] {
