@@ -43,7 +43,7 @@ pub enum Operation {
     /// Carry out a transaction. The request has no key.
     Transact(Arc<Transaction>),
     /// Read its record for a transaction or a scan, with the epoch. Says whether the value is needed. The version of
-    /// the reply has the stamp of the key's [floor](crate::sets::Floor).
+    /// the reply has the stamp of the key's [floor](crate::sets::Floor). The record may be lost.
     Look(bool),
     /// Carry out a step of a transaction.
     Step(AttemptId, Box<Step>),

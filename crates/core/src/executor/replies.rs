@@ -44,10 +44,10 @@ pub(super) fn inspected(
 ) -> Result {
     let record = record.map(|record| *record);
     match (&request.operation, record) {
-        (_, Some(record)) if record.is_lost() => Err(Failure::ValueLost),
         (Operation::Look(needs_value), record) => {
             Ok(with_record(stepped(Version { hlc: floor, node: 0 }, epoch), record, *needs_value))
         }
+        (_, Some(record)) if record.is_lost() => Err(Failure::ValueLost),
         (Operation::GetRecord, Some(record)) => Ok(Box::new(Reply::of_record(record))),
         (operation, Some(record)) if record.value.is_some() => {
             let waiters =

@@ -104,13 +104,6 @@ impl Plan for Page {
                 let record = read.record.map_or(Record::tombstone(Version::ABSENT), |it| *it);
                 records(reply)[number - self.attempts.len()].1 = record;
             }
-            // The scan decides what a lost value means for it.
-            (None, Err(Failure::ValueLost))
-                if !records(reply)[number - self.attempts.len()].1.is_intent() =>
-            {
-                let (_, record) = &mut records(reply)[number - self.attempts.len()];
-                *record = record.clone().lost();
-            }
             (None, Err(why)) => self.result = Err(Failure::Undone(key, Box::new(why))),
         }
     }

@@ -144,6 +144,10 @@ impl Plan for Snapshot {
 
     fn ended(&mut self, Part { number, key, result, .. }: Part) {
         self.requests.end(&result);
+        let result = result.and_then(|reply| match &reply.record {
+            Some(record) if record.is_lost() => Err(Failure::ValueLost),
+            _ => Ok(reply),
+        });
         let result = result.map_err(|why| Failure::Undone(key, Box::new(why)));
         if let Err(why) = result.and_then(|reply| self.take_reply(number, reply)) {
             self.failure.get_or_insert(why);

@@ -609,7 +609,6 @@ impl Plan for Attempt {
                 None
             }
             (Stage::Verify, Ok(decision)) => return self.verified(at, &decision),
-            (Stage::Verify, Err(Failure::ValueLost)) => return self.failure = None,
             (Stage::Finish, Err(_)) if planted(Mutant::RefusedIntentLeftAlone) => None,
             (Stage::Finish, Err(_)) => return self.unsettled.push(at),
             (_, result) => result.err(),
