@@ -345,7 +345,7 @@ impl SegmentHost for Store {
     }
 
     fn signals(&self) -> Option<Arc<Signals>> {
-        self.owner.executor.signals.load_full()
+        self.owner.executor.present_signals()
     }
 
     fn sweeps(&self) -> Option<Backlog> {

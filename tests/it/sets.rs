@@ -36,32 +36,40 @@ fn reports_name_the_leader_and_follow_a_takeover() {
     let client = rig.client(&addresses(&nodes));
     assert!(client.layout().has_logs(), "the client could not find the leaders");
     rig.wait(client.put("a", "apple")).unwrap();
-    let mut first = nodes.remove(leader(&nodes));
-    let [status, doctor, page] = reports(&rig, &nodes[0]);
-    let row = status.lines().find(|row| row.contains(&first.address())).unwrap();
-    assert!(status.contains("leads") && row.contains("64 segments"), "{status}");
-    assert!(doctor.contains(&format!("{} leads 64 of 64 segments", first.address())), "{doctor}");
-    assert!(page.contains("<td data-label=\"leads\">64 segments</td>"), "{page}");
-    assert_eq!(metric(&first, "sets_led"), 1.0);
+    // The lead may move at any time: after a slow sync, or back to the preferred owner.
+    let at = until("all reports name the leader", || {
+        let at = leader(&nodes);
+        let address = nodes[at].address();
+        let [status, doctor, page] = reports(&rig, &nodes[(at + 1) % 3]);
+        let is_named = status.contains("leads")
+            && status.lines().any(|row| row.contains(&address) && row.contains("64 segments"))
+            && doctor.contains(&format!("{address} leads 64 of 64 segments"))
+            && page.contains("<td data-label=\"leads\">64 segments</td>")
+            && metric(&nodes[at], "sets_led") == 1.0;
+        if is_named { Ok(at) } else { Err([status, doctor, page]) }
+    });
+    let mut first = nodes.remove(at);
 
-    let counts =
-        |node: &Node<'_>| ["takeovers_total", "commit_duration_seconds_count"].map(|name| metric(node, name));
-    let before = Vec::from_iter(nodes.iter().map(counts));
+    let sum = |name| nodes.iter().map(|node| metric(node, name)).sum::<f64>();
+    let counts = || ["takeovers_total", "commit_duration_seconds_count"].map(sum);
+    let before = counts();
     first.kill();
     rig.wait(client.put("a", "almond")).unwrap();
-    let second = leader(&nodes);
     until("the takeover and the commit are counted", || {
-        let now = counts(&nodes[second]);
-        if now[0] > before[second][0] && now[1] > before[second][1] { Ok(()) } else { Err(now) }
+        let now = counts();
+        if now[0] > before[0] && now[1] > before[1] { Ok(()) } else { Err(now) }
     });
 
     // Alone, it can append, but not commit. Until the first leader is down, another owner would relay its writes.
-    rig.sees_down(&nodes[second].address(), &first.address());
-    let put = |value: &[u8]| ask(&nodes[second].address(), "PUT /v1/kv/a", &[], value).unwrap().status;
-    assert_eq!(put(b"apricot"), 204);
-    until("all is committed", || (metric(&nodes[second], "uncommitted_bytes") == 0.0).then_some(()));
+    nodes.iter().for_each(|node| rig.sees_down(&node.address(), &first.address()));
+    let put =
+        |node: &Node<'_>, value: &[u8]| ask(&node.address(), "PUT /v1/kv/a", &[], value).unwrap().status;
+    let [_, commits] = counts();
+    nodes.iter().for_each(|node| assert_eq!(put(node, b"apricot"), 204));
+    until("all is committed", || (counts()[1] > commits && sum("uncommitted_bytes") == 0.0).then_some(()));
+    let second = leader(&nodes);
     nodes[1 - second].signal(Signal::STOP);
-    assert_ne!(put(&[b'v'; 1000]), 204);
+    assert_ne!(put(&nodes[second], &[b'v'; 1000]), 204);
     until("the tail shows", || (metric(&nodes[second], "uncommitted_bytes") > 1000.0).then_some(()));
 }
 
@@ -83,11 +91,17 @@ fn full_node_that_has_missed_writes_counts_in_quorums_and_catches_up_when_it_has
     let found = until("the two nodes serve a read", || rig.wait(client.get("7")));
     assert_eq!(found.unwrap().value.len(), 1_000_000);
     nodes[2].says("has missed writes, and is catching up");
-    assert_eq!(metric(&nodes[2], "skips_total"), 1.0);
+    let skips =
+        until("the skip shows", || Some(metric(&nodes[2], "skips_total")).filter(|skips| *skips > 0.0));
+    assert_eq!(skips, 1.0);
     assert!(metric(&nodes[2], "segments_incomplete") > 0.0);
-    let [status, doctor, _] = reports(&rig, &nodes[0]);
-    assert!(status.contains("1 node is catching up") && status.contains("segments left"), "{status}");
-    assert!(doctor.contains(&format!("{address} is catching up")), "{doctor}");
+    until("status and doctor show it", || {
+        let [status, doctor, _] = reports(&rig, &nodes[0]);
+        let shows = status.contains("1 node is catching up")
+            && status.contains("segments left")
+            && doctor.contains(&format!("{address} is catching up"));
+        if shows { Ok(()) } else { Err([status, doctor]) }
+    });
     until("the page shows it", || reports(&rig, &nodes[0])[2].contains("full, catching up").then_some(()));
 
     nodes[2].kill();
@@ -96,7 +110,7 @@ fn full_node_that_has_missed_writes_counts_in_quorums_and_catches_up_when_it_has
     rig.settled(&nodes);
     until("it has caught up", || (metric(&nodes[2], "segments_incomplete") == 0.0).then_some(()));
     rig.identical(&address);
-    assert!(!reports(&rig, &nodes[0])[0].contains("catching up"));
+    until("no node is catching up", || (!reports(&rig, &nodes[0])[0].contains("catching up")).then_some(()));
 }
 
 #[test]
@@ -117,12 +131,9 @@ fn leader_whose_writes_hang_hands_over_and_keeps_serving_its_clients() {
         assert_eq!(redis[first].say("GET count"), count.to_string());
         (metric(&nodes[first], "disk_hangs") == 1.0).then_some(())
     });
-    // While a step of its executor hangs, its own metrics are those from before.
-    let mut hung = nodes.remove(first);
-    leader(&nodes);
+    until("another node leads", || (leader(&nodes) != first).then_some(()));
     fs::remove_file(hangs).unwrap();
-    hung.says("the disk responds again");
-    rig.identical(&hung.address());
-    nodes.push(hung);
+    nodes[first].says("the disk responds again");
+    rig.identical(&nodes[first].address());
     leader(&nodes);
 }

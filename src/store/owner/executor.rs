@@ -84,6 +84,15 @@ impl Mailbox {
         let _node_has_stopped = self.sender.send(event);
     }
 
+    /// The [signals](Mailbox::signals). A node whose step hangs leads nothing, whatever it has published before.
+    pub(in crate::store) fn present_signals(&self) -> Option<Arc<Signals>> {
+        let signals = self.signals.load_full()?;
+        if !*self.hangs.borrow() {
+            return Some(signals);
+        }
+        Some(Arc::new(Signals { led_sets: 0, led_segments: 0, ..Arc::unwrap_or_clone(signals) }))
+    }
+
     /// What `look` finds at the executor; `None` if the node has stopped.
     pub(in crate::store) async fn inspect<T: Send + 'static>(
         &self,
