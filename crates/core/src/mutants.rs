@@ -977,6 +977,10 @@ mutants! {
         MovingBytesIgnored,
         /// A node whose link has broken while it was down gets no ping, and so stays silent.
         CutNodeNeverPinged,
+        /// A follower doesn't watch a leader that has stopped sending.
+        QuietLeaderUnwatched,
+        /// An origin goes on sending to the leader that it knows, although their link is broken.
+        BrokenLinkTriedFirst,
         /// Timeouts don't follow the round trips of the ring.
         TimesAreFixed,
         /// The ring removes a member by itself although no other one can take its copies.

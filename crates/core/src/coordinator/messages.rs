@@ -103,7 +103,7 @@ pub enum Input<W> {
     Results(NodeId, Vec<(RequestId, Result<Box<Reply>, Failure>)>),
     /// The executor needs this request, which has this deadline. Its result is in [`Outputs::answers`].
     Ask(AskId, Box<Request>, Moment),
-    /// The sets have sent messages to these nodes, and have got none back.
+    /// The sets expect messages from these nodes, and have got none.
     Awaited(Vec<NodeId>),
     /// What calls [wait for](crate::executor::Outputs::causes) in this node's executor.
     Causes(Vec<(RequestId, Cause)>),

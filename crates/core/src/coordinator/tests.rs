@@ -129,8 +129,6 @@ struct Rig {
     are_gone: Rc<Cell<bool>>,
     /// The messages of the sets on their way, each with its sender and its receiver.
     messages: Vec<(usize, usize, Message)>,
-    /// The nodes to which this node's sets have sent a message since the last tick, and which have sent none back.
-    awaited: BTreeSet<NodeId>,
     questions: Vec<(usize, Ticket, Question)>,
     forwards: Vec<(usize, RequestId, Request)>,
     needs: Vec<Need>,
@@ -168,7 +166,6 @@ impl Rig {
             serves_forwards: false,
             are_gone: Rc::default(),
             messages: Vec::new(),
-            awaited: BTreeSet::new(),
             questions: Vec::new(),
             forwards: Vec::new(),
             needs: Vec::new(),
@@ -331,7 +328,6 @@ impl Rig {
             host.sync = Some((sync, host.sync.map_or(self.ms, |(_, since)| since)));
         }
         for (to, message) in out.messages {
-            self.awaited.extend((node == self.me && message.needs_answer()).then_some(to));
             self.messages.push((node, self.index(to), message));
         }
         self.judgings.extend(out.judgings);
@@ -343,6 +339,9 @@ impl Rig {
             self.running.retain(|(id, _)| !ended.contains(id));
         }
         let mut inputs = Vec::from_iter(out.causes.filter(|_| node == self.me).map(Input::Causes));
+        if node == self.me && !out.awaited.is_empty() {
+            inputs.push(Input::Awaited(out.awaited));
+        }
         if !results.is_empty() {
             inputs.push(Input::Results(self.nodes[node], results));
         }
@@ -359,9 +358,6 @@ impl Rig {
 
     fn carry_messages(&mut self) -> bool {
         for (from, to, message) in self.messages.extract_if(.., |(_, to, _)| !self.slow.contains(to)) {
-            if to == self.me {
-                self.awaited.remove(&self.nodes[from]);
-            }
             self.hosts[to].inputs.push(executor::Input::Message(self.nodes[from], message));
         }
         self.work_everywhere()
@@ -403,8 +399,6 @@ impl Rig {
             }
         }
         if !self.slow.contains(&self.me) {
-            let awaited = Vec::from_iter(take(&mut self.awaited));
-            self.step(Input::Awaited(awaited));
             self.step(Input::Tick);
         }
     }

@@ -20,8 +20,10 @@
 //! | `holds` | how a transaction keeps a latch between its steps |
 //! | `queues` | which of the puts that wait for a free key tries next |
 //! | `witness` | how a write learns that its time to live has started too early |
+//! | `awaited` | which nodes the failure detector has to watch |
 //! | `replies` | records and verdicts as replies |
 
+mod awaited;
 mod calls;
 mod dispatch;
 mod holds;
@@ -51,6 +53,7 @@ use crate::sets::{
     self, Assignment, Basis, Body, Config, Message, Outcome, Placement, Recovered, Set, Sets, Store, SyncId,
 };
 use crate::transaction::STEP_TIMEOUT;
+use awaited::Awaited;
 use bytes::Bytes;
 use calls::{CallId, Calls, Pending, Place};
 use holds::Holds;
@@ -82,6 +85,7 @@ pub struct Executor<S> {
     holds: Holds,
     queues: Queues,
     unwitnessed: Unwitnessed,
+    awaited: Awaited,
     grace: GracePeriod,
     /// The [patience](sets::Request::patience) of the requests of this step.
     patience: Moment,
@@ -184,6 +188,8 @@ pub struct Outputs {
     pub judgings: Vec<Judging>,
     /// See [`sets::Outputs::messages`].
     pub messages: Vec<(NodeId, Message)>,
+    /// The nodes that the coordinator has to [watch](crate::coordinator::Input::Awaited).
+    pub awaited: Vec<NodeId>,
     /// See [`sets::Outputs::promises`].
     pub promises: Vec<(Arc<Set>, Term)>,
     /// See [`sets::Outputs::sync`].
@@ -209,6 +215,7 @@ impl<S: Store> Executor<S> {
             holds: Holds::default(),
             queues: Queues::default(),
             unwitnessed: Unwitnessed::new(),
+            awaited: Awaited::default(),
             grace: GracePeriod::default(),
             patience: Moment::ZERO,
             clock: 0,
@@ -227,14 +234,20 @@ impl<S: Store> Executor<S> {
     ) -> Result<Outputs, StorageError> {
         self.grace.round_trip = now.round_trip;
         self.patience = now.moment() + DAMAGE_PATIENCE + 2 * now.round_trip;
+        let mut has_ticked = false;
         for input in inputs {
+            has_ticked |= matches!(input, Input::Tick);
             self.handle(input, now)?;
+        }
+        if has_ticked {
+            self.out.awaited = self.awaited.tick();
         }
         self.do_what_is_due(now);
         self.step_sets(now)?;
         while !self.inputs.is_empty() {
             self.step_sets(now)?;
         }
+        self.out.messages.iter().for_each(|(to, message)| self.awaited.sent(*to, message));
         Ok(Outputs { results: take(&mut self.calls.results), ..take(&mut self.out) })
     }
 
@@ -318,11 +331,7 @@ impl<S: Store> Executor<S> {
             }
             Input::Judged(key, judged) => self.judged(&key, judged, now),
             Input::Answered(id, result) => self.answered(id, result, now),
-            Input::Message(from, Message { epoch, set, body: Body::AskTime(write) }) => {
-                self.out.messages.push((from, Message { epoch, set, body: Body::Time(write) }));
-            }
-            Input::Message(_, Message { body: Body::Time(write), .. }) => self.witnessed(write, now),
-            Input::Message(from, message) => self.inputs.push(sets::Input::Message(from, message)),
+            Input::Message(from, message) => self.receive(from, message, now),
             Input::Synced(sync) => self.inputs.push(sets::Input::Synced(sync)),
             Input::Install(placement) => {
                 // The next call needs the placement.
@@ -347,6 +356,17 @@ impl<S: Store> Executor<S> {
             }
         }
         Ok(())
+    }
+
+    fn receive(&mut self, from: NodeId, message: Message, now: &Now<'_>) {
+        self.awaited.received(from, &message);
+        match message.body {
+            Body::AskTime(write) => {
+                self.out.messages.push((from, Message { body: Body::Time(write), ..message }))
+            }
+            Body::Time(write) => self.witnessed(write, now),
+            _ => self.inputs.push(sets::Input::Message(from, message)),
+        }
     }
 
     fn report_causes(&mut self) {

@@ -28,13 +28,18 @@ impl Message {
         if let Body::Log(message) = &self.body { message.body.needs_answer() } else { true }
     }
 
+    /// What a leader sends with it, if it comes from one.
+    pub(crate) fn append(&self) -> Option<&log::Append<Head>> {
+        match &self.body {
+            Body::Log(log::Message { body: log::Body::Append(append), .. }) => Some(append),
+            _ => None,
+        }
+    }
+
     /// The records of the entries that a leader sends with it.
     pub fn appended(&self) -> impl Iterator<Item = &Written> {
-        let entries = match &self.body {
-            Body::Log(log::Message { body: log::Body::Append(append), .. }) => &append.suffix.entries[..],
-            _ => &[],
-        };
-        let commands = entries.iter().filter_map(|entry| entry.command.as_deref());
+        let entries = self.append().into_iter().flat_map(|append| &append.suffix.entries);
+        let commands = entries.filter_map(|entry| entry.command.as_deref());
         commands.flat_map(
             |command| if let Action::Write(writes) = &command.action { &writes.records[..] } else { &[] },
         )

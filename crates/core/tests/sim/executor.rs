@@ -11,7 +11,6 @@ use crate::{programs, queues};
 use check::rng::Rng;
 use futures_util::FutureExt;
 use std::cell::RefCell;
-use std::collections::BTreeSet;
 use std::mem::take;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -87,8 +86,6 @@ pub(crate) struct Driver {
     sync: Option<(SyncId, Micros)>,
     /// The promises that are not durable yet.
     promises: Vec<(Arc<Set>, Term)>,
-    /// The nodes that have got a message since the last tick, and have sent none back.
-    awaited: BTreeSet<NodeId>,
     /// The epoch for which the ring waits until this node has gathered, and the progress that it has reported.
     gathering: Option<(Epoch, u64)>,
     /// The number of answers to its fetches.
@@ -203,7 +200,6 @@ impl Driver {
             judgings: Vec::new(),
             sync: None,
             promises: Vec::new(),
-            awaited: BTreeSet::new(),
             gathering: None,
             fetched: 0,
             busy_until: 0,
@@ -294,7 +290,6 @@ impl Process {
 
     pub(crate) fn receive_for_sets(&mut self, from: NodeId, message: Message) {
         let driver = self.driver();
-        driver.awaited.remove(&from);
         driver.fetched += u64::from(matches!(message.body, Body::Fetched(_)));
         driver.inputs.push(Input::Message(from, message));
     }
@@ -333,7 +328,7 @@ impl Process {
 
     /// Queues the tick that even an idle executor gets, and a collection if one is due.
     pub(crate) fn beat_executor(&mut self, env: &Env) {
-        self.tick_executor();
+        self.driver().inputs.push(Input::Tick);
         let driver = self.driver();
         if env.plan.collects && env.now >= driver.collects_at {
             driver.collects_at = env.now + env.plan.patience.collect_every.as_micros() as Micros;
@@ -346,7 +341,7 @@ impl Process {
         match timer {
             ExecutorTimer::Tick => {
                 driver.is_tick_due = false;
-                self.tick_executor();
+                self.driver().inputs.push(Input::Tick);
             }
             ExecutorTimer::Step => {
                 driver.is_step_due = false;
@@ -372,15 +367,6 @@ impl Process {
                 return self.wake_after(delay, Timer::Executor(ExecutorTimer::Step), env);
             }
             self.step_executor(env);
-        }
-    }
-
-    fn tick_executor(&mut self) {
-        let driver = self.driver();
-        driver.inputs.push(Input::Tick);
-        let awaited = take(&mut driver.awaited);
-        if !awaited.is_empty() {
-            self.requests.hand_back(coordinator::Input::Awaited(Vec::from_iter(awaited)));
         }
     }
 
@@ -455,8 +441,6 @@ impl Process {
     fn carry_out_step(&mut self, mut out: Outputs, env: &mut Env) {
         let driver = self.executor.as_mut().expect("the ring has logs");
         driver.promises.append(&mut out.promises);
-        let asked = out.messages.iter().filter(|(_, message)| message.needs_answer());
-        driver.awaited.extend(asked.map(|(to, _)| *to));
         if let Some(sync) = out.sync {
             driver.sync = Some((sync, driver.sync.map_or(env.now, |(_, since)| since)));
             self.sync_soon(env);
@@ -473,6 +457,9 @@ impl Process {
                 Kind::Redirected,
                 matches!(result, Err(Failure::Declined(Declined::Redirect(_)))).into(),
             );
+        }
+        if !out.awaited.is_empty() {
+            self.requests.hand_back(coordinator::Input::Awaited(out.awaited));
         }
         if !out.results.is_empty() {
             self.requests.hand_back(coordinator::Input::Results(self.id, out.results));

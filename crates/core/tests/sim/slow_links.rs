@@ -104,6 +104,8 @@ fn the_owner_that_reaches_a_quorum_soonest_leads() {
     }
     plant(Some(Mutant::SlowOwnerCoordinates));
     assert!([100, 700].into_iter().all(|ms| !costs_no_more_than_a_death(Link::of_ms(ms), WRITES)));
+    plant(Some(Mutant::BrokenLinkTriedFirst));
+    assert!(!costs_no_more_than_a_death(Link::of_ms(10_000), WRITES));
 }
 
 #[test]

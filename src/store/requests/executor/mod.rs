@@ -34,8 +34,7 @@ use futures_util::FutureExt;
 use health::Members;
 use pace::{Pace, is_full};
 use signals::Publisher;
-use std::collections::{BTreeMap, BTreeSet};
-use std::mem::take;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use syncs::Syncer;
@@ -62,8 +61,6 @@ struct Running {
     /// The memory of the messages among them.
     received: Vec<Held>,
     inspections: Vec<Inspection>,
-    /// The nodes that have got a message which needs an answer, and have sent none since.
-    awaited: BTreeSet<NodeId>,
     /// The memory of the keys that are locked.
     held: Held,
     /// The last fetch of a layout.
@@ -98,7 +95,6 @@ impl Requests {
                 inputs: Vec::new(),
                 received: Vec::new(),
                 inspections: Vec::new(),
-                awaited: BTreeSet::new(),
                 held: self.budget.nothing(),
                 fetching: None,
                 compared: 0,
@@ -186,7 +182,6 @@ impl Running {
     }
 
     fn receive(&mut self, from: NodeId, messages: Vec<Message>, requests: &Requests) {
-        self.awaited.remove(&from);
         let fetched = messages.iter().filter(|message| matches!(message.body, Body::Fetched(_))).count();
         if fetched > 0 {
             requests.owner.executor.fetched.fetch_add(fetched as u64, Ordering::Relaxed);
@@ -201,9 +196,6 @@ impl Running {
     }
 
     fn tick(&mut self, requests: &Requests) {
-        if !self.awaited.is_empty() {
-            requests.inbox.send(coordinator::Input::Awaited(Vec::from_iter(take(&mut self.awaited))));
-        }
         self.held.resize(self.executor.held_bytes());
         self.members.refresh(requests);
     }
@@ -232,8 +224,18 @@ impl Running {
     }
 
     fn carry_out(&mut self, outputs: Outputs, requests: &Arc<Requests>) -> Result<(), StorageError> {
-        let Outputs { results, asks, judgings, messages, promises, sync, newer_layout_at, causes, traced } =
-            outputs;
+        let Outputs {
+            results,
+            asks,
+            judgings,
+            messages,
+            awaited,
+            promises,
+            sync,
+            newer_layout_at,
+            causes,
+            traced,
+        } = outputs;
         self.traces.note(&traced, requests.ring.now());
         for (trace, _) in traced {
             Trace::from(trace).say("this node's executor has got it");
@@ -243,7 +245,6 @@ impl Running {
             frames.entry(to).or_default().push(message);
         }
         for (to, frame) in frames {
-            self.awaited.extend(frame.iter().any(Message::needs_answer).then_some(to));
             let traces = self.traces.of(&frame);
             requests.owner.sending.count(&frame);
             requests.links.replicate(to, frame, traces);
@@ -251,6 +252,9 @@ impl Running {
         self.inputs.extend(self.syncer.sync(sync, promises, requests)?.map(Input::Synced));
         if !results.is_empty() {
             requests.inbox.send(coordinator::Input::Results(requests.ring.me, results));
+        }
+        if !awaited.is_empty() {
+            requests.inbox.send(coordinator::Input::Awaited(awaited));
         }
         if let Some(causes) = causes {
             requests.inbox.send(coordinator::Input::Causes(causes));

@@ -12,7 +12,7 @@ use crate::coordinator::{Declined, Failure, Now, Reply, RequestId, Waiter};
 use crate::mutants::{Mutant, planted};
 use crate::ring::node::{Liveness, NodeId};
 
-/// After so many redirects, a request pauses before each further one, because a takeover is under way.
+/// The most redirects that a request follows at once. It pauses before each further one, because a takeover is under way.
 const QUICK_REDIRECTS: u8 = 2;
 
 fn shows_expiry(reply: &Reply) -> bool {

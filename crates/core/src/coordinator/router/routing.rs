@@ -17,6 +17,7 @@ use crate::coordinator::context::{Context, Pending, Place, ReplyTo};
 use crate::coordinator::{
     Call, Declined, Failure, Forwarded, Need, Now, Operation, Reply, Request, RequestId, Waiter,
 };
+use crate::mutants::{Mutant, planted};
 use crate::request::change::{Change, Edit};
 use crate::request::quorum::Owners;
 use crate::ring::node::{Liveness, Moment, NodeId};
@@ -186,8 +187,14 @@ impl<W: Waiter> Router<W> {
         if untried.is_empty() {
             return self.end(id, Err(Failure::NoOwnerUp), local, now);
         }
-        if may_go_to_follower(&pending.request) && pending.router.route.redirects == 0 {
-            untried.sort_by_key(|node| *node != cx.me);
+        if pending.router.route.redirects == 0 {
+            // The answers on a broken link may come too late to tell of a new leader, but often enough to end a silence.
+            if let Some(topology) = now.topology.filter(|_| !planted(Mutant::BrokenLinkTriedFirst)) {
+                untried.sort_by_key(|node| !topology.joins(cx.me, *node));
+            }
+            if may_go_to_follower(&pending.request) {
+                untried.sort_by_key(|node| *node != cx.me);
+            }
         }
         untried.reverse();
         pending.router.route.untried = untried;

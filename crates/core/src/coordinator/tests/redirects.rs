@@ -54,6 +54,24 @@ fn the_origin_follows_a_redirect_and_remembers_the_leader() {
     (0..2).for_each(|_| rig.reply(C, found(version(1))));
 }
 
+#[test]
+fn a_follower_notices_by_itself_that_its_leader_hangs_after_a_write() {
+    let notices = || {
+        let mut rig = Rig::at(B);
+        rig.pass(500);
+        rig.call(A, put("x")).unwrap();
+        while rig.records(B).is_empty() {
+            rig.pass(TICK_MS);
+        }
+        rig.slow = vec![A];
+        rig.pass(150);
+        rig.coordinator.silent().eq([rig.nodes[A]])
+    };
+    assert!(notices());
+    plant(Some(Mutant::QuietLeaderUnwatched));
+    assert!(!notices(), "this test would not notice the mistake");
+}
+
 /// A read that has gone to A, which answers nothing, and then to B.
 fn hedged_read() -> Rig {
     let mut rig = Rig::at(OUTSIDER);

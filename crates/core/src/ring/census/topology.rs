@@ -57,6 +57,11 @@ impl Topology {
         self.census.distance(one, other)
     }
 
+    /// Whether a working link joins two members.
+    pub(crate) fn joins(&self, one: NodeId, other: NodeId) -> bool {
+        self.census.joins(one, other)
+    }
+
     /// The members to which a node has a broken link, by the report of either end.
     pub fn broken_at(&self, node: NodeId) -> BTreeSet<NodeId> {
         let vitals = self.census.vitals.iter();
