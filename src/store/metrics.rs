@@ -287,7 +287,7 @@ impl Metrics {
         let Reroutes { passed_over, changes, .. } = location.reroutes().clone();
         self.gauge(
             "segments_rerouted",
-            "Segments whose first owner doesn't coordinate, because its links are slow or broken.",
+            "Segments whose first owner may not lead, because its links are slow or broken.",
             passed_over.values().sum::<usize>() as f64,
         );
         self.gauge(
@@ -297,7 +297,7 @@ impl Metrics {
         );
         self.counter(
             "reroutings_total",
-            "Changes of the coordinators because of slow or broken links.",
+            "Changes of the nodes that may not lead because of slow or broken links.",
             Some(changes),
         );
     }

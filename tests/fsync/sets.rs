@@ -69,6 +69,7 @@ impl<'a> Owner<'a> {
             moment: Duration::ZERO,
             time: Time::new(1, 1),
             knows_time: true,
+            round_trip: Duration::ZERO,
             health: &|_| Health::Healthy,
             free_space: &|_| FreeSpace::Plenty,
         };

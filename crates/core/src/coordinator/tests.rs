@@ -285,6 +285,7 @@ impl Rig {
         }
         let now = executor::Now {
             sets: sets::Now {
+                round_trip: Duration::ZERO,
                 moment: Duration::from_millis(self.ms),
                 time: Time::new(now_ms, now_ms),
                 knows_time: self.knows_time,
@@ -292,7 +293,6 @@ impl Rig {
                 free_space: &free_space,
             },
             liveness: &|id| livenesses[index(id)],
-            round_trip: Duration::ZERO,
             memory,
             pauses_writes: false,
         };

@@ -12,26 +12,32 @@ use std::mem::{replace, take};
 
 #[derive(Default, Debug)]
 pub(super) struct Awaited {
-    /// The nodes that should send something before the next tick.
-    due: BTreeSet<NodeId>,
-    /// The leaders that have sent something since the last tick.
+    /// The nodes that have got a message since the last tick, and have not answered.
+    asked: BTreeSet<NodeId>,
+    /// The leaders that have written since the last tick.
     leaders: BTreeSet<NodeId>,
+    /// Those of both kinds from before that tick, until they send something.
+    due: BTreeSet<NodeId>,
 }
 
 impl Awaited {
     pub(super) fn sent(&mut self, to: NodeId, message: &Message) {
-        self.due.extend(message.needs_answer().then_some(to));
+        self.asked.extend(message.needs_answer().then_some(to));
     }
 
     pub(super) fn received(&mut self, from: NodeId, message: &Message) {
-        self.due.remove(&from);
-        if message.append().is_some() && !planted(Mutant::QuietLeaderUnwatched) {
+        self.asked.remove(&from);
+        let was_due = self.due.remove(&from);
+        // The commit index follows the last entry in a message of its own.
+        let is_writing = message.append().is_some_and(|append| append.needs_ack || was_due);
+        if is_writing && !planted(Mutant::QuietLeaderUnwatched) {
             self.leaders.insert(from);
         }
     }
 
-    /// Returns the nodes that should have sent something since the last tick, and have not.
+    /// Returns the nodes that have sent nothing since the last tick, although they were due.
     pub(super) fn tick(&mut self) -> Vec<NodeId> {
-        Vec::from_iter(replace(&mut self.due, take(&mut self.leaders)))
+        self.asked.append(&mut self.leaders);
+        Vec::from_iter(replace(&mut self.due, take(&mut self.asked)))
     }
 }

@@ -133,8 +133,6 @@ pub struct Now<'a> {
     pub sets: sets::Now<'a>,
     /// What gossip says about a node.
     pub liveness: &'a dyn Fn(NodeId) -> Liveness,
-    /// The round trip for which timeouts have to allow.
-    pub round_trip: Duration,
     /// Its `total` is what the values of locked keys may take.
     pub memory: MemoryLimits,
     /// Whether the replica [pauses writes](crate::replica::Replica::pauses_writes) for a backup.
@@ -175,6 +173,18 @@ pub enum Input {
     Stop,
     /// See [`sets::Input::Tick`].
     Tick,
+}
+
+impl Input {
+    /// Whether timeouts may follow from it, so that the executor needs quick ticks for a while. A thousand waiters renew
+    /// their waits all the time, and each tick looks at all of them.
+    pub fn is_work(&self) -> bool {
+        match self {
+            Input::Tick => false,
+            Input::Call(_, call) => call.request.operation != Operation::Wait,
+            _ => true,
+        }
+    }
 }
 
 /// What the node has to do after a step.
@@ -232,8 +242,8 @@ impl<S: Store> Executor<S> {
         inputs: impl IntoIterator<Item = Input>,
         now: &Now<'_>,
     ) -> Result<Outputs, StorageError> {
-        self.grace.round_trip = now.round_trip;
-        self.patience = now.moment() + DAMAGE_PATIENCE + 2 * now.round_trip;
+        self.grace.round_trip = now.sets.round_trip;
+        self.patience = now.moment() + DAMAGE_PATIENCE + 2 * now.sets.round_trip;
         let mut has_ticked = false;
         for input in inputs {
             has_ticked |= matches!(input, Input::Tick);
@@ -305,7 +315,7 @@ impl<S: Store> Executor<S> {
 
     /// Whether it has no calls, no locks and no segments to delete. It needs few ticks then.
     pub fn is_idle(&self) -> bool {
-        !self.is_busy() && self.calls.is_empty() && self.queues.is_empty()
+        self.calls.is_empty() && self.queues.is_empty() && !self.is_busy()
     }
 
     /// Whether it has more to do than to let puts wait, which may go on for days.

@@ -74,7 +74,7 @@ enum State {
 
 impl State {
     fn expected(now: &Now<'_>) -> Self {
-        State::Expected(now.moment() + RETURN_WITHIN + now.round_trip)
+        State::Expected(now.moment() + RETURN_WITHIN + now.sets.round_trip)
     }
 
     fn is_overdue(self, now: &Now<'_>) -> bool {
@@ -149,7 +149,7 @@ impl Queue {
     fn call_next(&mut self, events: &mut VecDeque<Event>, now: &Now<'_>) {
         let free_since = *self.free_since.get_or_insert(now.moment());
         // Waiters that never return must not keep the key free, however many of them come.
-        let skips = now.moment() >= free_since.max(self.opens_at) + RETURN_WITHIN + now.round_trip;
+        let skips = now.moment() >= free_since.max(self.opens_at) + RETURN_WITHIN + now.sets.round_trip;
         let skips = skips && !planted(Mutant::AbsentWaitersAddUp);
         while let Some(first) = self.waiters.first_entry().filter(|_| now.moment() >= self.opens_at) {
             match *first.get() {

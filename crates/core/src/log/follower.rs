@@ -45,7 +45,7 @@ impl Follower {
         let leader = journal.state().promised().leader;
         if leader != config.me
             && now.reaches(leader)
-            && let Some(round) = rounds.take_due(now.moment, config.resend_interval)
+            && let Some(round) = rounds.take_due(now.moment, config.resend_interval + now.round_trip)
         {
             outbox.send_to_leader(Body::Read(round));
         }

@@ -162,7 +162,7 @@ impl Leader {
         now: &Now<'_>,
     ) {
         let state = journal.state();
-        let round = rounds.take_due(now.moment, config.resend_interval);
+        let round = rounds.take_due(now.moment, config.resend_interval + now.round_trip);
 
         let own = &mut self.progress[config.me];
         own.confirmed = own.confirmed.max(round);

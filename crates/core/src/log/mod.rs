@@ -215,6 +215,8 @@ pub struct Now<'a> {
     /// The health of each owner, this one included. The failure detector has to watch each owner that gets a message
     /// which [needs an answer](Body::needs_answer), and has to notice by itself when an unreachable one is back.
     pub health: &'a [Health],
+    /// The time that an answer may take beyond the [resend interval](Config::resend_interval).
+    pub round_trip: Duration,
 }
 
 impl Now<'_> {

@@ -60,12 +60,12 @@ impl Rounds {
     }
 
     /// The round to send now: if reads have arrived since the last one, or if that has had no answer in time.
-    pub(super) fn take_due(&mut self, now: Moment, resend_interval: Duration) -> Option<Round> {
+    pub(super) fn take_due(&mut self, now: Moment, timeout: Duration) -> Option<Round> {
         let requested = self.pending()?;
         if requested < self.next && !self.resend.is_due(now) {
             return None;
         }
-        self.resend.restart(now, resend_interval);
+        self.resend.restart(now, timeout);
         let round = self.next;
         self.next.number += 1;
         Some(round)

@@ -184,6 +184,8 @@ pub struct Now<'a> {
     pub time: Time,
     /// Whether other clocks have [confirmed](crate::record::wall::WallClock::knows_time) it.
     pub knows_time: bool,
+    /// The round trip for which timeouts have to allow.
+    pub round_trip: Duration,
     /// See [`log::Now`](crate::log::Now::health).
     pub health: &'a dyn Fn(NodeId) -> Health,
     /// The free space of each node, as far as this one knows. It needn't show in the health.

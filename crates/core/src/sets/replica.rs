@@ -82,7 +82,7 @@ impl Replica {
             (_, FreeSpace::Scarce | FreeSpace::Reserve) => Health::Full,
         };
         let health: SmallVec<Health, 8> = self.set.nodes().iter().map(health_of).collect();
-        call(&mut self.log, &log::Now { moment: now.moment, health: &health })
+        call(&mut self.log, &log::Now { moment: now.moment, health: &health, round_trip: now.round_trip })
     }
 
     pub(super) fn term(&self) -> Term {

@@ -168,7 +168,10 @@ impl World {
     /// Calls a running replica. Its outputs wait for the next flush.
     pub(crate) fn with<T>(&mut self, node: Owner, call: impl FnOnce(&mut Log<Digest>, &Now<'_>) -> T) -> T {
         let Node { log, health, .. } = &mut self.nodes[node];
-        call(log.as_mut().unwrap(), &Now { moment: Duration::from_millis(self.ms), health })
+        call(
+            log.as_mut().unwrap(),
+            &Now { moment: Duration::from_millis(self.ms), health, round_trip: Duration::ZERO },
+        )
     }
 
     pub(crate) fn start(&mut self, me: Owner) {

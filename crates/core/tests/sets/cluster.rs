@@ -451,6 +451,7 @@ impl Cluster {
             moment: Duration::from_millis(ms),
             time: self.time(id),
             knows_time: true,
+            round_trip: Duration::ZERO,
             health: &|node| health[&node],
             free_space: &space,
         };

@@ -405,6 +405,7 @@ impl Process {
         };
         let now = Now {
             sets: sets::Now {
+                round_trip: self.topology.as_ref().map_or(Duration::ZERO, Topology::round_trip),
                 moment: env.moment(),
                 time,
                 knows_time: self.wall.knows_time(),
@@ -412,11 +413,10 @@ impl Process {
                 free_space: &free_space,
             },
             liveness: &|node| view.of(node),
-            round_trip: self.topology.as_ref().map_or(Duration::ZERO, Topology::round_trip),
             memory: memory_without(self.requests.coordinator.bytes(), env),
             pauses_writes: self.replica.pauses_writes(env.moment()),
         };
-        let has_work = driver.inputs.iter().any(|input| !matches!(input, Input::Tick));
+        let has_work = driver.inputs.iter().any(Input::is_work);
         let result = driver.executor.step(take(&mut driver.inputs), &now);
         if has_work || driver.executor.is_busy() || result.as_ref().is_ok_and(|out| !out.messages.is_empty())
         {

@@ -661,6 +661,7 @@ impl World {
         let stalled = self.has_hung(0, STALL).then_some(id_of(0));
         let now = executor::Now {
             sets: sets::Now {
+                round_trip: Duration::ZERO,
                 moment: Moment::from_micros(self.now),
                 time: Time::new(self.now_ms(), self.now_ms()),
                 knows_time: true,
@@ -668,7 +669,6 @@ impl World {
                 free_space: &|_| FreeSpace::Plenty,
             },
             liveness: &|_| Liveness::Up,
-            round_trip: Duration::ZERO,
             memory: self.nodes[node].limits,
             pauses_writes: false,
         };

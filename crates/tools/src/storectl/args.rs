@@ -137,7 +137,7 @@ Examples:
     Prime(Prime),
     /// Check that all owners of each key hold the same data
     Verify(Verify),
-    /// Make all nodes compare their data with each other now, and copy what they lack
+    /// Wait until all nodes have copied the writes that they have missed
     Repair(Repair),
     /// Make all nodes read their disks now, and mend what is damaged
     Scrub(Scrub),

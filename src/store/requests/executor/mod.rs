@@ -154,7 +154,7 @@ impl Running {
     /// Gives the executor its inputs and carries out what it says, until nothing more follows at once.
     fn work(&mut self, requests: &Arc<Requests>) -> Result<(), Arc<StorageError>> {
         let has_ticked = self.inputs.iter().any(|input| matches!(input, Input::Tick));
-        let mut has_worked = !self.received.is_empty() || self.inputs.len() > usize::from(has_ticked);
+        let mut has_worked = self.inputs.iter().any(Input::is_work);
         let began = requests.ring.now();
         self.activity.begin_step(has_ticked, began);
         if has_ticked {
@@ -214,9 +214,15 @@ impl Running {
         let (limits, of_others) = (shares().coordinator, requests.budget.held() - self.held.bytes());
         let (time, knows_time) = location.read_time();
         let now = Now {
-            sets: sets::Now { moment, time, knows_time, health: &health, free_space: &free_space },
+            sets: sets::Now {
+                moment,
+                time,
+                knows_time,
+                round_trip: location.round_trip(),
+                health: &health,
+                free_space: &free_space,
+            },
             liveness: &liveness,
-            round_trip: location.round_trip(),
             pauses_writes: requests.owner.pauses_writes(),
             memory: MemoryLimits { total: limits.total.saturating_sub(of_others), ..limits },
         };

@@ -57,6 +57,8 @@ impl Activity {
         let is_idle = !is_busy && executor.is_idle();
         let mut state = self.state.lock();
         state.step_since = None;
+        // The first wait ends the long sleep.
+        let is_busy = is_busy || (state.is_idle && !is_idle);
         state.is_idle = is_idle;
         if is_busy && now >= std::mem::replace(&mut state.busy_until, now + IDLE_AFTER) {
             self.woken.notify_one();

@@ -91,7 +91,7 @@ impl<T> Queue<T> {
                 Route::Follow(next) | Route::Relay(next) => self.redirect(next, replica, now),
                 Route::Wait => {}
             }
-            if now.moment >= arrived + self.config.resend_interval {
+            if now.moment >= arrived + self.config.resend_interval + now.round_trip {
                 replica.wake(now);
             }
             replica.flush(data, outbox, now);

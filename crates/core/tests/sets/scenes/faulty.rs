@@ -68,6 +68,7 @@ fn garble(cluster: &mut Cluster) {
                 moment: Duration::from_millis(ms),
                 time: cluster.time(*id),
                 knows_time: true,
+                round_trip: Duration::ZERO,
                 health: &|node| health.get(&node).copied().filter(|_| node != *id).unwrap_or(Health::Healthy),
                 free_space: &|_| FreeSpace::Plenty,
             };
