@@ -977,7 +977,7 @@ mutants! {
         MovingBytesIgnored,
         /// A node whose link has broken while it was down gets no ping, and so stays silent.
         CutNodeNeverPinged,
-        /// A follower doesn't watch a leader that has stopped sending.
+        /// A follower doesn't watch a leader that has just stopped writing.
         QuietLeaderUnwatched,
         /// An origin goes on sending to the leader that it knows, although their link is broken.
         BrokenLinkTriedFirst,

@@ -250,7 +250,7 @@ impl<S: Store> Executor<S> {
             self.handle(input, now)?;
         }
         if has_ticked {
-            self.out.awaited = self.awaited.tick();
+            self.out.awaited = self.awaited.tick(now.moment());
         }
         self.do_what_is_due(now);
         self.step_sets(now)?;
@@ -369,7 +369,7 @@ impl<S: Store> Executor<S> {
     }
 
     fn receive(&mut self, from: NodeId, message: Message, now: &Now<'_>) {
-        self.awaited.received(from, &message);
+        self.awaited.received(from, &message, now.moment());
         match message.body {
             Body::AskTime(write) => {
                 self.out.messages.push((from, Message { body: Body::Time(write), ..message }))

@@ -56,20 +56,19 @@ fn the_origin_follows_a_redirect_and_remembers_the_leader() {
 
 #[test]
 fn a_follower_notices_by_itself_that_its_leader_hangs_after_a_write() {
-    let notices = || {
+    let notices = |after_ms| {
         let mut rig = Rig::at(B);
         rig.pass(500);
         rig.call(A, put("x")).unwrap();
-        while rig.records(B).is_empty() {
-            rig.pass(TICK_MS);
-        }
+        // The follower has no tail by then.
+        rig.pass(after_ms);
         rig.slow = vec![A];
         rig.pass(150);
         rig.coordinator.silent().eq([rig.nodes[A]])
     };
-    assert!(notices());
+    assert_eq!([10, 40, 200].map(notices), [true, true, false], "an idle set sends nothing");
     plant(Some(Mutant::QuietLeaderUnwatched));
-    assert!(!notices(), "this test would not notice the mistake");
+    assert!(!notices(10), "this test would not notice the mistake");
 }
 
 /// A read that has gone to A, which answers nothing, and then to B.
