@@ -298,6 +298,7 @@ impl SegmentHost for Store {
             disk_hangs: self.owner.disk_hangs(),
             needs_collection: needs_collection.load(Ordering::Relaxed),
             steps: healing_steps.load(Ordering::Relaxed) + self.sent().map_or(0, |sent| sent.bytes),
+            is_exhausted: self.owner.replica().is_ok_and(|replica| replica.is_exhausted()),
             // At exactly the reserve, a node is not full yet.
             room: self.owner.space.last_seen().map(|(free, reserve)| match self.owner.is_full() {
                 true => 0,

@@ -878,6 +878,10 @@ mutants! {
         FullOwnerBlocksMove,
         /// An owner with hardly any space doesn't even compare that copy.
         ExhaustedOwnerBlocksMove,
+        /// It compares that copy only once.
+        ExhaustedOwnerComparesOnce,
+        /// A leader that has no space to fetch a key keeps the lead.
+        ExhaustedLeaderWaitsForKey,
         /// An even set that loses a dead owner gets no tie-breaker.
         TieUnbroken,
         /// Either half of a set with a tie-breaker commits by itself.

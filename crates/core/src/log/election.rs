@@ -123,6 +123,14 @@ impl<H: Head> Log<H> {
         }
     }
 
+    /// The same for the next owner that is as healthy. So the lead reaches each of these if all pass it on.
+    pub fn prepare_handover_to_next(&mut self, now: &Now<'_>) {
+        let Config { me, owners, resend_interval, .. } = self.config;
+        if self.is_serving() && self.election.handover.fire(now.moment, resend_interval) {
+            (me + 1..me + owners).for_each(|owner| self.prepare_handover(Some(owner % owners), now));
+        }
+    }
+
     /// Whether a handover is prepared, and has not ended.
     pub fn is_handing_over(&self) -> bool {
         matches!(&self.role, Role::Leader(leader) if leader.successor.is_some())

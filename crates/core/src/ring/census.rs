@@ -46,6 +46,8 @@ pub struct Vitals {
     pub steps: u64,
     /// Whether it refuses new values for lack of space.
     pub is_full: bool,
+    /// Whether it has less than half of its reserve.
+    pub is_exhausted: bool,
     /// Its free space beyond the reserve, or 0 while it is full; `None` if it doesn't say.
     pub room: Option<u64>,
     /// The mean [size](crate::ring::room::size_of) of its segments, if it has measured that.

@@ -495,6 +495,9 @@ pub struct Vitals {
     /// What the probes of its links have found; absent if it sends none.
     #[prost(message, optional, tag = "10")]
     pub links: ::core::option::Option<Links>,
+    /// Whether it has less than half of its reserve.
+    #[prost(bool, tag = "11")]
+    pub exhausted: bool,
 }
 /// The slow and broken links of a node to the other owners of its segments.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -1706,7 +1706,7 @@ pub mod answer {
         /// Nothing was done, because the attempt of a step doesn't hold the key any more.
         #[prost(message, tag = "23")]
         NotHeld(super::Nothing),
-        /// Nothing was done, because the node stops, or no longer has the queue of a wait.
+        /// Nothing was done, because the node stops, or no longer has the queue of a wait. For a ping: its executor hangs.
         #[prost(message, tag = "24")]
         Stalled(super::Nothing),
         /// The write may have been done, and this node can't finish it. Another owner may get a repeat.

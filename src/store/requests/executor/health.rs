@@ -15,6 +15,8 @@ const REFRESH_EVERY: Duration = Duration::from_millis(250);
 pub(super) struct Members {
     refresh_at: Moment,
     full: BTreeSet<NodeId>,
+    /// Those with less than half of their reserve.
+    exhausted: BTreeSet<NodeId>,
     /// Those whose disks hang.
     stalled: BTreeSet<NodeId>,
     /// Those whose links are slow or broken.
@@ -30,6 +32,7 @@ impl Members {
         *self = Members {
             refresh_at: now + REFRESH_EVERY,
             full: vitals.iter().filter(|(_, it)| it.is_full).map(|(id, _)| *id).collect(),
+            exhausted: vitals.iter().filter(|(_, it)| it.is_exhausted).map(|(id, _)| *id).collect(),
             stalled: vitals.iter().filter(|(_, it)| it.disk_hangs).map(|(id, _)| *id).collect(),
             distant: location.reroutes().passed_over.keys().copied().collect(),
         };
@@ -61,6 +64,12 @@ impl Members {
     }
 
     pub(super) fn free_space(&self, node: NodeId) -> FreeSpace {
-        if self.full.contains(&node) { FreeSpace::Reserve } else { FreeSpace::Plenty }
+        if self.exhausted.contains(&node) {
+            FreeSpace::Scarce
+        } else if self.full.contains(&node) {
+            FreeSpace::Reserve
+        } else {
+            FreeSpace::Plenty
+        }
     }
 }

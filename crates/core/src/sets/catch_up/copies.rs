@@ -15,7 +15,7 @@ use crate::mutants::{Mutant, planted};
 use crate::record::clock::Stamp;
 use crate::replica::engine::StorageError;
 use crate::ring::layout::Phase;
-use crate::ring::node::NodeId;
+use crate::ring::node::{Moment, NodeId};
 use crate::ring::token::Segment;
 use crate::sets::data::Data;
 use crate::sets::outbox::{Outbox, SyncId};
@@ -23,11 +23,16 @@ use crate::sets::replica::Replica;
 use crate::sets::{Config, Coverage, FreeSpace, Now, Partition, Reach, Set, SetId, Store};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
 /// The most partitions that a node copies at a time from the same sets, and from all. But it copies at least one from
 /// each, so that sets which don't answer hold up no others.
 const MAX_COPIES_OF_ORIGIN: usize = 4;
 const MAX_COPIES: usize = 32;
+
+/// A node with hardly any space compares its moving segments again after so many resend intervals. They may have
+/// differed only by deletes, which it stores even then.
+const COMPARE_INTERVALS: u32 = 20;
 
 /// The sets that a copy asks: the one that has the partition, and the one that has it in the current table.
 type Origin = [SetId; 2];
@@ -36,6 +41,9 @@ type Origin = [SetId; 2];
 pub(crate) struct Copies {
     me: NodeId,
     page_bytes: usize,
+    /// See [`COMPARE_INTERVALS`].
+    compare_every: Duration,
+    compare_at: Moment,
     /// Whether the placement or a holding has changed since `waiting` and `unadopted` were made.
     is_outdated: bool,
     /// The copies that have yet to begin, by their origins.
@@ -90,6 +98,8 @@ impl Copies {
         Copies {
             me: config.me,
             page_bytes: config.page_bytes,
+            compare_every: config.resend_interval * COMPARE_INTERVALS,
+            compare_at: Moment::ZERO,
             is_outdated: true,
             waiting: BTreeMap::new(),
             running: BTreeMap::new(),
@@ -193,7 +203,13 @@ impl Copies {
                 self.waiting.entry(copy.origin).or_default().push_back(copy);
             }
         }
+        let holds_up_move =
+            space == FreeSpace::Scarce && self.waiting.keys().any(|[home, current]| home != current);
+        if holds_up_move && now.moment >= self.compare_at && !planted(Mutant::ExhaustedOwnerComparesOnce) {
+            self.is_outdated = true;
+        }
         if std::mem::take(&mut self.is_outdated) {
+            self.compare_at = now.moment + self.compare_every;
             let busy = Vec::from_iter(next_pages.iter().map(|(copy, ..)| copy.partition));
             self.find_work(&busy, replicas, data);
         }

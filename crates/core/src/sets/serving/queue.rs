@@ -16,7 +16,9 @@ use crate::sets::catch_up::fetches::Fetches;
 use crate::sets::data::Data;
 use crate::sets::outbox::Outbox;
 use crate::sets::replica::Replica;
-use crate::sets::{Action, Command, Config, FreeSpace, Now, Operation, Outcome, Partition, Request, Store};
+use crate::sets::{
+    Action, Command, Config, FreeSpace, Key, Now, Operation, Outcome, Partition, Request, Store,
+};
 use std::mem::take;
 
 #[derive(Debug)]
@@ -155,7 +157,7 @@ impl<T> Queue<T> {
     ) -> Result<(), StorageError> {
         let first = self.evaluated.len();
         let calls = take(&mut self.waiting);
-        let command = self.evaluate(calls, replica, fetches, data, outbox, now)?;
+        let (command, missing) = self.evaluate(calls, replica, data, now)?;
         let mut own_entry = None;
         if let Some(mut command) = command {
             let Action::Write(writes) = &command.action else { unreachable!("a draft has writes") };
@@ -175,6 +177,7 @@ impl<T> Queue<T> {
                 *round = Some(replica.log.read());
             }
         }
+        fetch(&missing, replica, fetches, data, outbox, now);
         Ok(())
     }
 
@@ -212,7 +215,8 @@ impl<T> Queue<T> {
                 passed_on.push(call);
             }
         }
-        self.evaluate(confirmed, replica, fetches, data, outbox, now)?;
+        let (_, missing) = self.evaluate(confirmed, replica, data, now)?;
+        fetch(&missing, replica, fetches, data, outbox, now);
         self.waiting.append(&mut passed_on);
         Ok(())
     }
@@ -226,18 +230,17 @@ impl<T> Queue<T> {
         self.ended.extend(self.waiting.drain(..).map(|call| (call.caller, outcome.clone())));
     }
 
-    /// Evaluates each of these calls, lets it wait, or refuses it. Returns the command that they need, if any.
+    /// Evaluates each of these calls, lets it wait, or refuses it. Returns the command that they need, if any, and the
+    /// keys that this replica lacks for them.
     fn evaluate<S: Store>(
         &mut self,
         calls: Vec<Call<T>>,
         replica: &Replica,
-        fetches: &mut Fetches,
         data: &mut Data<S>,
-        outbox: &mut Outbox,
         now: &Now<'_>,
-    ) -> Result<Option<Command>, StorageError> {
+    ) -> Result<(Option<Command>, Vec<Key>), StorageError> {
         if calls.is_empty() {
-            return Ok(None);
+            return Ok((None, Vec::new()));
         }
         let mut draft = Draft::new(self.config.me, replica, data, &mut self.index, now);
         // The keys of large writes that wait. Nothing but reads overtakes them there.
@@ -270,12 +273,7 @@ impl<T> Queue<T> {
                 None => self.waiting.push(call),
             }
         }
-        let (command, missing) = draft.finish();
-        // A fetch stores values.
-        for key in missing.into_iter().filter(|_| (now.free_space)(self.config.me) != FreeSpace::Scarce) {
-            fetches.want_key(replica, &key, data, outbox, now);
-        }
-        Ok(command)
+        Ok(draft.finish())
     }
 
     /// Ends the evaluated calls that have nothing more to wait for.
@@ -303,5 +301,23 @@ impl<T> Queue<T> {
                 _ => self.waiting.push(call),
             }
         }
+    }
+}
+
+/// Fetches keys. That stores their values, so a leader with hardly any space lets the next owner try instead.
+fn fetch<S: Store>(
+    keys: &[Key],
+    replica: &mut Replica,
+    fetches: &mut Fetches,
+    data: &mut Data<S>,
+    outbox: &mut Outbox,
+    now: &Now<'_>,
+) {
+    if (now.free_space)(replica.me) != FreeSpace::Scarce {
+        return keys.iter().for_each(|key| fetches.want_key(replica, key, data, outbox, now));
+    }
+    let may_have_missed = |key: &Key| !data.is_exact(Partition::Segment(key.segment), &key.name);
+    if keys.iter().any(may_have_missed) && !planted(Mutant::ExhaustedLeaderWaitsForKey) {
+        replica.with_log(now, Log::prepare_handover_to_next);
     }
 }

@@ -11,7 +11,9 @@ scenes! {
     a_move_ends_although_the_owners_that_stay_are_full,
     an_exhausted_owner_may_adopt_before_it_has_applied_the_release,
     an_exhausted_owner_that_stays_compares_its_copy_and_takes_no_values,
+    an_exhausted_owner_compares_its_copy_again_after_it_has_stored_a_delete,
     an_exhausted_owner_leaves_the_lead_to_a_full_one,
+    an_exhausted_leader_that_has_missed_writes_leaves_the_lead_to_one_that_has_them,
 }
 
 fn a_full_owner_gets_no_values_and_frees_the_deleted_ones() {
@@ -130,6 +132,20 @@ fn an_exhausted_owner_that_stays_compares_its_copy_and_takes_no_values() {
     assert!(cluster.has_record(C, 1));
 }
 
+fn an_exhausted_owner_compares_its_copy_again_after_it_has_stored_a_delete() {
+    let mut cluster = ring(UNBUFFERED, &[A, B, C], 1);
+    cluster.write(A, 0, put(vec![7; 1 << 10]));
+    cluster.become_idle();
+    cluster.faults.spaces.insert(C, FreeSpace::Scarce);
+    cluster.write(A, 0, Edit::Delete);
+    cluster.begin_dual(&[A, C], &[]);
+    cluster.begin_read_new();
+    cluster.pass(5 * RESEND_MS);
+    assert!(!cluster.is_complete(C));
+    cluster.collect();
+    cluster.finish_transition(LIMIT_MS);
+}
+
 fn an_exhausted_owner_leaves_the_lead_to_a_full_one() {
     let mut cluster = ring(UNBUFFERED, &[A, B, C], 1);
     cluster.faults.spaces.insert(C, FreeSpace::Scarce);
@@ -137,4 +153,21 @@ fn an_exhausted_owner_leaves_the_lead_to_a_full_one() {
     cluster.faults.spaces.extend([A, B].map(|node| (node, FreeSpace::Reserve)));
     cluster.stop(A);
     cluster.write(C, 0, Edit::Delete);
+
+    // As the leader, it would delete only large values.
+    let mut cluster = ring(GENEROUS, &[C, A, B], 1);
+    cluster.write(C, 0, put("small"));
+    cluster.faults.spaces.extend([(A, FreeSpace::Reserve), (B, FreeSpace::Reserve), (C, FreeSpace::Scarce)]);
+    cluster.write(C, 0, Edit::Delete);
+}
+
+fn an_exhausted_leader_that_has_missed_writes_leaves_the_lead_to_one_that_has_them() {
+    let mut cluster = ring(UNBUFFERED, &[A, B, C], 2);
+    cluster.faults.spaces.insert(C, FreeSpace::Scarce);
+    cluster.fill(A, 0..2, vec![7; 1 << 10]);
+    cluster.become_idle();
+    cluster.faults.spaces.extend([A, B].map(|node| (node, FreeSpace::Scarce)));
+    cluster.stop(A);
+    cluster.write(C, 0, Edit::Delete);
+    assert!(cluster.read(C, 1).is_some() && !cluster.has_record(C, 1));
 }
