@@ -85,6 +85,14 @@ impl<S: Store> Executor<S> {
         if request.operation == Operation::Wait {
             return true;
         }
+        // A full owner gets no entries while the others are a majority, so the write would never reach all.
+        let with_space =
+            || nodes.iter().filter(|node| (now.sets.free_space)(**node) == FreeSpace::Plenty).count();
+        let spares_one = || (nodes.len() / 2 + 1..nodes.len()).contains(&with_space());
+        if request.consistency == Consistency::All && !request.reads() && !may_go_alone && spares_one() {
+            self.end(id, Err(self.no_space(id, now)));
+            return false;
+        }
         if !has_enough {
             self.end(id, Err(Failure::NoQuorum));
         }
@@ -341,7 +349,7 @@ impl<S: Store> Executor<S> {
         self.dispatch(id, now);
     }
 
-    /// Gives up the place of a waiter, or ends the write with the same window unless that has begun.
+    /// Gives up the place of a waiter, or notes that the write with the same window should end.
     fn cancel(&mut self, id: CallId, now: &Now<'_>) {
         let Pending { ref request, attempt, window_epoch, .. } = self.calls[id];
         if let Some(wait) = &request.wait {
@@ -349,13 +357,32 @@ impl<S: Store> Executor<S> {
         }
         let epoch = self.sets.placement().epoch();
         self.end(id, Ok(Box::new(Reply::new(RequestKind::Get, Version::ABSENT, Consistency::Quorum, epoch))));
-        if window_epoch.is_some() {
-            for write in self.calls.select(|pending| pending.attempt == attempt) {
-                self.calls[write].deadline = now.moment();
-                self.time_out(write, now);
-                self.sets.expire(|task| matches!(task, Task::Call(id) if *id == write));
+        self.cancelled.extend(window_epoch.map(|_| attempt.id));
+    }
+
+    /// Ends the writes that were cancelled in this step, unless they have begun.
+    pub(super) fn end_cancelled(&mut self, now: &Now<'_>) {
+        let cancelled = std::mem::take(&mut self.cancelled);
+        if cancelled.is_empty() {
+            return;
+        }
+        let writes = self
+            .calls
+            .select(|pending| !pending.attempt.is_repeat && cancelled.contains(&pending.attempt.id));
+        for &write in &writes {
+            self.calls[write].deadline = now.moment();
+            self.time_out(write, now);
+        }
+        let writes = QuickSet::from_iter(writes);
+        let is_cancelled = |task: &Task| matches!(task, Task::Call(id) if writes.contains(id));
+        for input in self.inputs.iter_mut().chain(&mut self.paused) {
+            if let sets::Input::Request(task, request) = input
+                && is_cancelled(task)
+            {
+                request.deadline = Moment::ZERO;
             }
         }
+        self.sets.expire(is_cancelled);
     }
 
     pub(super) fn dispatch_parked(&mut self, now: &Now<'_>) {

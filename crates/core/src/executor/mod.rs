@@ -38,6 +38,7 @@ use crate::coordinator::{
 };
 use crate::log::Term;
 use crate::mutants::{Mutant, planted};
+use crate::quick::QuickSet;
 use crate::record::Version;
 use crate::record::clock::{Stamp, at_ms};
 use crate::record::intent::is_decision;
@@ -86,6 +87,8 @@ pub struct Executor<S> {
     queues: Queues,
     unwitnessed: Unwitnessed,
     awaited: Awaited,
+    /// The writes that the inputs of this step cancel.
+    cancelled: QuickSet<WriteId>,
     grace: GracePeriod,
     /// The [patience](sets::Request::patience) of the requests of this step.
     patience: Moment,
@@ -226,6 +229,7 @@ impl<S: Store> Executor<S> {
             queues: Queues::default(),
             unwitnessed: Unwitnessed::new(),
             awaited: Awaited::default(),
+            cancelled: QuickSet::default(),
             grace: GracePeriod::default(),
             patience: Moment::ZERO,
             clock: 0,
@@ -247,8 +251,13 @@ impl<S: Store> Executor<S> {
         let mut has_ticked = false;
         for input in inputs {
             has_ticked |= matches!(input, Input::Tick);
+            // These let writes begin.
+            if matches!(input, Input::Judged(..) | Input::Install(_)) {
+                self.end_cancelled(now);
+            }
             self.handle(input, now)?;
         }
+        self.end_cancelled(now);
         if has_ticked {
             self.out.awaited = self.awaited.tick(now.moment());
         }
@@ -358,6 +367,10 @@ impl<S: Store> Executor<S> {
                 let down = members.filter(|node| (now.liveness)(*node) == Liveness::Down).collect();
                 self.inputs.push(sets::Input::Down(down));
                 self.inputs.push(sets::Input::Tick);
+                // A wait that another one has superseded must end first. Its timeout would take that one's place away.
+                while let Some(event) = self.queues.next_event() {
+                    self.queue_says(event, now);
+                }
                 self.tick_calls(now);
                 self.tick_holds(now);
                 self.tick_witnesses(now);

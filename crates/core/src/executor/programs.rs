@@ -89,8 +89,9 @@ impl<S: Store> Executor<S> {
         let unjudged = batch.calls.split_off(judged.effects.len());
         // A call that has timed out has heard that nothing was done.
         let is_whole = batch.calls.iter().all(|id| self.is_at(*id, Place::Judging));
+        self.wait_again(&batch.key, unjudged, now);
         if !is_whole {
-            self.wait_again(batch.calls, now);
+            self.wait_again(&batch.key, batch.calls, now);
         } else if let Some(deadline) = batch.calls.iter().map(|id| self.calls[*id].deadline).min() {
             let replacement = self.replacement(&batch, &judged);
             batch.calls.iter().for_each(|id| self.calls[*id].place = Place::Sets);
@@ -101,7 +102,6 @@ impl<S: Store> Executor<S> {
             let task = Task::Batch(Box::new(Batch { judged: Some(judged), ..batch }));
             self.inputs.push(sets::Input::Request(task, sets::Request { commit_deadline, ..request }));
         }
-        self.wait_again(unjudged, now);
     }
 
     fn replacement(&self, batch: &Batch, judged: &Judged) -> Replacement {
@@ -123,16 +123,17 @@ impl<S: Store> Executor<S> {
         Replacement { basis: batch.basis, record, space, writes }
     }
 
-    /// Lets calls that were not judged wait for the next batch. A program that has used half of its time is put off.
-    fn wait_again(&mut self, calls: Vec<CallId>, now: &Now<'_>) {
-        for id in calls {
+    /// Puts calls that were not judged back at the front. A program that has used half of its time is put off.
+    fn wait_again(&mut self, key: &Bytes, calls: Vec<CallId>, now: &Now<'_>) {
+        for id in calls.into_iter().rev() {
             let Some(pending) = self.calls.get(id) else { continue };
             if matches!(pending.request.operation, Operation::Run(_))
                 && now.moment() >= pending.after_quarters(2)
             {
                 self.end(id, Err(Failure::PutOff));
             } else {
-                self.wait_for_latch(id);
+                self.calls[id].place = Place::Latch;
+                self.latches.get_mut(key).waiting.push_front(id);
             }
         }
     }

@@ -146,6 +146,17 @@ fn a_delete_succeeds_on_full_disks_although_it_arrives_with_a_put() {
 }
 
 #[test]
+fn a_write_for_all_owners_is_refused_while_a_full_one_gets_no_entries() {
+    let mut rig = Rig::at(A);
+    let for_all = |request| Request { consistency: Consistency::All, ..request };
+    rig.run(for_all(put("x"))).unwrap();
+    rig.full_disks = vec![C];
+    assert_eq!(rig.run(for_all(put("y"))), Err(Failure::NoSpace(vec![rig.nodes[C]])));
+    rig.full_disks = vec![A, B, C];
+    rig.run(for_all(change(None, Edit::Delete))).unwrap();
+}
+
+#[test]
 fn a_program_deletes_on_full_disks_although_it_shared_a_batch() {
     let mut rig = Rig::at(A);
     rig.run(put("x")).unwrap();
