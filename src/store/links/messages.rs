@@ -46,6 +46,7 @@ pub(crate) fn page_question(
 pub(crate) fn answer(answer: Wire, latest: Stamp) -> Answer {
     match answer {
         Wire::Pong(_) => Answer::Pong,
+        Wire::Stalled(_) => Answer::Hangs,
         Wire::Page(page) => convert::page(page, latest).map_or(Answer::Silence, Answer::Page),
         Wire::OverAllowance(size) => Answer::OverAllowance(size),
         Wire::StaleEpoch(epoch) => Answer::Stale(epoch),
@@ -68,6 +69,7 @@ pub(super) fn answer_or_none(outcome: Result<Said, Unanswered>, latest: Stamp) -
 pub(crate) fn answer_to(answer: Answer) -> Wire {
     match answer {
         Answer::Pong => Wire::Pong(pb::Nothing {}),
+        Answer::Hangs => Wire::Stalled(pb::Nothing {}),
         Answer::Page(page) => Wire::Page(convert::page_to(page)),
         Answer::OverAllowance(size) => Wire::OverAllowance(size),
         Answer::Stale(epoch) => Wire::StaleEpoch(epoch),

@@ -60,7 +60,7 @@ pub(in crate::store) struct Mailbox {
     sender: mpsc::UnboundedSender<Event>,
     /// The task takes it when it starts.
     pub(in crate::store) receiver: Mutex<Option<mpsc::UnboundedReceiver<Event>>>,
-    /// Whether a step hangs. The node answers no pings meanwhile, so that the others take its sets over.
+    /// Whether a step hangs. The node answers pings with that, so that the others take its sets over.
     pub(in crate::store) hangs: watch::Sender<bool>,
     /// The number of answers to fetches so far.
     pub(in crate::store) fetched: AtomicU64,

@@ -5,6 +5,11 @@ use crate::core::request::question::{Answer, Question};
 use crate::core::ring::node::NodeId;
 use crate::core::ring::token::Epoch;
 use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::timeout;
+
+/// How long a ping waits for a step that hangs. A node that sends nothing has as long.
+const PATIENCE: Duration = Duration::from_millis(100);
 
 impl Owner {
     /// Answers a question of the node `from`. A ping never waits for the disk, or for a page.
@@ -16,14 +21,18 @@ impl Owner {
         }
     }
 
-    /// While a step of the executor hangs, the other nodes should take its sets over. Any answer would be a sign of
-    /// life, so the ping waits. It then gets silence, and is sent again.
+    /// While a step of the executor hangs, the other nodes should take its sets over. Silence would not show that,
+    /// because this node goes on answering messages of Redis.
     async fn answer_ping(&self) -> Answer {
         if !*self.executor.hangs.borrow() {
             return Answer::Pong;
         }
-        let _or_stopped = self.executor.hangs.subscribe().wait_for(|hangs| !hangs).await.is_ok();
-        Answer::Silence
+        let mut hangs = self.executor.hangs.subscribe();
+        if timeout(PATIENCE, hangs.wait_for(|hangs| !hangs)).await.is_ok() {
+            Answer::Pong
+        } else {
+            Answer::Hangs
+        }
     }
 
     /// Whether this node has the layout of an epoch or a newer one, or can fetch it from the node `from`. A question
@@ -69,12 +78,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_ping_gets_no_answer_while_the_executor_hangs() {
+    async fn a_ping_shows_that_the_executor_hangs_unless_that_ends_soon() {
         let store = member_of(ring_of(1, 1, 4)).await;
         store.owner.executor.hangs.send_replace(true);
+        assert_eq!(store.owner.clone().answer(NodeId(2), Question::Ping).await, Answer::Hangs);
         let mut answer = Box::pin(store.owner.clone().answer(NodeId(2), Question::Ping));
         assert_eq!((&mut answer).now_or_never(), None);
         store.owner.executor.hangs.send_replace(false);
-        assert_eq!(answer.now_or_never(), Some(Answer::Silence));
+        assert_eq!(answer.now_or_never(), Some(Answer::Pong));
     }
 }

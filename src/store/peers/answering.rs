@@ -29,7 +29,7 @@ use tonic::Streaming;
 pub(super) const HELLO: Duration = Duration::from_secs(3);
 
 /// A link isn't read while so many of its questions wait for the replica. Pages have a lower limit of their own, so
-/// only the pings for an executor that hangs for long reach this one.
+/// only a flood of pings for an executor that hangs reaches this one.
 const MAX_WAITING_QUESTIONS: usize = 4096;
 
 /// Queues the answers of a link. Cheap to clone.

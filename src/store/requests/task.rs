@@ -63,6 +63,8 @@ struct Task {
     /// The inputs for the next step, and the number of requests and answers in them.
     inputs: Vec<Input<Caller>>,
     items: usize,
+    /// What the executor gets when it no longer hangs. Its mailbox would keep the values of calls that have timed out.
+    for_executor: Vec<executor::Input>,
     /// See [`BUSY`].
     busy: Duration,
     /// The number of [large](MANY_KEYS) transactions in progress.
@@ -98,6 +100,7 @@ impl Requests {
             layout,
             inputs: Vec::new(),
             items: 0,
+            for_executor: Vec::new(),
             busy: Duration::ZERO,
             large: 0,
             has_grown_large: false,
@@ -140,6 +143,7 @@ impl Requests {
             }
             running = running.work().await;
             if ticks {
+                running.task.drop_late_calls();
                 running.count_memory();
                 running.task.has_grown_large = running.coordinator.most_keys() > MANY_KEYS;
             }
@@ -275,12 +279,7 @@ impl Task {
                 requests.links.send(frame);
             }
         }
-        let calls = outputs.calls.drain(..).map(|(id, call)| executor::Input::Call(id, call));
-        let answers = outputs.answers.drain(..).map(|(id, result)| executor::Input::Answered(id, result));
-        let inputs = Vec::from_iter(calls.chain(answers));
-        if !inputs.is_empty() {
-            requests.owner.executor.send(ExecutorEvent::Inputs(inputs));
-        }
+        self.call_executor(outputs);
         let ended = outputs.ended.len();
         outputs.ended.drain(..).for_each(|ended| self.end(ended));
         requests.in_flight.fetch_sub(ended, Ordering::AcqRel);
@@ -301,6 +300,32 @@ impl Task {
             self.fetching = (epoch, until);
             self.beside(async move { location.catch_up(from, epoch, until).map(|_| Input::Tick).await });
         }
+    }
+
+    fn call_executor(&mut self, outputs: &mut Outputs<Caller>) {
+        let mailbox = &self.requests.owner.executor;
+        let hangs = *mailbox.hangs.borrow();
+        if hangs {
+            // A cancelled write may be in the mailbox already, or wait here.
+            let cancellations =
+                outputs.calls.iter().filter(|(_, call)| call.request.operation == Operation::Cancel);
+            for (id, call) in cancellations.filter(|(_, call)| call.window.is_some()) {
+                mailbox.send(ExecutorEvent::Inputs(vec![executor::Input::Call(*id, call.clone())]));
+            }
+        }
+        let calls = outputs.calls.drain(..).map(|(id, call)| executor::Input::Call(id, call));
+        let answers = outputs.answers.drain(..).map(|(id, result)| executor::Input::Answered(id, result));
+        self.for_executor.extend(calls.chain(answers));
+        if !hangs && !self.for_executor.is_empty() {
+            mailbox.send(ExecutorEvent::Inputs(std::mem::take(&mut self.for_executor)));
+        }
+    }
+
+    /// Drops the calls that the executor has not got in time. The coordinator ends their requests by itself.
+    fn drop_late_calls(&mut self) {
+        let is_late =
+            |input: &_| matches!(input, executor::Input::Call(_, call) if call.deadline <= self.now);
+        self.for_executor.retain(|input| !is_late(input));
     }
 
     /// Runs work beside the task, and gives the coordinator its result.

@@ -166,7 +166,12 @@ impl<W: Waiter> Coordinator<W> {
                 }
             }
             Input::Answers(from, answers) => {
-                if answers.iter().any(|(_, answer)| !matches!(answer, Answer::Silence | Answer::Unsent)) {
+                if answers.iter().any(|(_, answer)| *answer == Answer::Hangs) {
+                    self.context.detector.cut(from, now.moment);
+                } else if answers
+                    .iter()
+                    .any(|(_, answer)| !matches!(answer, Answer::Silence | Answer::Unsent))
+                {
                     self.context.detector.heard(from, now.moment);
                 }
                 for (ticket, answer) in answers {

@@ -34,6 +34,8 @@ pub enum Question {
 pub enum Answer {
     /// The answer to [`Question::Ping`].
     Pong,
+    /// The same while a step of the node's executor hangs.
+    Hangs,
     /// The answer to [`Question::Page`].
     Page(ScanPage),
     /// The page has this size, which exceeds the question's allowance.

@@ -40,7 +40,7 @@ use std::sync::atomic::Ordering;
 use syncs::Syncer;
 use timers::Activity;
 use tokio::sync::mpsc;
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::Instant;
 use traces::Traces;
 
@@ -102,8 +102,13 @@ impl Requests {
             });
             running.run(&self, events).await
         };
-        let steps = steps.map(|result| result.map_err(|error| self.owner.fail(error.to_string())));
-        let _failure_is_reported = tokio::join!(steps, self.tick_executor(&activity));
+        // It needs a task of its own to notice a step that blocks this one.
+        let mut ticker = JoinSet::new();
+        ticker.spawn(self.clone().tick_executor(activity.clone()));
+        if let Err(error) = steps.await {
+            self.owner.fail(error.to_string());
+        }
+        ticker.join_all().await;
     }
 }
 

@@ -5,6 +5,7 @@ use crate::core::ring::node::Moment;
 use crate::store::owner::executor::{Event, NodeExecutor};
 use crate::store::requests::Requests;
 use parking_lot::Mutex;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -67,7 +68,7 @@ impl Activity {
 }
 
 impl Requests {
-    pub(super) async fn tick_executor(&self, activity: &Activity) {
+    pub(super) async fn tick_executor(self: Arc<Self>, activity: Arc<Activity>) {
         let mailbox = &self.owner.executor;
         loop {
             let now = self.ring.now();

@@ -51,7 +51,7 @@ struct Peer {
     /// Since when this node waits for any answer.
     asked_at: Option<Moment>,
     ping: Option<Ping>,
-    /// Whether its link is broken.
+    /// See [`FailureDetector::cut`].
     is_cut: bool,
     delays: RoundTrips,
     stalled_until: Moment,
@@ -142,10 +142,15 @@ impl FailureDetector {
             }
         }
         if is_cut {
-            self.awaits(node, now);
-            self.peers.entry(node).or_default().is_cut = true;
-            self.review(now);
+            self.cut(node, now);
         }
+    }
+
+    /// Notes that the link to a node has broken, or that its executor hangs. Further bytes are no sign of life then.
+    pub(crate) fn cut(&mut self, node: NodeId, now: Moment) {
+        self.awaits(node, now);
+        self.peers.entry(node).or_default().is_cut = true;
+        self.review(now);
     }
 
     /// Notes that a node is stalled. It may be this one.

@@ -6,7 +6,7 @@
 //! [repeated](super::repeats).
 //!
 //! This node's own [executor](crate::executor) counts as one of the owners. It may be silent, too: the node's replica
-//! answers no pings while a step of the executor hangs.
+//! tells a ping if a step of the executor hangs.
 //!
 //! A read does no harm. So if it gets no result soon, and that node answers nothing else either, the next owner gets
 //! it as well. The first result counts.
@@ -192,7 +192,7 @@ impl<W: Waiter> Router<W> {
             if let Some(topology) = now.topology.filter(|_| !planted(Mutant::BrokenLinkTriedFirst)) {
                 untried.sort_by_key(|node| !topology.joins(cx.me, *node));
             }
-            if may_go_to_follower(&pending.request) {
+            if may_go_to_follower(&pending.request) && !cx.detector.is_silent(cx.me) {
                 untried.sort_by_key(|node| *node != cx.me);
             }
         }

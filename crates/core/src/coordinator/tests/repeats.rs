@@ -89,7 +89,25 @@ fn a_forwarded_write_whose_client_has_gone_does_not_begin() {
         assert!(!rig.failure(write).is_unknown());
         assert_eq!(rig.text("k").unwrap(), "1");
     }
+    // It may also reach the executor in the same step as a write that needs no latch.
+    let mut rig = Rig::at(A);
+    rig.submit_as(forwarded, routed);
+    rig.settle();
+    assert!(!rig.failure(0).is_unknown());
+    assert_eq!(rig.text("k"), None);
     origin.reply(A, Err(Failure::Late));
+}
+
+#[test]
+fn a_node_that_says_that_it_hangs_is_silent_until_it_answers_a_ping() {
+    let mut rig = Rig::at(OUTSIDER);
+    rig.step(Input::Answers(
+        rig.nodes[A],
+        vec![(Ticket { scan: RequestId::default(), epoch: 0 }, Answer::Hangs)],
+    ));
+    assert!(rig.coordinator.silent().eq([rig.nodes[A]]));
+    rig.pass(50);
+    assert_eq!(rig.coordinator.silent().count(), 0);
 }
 
 #[test]
