@@ -6,7 +6,7 @@
 //!   the value stays expired after a restart, even if clocks are set back meanwhile. One save is enough for all values
 //!   that have expired by then.
 //! - It is a [repeat](super::repeats) with an unknown outcome, and an earlier attempt may still know more.
-//! - It is under [backpressure](Limit::Backpressure), and has only waited for others.
+//! - It is under [backpressure](Limit::Backpressure), and has only waited for others. A repeat stays one.
 //! - It is a get whose value exceeds the allowance that this node has chosen.
 //! - It is a read at ONE that has [missed a write](super::own_writes).
 //! - It is a part of a [waiting put](super::waiting).
@@ -96,7 +96,6 @@ impl<W: Waiter> Router<W> {
                 return;
             }
         }
-        let Some(result) = repeats::unless_in_doubt(pending, result, now.moment) else { return };
         if let Err(Failure::OverAllowance(size)) = result
             && pending.request.allowance.is_none()
             && pending.allowance.is_some_and(|allowance| size > allowance)
@@ -111,6 +110,8 @@ impl<W: Waiter> Router<W> {
                 false => self.renew(id, local.cx),
             };
         }
+        let Some(result) = repeats::unless_in_doubt(pending, result, now.moment) else { return };
+        let has_only_waited = has_only_waited && !pending.is_repeat();
         let Some(mut result) = self.own_writes.unless_stale(pending, result, now.moment) else {
             return self.renew(id, local.cx);
         };

@@ -10,7 +10,7 @@
 use super::ending::Decided;
 use super::{Local, Router, RouterPlace};
 use crate::coordinator::context::{Pending, Place, ReplyTo};
-use crate::coordinator::{Declined, Failure, Now, Reply, RequestId, Waiter};
+use crate::coordinator::{Declined, Failure, Limit, Now, Reply, RequestId, Waiter};
 use crate::mutants::{Mutant, planted};
 use crate::record::Version;
 use crate::record::clock::{Stamp, at_ms};
@@ -91,6 +91,8 @@ impl<W: Waiter> Router<W> {
             }
             _ if pending.away_at() != Some(from) => return,
             Err(why) if why.is_unknown() && !why.asks_for_repeat() => Err(why),
+            // It begins again with a new deadline.
+            Err(why) if why.is_of_load() && matches!(pending.limit, Limit::Backpressure(_)) => Err(why),
             _ => return self.try_next(id, local, now),
         };
         let decided = if from == local.cx.me { Decided::of(&result) } else { Decided::Elsewhere };
@@ -104,17 +106,18 @@ pub(super) fn unless_in_doubt<W>(
     result: Result<Box<Reply>, Failure>,
     now: Moment,
 ) -> Option<Result<Box<Reply>, Failure>> {
+    let is_repeat_of_origin =
+        pending.is_routed && pending.request.window.is_some_and(|window| window.is_repeat);
     let unknown = match result {
         Ok(_) | Err(Failure::Unmet(..) | Failure::UnmetAt(..) | Failure::NotYet { .. }) => {
             return Some(result);
         }
         _ if !pending.is_repeat() => return Some(result),
         // Its origin knows that it is a repeat.
-        Err(Failure::Declined(Declined::Redirect(_) | Declined::Moved(_)))
-            if pending.is_routed && pending.request.window.is_some_and(|window| window.is_repeat) =>
-        {
+        Err(Failure::Declined(Declined::Redirect(_) | Declined::Moved(_))) if is_repeat_of_origin => {
             return Some(result);
         }
+        Err(why) if why.is_of_load() && is_repeat_of_origin => return Some(Err(why)),
         _ if planted(Mutant::RepeatSaysNothingDone) => return Some(result),
         Err(Failure::PassedBack(_) | Failure::Declined(_)) => Failure::Declined(Declined::Unfinished),
         Err(why) if why.is_unknown() => why,

@@ -99,6 +99,23 @@ fn a_forwarded_write_whose_client_has_gone_does_not_begin() {
 }
 
 #[test]
+fn a_repeat_under_backpressure_waits_for_a_leader_that_is_overloaded() {
+    let mut rig = Rig::at(OUTSIDER);
+    rig.submit_as([add(1)], |submitted| submitted.limit = Limit::Backpressure(Duration::from_secs(1)));
+    rig.reply(A, Err(Failure::CoordinatorLost(rig.nodes[A])));
+    let window = rig.forwards[0].2.window;
+    assert!(window.is_some_and(|window| window.is_repeat));
+    rig.slow = vec![A];
+    for _ in 0..3 {
+        rig.pass(900);
+        rig.reply(B, Err(Failure::CoordinatorOverloaded));
+        assert_eq!((rig.away(), rig.forwards[0].2.window), (vec![B], window));
+    }
+    rig.reply(B, Ok(Reply::new(RequestKind::Increment, version(1), Consistency::Quorum, 0)));
+    assert_eq!(rig.ok(0).version, version(1));
+}
+
+#[test]
 fn a_node_that_says_that_it_hangs_is_silent_until_it_answers_a_ping() {
     let mut rig = Rig::at(OUTSIDER);
     rig.step(Input::Answers(
