@@ -476,7 +476,7 @@ impl<S: Store> Executor<S> {
         sets::Request { patience, ..request.expect("one key is in one set") }
     }
 
-    /// The version of the last of so many new stamps for a key that was peeked at.
+    /// Reserves `count` stamps for a key that was peeked at, and returns the version with the last one.
     fn reserve_stamps(&mut self, count: usize, basis: &Basis) -> Version {
         let basis =
             if planted(Mutant::ReservedStampsIgnoreSet) { &Basis { clock: 0, ..*basis } } else { basis };

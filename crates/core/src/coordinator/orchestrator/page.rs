@@ -35,7 +35,8 @@ fn records(reply: &mut Reply) -> &mut [(Bytes, Record)] {
     reply.page.as_mut().map_or(&mut [], |page| &mut page.records)
 }
 
-/// Hides what it can in the reply to a scan. Returns what is left. `unconfirmed` has positions, in order.
+/// Hides the reserved keys of a page, and at ONE its intents. Returns the records that have to be looked up.
+/// `unconfirmed` has positions, in order.
 pub(super) fn hide(reply: &mut Reply, scan: &Scanning, unconfirmed: &[usize]) -> Doubts {
     let may_be_stale = reply.consistency == Consistency::One;
     let mut doubts = Doubts::default();

@@ -30,8 +30,8 @@ use std::time::Duration;
 const MAX_COPIES_OF_ORIGIN: usize = 4;
 const MAX_COPIES: usize = 32;
 
-/// A node with hardly any space compares its moving segments again after so many resend intervals. They may have
-/// differed only by deletes, which it stores even then.
+/// The number of resend intervals between two comparisons of a moving segment, at a node with hardly any space. The
+/// copies may have differed only by deletes, which even such a node stores.
 const COMPARE_INTERVALS: u32 = 20;
 
 /// The sets that a copy asks: the one that has the partition, and the one that has it in the current table.
