@@ -20,6 +20,7 @@ fn backup_reads_what_has_changed_and_restores_a_lost_ring() {
     let lines: String = (0..500).map(|n| format!("{{\"key\":\"k{n}\",\"value\":\"{n}\"}}\n")).collect();
     rig.tool_fed("storectl", &["--peer", &at, "import"], lines.as_bytes()).ok();
     // A write at QUORUM may miss one owner, which catches up later. Until then its parts differ.
+    tool(&at, &["repair"]).ok();
     rig.identical(&at);
     assert_eq!(tool(&at, &["backup", "b"]).ok(), "b has 500 keys; 64 of 64 parts had changed\n");
     assert_eq!(tool(&at, &["backup", "b"]).ok(), "b has 500 keys; 0 of 64 parts had changed\n");

@@ -195,18 +195,14 @@ fn owner_stops_serving_a_cached_value_when_it_receives_a_newer_one() {
     for key in keys_of(&first.client, &nodes[0], 20) {
         first.put(&key, "old", Consistency::All);
         for other in [&second, &third] {
-            // A late repeat of the put makes it forget the key once more.
-            let (hits, _) = other.used();
-            until("the value is cached", || {
-                assert_eq!((other.one(&key), other.one(&key)), (some("old"), some("old")));
-                (other.used().0 > hits).then_some(())
-            });
+            assert_eq!((other.one(&key), other.one(&key)), (some("old"), some("old")));
         }
         first.put(&key, "new", Consistency::All);
         for other in [&second, &third] {
             assert_eq!(other.one(&key), some("new"));
         }
     }
+    assert_eq!(second.used(), (20, 40));
 }
 
 #[test]

@@ -68,12 +68,12 @@ fn request_can_be_followed_through_the_logs_of_all_nodes() {
             .count()
     };
     // Each node's log is read by another thread, so the lines arrive in any order, and after the reply.
-    until("the receiver, the leader and both other owners log it", || {
+    until("the receiver, the coordinator and both other owners log it", || {
         let all = |what| nodes.iter().map(|node| lines(node, what)).sum::<usize>();
-        // After a repeat, two leaders may end the put, and the first one is asked to store it, too.
+        // A slow owner is asked again, and logs that too.
         let owners = nodes.iter().filter(|node| lines(node, "to store a record") > 0).count();
         let counts = (all("got the put"), all("ended well"), owners);
-        if matches!(counts, (1, 1.., 2..)) { Ok(()) } else { Err(counts) }
+        if counts == (1, 1, 2) { Ok(()) } else { Err(counts) }
     });
 }
 

@@ -15,7 +15,7 @@ fn ring_gets_five_replicas_and_three_again_under_load() {
     load.goes_on(100);
     tool(&["replicas", "6"]).fails(4, &["nothing was done", "start 1 more node"]);
     for _ in 0..2 {
-        assert!(tool(&["replicas", "5"]).ok().contains("5 nodes, 5 replicas, may lose"));
+        assert!(tool(&["replicas", "5"]).ok().contains("5 nodes, 5 replicas, may lose 2"));
     }
     rig.headline_ends_with(&peers[0], "5 nodes, 5 replicas, may lose 2");
     nodes[4].says("has 5 replicas now");
@@ -34,7 +34,7 @@ fn ring_gets_five_replicas_and_three_again_under_load() {
 
     let lowered = tool(&["replicas", "3"]);
     assert!(lowered.stderr.contains("deletes 2 of the 5 copies"), "{}", lowered.stderr);
-    assert!(lowered.ok().contains("5 nodes, 3 replicas, may lose"));
+    assert!(lowered.ok().contains("5 nodes, 3 replicas, may lose 1"));
     rig.headline_ends_with(&peers[0], "5 nodes, 3 replicas, may lose 1");
     let status = rig.settled(&nodes);
     assert_eq!(status.nodes.iter().map(|node| node.segments).sum::<u32>(), 3 * status.segments);

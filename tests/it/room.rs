@@ -66,7 +66,7 @@ fn more_replicas_that_have_filled_a_node_wait_until_they_fit() {
     doctor_says(&rig, &peer, "a change of the ring has filled it, and is not tried again until");
 
     (200..1200).for_each(|key| _ = rig.wait(client.delete(key.to_string())).unwrap());
-    assert!(replicas(&[]).ok().contains("3 nodes, 3 replicas, may lose"));
+    assert!(replicas(&[]).ok().contains("3 nodes, 3 replicas, may lose 1"));
     rig.headline_ends_with(&peer, "3 nodes, 3 replicas, may lose 1");
 }
 
